@@ -6,6 +6,7 @@ from typing import Final
 
 OTHERS: Final = "others"  # all that exceed a bound on the number of jobs
 NAME: Final = re.compile(r"(slurm|pod|user|s3|client):[A-Za-z0-9._-]{1,64}")
+ALL_OF_USER: Final = re.compile(r"all:(0|[1-9][0-9]{0,9})")  # only of limits
 
 # Slurm has /slurm[_NODE]/uid_N/job_N in version 1, and [NODE_]slurmstepd.scope/job_N in version 2. From 26.05 on it
 # names that directory by the job's SLUID.
@@ -23,6 +24,11 @@ def job_of(cgroup: bytes, uid: int) -> str:
     if found := _POD.search(cgroup):
         return f"pod:{found[1].decode().replace('_', '-')}"
     return f"user:{uid}"
+
+
+def all_of_user(uid: int) -> str:
+    """The name for all jobs of one user."""
+    return f"all:{uid}"
 
 
 def client_of(session_name: str) -> str:

@@ -176,7 +176,7 @@ def limits(options: argparse.Namespace) -> None:
         operate(system, "limit", "set", "user:0", "--bytes", "20MiB", "--changes", 200)
         rows = {
             "creates": (creating, 200),
-            "directories and synced files": (saving, 100),
+            "directories and synced files": (saving, 200 / 3),
             "writes": (writing, 20 * MIB),
             "reads": (lambda top: reading(top / "hole", starts), 20 * MIB),
         }

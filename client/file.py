@@ -93,7 +93,7 @@ class AsyncFile:
         self._check_open()
         with os_errors(self.path):
             data = await self._shared.vfs.files.read(self._number, offset_bytes, size_bytes)
-        await self._meter.use(read_bytes=len(data))
+        await self._meter.use(read_bytes=self._meter.unpaid(self.ino, len(data)))
         return data
 
     async def read_into(self, offset_bytes: int, buffer: "WriteableBuffer") -> int:
@@ -115,7 +115,7 @@ class AsyncFile:
             if not file.committed.fills_window(len(view)) or await file.committed.cold_window_bytes(start, end):
                 await file.read_ahead(start, end)
             size_bytes = len(await file.committed.read(start, end, view))
-        await self._meter.use(read_bytes=size_bytes)
+        await self._meter.use(read_bytes=self._meter.unpaid(self.ino, size_bytes))
         return size_bytes
 
     async def _current(self, offset_bytes: int) -> FileData:
@@ -146,7 +146,7 @@ class AsyncFile:
         with os_errors(self.path):
             await file.read_ahead(start, stop, end)
             piece = await file.committed.read(start, stop)
-        await self._meter.use(read_bytes=len(piece))
+        await self._meter.use(read_bytes=self._meter.unpaid(self.ino, len(piece)))
         return piece
 
     @metered()
@@ -158,7 +158,7 @@ class AsyncFile:
             await self._shared.watch.confirm()
             for start in range(0, len(view), _WRITE_BYTES):
                 part = as_bytes(view[start : start + _WRITE_BYTES])  # the caller may change its buffer afterwards
-                await self._meter.use(written_bytes=len(part))
+                await self._meter.use(changes=not (start or self._commit_at_close), written_bytes=len(part))
                 await self._shared.vfs.files.write(self._number, offset_bytes + start, part)
             if not self._commit_at_close:
                 await self._shared.vfs.files.commit(self.ino)
@@ -172,7 +172,7 @@ class AsyncFile:
             await self._shared.vfs.attributes.setattr(request, self._number)
             await self._shared.vfs.files.commit_written(self.ino)
 
-    @metered()
+    @metered(changes=1)
     async def sync(self) -> None:
         """As fsync(2): what was written is on the disks of enough servers when this returns."""
         self._check_open()

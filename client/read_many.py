@@ -47,7 +47,8 @@ async def read_many(client: "AsyncClient", paths: Sequence[Path]) -> list[bytes 
 async def _read(client: "AsyncClient", paths: Sequence[Path]) -> list[bytes | OSError]:
     found = await find_many(client.shared, client.user, paths, follow=True, with_data=True)
     contents = await _bytes_of(client.shared, await _locate(client, found))
-    await client.shared.meter.use(read_bytes=sum(map(len, contents.values())))
+    meter = client.shared.meter
+    await meter.use(read_bytes=sum([meter.unpaid(ino, len(data)) for ino, data in contents.items()]))
     results = [
         contents.get(one.ino) if isinstance(one, m.Inode) else as_os_error(one, path)
         for one, path in zip(found, paths, strict=True)
@@ -62,14 +63,16 @@ async def prefetch(client: "AsyncClient", paths: Sequence[Path]) -> int:
     shared = client.shared
     found = await find_many(shared, client.user, paths, follow=True, with_data=True)
     files = await _locate(client, found)
-    for inode, _ in files:
+    for inode, content in files:
+        shared.meter.note_prepaid(inode.ino, inode.size_bytes * (2 if content is None else 1))  # it is read below, too
         if (file := shared.fetched.get(inode)) is not None:
             shared.fetched.put(inode.ino, file)  # one that was here already is now the last to go
+    await shared.meter.use(read_bytes=(size_bytes := sum(inode.size_bytes for inode, _ in files)))
     await shared.files.fetch_many([content for _, content in files if isinstance(content, m.Extent)])
     path_of = {one.ino: path for one, path in zip(found, paths, strict=True) if isinstance(one, m.Inode)}
     large = [partial(read_alone, client, path_of[inode.ino]) for inode, content in files if content is None]
     await all_of(large, AT_A_TIME)
-    return sum(inode.size_bytes for inode, _ in files)
+    return size_bytes
 
 
 async def _locate(client: "AsyncClient", found: Sequence[m.Inode | ShoalError]) -> list[_Located]:

@@ -54,6 +54,15 @@ class Caller(NamedTuple):
     key_id: str = "anonymous"
 
 
+class ChangeMeter(Protocol):
+    """Counts changes, and waits as their limit demands (`fs/vfs/meters.py`)."""
+
+    @property
+    def limits_changes(self) -> bool: ...
+
+    async def use(self, *, changes: int) -> None: ...
+
+
 class Request(NamedTuple):
     """One request whose signature is right.
 
@@ -69,6 +78,7 @@ class Request(NamedTuple):
     body: Body
     caller: Caller
     id: str  # of this request, in its answer and in the log
+    meter: ChangeMeter | None = None  # of its access key, if it writes
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,11 +60,11 @@ async def _download(pieces: AsyncIterator[Buffer], meter: Meter) -> AsyncGenerat
 async def run_metered(
     run: Callable[[Request], Awaitable[Response]], request: Request, meter: Meter, *, writes: bool
 ) -> Response:
-    """A request that ``writes`` is one change."""
+    """A request that ``writes`` is one change, unless its operation counts more."""
     began_s = perf_counter()
     try:
         await meter.use(changes=writes)
-        response = await run(request._replace(body=_Upload(request.body, meter)) if writes else request)
+        response = await run(request._replace(body=_Upload(request.body, meter), meter=meter) if writes else request)
         if request.method != "GET":
             return response
         if isinstance(response.body, AsyncIterator):

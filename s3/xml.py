@@ -16,6 +16,7 @@ from shoalfs.s3 import checksums
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import Checksum
 
+DECLARATION: Final = b'<?xml version="1.0" encoding="UTF-8"?>\n'
 KEYS_MAX: Final = 1000  # in one DeleteObjects
 PARTS_MAX: Final = 10_000
 
@@ -33,7 +34,7 @@ _DIGITS_MAX: Final = 9
 
 def document(root: str, content: Content, *, namespace: bool = True) -> bytes:
     """A whole document. Errors are the only ones without a namespace."""
-    parts = ['<?xml version="1.0" encoding="UTF-8"?>\n']
+    parts = [DECLARATION.decode()]
     _write(parts, root, content)
     if namespace:
         parts[1] = f'<{root} xmlns="{_NAMESPACE}">'

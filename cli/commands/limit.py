@@ -8,7 +8,7 @@ import typer
 
 from shoalfs.base import values
 from shoalfs.base.errors import UserError
-from shoalfs.base.job_names import NAME, client_of
+from shoalfs.base.job_names import ALL_OF_USER, NAME, all_of_user, client_of
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.readable import size
@@ -18,7 +18,7 @@ from shoalfs.mds.messages import Op
 from shoalfs.mds.messages.jobs import BYTES_PER_S_MIN, LIST_JOBS, RATE_MAX, JobListing, Limit
 from shoalfs.process.progress import say
 
-_KINDS: Final = "slurm:JOB, pod:UID, user:USER, s3:KEY or client:HOST"
+_KINDS: Final = "slurm:JOB, pod:UID, user:USER, all:USER, s3:KEY or client:HOST"
 _CHANGES_PER_S_MAX: Final = 10**9
 _TITLES: Final = {"name": "name", "bytes_per_s": "bytes", "changes_per_s": "changes/s", "held_back": "held back"}
 
@@ -35,14 +35,14 @@ def set_(
     ] = None,
     changes: Annotated[
         str | None,
-        typer.Option(metavar="N", help="Changes of names and attributes a second; none: any."),
+        typer.Option(metavar="N", help="Changes of names and attributes, and fsyncs, a second; none: any."),
     ] = None,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Cap a job over all its machines, or all programs of one client machine. They wait, and get no error. A rate that
-    is not given stays as it is."""
+    """Cap a job over all its machines, all jobs of a user, or all programs of one client machine. They wait, and get no
+    error. A rate that is not given stays as it is."""
     request = Limit(
         _checked(name),
         None if rate is None else parsed("--bytes", rate, values.bytes_per_s),
@@ -56,7 +56,7 @@ def set_(
         raise UserError(f"--bytes {rate}: expected 1MiB to 1PiB, or none")
 
     async def work(operator: Operator) -> None:
-        known = {job.name for job in (await ask_new(LIST_JOBS, operator)).jobs}
+        known = {one for job in (await ask_new(LIST_JOBS, operator)).jobs for one in (job.name, all_of_user(job.uid))}
         known |= {client_of(session.client) for session in (await ask_status(operator)).sessions}
         await apply_new(Op.SET_LIMIT, request, operator)
         limits = (await ask_new(LIST_JOBS, operator)).limits
@@ -110,11 +110,11 @@ def described(limit: Limit) -> str:
 
 def _checked(name: str) -> str:
     kind, _, user = name.partition(":")
-    if kind == "user" and not user.isdecimal():
+    if kind in ("user", "all") and not user.isdecimal():
         try:
-            return f"user:{pwd.getpwnam(user).pw_uid}"
+            return f"{kind}:{pwd.getpwnam(user).pw_uid}"
         except KeyError:
             raise UserError(f"limit: {name}: this machine has no such user: give the number") from None
-    if not NAME.fullmatch(name):
+    if not (NAME.fullmatch(name) or ALL_OF_USER.fullmatch(name)):
         raise UserError(f"limit: {name}: expected {_KINDS}: see `shoal top --jobs`")
     return name

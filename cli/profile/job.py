@@ -18,6 +18,7 @@ import trio
 
 from shoalfs.base.cgroups import own_job
 from shoalfs.base.errors import UserError
+from shoalfs.base.job_names import all_of_user
 from shoalfs.cli.profile import signals, threads, verdict
 from shoalfs.cli.profile.mount import read_attribute, saturation_lines
 from shoalfs.cli.readable import size
@@ -127,7 +128,8 @@ async def _run(command: Sequence[str], mounts: Sequence[Mount], watched: _Mounts
         finally:
             await watched.read_all(list(watched.profiles), LAST)
     ending = {"exit_code": code if code >= 0 else 128 - code, "troubles": list(watched.troubles.values())}
-    return verdict.report(waits, watched.profiles, is_complete=not watched.troubles, job=own_job()) | ending
+    own = own_job(), all_of_user(os.geteuid())
+    return verdict.report(waits, watched.profiles, is_complete=not watched.troubles, own=own) | ending
 
 
 def _start(command: Sequence[str]) -> "subprocess.Popen[bytes]":

@@ -93,9 +93,10 @@ def of_mount(mount: Mount, profile: Profile) -> dict[str, Any]:
 
 
 def report(
-    waits: Waits, profiles: Mapping[Mount, Profile], *, is_complete: bool = True, job: str = ""
+    waits: Waits, profiles: Mapping[Mount, Profile], *, is_complete: bool = True, own: tuple[str, ...] = ()
 ) -> dict[str, Any]:
-    """The verdict is about the mount whose requests took longest. ``job`` empty: any. Keys are only ever added."""
+    """The verdict is about the mount whose requests took longest. ``own``: the limits that would cover the job; none:
+    any. Keys are only ever added."""
     used = {
         mount: msgspec.structs.replace(profile, polled_s=min(profile.polled_s, waits.idle_s))  # or it worked meanwhile
         for mount, profile in profiles.items()
@@ -110,7 +111,7 @@ def report(
     unknown = dict.fromkeys(("ino", "requests", "longest_ms", "contended"))
     files += [{"path": path, "total_ms": round(1000 * took_s), **unknown} for path, took_s in waits.frozen_s.items()]
     if used:
-        found = _judge_held(waits, used, job) or _judge(waits, *max(used.items(), key=lambda item: _total_s(item[1])))
+        found = _judge_held(waits, used, own) or _judge(waits, *max(used.items(), key=lambda item: _total_s(item[1])))
     elif not is_complete:
         found = _NONE if waits.percent < LIMITING_PERCENT else _UNKNOWN
     else:
@@ -166,9 +167,11 @@ def _judge_hidden(waits: Waits, used: Mapping[Mount, Profile]) -> Verdict:
     return Verdict("unknown", finding, advice, hint.command)
 
 
-def _judge_held(waits: Waits, used: Mapping[Mount, Profile], job: str) -> Verdict | None:
+def _judge_held(waits: Waits, used: Mapping[Mount, Profile], own: tuple[str, ...]) -> Verdict | None:
     held = [(held_s, name) for profile in used.values() for name, held_s in profile.held_s.items()]
-    held_s, name = max((one for one in held if job in ("", one[1]) or one[1].startswith("client:")), default=(0, ""))
+    held_s, name = max(
+        (one for one in held if not own or one[1] in own or one[1].startswith("client:")), default=(0, "")
+    )
     if waits.percent < LIMITING_PERCENT or 100 * held_s <= LIMITING_PERCENT * waits.passed_s:
         return None
     finding = f"The limit was set by an operator: {name} was held back for {held_s:.1f} s."

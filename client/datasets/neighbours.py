@@ -3,6 +3,7 @@
 The mount fetches whole runs (fs/fuse/image_memory.py), and frees one when the kernel has asked for all of it. In a
 shuffled epoch that would be near the end, so the version would be in memory twice. With this process the mount reuses a
 few buffers, and programs find most files in the page cache. It only gives advice: all works without it.
+What it loads counts for the job of the thread that read the file.
 
 It learns of reads by fanotify(7), and opens files in a clone of the mount, so that it never makes umount(8) fail.
 """
@@ -21,17 +22,18 @@ from typing import Final
 
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.client.datasets.erofs import ROOT_SLOT, InodeTable
+from shoalfs.fs.fuse.page_helper import work_for
 
 RUN_BYTES: Final = 2 * MIB  # cache_keep_neighbours() of fs/engine/cache.c
 _STEP_BYTES: Final = 128 * KIB  # Linux takes no more advice at a time than it reads ahead
 _HITS_MAX: Final = 10_000  # reads in a row; then the events cost programs more than they save
 
 # linux/fanotify.h, linux/mount.h, linux/exportfs.h
-_FAN_ACCESS, _FAN_REPORT_FID, _FAN_MARK_ADD_FILESYSTEM = 1, 0x200, 0x101
+_FAN_ACCESS, _FAN_REPORT_TID_FID, _FAN_MARK_ADD_FILESYSTEM = 1, 0x300, 0x101
 _OPEN_TREE, _OPEN_TREE_CLONE, _AT_FDCWD = 428, 1, -100
 _FILEID_INO64_GEN: Final = 0x81
 _HANDLE: Final = struct.Struct("=II4xI4x")  # size, type, slot
-_EVENT: Final = struct.Struct("=48xI4x")  # it ends with such a handle
+_EVENT: Final = struct.Struct("=20xI24xI4x")  # the thread; it ends with such a handle
 
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -77,7 +79,8 @@ def start(image: int, point: str) -> None:
             return descriptor
 
         tree = opened(_libc.syscall(_OPEN_TREE, _AT_FDCWD, os.fsencode(point), _OPEN_TREE_CLONE))
-        root, events = opened(os.open(".", os.O_RDONLY, dir_fd=tree)), opened(_libc.fanotify_init(_FAN_REPORT_FID, 0))
+        root = opened(os.open(".", os.O_RDONLY, dir_fd=tree))
+        events = opened(_libc.fanotify_init(_FAN_REPORT_TID_FID, 0))
         opened(_open(root, ROOT_SLOT))  # older kernels have other handles
         _checked(_libc.fanotify_mark(events, _FAN_MARK_ADD_FILESYSTEM, ctypes.c_uint64(_FAN_ACCESS), root, None))
         passed, nothing = (image, root, events), subprocess.DEVNULL
@@ -97,8 +100,8 @@ def _open(root: int, slot: int) -> int:
     return _checked(_libc.open_by_handle_at(root, _HANDLE.pack(12, _FILEID_INO64_GEN, slot), os.O_RDONLY))
 
 
-def _reads(root: int, events: int) -> Iterator[int]:
-    """The slots of the files that programs read, until the version is unmounted."""
+def _reads(root: int, events: int) -> Iterator[tuple[int, int]]:
+    """The threads of programs, and the slots of the files that they read, until the version is unmounted."""
     device = os.fstat(root).st_dev
     name, poll = b"%d:%d" % (os.major(device), os.minor(device)), select.poll()
     with open("/proc/self/mountinfo", "rb", buffering=0) as mounts:
@@ -108,16 +111,18 @@ def _reads(root: int, events: int) -> Iterator[int]:
             while mounts.fileno() not in dict(poll.poll()):
                 data = os.read(events, 256 * _EVENT.size)
                 if not len(data) % _EVENT.size:  # or a shorter event says that the queue has overflowed
-                    yield from (slot for (slot,) in _EVENT.iter_unpack(data))
+                    yield from _EVENT.iter_unpack(data)
             mounts.seek(0)
 
 
 def main(image: int, root: int, events: int) -> None:
-    with open(image, "rb") as file:
+    with open(image, "rb", closefd=False) as file:
         runs = Runs(InodeTable(file))
     _checked(_libc.daemon(0, 0))
-    for read in _reads(root, events):
-        for slot, part in runs.take_around(read):
+    for thread, read in _reads(root, events):
+        if parts := list(runs.take_around(read)):
+            work_for(image, thread)
+        for slot, part in parts:
             descriptor = _open(root, slot)
             for offset in part[::_STEP_BYTES][::-1]:
                 os.posix_fadvise(descriptor, offset, min(_STEP_BYTES, part.stop - offset), os.POSIX_FADV_WILLNEED)

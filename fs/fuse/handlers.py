@@ -394,9 +394,12 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def write(self, fh: int, off: int, buf: bytes) -> int:
-        if (flags := wire.write_flags(_current()[3])) is None:
+        _, _, node, body, _ = _current()
+        if (flags := wire.write_flags(body)) is None:
             return await self._mapped.write(fh, off, buf)
         count = await self._vfs.files.writes.write(fh, off, buf, flags)
+        if self._vfs.files.writes.are_committed(self._ino(node)):
+            loader.shim.count_commit(node)
         if len(buf) >= _LONG_WRITE_BYTES:
             await trio.lowlevel.cancel_shielded_checkpoint()  # or quick writers starve the tasks that send their bytes
         return count

@@ -2,14 +2,22 @@
 
 import logging
 from itertools import count
+from typing import Final
 
-from shoalfs.base.job_names import OTHERS, job_of
+import trio
+
+from shoalfs.base.job_names import OTHERS, all_of_user, job_of
 from shoalfs.fs.base.loss_fence import LossFence
+from shoalfs.fs.base.thread_state import Fate, fates_of
 from shoalfs.fs.native.load_interface import Metering
 from shoalfs.fs.vfs.meters import Meters
 from shoalfs.mds.messages.jobs import Load
+from shoalfs.process.shared_timer import next_period
 
 log = logging.getLogger("shoal.fs.job_load")
+
+_LOOK_S: Final = 0.5
+_PROC_S: Final = 2.0  # a read of /proc may wait for a request that is held
 
 
 class JobLoad:
@@ -27,17 +35,31 @@ class JobLoad:
             log.error("jobs are neither counted nor limited: %s: raise the limits of this process", error.strerror)
             return
         self._meters.exchange = self._exchange
-        await self._meters.run()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._release_killed)
+            await self._meters.run()
+
+    async def _release_killed(self) -> None:
+        """A thread cannot end while one of its requests is held."""
+        while True:
+            await next_period(_LOOK_S)
+            if threads := set(memoryview(self._native.held_threads()).cast("I")) - {0}:
+                with trio.move_on_after(_PROC_S):
+                    for thread, fate in (await fates_of(threads)).items():
+                        if fate is Fate.KILLED:
+                            self._native.release_thread(thread)
 
     def _exchange(self) -> None:
-        meters, jobs = self._meters, {}
+        meters, jobs, users = self._meters, {}, dict[str, str]()
         for group, uid, cgroup, counts in self._native.take_load():
             jobs[group] = OTHERS if cgroup is None else job_of(cgroup, uid)
             meters.add(jobs[group], uid, load := Load(*counts))
             # A cap may hold a change back long after it was counted.
             if load.changes or load.written_bytes or (meters.rates and load.waited_s):
                 self._fence.changed(uid, jobs[group])
-        limited = meters.rates.keys() & jobs.values()
+            if cgroup is not None and (uid or jobs[group] not in users):  # root prepares the jobs of others
+                users[jobs[group]] = all_of_user(uid)
+        limited = meters.rates.keys() & {*jobs.values(), *users.values()}
         for name in self._caps.keys() - limited - {meters.client}:
             self._native.set_cap(self._caps.pop(name), 0, 0)
         for name in limited - self._caps.keys():
@@ -46,4 +68,4 @@ class JobLoad:
             for resource, held_s in enumerate(self._native.set_cap(number, *meters.rates.get(name, (0, 0)))):
                 meters.add_held(name, resource, held_s)
         for group, job in jobs.items():
-            self._native.cap_group(group, self._caps.get(job, 0))
+            self._native.cap_group(group, self._caps.get(job, 0), self._caps.get(users.get(job, ""), 0))

@@ -21,6 +21,7 @@ import sys
 
 DONE, NOT_NEEDED, NO_ROOM, NOT_ALLOWED, FAILED = 0, 3, 4, 5, 6  # outcomes; exit codes 1 and 2 are the interpreter's
 TOUCH_ATIME_NS = -(10**19) - 50  # marks the SETATTR of a touch: no file can have this time
+FOR_THREAD_IOCTL = 0xD502  # _IO(0xD5, 2)
 
 _STEP_BYTES = 1 << 20  # Linux takes no more advice at a time than it reads ahead
 _AHEAD_BYTES = 16 << 20
@@ -35,6 +36,12 @@ _libc = ctypes.CDLL(None, use_errno=True)
 def command(action: str, mountpoint: str, device: str, *numbers: int) -> list[str]:
     """The command line that runs this program."""
     return [sys.executable, "-I", "-S", __file__, action, mountpoint, device, *map(str, numbers)]
+
+
+def work_for(fd: int, thread: int) -> None:
+    """Have the mount of this file count the next requests of the calling thread for the job of another. It forgets that
+    after some idle seconds. The call always fails, also where it has that effect (`fs/native/core/load.h`)."""
+    _libc.ioctl(fd, ctypes.c_ulong(FOR_THREAD_IOCTL), ctypes.c_ulong(thread))
 
 
 def _checked(result: int) -> int:
@@ -85,6 +92,7 @@ def load(mountpoint: str, device: int, ino: int, thread: int, room_bytes: int) -
         return NO_ROOM
     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
     for offset in range(0, before.st_size + _AHEAD_BYTES, _STEP_BYTES):
+        work_for(fd, thread)
         os.posix_fadvise(fd, offset, _STEP_BYTES, os.POSIX_FADV_WILLNEED)
         if offset >= _AHEAD_BYTES:
             os.pread(fd, 1, offset - _AHEAD_BYTES)  # waits for that step

@@ -37,6 +37,7 @@ class FileWrites:
         self._pending = pending
         self._attributes = attributes
         self._fresh = fresh
+        self._file_table = core.files
         self._stores = PageStores(core, pending, attributes)
         # Open files that were written past the page cache while no other handle could read from it, with their size
         # before the last such write. Linux drops the outdated pages itself only since 6.6.
@@ -50,6 +51,9 @@ class FileWrites:
     def closed(self, ino: InodeId) -> bool:
         """Its last handle is gone. Returns whether the kernel may have pages that lack a write."""
         return self._bypassed_alone.pop(ino, None) is not None
+
+    def are_committed(self, ino: InodeId) -> bool:
+        return not self._file_table.is_dirty(ino)
 
     async def write(self, number: int, offset_bytes: int, data: Buffer, flags: int | None = None) -> int:
         """Write ``data``; with O_APPEND at the end of the file at the time of the commit, whatever offset the kernel

@@ -5,7 +5,7 @@ back (`fs/fuse/job_load.py`). Without a leader the last shares stay.
 """
 
 import logging
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -13,7 +13,7 @@ from typing import Final
 import trio
 
 from shoalfs.base.errors import ShoalError, UnknownMethod
-from shoalfs.base.job_names import OTHERS, client_of
+from shoalfs.base.job_names import OTHERS, all_of_user, client_of
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages.jobs import BURST_MS, JOBS_REPORTED_MAX, REPORT_LOAD, Load, ReportLoad
 from shoalfs.process.shared_timer import next_period
@@ -26,6 +26,7 @@ CHANGES: Final = 1
 _LOOK_S: Final = 0.5
 _NAP_S: Final = 0.1  # then a waiting call sees a new rate
 _OLD_LEADER_S: Final = 60.0
+_PREPAID_FILES_MAX: Final = 65_536
 _LAST_REPORT_S: Final = 0.25
 
 
@@ -56,24 +57,56 @@ class Bucket:
 class Meter:
     """The counts of one job since the last report."""
 
-    __slots__ = ("_meters", "calls", "changes", "is_muted", "job", "read_bytes", "uid", "waited_s", "written_bytes")
+    __slots__ = (
+        "_meters",
+        "_prepaid",
+        "calls",
+        "changes",
+        "is_muted",
+        "job",
+        "read_bytes",
+        "uid",
+        "waited_s",
+        "written_bytes",
+    )
 
     def __init__(self, meters: "Meters", job: str, uid: int) -> None:
         self._meters, self.job, self.uid = meters, job, uid
+        self._prepaid = OrderedDict[int, int]()  # bytes by inode; the oldest first
         self.is_muted = False  # its calls are made for other jobs, and count for those
         self.calls = self.changes = self.read_bytes = self.written_bytes = 0
         self.waited_s = 0.0
+
+    @property
+    def _limits(self) -> tuple[str, ...]:
+        return self.job, all_of_user(self.uid), self._meters.client
+
+    @property
+    def limits_changes(self) -> bool:
+        return any((name, CHANGES) in self._meters.buckets for name in self._limits)
 
     async def use(self, *, changes: int = 0, read_bytes: int = 0, written_bytes: int = 0) -> None:
         """Count these, after the wait that the limits demand. The caller must hold nothing that others may need."""
         if (buckets := self._meters.buckets) and not self.is_muted:
             for resource, amount in ((BYTES, read_bytes + written_bytes), (CHANGES, changes)):
-                for name in (self.job, self._meters.client) if amount else ():
+                for name in self._limits if amount else ():
                     if (bucket := buckets.get((name, resource))) is not None:
                         await bucket.pay(amount)
         self.changes += changes
         self.read_bytes += read_bytes
         self.written_bytes += written_bytes
+
+    def note_prepaid(self, ino: int, size_bytes: int) -> None:
+        """The next reads of the file are counted already, up to this many bytes."""
+        self._prepaid[ino] = size_bytes
+        if len(self._prepaid) > _PREPAID_FILES_MAX:
+            self._prepaid.popitem(last=False)
+
+    def unpaid(self, ino: int, read_bytes: int) -> int:
+        """How much of this read is still to be counted."""
+        if (left_bytes := self._prepaid.pop(ino, 0) - read_bytes) > 0:
+            self._prepaid[ino] = left_bytes
+        return max(0, -left_bytes)
 
     def take(self) -> Load:
         load = Load(self.calls, self.changes, self.read_bytes, self.written_bytes, self.waited_s)

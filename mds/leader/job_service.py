@@ -9,14 +9,15 @@ from shoalfs.base.metrics.families import Family, counter, gauge
 from shoalfs.mds.leader.background_plan import Readable
 from shoalfs.mds.leader.job_table import JobTable
 from shoalfs.mds.leader.state import LeaderState
-from shoalfs.mds.messages.jobs import LIST_JOBS, REPORT_LOAD, JobListing, Limit, ReportLoad, Shares
+from shoalfs.mds.messages.jobs import LIST_JOBS, REPORT_LOAD, JobListing, ReportLoad, Shares
+from shoalfs.mds.model.access import job_users
 from shoalfs.mds.ops.quota.set_limit import load_limits
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.rpc.service import Call, Service
 
 _COUNTERS: Final = {
     "calls": ("job_calls", "Calls of a job that reached a mount, a Python client or an S3 gateway."),
-    "changes": ("job_changes", "Those of them that change names or attributes."),
+    "changes": ("job_changes", "Those of them that change names or attributes, or commit written bytes."),
     "read_bytes": ("job_read_bytes", "Bytes that they have read."),
     "written_bytes": ("job_written_bytes", "Bytes that they have written."),
     "waited_s": ("job_wait_seconds", "Their durations together."),
@@ -45,19 +46,18 @@ class JobService:
         service.add(REPORT_LOAD, self._report)
         service.add(LIST_JOBS, self._list)
 
-    def _limits(self) -> tuple[Limit, ...]:
-        with self._store.read() as txn:
-            return load_limits(txn)
-
     async def _report(self, call: Call, request: ReportLoad, payload: memoryview) -> Shares:
         """A report is no sign of life, and the client learns of the end of its session from other requests."""
         await self._lead()
         self._counters["reads"] += 1
         self._counters["periodic"] += 1
+        with self._store.read() as txn:
+            limits, ranges = load_limits(txn), job_users.ranges_of(txn, call.connection.client_name)
         sessions = self._state.sessions
         if sessions.accepts(request.session) and sessions.belongs(request.session, call.connection.proved):
-            self._table.add(request, self._now_s())
-        return self._table.shares(self._limits(), self._now_s())
+            self._table.add(job_users.stored_report(ranges, request) if ranges else request, self._now_s())
+        shares = self._table.shares(limits, self._now_s())
+        return job_users.shown_shares(ranges, shares) if ranges else shares
 
     async def _list(self, call: Call, request: Nothing, payload: memoryview) -> JobListing:
         await self._lead()

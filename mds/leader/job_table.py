@@ -9,7 +9,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from shoalfs.base.ids import SessionId
-from shoalfs.base.job_names import NAME, OTHERS
+from shoalfs.base.job_names import NAME, OTHERS, all_of_user
 from shoalfs.mds.messages.jobs import JOBS_MAX, JobStatus, Limit, Load, ReportLoad, Shares
 
 REPORTS_PER_S: Final = 200  # of all clients together
@@ -44,6 +44,11 @@ def _demand(used: float, held_s: float, passed_s: float) -> float:
 
 def _holding(report: ReportLoad) -> set[str]:
     return {name for name, held_s in report.held_s.items() if max(held_s) >= _HELD_PART * report.passed_s}
+
+
+def _limits_of(report: ReportLoad, job: str) -> tuple[str, ...]:
+    """The names of those that would cover it."""
+    return job, all_of_user(report.jobs[job][0]), report.client
 
 
 class JobTable:
@@ -89,8 +94,9 @@ class JobTable:
     def _divide(self, limits: Sequence[Limit]) -> dict[str, tuple[float, float]]:
         demands: dict[str, tuple[list[float], list[float]]] = {one.name: ([], []) for one in limits}
         for _, report in self._reports.values() if limits else ():
-            for name in demands.keys() & {report.client, *report.jobs, *report.held_s}:
-                loads = [load for job, (_, load) in report.jobs.items() if name in (job, report.client)]
+            covered = [(_limits_of(report, job), load) for job, (_, load) in report.jobs.items()]
+            for name in demands.keys() & {report.client, *report.held_s}.union(*(names for names, _ in covered)):
+                loads = [load for names, load in covered if name in names]
                 used = sum(one.read_bytes + one.written_bytes for one in loads), sum(one.changes for one in loads)
                 for found, amount, held_s in zip(demands[name], used, report.held_s.get(name, (0, 0)), strict=True):
                     found.append(_demand(amount, held_s, report.passed_s))
@@ -113,7 +119,7 @@ class JobTable:
                 name = claimed if claimed in self._jobs else OTHERS
                 rates[name] = rates[name].plus(load, 1 / report.passed_s)
                 machines[name].add(report.client)
-                if report.client in holding:
+                if holding and not holding.isdisjoint(_limits_of(report, claimed)):
                     held.add(name)
         return tuple(
             JobStatus(name, job.uid, len(machines[name]), rates[name], job.total, name in held)

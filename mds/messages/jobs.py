@@ -20,7 +20,7 @@ _Amount = Annotated[float, Meta(ge=0, le=1e30)]
 
 
 class Load(Message, frozen=True, gc=False):
-    """``changes``: the calls that change names or attributes. ``waited_s``: the time of all calls together."""
+    """``changes``: the calls that cost an entry of the log. ``waited_s``: the time of all calls together."""
 
     calls: _Amount = 0
     changes: _Amount = 0

@@ -2,6 +2,8 @@
 
 import errno
 import os
+from collections.abc import AsyncIterator
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -10,10 +12,11 @@ import trio
 from shoalfs.base.limits import KIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
+from shoalfs.fs.base.gather import all_of
 from shoalfs.s3 import xml
 from shoalfs.s3.errors import Code, S3Error, of_file
 from shoalfs.s3.limits import XML_BYTES_MAX
-from shoalfs.s3.messages import XML, Body, Request, Response
+from shoalfs.s3.messages import XML, Body, ChangeMeter, Request, Response
 from shoalfs.s3.operations import conditions, headers, names, record
 from shoalfs.s3.operations.headers import TAGS_MAX
 from shoalfs.s3.operations.objects import NOWHERE, Objects
@@ -149,22 +152,32 @@ class Writes:
             except (S3Error, OSError) as error:
                 errors[index] = error if isinstance(error, S3Error) else of_file(error) or S3Error(Code.InternalError)
 
-        left = iter(enumerate(objects))
+        async def paced(meter: ChangeMeter) -> AsyncIterator[bytes]:
+            """A limit may stretch it over minutes. Spaces in the answer keep the client from giving up."""
+            yield xml.DECLARATION
+            for start in range(0, len(objects), _DELETES_AT_A_TIME):
+                for index in range(len(objects))[start : start + _DELETES_AT_A_TIME]:
+                    await meter.use(changes=index > 0)  # the request itself was one
+                    yield b" "
+                await all_of(removals[start : start + _DELETES_AT_A_TIME], _DELETES_AT_A_TIME)
+            yield result().removeprefix(xml.DECLARATION)
 
-        async def work() -> None:
-            for index, one in left:
-                await remove(index, one)
+        def result() -> bytes:
+            deleted = [_named(one) for index, one in enumerate(objects) if index not in errors]
+            refused = [
+                {**_named(objects[index]), "Code": error.code.name, "Message": str(error)}
+                for index, error in sorted(errors.items())
+            ]
+            content: dict[str, xml.Content] = {"Deleted": [] if is_quiet else deleted, "Error": refused}
+            return xml.document("DeleteResult", content)
 
-        async with trio.open_nursery() as nursery:
-            for _ in range(min(len(objects), _DELETES_AT_A_TIME)):
-                nursery.start_soon(work)
-        deleted = [_named(one) for index, one in enumerate(objects) if index not in errors]
-        refused = [
-            {**_named(objects[index]), "Code": error.code.name, "Message": str(error)}
-            for index, error in sorted(errors.items())
-        ]
-        content: dict[str, xml.Content] = {"Deleted": [] if is_quiet else deleted, "Error": refused}
-        return Response(200, XML, xml.document("DeleteResult", content))
+        removals = [partial(remove, *numbered) for numbered in enumerate(objects)]
+        if request.meter is not None:
+            if request.meter.limits_changes:
+                return Response(200, XML, paced(request.meter))
+            await request.meter.use(changes=max(0, len(objects) - 1))
+        await all_of(removals, _DELETES_AT_A_TIME)
+        return Response(200, XML, result())
 
     async def _remove(self, files: AsyncClient, bucket: str, asked: xml.ObjectToDelete) -> None:
         """Remove an object if there is one and the conditions hold. Raises S3Error, OSError."""

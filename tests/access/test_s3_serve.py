@@ -178,7 +178,7 @@ def test_access_key_is_a_job_and_can_be_limited(cluster):
             if row["job"] == name
         ]
 
-    cluster.run("limit", "set", name, "--bytes", "2MiB", *state)
+    cluster.run("limit", "set", name, "--bytes", "2MiB", "--changes", "20", *state)
     s3.create_bucket(Bucket="limited")
     wait_until(counts, "the gateway has reported, and so knows the limit")
     began_s = time.monotonic()
@@ -186,3 +186,8 @@ def test_access_key_is_a_job_and_can_be_limited(cluster):
     assert s3.get_object(Bucket="limited", Key="a")["Body"].read() == data
     assert time.monotonic() - began_s > 2
     wait_until(lambda: counts() == [[3, 2, len(data), len(data)]], "all is counted")
+    keys, began_s = [{"Key": key} for key in ("a", *map(str, range(29)))], time.monotonic()
+    assert s3.delete_objects(Bucket="limited", Delete={"Objects": keys})["Deleted"] == keys
+    assert time.monotonic() - began_s > 1
+    wait_until(lambda: counts()[0][:2] == [4, 32], "each removal is a change")
+    assert not s3.list_objects_v2(Bucket="limited")["KeyCount"]

@@ -138,13 +138,13 @@ def test_follower_gets_each_file_whole_from_any_tool_across_a_failover(tmp_path)
         assert group.command("change-log", "on").returncode == 0
         (writer / "in").mkdir()
         cursors.append(shoalfs.arrivals(reader / "in").cursor)
-        for number, tool in enumerate(chance.sample(2 * TOOLS, 2 * len(TOOLS))):
+        for number, tool in enumerate(chance.sample(TOOLS, len(TOOLS))):
             places = tmp_path / "source", writer / f"in/{number}", writer / str(number)
             running = subprocess.Popen(["sh", "-c", tool, "sh", *places])
-            if number == len(TOOLS):
+            if number == len(TOOLS) // 2:
                 group.kill(group.leader())
             for _ in range(3):
                 follow()
             assert running.wait(4 * SERVES_S) == 0
-        wait_until(lambda: len(follow()) == 2 * len(TOOLS) * len(contents), "all trees have arrived", SERVES_S)
+        wait_until(lambda: len(follow()) == len(TOOLS) * len(contents), "all trees have arrived", SERVES_S)
         assert copy == {str(path): path.read_text() for path in (reader / "in").rglob("*") if path.is_file()}

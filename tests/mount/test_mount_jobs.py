@@ -92,6 +92,7 @@ def test_counts_equal_the_load_of_mounts_and_a_python_client(teams, tops):
         last.communicate(timeout=60)  # the next test would wait for the session of a killed client
     row = row_of(teams, f"pod:{POD}")
     assert row["read_bytes"] < 2 * expected.pop("read_bytes"), "the kernel may drop some pages, and read them again"
+    assert row["changes"] <= expected.pop("changes") + 3, "a mount without a reserve yet commits each of its writes"
     assert {key: row[key] for key in expected} == expected
     assert row["calls"] >= 600
     assert row["waited_ms"] > 0
@@ -197,10 +198,97 @@ def test_capped_writer_loses_nothing(teams, tops, options, request):
         wait_held(teams, name)
         if options:
             operate(teams, "handover", point)
+
+            def is_busy():
+                mounts = json.loads(operate(teams, "top", "--json", "--interval", "500ms"))["mounts"]
+                return any(one["metadata_requests_per_s"] for one in mounts if one["client"].endswith(str(point)))
+
+            wait_until(is_busy, "`shoal top` shows the requests of the new process")
         operate(teams, "limit", "remove", name)
         (tops[1] / "f.stop").touch()
         count = int(writer.communicate(timeout=60)[0])
     assert (tops[1] / "f").read_bytes() == b"".join(bytes([n % 256]) * 500_000 for n in range(count))
+
+
+def counted(cluster, number, code, top, key, least):
+    """What a job's program has caused, once that is at least so much."""
+    with job(f"slurm/uid_0/job_{number}") as start:
+        program = start(f"{code}\nprint(flush=True); os.read(0, 1)", top)
+        assert program.stdout.readline() == b"\n"
+        wait_until(lambda: row_of(cluster, f"slurm:{number}").get(key, 0) >= least, f"{least} {key}")
+        program.communicate(timeout=60)
+    return row_of(cluster, f"slurm:{number}")[key]
+
+
+def test_each_commit_of_written_bytes_is_one_change(teams, tops):
+    (tops[0] / "log").write_bytes(b"x")
+    code = """for n in range(30):
+    with open(top + '/log', 'ab', 0) as log:
+        log.write(b'x')
+        if n % 2: os.fsync(log)"""
+    assert counted(teams, 10, code, tops[0], "changes", 30) == 30
+    shared = f"""logs = [open(one + '/log', 'ab', 0) for one in (top, {str(tops[1])!r})]
+for log in 50 * logs: log.write(b'x')"""
+    assert counted(teams, 11, shared, tops[0], "changes", 30) <= 100
+
+
+def test_mapped_pages_count_for_their_job(teams, tops):
+    """Loaded ahead by the mount's helper, or written back by the kernel."""
+    for name, size_mib in (("model", 80), ("out", 4)):
+        (tops[1] / name).touch()
+        os.truncate(tops[1] / name, size_mib * MIB)
+    code = """import mmap
+model = mmap.mmap(os.open(top + '/model', os.O_RDONLY), 0, prot=mmap.PROT_READ)
+for n in range(80): model[n * 37 % 80 << 20]; time.sleep(0.02)
+model[:]
+out = mmap.mmap(os.open(top + '/out', os.O_RDWR), 0); out[:] = b'x' * len(out); out.flush()"""
+    counted(teams, 12, code, tops[0], "written_bytes", 4 * MIB)
+    assert row_of(teams, "slurm:12")["read_bytes"] >= 84 * MIB
+
+
+def test_prefetched_files_count_once(teams, tops):
+    for name, size_bytes in (("small", 50_000), ("large", 2 * MIB), ("unread", 1_000)):
+        (tops[0] / name).write_bytes(bytes(size_bytes))
+    code = """import atexit, shoalfs; fs = shoalfs.connect(top); atexit.register(fs.close)
+fs.prefetch(['/small', '/large', '/unread']); fs.read_many(['/small', '/large'])"""
+    assert counted(teams, 13, code, tops[0], "read_bytes", 2 * MIB + 51_000) == 2 * MIB + 51_000
+
+
+def test_limit_of_a_user_holds_for_all_jobs_together_despite_signals(teams, tops):
+    tops[0].chmod(0o777)
+    operate(teams, "limit", "set", "all:41001", "--changes", "4/s")
+    code = """import signal; os.setuid(41001)
+signal.signal(signal.SIGALRM, lambda *_: None); signal.setitimer(signal.ITIMER_REAL, 0.01, 0.01)
+with open(f'{top}/{os.getpid()}', 'ab', 0) as log:
+    for n in range(10**5): log.write(b'x'); os.fsync(log); time.sleep(0.01)"""
+
+    def synced():
+        return sum(path.stat().st_size for path in tops[0].iterdir())
+
+    with job("slurm/uid_41001/job_14") as first, job("slurm/uid_41001/job_15") as second:
+        tasks = first(code, tops[0]), second(code, tops[0])
+        wait_held(teams, "slurm:14")
+        wait_held(teams, "slurm:15")
+        began_s, before = time.monotonic(), synced()
+        wait_until(lambda: synced() >= before + 12, "they go on")
+        assert synced() - before <= 4 * (time.monotonic() - began_s) + 6
+        assert [task.poll() for task in tasks] == [None, None]
+
+
+def test_capped_reader_holds_up_no_other_job_in_its_file(teams, tops):
+    (tops[1] / "f").touch()
+    os.truncate(tops[1] / "f", 1 << 40)
+    operate(teams, "limit", "set", "slurm:16", "--bytes", "1M/s")
+    with job("slurm/uid_0/job_16") as start:
+        code = "f = open(top + '/f', 'rb', 0)\nwhile f.tell() < 160 << 20:\n"
+        start(code + "    f.read(1 << 18); os.path.exists(top + '/go') or time.sleep(0.05)", tops[0])
+        wait_held(teams, "slurm:16")
+        (tops[0] / "go").touch()
+        began_s = time.monotonic()
+        with open(tops[0] / "f", "rb", buffering=0) as file:
+            for _ in range(160):
+                file.read(MIB)
+        assert time.monotonic() - began_s < 30, "at the pace of the cap it needs minutes"
 
 
 @pytest.mark.parametrize("words", ["set slurm:9", "set alice --changes 1", "set user:0 --bytes 5", "remove slurm:9"])

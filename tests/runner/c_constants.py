@@ -38,6 +38,7 @@ SHARED = {
     "fs.base.fetch_ioctl": "FETCH_IOCTL=_FETCH",
     "fs.base.memory": "FETCHES_MAX",
     "fs.engine.interface": "COUNTER=COUNTERS",
+    "fs.fuse.page_helper": "FOR_THREAD_IOCTL",
     "fs.meta.open_handles": "OPENED_NATIVELY",
     "fs.native.interface": "PART=Part OUTSIDERS_MAX",
     "fs.native.miss_interface": "READER_LINKS_MAX UNOPENED_MAX",

@@ -97,6 +97,9 @@
 #define COUNTER_BYTES_READ_IN_PLACE 8
 #define COUNTER_COUNT 9
 
+/* fs/fuse/page_helper.py */
+#define FOR_THREAD_IOCTL 54530
+
 /* fs/meta/open_handles.py */
 #define OPENED_NATIVELY 0x8000000000000000u
 

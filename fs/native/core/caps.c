@@ -3,16 +3,17 @@
 #include <sys/timerfd.h>
 
 #include "core/askers.h"
+#include "core/bucket.h"
 #include "core/load.h"
 #include "core/reply.h"
 #include "core/session.h"
+#include "core/users.h"
 
-#define TICK_S 0.004
 #define AT_ONCE_S 1e-9
 #define CREDIT_S 1.0
-#define DEBT_S 10.0 /* what passes beyond this is not paid for later */
-#define EXPECTED_S 0.05
 #define UNKNOWN_S 0.02 /* for how long a new thread waits for its cgroup to be read */
+#define IN_USE_S 3.0 /* after a request: a program that waits for a lock, or reads cached pages, sends none */
+#define THREADS_LISTED_MAX 256
 #define HELD_S_MAX 20.0 /* Linux may be set to end the mount, or to panic, when a request takes minutes */
 #define HELD_BYTES_MAX (128u << 20)
 #define HELD_READS_MAX 512 /* at 576 the kernel ends the readahead of all programs: see fs/fuse/raw_handlers.py */
@@ -20,7 +21,7 @@
 struct charge {
     struct caller *caller;
     struct cost cost;
-    double credit_s;
+    bool awaits_change; /* it waits for room for the next change of its thread */
     bool must_pass;
 };
 
@@ -58,114 +59,123 @@ static bool is_spared(const struct load *load, uint64_t node)
     return load->spared_beyond > 0;
 }
 
-static bool has_room(struct bucket *bucket, const struct charge *charge, double now_s)
-{
-    if (now_s > bucket->expected_s)
-        bucket->expected = 0;
-    if (now_s > bucket->filled_s) {
-        bucket->balance += (now_s - bucket->filled_s) * bucket->rate;
-        bucket->balance = Py_MIN(bucket->balance, bucket->rate * BURST_MS / 1000);
-        bucket->filled_s = now_s;
-    }
-    if (bucket->rate <= 0 ||
-        bucket->balance >= (charge->cost.amount ? -charge->credit_s * bucket->rate : bucket->expected))
-        return true;
-    /* It holds this request until the next look. */
-    bucket->held_s += Py_MAX(0, now_s + TICK_S - Py_MAX(now_s, bucket->noted_s));
-    bucket->noted_s = Py_MAX(bucket->noted_s, now_s + TICK_S);
-    return false;
-}
-
-/* Threads that wait between changes go on one by one. Together they would use up the credit. */
-static void pay(struct bucket *bucket, uint32_t amount, double now_s)
-{
-    if (now_s > bucket->expected_s) {
-        bucket->expected = 0;
-        bucket->expected_s = now_s + EXPECTED_S;
-    }
-    bucket->expected = amount ? Py_MAX(0, bucket->expected - 1) : bucket->expected + 1;
-    if (bucket->rate > 0 && bucket->balance > -DEBT_S * bucket->rate)
-        bucket->balance -= amount;
-}
-
-/* True: it has paid, and goes on. */
-static bool passes(struct load *load, const struct charge *charge, uint64_t node, double now_s)
-{
-    const struct group *group = charge->caller->group;
-    struct bucket *of_mount = &load->caps[0][charge->cost.resource];
-    struct bucket *of_job = group && group->cap ? &load->caps[group->cap][charge->cost.resource] : NULL;
-    bool is_unknown = !group && load->cap_count > 1 && now_s - charge->caller->asked_s < UNKNOWN_S;
-    bool fits = (!of_job || has_room(of_job, charge, now_s)) && has_room(of_mount, charge, now_s);
-
-    if ((is_unknown || !fits) && !charge->must_pass && !is_spared(load, node))
-        return false;
-    pay(of_mount, charge->cost.amount, now_s);
-    if (of_job)
-        pay(of_job, charge->cost.amount, now_s);
-    return true;
-}
-
-/* A recall may wait for mapped pages that are written back, and the predecessor may have begun what is sent again. */
-static bool must_pass(const struct load *load, const struct request *request)
-{
-    struct fuse_write_in writing;
-
-    if (request->header.unique & UNIQUE_RESENT || load->held_bytes > HELD_BYTES_MAX)
-        return true;
-    if (request->header.opcode == FUSE_WRITE && request_argument(request, &writing, sizeof writing))
-        return writing.write_flags & FUSE_WRITE_CACHE;
-    return request->header.opcode == FUSE_READ && load->held_reads >= HELD_READS_MAX;
-}
-
 static bool changes_name(uint32_t opcode)
 {
     return opcode == FUSE_MKDIR || opcode == FUSE_MKNOD || opcode == FUSE_SYMLINK || opcode == FUSE_LINK ||
            opcode == FUSE_UNLINK || opcode == FUSE_RMDIR || opcode == FUSE_RENAME || opcode == FUSE_RENAME2;
 }
 
+static bool locks_directory(uint32_t opcode)
+{
+    return opcode == FUSE_CREATE || changes_name(opcode);
+}
+
+static bool is_capped(const struct group *group)
+{
+    return group && (group->caps[0] || group->caps[1]);
+}
+
+/* Whether a job without caps may be waiting for a lock that this request has. A thread of the same user that has ended
+ * before its cgroup was read is more likely of the capped job. */
+static bool is_in_the_way(struct load *load, const struct group *own, const struct fuse_in_header *header, double now_s)
+{
+    struct user *set = users_of(load, locks_directory(header->opcode) ? USES_INODE : USES_BYTES, header->nodeid);
+
+    if (header->opcode == FUSE_FLUSH || header->opcode == FUSE_GETATTR)
+        return false;
+    for (struct user *one = set; one < set + LOAD_WAYS; one++) {
+        const struct group *other =
+            one->node == header->nodeid && now_s - one->at_s < IN_USE_S ? user_group(one) : NULL;
+
+        if (other && !is_capped(other) && (other->uid != own->uid || (other->cgroup && *other->cgroup)))
+            return true;
+    }
+    return false;
+}
+
+static bool concerns(const struct charge *charge, size_t resource)
+{
+    return charge->cost.amounts[resource] || (resource == OF_CHANGES && charge->awaits_change);
+}
+
+/* True: it has paid, and goes on. */
+static bool passes(struct load *load, const struct charge *charge, const struct fuse_in_header *header, double now_s)
+{
+    const struct caller *caller = charge->caller;
+    bool has_directory = locks_directory(header->opcode);
+    bool yields = is_capped(caller->group) && is_in_the_way(load, caller->group, header, now_s);
+    bool fits = caller->group || load->cap_count <= 1 || now_s - caller->asked_s >= UNKNOWN_S;
+    struct bucket *caps[GROUP_CAPS + 1]; /* the mount's is the last */
+    size_t count = 0;
+
+    for (size_t i = 0; caller->group && i < GROUP_CAPS; i++)
+        if (caller->group->caps[i] && (!yields || has_directory))
+            caps[count++] = load->caps[caller->group->caps[i]];
+    caps[count++] = load->caps[0];
+    for (size_t i = yields ? count - 1 : 0; i < count; i++)
+        for (size_t of = 0; fits && of < RESOURCES; of++)
+            if (concerns(charge, of))
+                fits = bucket_has_room(&caps[i][of], charge->cost.amounts[of], has_directory ? CREDIT_S : 0, now_s);
+    if (!fits && !charge->must_pass && !caller->is_ending && !is_spared(load, header->nodeid))
+        return false;
+    for (size_t i = 0; i < count; i++)
+        for (size_t of = 0; of < RESOURCES; of++)
+            if (concerns(charge, of))
+                bucket_pay(&caps[i][of], charge->cost.amounts[of], now_s);
+    return true;
+}
+
+/* A recall may wait for mapped pages that are written back, and the predecessor may have begun what is sent again. */
+static bool must_pass(const struct load *load, const struct request *request)
+{
+    if (request->header.unique & UNIQUE_RESENT || load->held_bytes > HELD_BYTES_MAX || request_writes_back(request))
+        return true;
+    return request->header.opcode == FUSE_READ && load->held_reads >= HELD_READS_MAX;
+}
+
 /* Whether the thread waits here for its job's changes (caps.h). It may have locked a directory that it asks about for
  * the second time. Call it once for each request. */
-static bool is_between_changes(struct load *load, struct caller *caller, const struct fuse_in_header *header)
+static bool is_between_changes(struct load *load, struct caller *caller, const struct fuse_in_header *header,
+                               struct cost cost)
 {
     uint64_t *changed = &load->changed[header->nodeid % CHANGED_MAX];
     bool walks_changed = *changed == header->nodeid && caller->node != header->nodeid;
-    bool is_between = header->opcode == FUSE_GETATTR ? caller->has_changed_name || walks_changed
-                                                     : header->opcode == FUSE_FLUSH && caller->has_created;
+    bool is_between = header->opcode == FUSE_GETATTR ? caller->has_changed_name || walks_changed : cost.closes_new_file;
 
     is_between &= !caller->has_waited;
     caller->has_waited |= is_between;
-    caller->has_waited &= header->opcode != FUSE_CREATE && !changes_name(header->opcode);
-    if (header->opcode == FUSE_CREATE || header->opcode == FUSE_FLUSH)
-        caller->has_created = header->opcode == FUSE_CREATE;
+    caller->has_waited &= !locks_directory(header->opcode);
     caller->has_changed_name = changes_name(header->opcode);
     caller->node = header->nodeid;
-    if (caller->has_changed_name && ((caller->group && caller->group->cap) || load->caps[0][OF_CHANGES].rate > 0))
+    if (caller->has_changed_name && (is_capped(caller->group) || load->caps[0][OF_CHANGES].rate > 0))
         *changed = header->nodeid;
     return is_between;
 }
 
-/* Another job uses the inode, so the requests that have its locks get all the credit that can be repaid. */
-static void make_way(struct load *load, const struct group *other, uint64_t node)
+static void note_use(struct load *load, const struct request *request, struct caller *caller)
 {
-    struct held *held;
+    uint32_t opcode = request->header.opcode;
 
-    TAILQ_FOREACH (held, &load->held, link)
-        if (held->header.nodeid == node && held->charge.caller->group && held->charge.caller->group->cap != other->cap)
-            held->charge.credit_s = DEBT_S;
+    user_note(load, USES_INODE, request->header.nodeid, caller, request->now_s);
+    if (opcode == FUSE_OPEN || opcode == FUSE_READ || opcode == FUSE_WRITE || opcode == FUSE_FLUSH)
+        user_note(load, USES_BYTES, request->header.nodeid, caller, opcode == FUSE_FLUSH ? 0 : request->now_s);
 }
 
 /* False: it goes on, also if there is no memory to keep it. */
 static bool hold(struct load *load, const struct request *request, struct caller *caller, struct cost cost)
 {
     uint32_t opcode = request->header.opcode;
-    bool locks_directory = opcode == FUSE_CREATE || changes_name(opcode);
-    struct charge charge = {caller, cost, locks_directory ? CREDIT_S : 0, must_pass(load, request)};
-    bool is_owing = is_between_changes(load, caller, &request->header);
+    bool is_between = is_between_changes(load, caller, &request->header, cost);
+    struct charge charge = {caller, cost, is_between, must_pass(load, request)};
     struct held *held;
 
-    if (caller->group && caller->thread)
-        make_way(load, caller->group, request->header.nodeid);
-    if ((!cost.amount && !is_owing) || passes(load, &charge, request->header.nodeid, request->now_s))
+    if (!is_capped(caller->group) && !request_writes_back(request))
+        note_use(load, request, caller);
+    if (opcode == FUSE_FSYNC) /* msync(2) waits here for its pages, which could not */
+        charge.cost.amounts[OF_BYTES] = 1;
+    if (!concerns(&charge, OF_BYTES) && !concerns(&charge, OF_CHANGES))
+        return false;
+    if (passes(load, &charge, &request->header, request->now_s))
         return false;
     held = malloc(sizeof *held + request->size);
     if (!held)
@@ -181,8 +191,8 @@ static bool hold(struct load *load, const struct request *request, struct caller
     return true;
 }
 
-/* A signal ends the wait, or the program could not be killed. Its job pays later. False: no such request is here. */
-static bool interrupt(struct load *load, const struct request *request)
+/* Whether it is an INTERRUPT of a request that waits here, which no handler knows. */
+static bool interrupts_held(struct load *load, const struct request *request)
 {
     struct fuse_interrupt_in asked;
     struct held *held;
@@ -190,24 +200,22 @@ static bool interrupt(struct load *load, const struct request *request)
     if (request->header.opcode != FUSE_INTERRUPT || !request_argument(request, &asked, sizeof asked))
         return false;
     TAILQ_FOREACH (held, &load->held, link)
-        if (held->header.unique == asked.unique) {
-            held->charge.must_pass = true;
+        if (held->header.unique == asked.unique)
             return true;
-        }
     return false;
 }
 
 bool caps_admit(struct session *session, const struct request *request)
 {
     struct load *load = &session->device.load;
-    struct cost cost = cost_of(request);
+    struct cost cost = {0};
     struct caller *caller;
     bool is_kept;
 
     if (!load->is_on)
         return true;
     mutex_lock(&load->lock);
-    caller = load_request(load, request, cost);
+    caller = load_request(load, request, &cost);
     if (!load->cap_count) {
         mutex_unlock(&load->lock);
         return true;
@@ -218,7 +226,7 @@ bool caps_admit(struct session *session, const struct request *request)
     if (request->kind->is_waited_for)
         asker_heard(&session->askers, request->header.pid);
     mutex_lock(&load->lock);
-    is_kept = caller ? hold(load, request, caller, cost) : interrupt(load, request);
+    is_kept = caller ? hold(load, request, caller, cost) : interrupts_held(load, request);
     mutex_unlock(&load->lock);
     return !is_kept;
 }
@@ -231,7 +239,7 @@ static struct held *next_held(struct load *load, bool takes_any)
     mutex_lock(&load->lock);
     TAILQ_FOREACH (held, &load->held, link) {
         held->charge.must_pass |= takes_any || now_s > held->until_s;
-        if (passes(load, &held->charge, held->header.nodeid, now_s))
+        if (passes(load, &held->charge, &held->header, now_s))
             break;
     }
     if (held) {
@@ -298,14 +306,44 @@ static PyObject *set_cap(PyObject *module, PyObject *args)
 static PyObject *cap_group(PyObject *module, PyObject *args)
 {
     struct load *load = &session_of(module)->device.load;
-    unsigned group, number;
+    unsigned group, caps[GROUP_CAPS];
 
-    if (!PyArg_ParseTuple(args, "II", &group, &number))
+    if (!PyArg_ParseTuple(args, "III", &group, &caps[0], &caps[1]))
         return NULL;
-    if (group >= LOAD_GROUPS || number > LIMITS_MAX)
-        return PyErr_Format(PyExc_ValueError, "there is no group %u, or no cap %u", group, number);
+    if (group >= LOAD_GROUPS || caps[0] > LIMITS_MAX || caps[1] > LIMITS_MAX)
+        return PyErr_Format(PyExc_ValueError, "there is no group %u, or no cap %u or %u", group, caps[0], caps[1]);
     mutex_lock(&load->lock);
-    load->groups[group].cap = number;
+    memcpy(load->groups[group].caps, caps, sizeof caps);
+    mutex_unlock(&load->lock);
+    Py_RETURN_NONE;
+}
+
+static PyObject *held_threads(PyObject *module, PyObject *Py_UNUSED(args))
+{
+    struct load *load = &session_of(module)->device.load;
+    uint32_t threads[THREADS_LISTED_MAX];
+    struct held *held;
+    size_t count = 0;
+
+    mutex_lock(&load->lock);
+    TAILQ_FOREACH (held, &load->held, link)
+        if (count < THREADS_LISTED_MAX && (!count || threads[count - 1] != held->charge.caller->thread))
+            threads[count++] = held->charge.caller->thread;
+    mutex_unlock(&load->lock);
+    return PyBytes_FromStringAndSize((const char *)threads, (Py_ssize_t)(count * sizeof *threads));
+}
+
+static PyObject *release_thread(PyObject *module, PyObject *args)
+{
+    struct load *load = &session_of(module)->device.load;
+    struct held *held;
+    unsigned thread;
+
+    if (!PyArg_ParseTuple(args, "I", &thread))
+        return NULL;
+    mutex_lock(&load->lock);
+    TAILQ_FOREACH (held, &load->held, link)
+        held->charge.caller->is_ending |= held->charge.caller->thread == thread;
     mutex_unlock(&load->lock);
     Py_RETURN_NONE;
 }
@@ -335,6 +373,8 @@ static PyObject *spare(PyObject *module, PyObject *args)
 PyMethodDef caps_methods[] = {
     {"set_cap", set_cap, METH_VARARGS, NULL},
     {"cap_group", cap_group, METH_VARARGS, NULL},
+    {"held_threads", held_threads, METH_NOARGS, NULL},
+    {"release_thread", release_thread, METH_VARARGS, NULL},
     {"spare", spare, METH_VARARGS, NULL},
     {0},
 };

@@ -8,7 +8,10 @@
  *   a CREATE at its close, and otherwise in its next path walk. That sends a GETATTR before it locks the directory,
  *   because the change has made the kernel drop the directory's attributes (fuse_dir_changed, fuse_permission).
  * - A READ or WRITE has those of its pages. It passes while the mount drops pages of that file, as for a recall.
- * - Any request passes on credit once another job uses its inode.
+ * - No request with such a lock waits for its job's caps while a job without caps uses the inode. On a file it is not
+ *   paid for either, because the debt would hold up that job's next use.
+ *
+ * A signal does not end the wait. Python finds the threads that are being killed, as in fs/fuse/abandoned_calls.py.
  */
 #pragma once
 

@@ -1,4 +1,4 @@
-/* The part of `struct session` for load.h and caps.h. It has only types. */
+/* The part of `struct session` for load.h, users.h and caps.h. It has only types. */
 #pragma once
 
 #include <stdbool.h>
@@ -14,6 +14,9 @@
 #define UNREAD_MAX 1024
 #define SPARED_MAX 64
 #define CHANGED_MAX 251
+#define USER_SETS 509
+#define WRITTEN_MAX 1021
+#define GROUP_CAPS 2 /* that of its job, and that of all jobs of its user */
 
 struct counts { /* as Load in mds/messages/jobs.py */
     unsigned long long calls, changes, read_bytes, written_bytes;
@@ -25,7 +28,8 @@ struct group {
     char *cgroup; /* owned: the text of /proc/PID/cgroup, or "" if that is unknown; NULL: the record is free */
     uint64_t hash;
     uint32_t uid;
-    unsigned cap; /* of its job; 0: none */
+    unsigned caps[GROUP_CAPS]; /* 0: none */
+    bool may_map; /* it has opened a file so that it can store into its pages */
     double used_s;
     struct counts counts;
 };
@@ -34,11 +38,36 @@ struct caller {
     uint32_t thread, uid;
     struct group *group; /* NULL: its cgroup has not been read yet */
     double used_s, asked_s; /* of its last request, 0 in a free record; when its cgroup was last asked for */
-    bool has_created; /* since its last FLUSH */
+    uint32_t served; /* the thread for which it reads ahead; 0: none */
+    bool is_ending; /* it is being killed */
+    bool may_map; /* for its group, while it has none */
+    bool has_created; /* or has truncated a file by opening it, since its last FLUSH */
     bool has_changed_name; /* by its last request */
     uint64_t node; /* of that request */
     bool has_waited; /* for room, since its last change of a name */
     struct counts counts; /* while it has no group */
+};
+
+enum use {
+    USES_INODE, /* any request */
+    USES_BYTES, /* it has opened, read or written the file, and not closed it */
+    MAY_MAP, /* likewise with O_RDWR; a mapping outlives the close */
+    USES
+};
+
+struct user {
+    uint64_t node;
+    double at_s; /* 0: the record is free */
+    struct group *group; /* NULL: that of ``caller``, as long as that is of ``thread`` */
+    struct caller *caller;
+    uint32_t thread;
+};
+
+/* A file with a write whose commit is not paid for. */
+struct written {
+    uint64_t node;
+    const struct caller *writer;
+    bool is_committed; /* within its call */
 };
 
 struct begun {
@@ -66,6 +95,9 @@ struct load {
     struct caller callers[LOAD_SETS][LOAD_WAYS];
     struct begun begun[LOAD_SETS][LOAD_WAYS];
     struct group groups[LOAD_GROUPS];
+    struct caller mappers[LOAD_GROUPS]; /* stand for each group when the kernel writes its pages back */
+    struct user users[USES][USER_SETS][LOAD_WAYS];
+    struct written written[WRITTEN_MAX];
     struct caller *unread[UNREAD_MAX]; /* a stack: the newest thread is the most likely to be still there */
     unsigned unread_count;
     pthread_cond_t has_unread;

@@ -104,6 +104,15 @@ static inline bool write_is_plain(const struct fuse_write_in *asked)
     return !(asked->write_flags & FUSE_WRITE_CACHE) && !(asked->flags & (O_APPEND | O_DSYNC));
 }
 
+/* Whether it is a WRITE of mapped pages. */
+static inline bool request_writes_back(const struct request *request)
+{
+    struct fuse_write_in asked;
+
+    return request->header.opcode == FUSE_WRITE && request_argument(request, &asked, sizeof asked) &&
+           asked.write_flags & FUSE_WRITE_CACHE;
+}
+
 /* Both return true, as a handler does that has answered. */
 static inline bool reply_with(struct request *request, const void *bytes, size_t size)
 {

@@ -55,17 +55,23 @@ def check_caps(shim, session: Session) -> None:
     passes(send(READ, transfer()))
     passes(send(CREATE, bytes(16) + b"name\0"))
     close, read, write = hold(FLUSH, close_body(1)), hold(READ, transfer(), 8), hold(WRITE, transfer() + bytes(4_096))
-    passes(send(FLUSH, close_body(2)))  # of a file that the thread has not created
+    passes(send(FLUSH, close_body(2), 9))  # of a file that the thread has neither created nor written
     passes(send(WRITE, transfer(flags=1) + bytes(4_096)))  # of a mapped page
     shim.spare(8, True)
     passes(read)
     shim.spare(8, False)
     read = hold(READ, transfer(), 8)
     send(INTERRUPT, struct.pack("=Q", HEADER.unpack_from(write)[2]))
-    passes(write)
+    assert shim.serve(64) == 0
     mkdir = hold(MKDIR, bytes(8) + b"name\0")
     assert all(shim.set_cap(0, 1e-3, 0))
     passes(close)
     passes(mkdir)
+    session.kernel.send(killed := request(READ, next(uniques), transfer(), 8, NO_THREAD))
+    assert shim.serve(64) == 0
+    assert set(memoryview(shim.held_threads()).cast("I")) == {0, NO_THREAD}
+    shim.release_thread(NO_THREAD)
+    passes(killed)
     shim.detach()
+    assert session.answer() == (HEADER.unpack_from(write)[2], errno.EIO, b"")
     assert session.answer() == (HEADER.unpack_from(read)[2], errno.EIO, b"")

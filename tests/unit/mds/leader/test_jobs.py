@@ -12,7 +12,9 @@ from shoalfs.base.errors import BadMessage
 from shoalfs.base.job_names import OTHERS, job_of
 from shoalfs.fs.vfs.meters import Meters
 from shoalfs.mds.leader.job_table import KEPT_S, JobTable
-from shoalfs.mds.messages.jobs import JOBS_MAX, LIMITS_MAX, Limit, Load, ReportLoad
+from shoalfs.mds.messages.grants import IdRange
+from shoalfs.mds.messages.jobs import JOBS_MAX, LIMITS_MAX, Limit, Load, ReportLoad, Shares
+from shoalfs.mds.model.access import job_users
 from shoalfs.mds.ops.quota.set_limit import load_limits
 
 POD = "0a1b2c3d-1111-4222-8333-444455556666"
@@ -64,7 +66,7 @@ def test_labels_are_bounded_and_plain():
     assert table.jobs(10)[-1].name == "user:7", "it takes the place of an idle one"
 
 
-@pytest.mark.parametrize("name", ["slurm:1", "client:host"])
+@pytest.mark.parametrize("name", ["slurm:1", "all:0", "client:host"])
 @pytest.mark.parametrize("clients", [[(1, 0.002)], [(1, 0.002), (8, 0.002), (1, 0.2)], [(2, 0.02)] * 20])
 def test_clients_together_keep_to_a_limit(name, clients):
     """Each client has a number of tasks, and the time of a call."""
@@ -120,3 +122,14 @@ def test_limits_are_merged_checked_and_bounded():
         fs.do(Limit(f"user:{number}", 0, 1), session=0)
     with pytest.raises(BadMessage, match="limits already"):
         fs.do(Limit("slurm:1", 0, 1), session=0)
+
+
+def test_mapped_users_are_shown_and_limited_by_their_stored_ids():
+    ranges, table, load = (IdRange(1_000, 1_999, 51_000),), JobTable(), Load(changes=1)
+    jobs = {"user:1000": (1_000, load), "slurm:1000": (1_001, load), "user:0": (0, load)}
+    table.add(job_users.stored_report(ranges, ReportLoad(1, 0, "client:a", 1, jobs, {"all:1001": (0, 1)})), 0)
+    shown = {one.name: (one.uid, one.is_held_back) for one in table.jobs(0)}
+    assert shown == {"user:51000": (51_000, False), "slurm:1000": (51_001, True), "user:0": (0, False)}
+    rates = {name: (0, rate) for rate, name in enumerate(["all:51001", "user:1000", "user:0", "slurm:51000"])}
+    local = job_users.shown_shares(ranges, Shares(rates, 1)).rates
+    assert local == {"all:1001": (0, 0), "user:0": (0, 2), "slurm:51000": (0, 3)}
