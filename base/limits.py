@@ -126,6 +126,7 @@ RANGES_PER_SESSION_MAX: Final = (
     4_096  # write leases on byte ranges, of all files; beyond, a mount commits and begins again
 )
 RANGE_AHEAD_BYTES_MAX: Final = 64 * MIB  # that such a lease reaches beyond the write which has requested it
+STEP_LINKS_MAX: Final = 64  # names that steps may give a file; a full metadata store still takes them
 RECALLED_ENTRIES_MAX: Final = 128  # listing so many again costs another mount about as much as one recall
 RANGE_REPEATS_MAX: Final = 256  # further ranges at a constant stride that one request gets
 NEW_FILE_MS: Final = 1_000  # a new file that is still open is committed after this time

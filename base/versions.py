@@ -49,6 +49,7 @@ NEW_READERS: Final = Feature("new-readers", 14)
 USER_LIMITS: Final = Feature("user-limits", 14)
 PACKED_MERGES: Final = Feature("packed-merges", 14)
 COPY_BATCHES: Final = Feature("copy-batches", 14)  # of a connection alone
+TREE_STEPS: Final = Feature("tree-steps", 14)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -74,6 +75,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     NEW_READERS,
     USER_LIMITS,
     PACKED_MERGES,
+    TREE_STEPS,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

@@ -70,7 +70,7 @@ class DirectoryLeases:
         self.takes_steps = takes_steps  # other changes of names than creates may return before their commit
         self.is_eager = is_eager
         self._records = core.records
-        self._on_page = on_page
+        self.on_page = on_page
         self._cache = core.cache
         self._metadata = core.metadata
         self._releases = core.releases
@@ -303,7 +303,7 @@ class DirectoryLeases:
                 cache.learn_all(asking, directory)
             return
         async for page in self._metadata.list_all(m.MOUNT_CREDENTIALS, directory, LEASED_ENTRIES_MAX):
-            self._on_page(directory, page.entries)
+            self.on_page(directory, page.entries)
         for name in sorted((cache.names_in(directory) or ()) - cache.names(directory).keys()):
             await self._metadata.lookup(m.MOUNT_CREDENTIALS, directory, name)
 

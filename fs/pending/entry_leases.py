@@ -3,8 +3,9 @@
 A step changes the inode behind a name, too, and other mounts may have cached it. So a mount that is busy changing names
 or attributes requests the write leases that one call needs, together with those of as many other entries of the
 directory as it is likely to use. It gets those that no other mount caches; an eager mount first has the small ones
-among them recalled, all at once. While `rm -r` runs, those of the directories that are listed ahead of it are requested
-in the background. Each lease is released _HELD_S later, or as soon as it is out of use then.
+among them recalled, all at once, if it has the directory. In a sweep (`fs/pending/sweeps.py`) it has all recalled.
+While `rm -r` runs, those of the directories that are listed ahead of it are requested in the background. Each lease is
+released _HELD_S later, or as soon as it is out of use then.
 
 An eager mount also keeps the lease of a file at its close: programs go on to rename it, remove it or open it again. It
 releases the leases of all that it has made or closed as soon as another mount wants anything of it.
@@ -20,11 +21,12 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import LEASES_PER_SESSION_MAX, RECALLED_ENTRIES_MAX
+from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.removed_trees import RemovedTrees
+from shoalfs.fs.pending.sweeps import UNUSED_MAX, Sweeps
 from shoalfs.mds import messages as m
 from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal, sleep
@@ -57,6 +59,9 @@ class EntryLeases:
         self._own: set[InodeId] = set()  # those of them that were made or closed here
         self._work = Signal()
         self._trees = RemovedTrees()
+        self._sweeps = Sweeps()
+        self._listed: InodeId | None = None  # the directory in which the sweep is
+        self._next_page: m.ReadDir | None = None  # of that
         self._has_ahead = Signal()
         self._coming: frozenset[InodeId] = frozenset()  # the entries that are being requested ahead
         self._came = Signal()
@@ -112,6 +117,51 @@ class EntryLeases:
             await self._came.wait()
             if not (needed := set(needed) - self._cache.writes):
                 return
+        if not self._directories.is_eager or directory in self._cache.shared.claimable:
+            await self._ask(needed, directory)
+        elif self._sweeps.is_on(self._queue.steps_made, now()):
+            await self._sweep(needed, directory)
+        else:
+            self._listed = None
+            await self._ask(needed, directory)
+            self._sweeps.refused(set(needed) - self._cache.writes)
+
+    async def _sweep(self, needed: Collection[InodeId], directory: InodeId) -> None:
+        count = max(self._count(), UNUSED_MAX) - len(needed)  # steps that set attributes do not count for the rate
+        if not self._cache.is_complete(directory):
+            await self._list_on(directory, count)
+        if self.has_room and not self._in_use(needed):
+            self._closed.update(self._until_s.keys() - self._cache.writes)
+            self._closed.difference_update(needed)
+            self._keep(needed)
+            wanted = self._worth(chain(self._entries_from(needed, directory), self._entries_ahead()), count)
+            self._sweeps.recalled(len(needed) + len(wanted))
+            await self._request(needed, wanted, recalls=True, is_sweep=True)
+
+    async def _list_on(self, directory: InodeId, count: int) -> None:
+        """Cache the next entries of a directory. The program may have listed only their names."""
+        first = m.ReadDir(m.MOUNT_CREDENTIALS, directory, 0, READDIR_ENTRIES_MAX)
+        request = self._next_page if directory == self._listed else first
+        try:
+            while request is not None and count > 0:
+                page = await self._metadata.readdir(request)
+                self._directories.on_page(directory, page.entries)
+                request, count = (
+                    None if page.eof or not page.entries else request.after(page),
+                    count - len(page.entries),
+                )
+        except ShoalError as error:
+            log.debug("directory %d is not listed for its leases: %s", directory, error)
+            request = None
+        self._listed, self._next_page = directory, request
+
+    def _entries_from(self, needed: Collection[InodeId], directory: InodeId) -> Iterable[InodeId | None]:
+        """Programs go by the order of the listing, so the entries before the needed one come last."""
+        inos = list(self._cache.names(directory).values())
+        start = next((inos.index(ino) for ino in needed if ino != directory and ino in inos), 0)
+        return chain(islice(inos, start, None), islice(inos, start))
+
+    async def _ask(self, needed: Collection[InodeId], directory: InodeId) -> None:
         known = self._cache.inode(directory) if directory in needed else None
         is_small = (
             known is not None
@@ -125,7 +175,7 @@ class EntryLeases:
         if count <= 0 or not self.has_room or (self._until_s.keys() & needed) - self._closed or self._in_use(needed):
             return
         self._keep(needed)
-        likely = chain(self._cache.names(directory).values(), again, self._entries_ahead())
+        likely = chain(self._entries_from(needed, directory), again, self._entries_ahead())
         await self._request(needed, self._worth(likely, count), recalls=recalls)
 
     async def ask_free(self, directory: InodeId) -> None:
@@ -145,7 +195,7 @@ class EntryLeases:
         return tuple([ino for ino in some if ino not in busy])
 
     async def _request(
-        self, needed: Collection[InodeId], wanted: tuple[InodeId, ...], *, recalls: bool = False
+        self, needed: Collection[InodeId], wanted: tuple[InodeId, ...], *, recalls: bool = False, is_sweep: bool = False
     ) -> None:
         cache = self._cache
         self._keep(inos := (*needed, *wanted))
@@ -159,7 +209,7 @@ class EntryLeases:
             return
         self._records.leasing(inos)
         self._records.commit()
-        request = m.LeaseFree(self._metadata.session, (*needed,), wanted, recalls)
+        request = m.LeaseFree(self._metadata.session, (*needed,), wanted, recalls, is_sweep)
         with cache.ask() as asking:
             try:
                 reply = await self._metadata.read(m.LEASE_FREE, request)

@@ -16,8 +16,9 @@ from operator import attrgetter
 from typing import Final
 
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import LINK_COUNT_MAX
+from shoalfs.base.limits import LINK_COUNT_MAX, STEP_LINKS_MAX
 from shoalfs.base.method import Message
+from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.base.tally import Counting
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
@@ -106,16 +107,19 @@ class LocalNames:
         return inode
 
     async def link(self, request: m.Link) -> m.Inode | None:
-        """The inode with its second name. It must have a number of this mount, because a full metadata store refuses
-        other links (`mds/ops/namespace/steps.py`)."""
+        """The inode with its new name. Only such links can be steps as even a full metadata store takes
+        (`mds/ops/namespace/steps.py`)."""
         ino, name = request.ino, (request.new_parent, request.new_name)
         if not (self._takes(request.who) and self._session.takes_links and effects.is_name(request.new_name)):
             return None
         await self._directories.before_change(request.new_parent)
+        if request.new_parent in self._cache.writes and self._links_older(ino):
+            await self._lease_inode(ino)
         parent, inode = self._held(request.new_parent), self._held(ino, or_pending=True, or_open=True)
         if parent is None or inode is None or not parent.is_dir or self._cache.name(*name) is not None:
             return None
-        if inode.is_dir or inode.nlink > 1 or not self._commits.has_new_number(ino):
+        is_second_of_new = inode.nlink == 1 and self._commits.has_new_number(ino)
+        if inode.is_dir or not (is_second_of_new or (self._links_older(ino) and inode.nlink < STEP_LINKS_MAX)):
             return None
         if (self._cache.has_quotas and inode.parent != parent.ino) or inode.realm != parent.realm:
             return None  # only the leader knows whether it fits; or it says EXDEV
@@ -125,6 +129,12 @@ class LocalNames:
         linked = effects.linked(inode, at_ns)
         self.add(step_of(m.Op.LINK, request, ino, at_ns), (linked, effects.with_entries(parent, at_ns, 1)), {name: ino})
         return linked
+
+    def _links_older(self, ino: InodeId) -> bool:
+        """Whether a step may link the file although this mount has not just created it."""
+        room, is_stored = self._session.room, not (is_shown(ino) or ino in self._queue.files)
+        is_limited = room.is_store_full or self._cache.has_quotas or self._session.ids.maps_ids
+        return room.takes_tree_steps and is_stored and not is_limited
 
     # --- removing and renaming ---------------------------------------------------------------------------------------
 

@@ -460,6 +460,7 @@ class MdsService:
             has_quotas=may_have_quotas(txn),
             takes_promises=self._state.setting(txn, reads.takes_promises),
             takes_sizes=self._state.setting(txn, reads.takes_sizes),
+            takes_tree_steps=self._state.setting(txn, reads.takes_tree_steps),
         )
         has_room = self._state.setting(txn, reads.takes_commit_times) and not room.is_store_full
         return m.Renewed(

@@ -148,7 +148,7 @@ class WriteLeases:
         await self._lead()
         self._hear(call, request.session)
         if isinstance(request, m.LeaseFree):
-            await self._recall_small(request)
+            await self._recall_together(request)
         elif isinstance(request, m.Claim):
             directory = _to_create_in(self._txn, request.who, request.claimed.parent)
             if directory is not None:
@@ -167,16 +167,25 @@ class WriteLeases:
             with self._coherence.needs.waiting(request.session, lambda: (creator,)):
                 await self._coherence.recalls.write_back_all(creator)
 
-    async def _recall_small(self, request: m.LeaseFree) -> None:
-        """Only small files and directories, because a mount drops the pages of one and the names of the other."""
+    async def _recall_together(self, request: m.LeaseFree) -> None:
+        """A mount drops the pages of an open file, and the names of a directory, so large ones are spared."""
         session, table, asked = request.session, self._coherence.table, (*request.needed, *request.wanted)
         if len(asked) > m.LEASED_TOGETHER_MAX or self._state.sessions.in_grace(session):
             return
         held = [
             ino for ino in asked if not {table.writer(ino) or session, *table.holders(ino, names=True)} <= {session}
         ]
-        small = [inode for ino in held if (inode := _if_small(self._txn, ino)) is not None]
-        await self._coherence.bulk.recall(session, [one.ino for one in small], [one.ino for one in small if one.is_dir])
+        some = [inode for ino in held if (inode := self._to_recall(request, ino)) is not None]
+        await self._coherence.bulk.recall(session, [one.ino for one in some], [one.ino for one in some if one.is_dir])
+
+    def _to_recall(self, request: m.LeaseFree, ino: InodeId) -> m.Inode | None:
+        with suppress(PosixError):
+            inode = inodes.load(self._txn, ino)
+            is_small = inode.size_bytes <= (RECALLED_ENTRIES_MAX if inode.is_dir else CLOSED_BYTES_MAX)
+            is_closed_file = inode.is_file and not self._state.sessions.may_be_open(ino)
+            if is_small or (request.is_sweep and (is_closed_file or ino in request.needed)):
+                return inode
+        return None
 
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         if len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX:
@@ -319,14 +328,6 @@ def _to_create_in(txn: ReadTxn, who: m.Credentials, parent: InodeId) -> m.Inode 
 def _may_create(who: m.Credentials, directory: m.Inode) -> bool:
     inodes.check_credentials(who)
     return directory.nlink > 0 and permission.permits(who, directory, permission.WRITE | permission.EXECUTE)
-
-
-def _if_small(txn: ReadTxn, ino: InodeId) -> m.Inode | None:
-    with suppress(PosixError):
-        inode = inodes.load(txn, ino)
-        if inode.size_bytes <= (RECALLED_ENTRIES_MAX if inode.is_dir else CLOSED_BYTES_MAX):
-            return inode
-    return None
 
 
 def _is_kind(txn: ReadTxn, ino: InodeId, *, is_dir: bool) -> bool:

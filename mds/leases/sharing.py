@@ -42,6 +42,7 @@ from shoalfs.mds.leases.subdirectories import Subdirectories
 from shoalfs.mds.leases.write_backs import WriteBacks
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups
+from shoalfs.mds.model.step import is_removal
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet, child_of
 from shoalfs.mds.store import keys, records
@@ -349,7 +350,8 @@ class Sharing:
         """A mutation is admitted. Adds the partial leases to its recalls, and returns the holders of parts for which
         it has to wait. :meth:`end` must follow."""
         ops = set(map(_op_of, commands))
-        admitted = self._admitted[change] = _Admitted(txn, not change.touched.names and ops <= _COMMITS, ops <= _ADDING)
+        only_adds = ops <= _ADDING and not any(map(is_removal, commands))
+        admitted = self._admitted[change] = _Admitted(txn, not change.touched.names and ops <= _COMMITS, only_adds)
         if not self.inodes:
             return []
         for parent, name in change.touched.names:
@@ -542,7 +544,7 @@ def _each_that_touches(ino: InodeId, commands: Sequence[m.Command], txn: ReadTxn
 
 
 def alters_directory(directory: InodeId, commands: Sequence[m.Command], txn: ReadTxn) -> bool:
-    """Other steps than new files need a write lease, which no session has of a shared directory."""
+    """Steps that change the directory itself need its write lease, which no session has of a shared one."""
     others = [command for command in commands if command.op not in _CREATING]
     each = _each_that_touches(directory, others, txn) if others else ()
     return any(one.op in _REPAIRING or all(name[0] != directory for name in touched.names) for one, touched in each)

@@ -88,6 +88,7 @@ class Room(Message, frozen=True):
     roomy_pools: tuple[PoolId, ...] = ()  # those in which it applies
     takes_sizes: bool = False  # the cluster knows ``NewAttributes.size_bytes``
     makes_room: bool = False  # the leader knows MAKE_ROOM
+    takes_tree_steps: bool = False  # a step may give any file up to STEP_LINKS_MAX names, and unlink without leases
 
 
 class Renewed(Message, frozen=True):
@@ -304,12 +305,14 @@ LEASED_TOGETHER_MAX: Final = 2_048
 class LeaseFree(Message, frozen=True):
     """Request write leases on inodes that no other session caches, at most LEASED_TOGETHER_MAX. Unless all of
     ``needed`` are granted, none of ``wanted`` is. What is granted counts as open until its RELEASE. ``recalls``: other
-    sessions are first asked to drop the small files and directories among them."""
+    sessions are first asked to drop the small files and directories among them. ``is_sweep``: also the large
+    ones that are needed, and the large files that are not known to be open."""
 
     session: SessionId
     needed: tuple[InodeId, ...]
     wanted: tuple[InodeId, ...] = ()
     recalls: bool = False
+    is_sweep: bool = False
 
 
 class FreeLeased(Message, frozen=True):

@@ -58,3 +58,25 @@ def request_of(step: m.Step, cluster_version: int = NEWEST_VERSION) -> Any:
         return decoder.decode(step.body)
     except msgspec.DecodeError as error:
         raise BadMessage(f"a step does not decode: {error}") from error
+
+
+class _First(Message, frozen=True):
+    step: m.Step
+
+
+class _Beginning(Message, frozen=True):
+    """Of :class:`Steps`."""
+
+    steps: _First
+
+
+_beginning: Final = msgspec.msgpack.Decoder(_Beginning).decode
+
+
+def is_removal(command: m.Command) -> bool:
+    """Whether these are the unlinks of `client/removal.py`, which has no leases. A mount's unlinks carry a time."""
+    try:
+        first = _beginning(command.body).steps.step if command.op == m.Op.STEPS else None
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    return first is not None and first.op == m.Op.UNLINK and first.at_ns is None

@@ -24,7 +24,15 @@ from shoalfs.base.limits import (
 )
 from shoalfs.base.method import Nothing
 from shoalfs.base.snapshot_numbers import DIRECTORY_XATTR, VIEWS_MAX, WAY_OF_ALL, is_shown
-from shoalfs.base.versions import COMMIT_TIMES, CREATE_SIZES, INLINE_EXTENTS, LINK_STEPS, PROMISES, WHOLE_FILES
+from shoalfs.base.versions import (
+    COMMIT_TIMES,
+    CREATE_SIZES,
+    INLINE_EXTENTS,
+    LINK_STEPS,
+    PROMISES,
+    TREE_STEPS,
+    WHOLE_FILES,
+)
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
@@ -385,6 +393,10 @@ def takes_commit_times(txn: ReadTxn) -> bool:
 
 def takes_promises(txn: ReadTxn) -> bool:
     return PROMISES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+
+
+def takes_tree_steps(txn: ReadTxn) -> bool:
+    return TREE_STEPS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 def takes_sizes(txn: ReadTxn) -> bool:

@@ -19,8 +19,8 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import STEP_COMMANDS_MAX, STEP_OUTCOMES_BYTES_MAX
-from shoalfs.base.versions import CHAINED_STEPS, CHANGE_TIMES, PROMISES
+from shoalfs.base.limits import STEP_COMMANDS_MAX, STEP_LINKS_MAX, STEP_OUTCOMES_BYTES_MAX
+from shoalfs.base.versions import CHAINED_STEPS, CHANGE_TIMES, PROMISES, TREE_STEPS
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load, store
@@ -209,8 +209,10 @@ def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.In
 
 def _link(txn: Txn, context: Context, request: m.Link) -> m.Inode:
     """A reserved inode number pays for two names, so a full store takes the second, too, and still grows by a bounded
-    amount."""
-    if context.is_full and is_reserved(txn, context, request.ino) and load(txn, request.ino).nlink == 1:
+    amount. Since cluster version 14 it takes a bounded number for any file."""
+    if context.is_full and TREE_STEPS.is_in(context.cluster_version):
+        context = msgspec.structs.replace(context, is_full=load(txn, request.ino).nlink >= STEP_LINKS_MAX)
+    elif context.is_full and is_reserved(txn, context, request.ino) and load(txn, request.ino).nlink == 1:
         context = msgspec.structs.replace(context, is_full=False)
     return link(txn, context, request).inode
 

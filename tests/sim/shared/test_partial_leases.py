@@ -14,6 +14,7 @@ from shoalfs.client.status import FileStatus
 from shoalfs.fs.meta import shared_view
 from shoalfs.fs.meta.moved_names import MovedNames
 from shoalfs.fs.meta.shared_inodes import SharedInodes
+from shoalfs.fs.pending.change_queue import step_of
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.partial_leases import PartialLeases
 from shoalfs.mds.leases.sharing import PAUSE_MS, Sharing
@@ -167,6 +168,17 @@ async def removed_name(job):
         assert await rank.find("d/old") is None
 
 
+async def removed_without_leases(job):
+    ino, (one, two) = await contend(job), job.ranks
+    await one.put("d/old", syncs=True)
+    file = await two.find("d/old")
+    assert await two.find("d/old") == two.mount.cache.shared.name(ino, b"old")
+    unlink = step_of(m.Op.UNLINK, m.Unlink(m.ROOT_CREDENTIALS, ino, b"old"), file)
+    await one.mount.session.mutate(m.Op.STEPS, m.Steps((unlink,)), m.Stepped)
+    assert not two.mount.cache.shared.name(ino, b"old")
+    assert await two.find("d/old") is None
+
+
 async def moved_in(job, number=0):
     ino, mover, other = await contend(job), job.ranks[number], job.ranks[1 - number]
     await mover.makedirs("own")
@@ -234,6 +246,7 @@ MISTAKES = {
     removed_while_open: (PartialLeases, "recall_all", lambda *_: None),
     removed_name: (PartialLeases, "recall_name", lambda *_: None),
     **dict.fromkeys((moved_in, moved_in_where_names_expire), (MovedNames, "of", _except_in_a_recall(MovedNames.of))),
+    removed_without_leases: ("shoalfs.mds.leases.sharing.is_removal", lambda command: False),
     appended: (PartialLeases, "recall_name", lambda *_: None),
 }
 

@@ -189,6 +189,7 @@ async def test_other_links_go_to_the_leader(mount, why):
     await sync(one)
     one.cache.has_quotas = why == "quotas"
     one.session.takes_links = why != "an older cluster"
+    one.session.room = msgspec.structs.replace(one.session.room, takes_tree_steps=why == "quotas")
     sent = counted(one)
     await one.vfs.link(ROOT, ino, top, b"g")
     assert changes(sent) == [m.Op.LINK]

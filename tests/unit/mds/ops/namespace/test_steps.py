@@ -9,7 +9,7 @@ import pytest
 from harness.in_process.metadata import ALICE, OP_OF, ROOT, SECOND_NS, Metadata, command, contents
 from shoalfs.base.errors import BadMessage, LayoutConflict
 from shoalfs.base.ids import ROOT_INODE as TOP
-from shoalfs.base.limits import OUTCOME_BYTES_MAX
+from shoalfs.base.limits import OUTCOME_BYTES_MAX, STEP_LINKS_MAX
 from shoalfs.base.versions import COMMIT_TIMES, FIRST_VERSION, LINK_STEPS, NEWEST_VERSION, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.invalidation import touched_by
@@ -147,7 +147,14 @@ def test_a_write_is_a_step_once_its_feature_is_on_and_a_full_store_takes_it(md):
     assert md.read(lambda txn, _: txn.get(keys.inline(file)), None) == b"oldnew"
 
 
-def test_a_full_store_takes_only_the_second_name_of_a_reserved_number(md):
+def test_a_full_store_takes_a_bounded_number_of_names_for_a_file(md):
+    file = md.create(b"f").ino
+    found = outcomes_in(md, *(link(file, b"%d" % number) for number in range(STEP_LINKS_MAX)), is_full=True)
+    assert [outcome.code for outcome in found] == [0] * (STEP_LINKS_MAX - 1) + [errno.ENOSPC]
+
+
+def test_a_full_store_takes_only_the_second_name_of_a_reserved_number_in_old_entries(md, monkeypatch):
+    monkeypatch.setattr("shoalfs.mds.ops.namespace.steps.TREE_STEPS", Feature("later", NEWEST_VERSION + 1))
     other = md.create(b"other").ino
     found = outcomes_in(md, create(b"f", md.first), link(md.first, b"g"), link(md.first, b"h"), is_full=True)
     assert [outcome.code for outcome in found] == [0, 0, errno.ENOSPC]
