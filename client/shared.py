@@ -72,6 +72,7 @@ class Shared:
     background: trio.Nursery
     meters: Meters
     meter: Meter  # of this process's job
+    session: MdsClient
 
 
 @asynccontextmanager
@@ -153,4 +154,5 @@ async def _shared(cluster: Cluster, parts: Parts, meters: Meters, root: str, bac
         background,
         meters,
         meters.of(own_job(), os.geteuid()),
+        core.session,
     )

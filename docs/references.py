@@ -39,6 +39,7 @@ from shoalfs.cli.commands import (
     pool,
     raft,
     repair,
+    rm,
     s3,
     scrub,
     session,
@@ -59,6 +60,7 @@ from shoalfs.cli.reports.connections import Server
 from shoalfs.cli.reports.fsck_findings import Finding
 from shoalfs.cli.reports.host_checks import Line, Mark
 from shoalfs.cli.table import SECTIONS
+from shoalfs.client import removal
 from shoalfs.client.change_log import Change
 from shoalfs.client.checkpoints import Published
 from shoalfs.client.datasets.catalog import Listed
@@ -405,6 +407,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal bench": _bench,
     "shoal du": lambda: [du.as_json("path", b"size_bytes=1 files=1 directories=1")],
     "shoal sync": lambda: sync.as_json(Report(failures=[("text", "text")], warnings=["text"])),
+    "shoal rm": lambda: rm.as_json(removal.Report(print, print)),
     "shoal clone": lambda: sync.as_json(Report(failures=[("text", "text")], warnings=["text"])),
     "shoal publish": lambda: Published(0, 0, ["text"])._asdict(),
     "shoal scratch get": lambda: scratch.as_json("text", _of(AccountStatus)),

@@ -1,0 +1,89 @@
+"""`shoal rm`, as a client of the servers and through a mount."""
+
+import json
+import os
+import subprocess
+
+import pytest
+
+import shoalfs
+from harness.cluster import shoal
+from harness.users import NOBODY, run_as
+from shoalfs.__main__ import main
+from shoalfs.client.removal import Report, remove
+from shoalfs.client.sync_client import run_with
+
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount, and become another user")
+
+
+def make(top, files=3):
+    """Beside it is a directory to which only a symlink leads."""
+    (top / "a/b").mkdir(parents=True)
+    (top.parent / "outside/kept").mkdir(parents=True)
+    (top / "link").symlink_to("../outside")
+    for number in range(files):
+        (top / "a" / str(number)).write_bytes(b"data")
+    return top
+
+
+def test_tree_goes_and_what_is_open_or_linked_elsewhere_stays(mnt):
+    top = make(mnt / "tree", 1_100)
+    os.link(top / "a/1", mnt / "second")
+    with open(top / "a/0", "rb") as opened:
+        done = shoal("rm", top, "--json")
+        assert (done.returncode, done.stderr) == (0, "")
+        assert (opened.read(), os.fstat(opened.fileno()).st_nlink) == (b"data", 0)
+    assert json.loads(done.stdout) == {"files": 1_101, "directories": 3, "failed": 0}
+    assert (top.exists(), (mnt / "second").stat().st_nlink, os.listdir(mnt / "outside")) == (False, 1, ["kept"])
+
+
+def test_snapshot_and_trash_keep_the_files(fresh):
+    fresh.up()
+    top = make(fresh.point / "tree")
+    fresh.run("trash", "retention", "1d", "--state", fresh.state)
+    fresh.run("snapshot", "create", top, "before")
+    assert "snapshot cannot be changed" in shoal("rm", top / ".snapshots/before/a").stderr
+    fresh.run("rm", "shoal://tree/a", "--state", fresh.state)
+    assert (os.listdir(top), (top / ".snapshots/before/a/0").read_bytes()) == (["link"], b"data")
+    assert len(json.loads(fresh.run("trash", "list", "-o", "json", "--state", fresh.state))) >= 3
+    fresh.fsck()
+
+
+@as_root
+def test_mounts_roots_and_targets_of_symlinks_are_spared(cluster, mnt, tmp_path):
+    top = make(mnt / "tree")
+    refusals = {top: "is mounted there", f"{top}/a/..": "not removed", tmp_path: "not in a", top / "no": "No such"}
+    subprocess.run(["mount", "--bind", top / "a", top / "a/b"], check=True)
+    try:
+        for path, words in (refusals | {top / "a/b": "is mounted there"}).items():
+            done = shoal("rm", path)
+            assert (bool(done.returncode), words in done.stderr) == (True, True), done.stderr
+    finally:
+        subprocess.run(["umount", top / "a/b"], check=True)
+    cluster.run("rm", f"{top}/link/")
+    assert (os.listdir(top), len(os.listdir(top / "a")), os.listdir(mnt / "outside")) == (["a"], 4, ["kept"])
+
+
+@as_root
+@pytest.mark.parametrize("is_direct", [False, True])
+def test_user_removes_only_what_it_may_and_a_second_run_the_rest(mnt, monkeypatch, is_direct):
+    monkeypatch.setenv("HOME", "/nonexistent")
+    assert main(["rm", "--help"]) == 0  # the user may be unable to import from this checkout
+    top = make(mnt / "tree")
+    for path in (mnt, top, top / "a/0", top / "a/2", top / "a/b", mnt / "outside"):
+        os.chown(path, NOBODY, NOBODY)
+    (top / "a").chmod(0o1777)
+
+    def has_failed():
+        if not is_direct:
+            return run_as(lambda: main(["rm", str(top)]))
+        report = Report(lambda count: None, print)
+        with shoalfs.connect(mnt) as client:
+            run_with(client, lambda direct: remove(direct.as_user(NOBODY, NOBODY), "/tree", report))
+        return report.failed
+
+    assert has_failed()
+    assert (os.listdir(top), os.listdir(top / "a")) == (["a"], ["1"])
+    (top / "a").chmod(0o777)
+    assert not has_failed()
+    assert (os.listdir(mnt), os.listdir(mnt / "outside")) == (["outside"], ["kept"])
