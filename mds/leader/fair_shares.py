@@ -60,7 +60,15 @@ _BULK_READS: Final[tuple[AnyMethod, ...]] = (
 )  # fmt: skip
 _MUTATED: Final = (m.Mutated, StoredMutated)
 _STEPS: Final = m.Op.STEPS
-_split_steps: Final = msgspec.msgpack.Decoder(tuple[list[msgspec.Raw]]).decode
+
+
+class _RawSteps(msgspec.Struct, array_like=True):
+    """The first field of :class:`Steps`."""
+
+    steps: list[msgspec.Raw]
+
+
+_split_steps: Final = msgspec.msgpack.Decoder(_RawSteps).decode
 
 
 @dataclass(slots=True, eq=False)
@@ -111,7 +119,7 @@ class FairShares:
                 return handler(call, request, payload)
             for command in request.commands:
                 try:
-                    steps = len(_split_steps(command.body)[0]) if command.op == _STEPS else 1
+                    steps = len(_split_steps(command.body).steps) if command.op == _STEPS else 1
                 except (msgspec.DecodeError, RecursionError):  # the state machine refuses it
                     steps = 1
                 cost += steps * STEP_COST + len(command.body) // _BYTES_PER_COST
