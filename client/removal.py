@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+import msgspec
+
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
@@ -21,7 +23,6 @@ from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import do_each, os_errors
 from shoalfs.client.mounted.client import MountClient, local_path
 from shoalfs.client.mounted.system_calls import in_thread
-from shoalfs.fs.pending.change_queue import step_of
 from shoalfs.mds import messages as m
 
 _DIRECTORIES_AT_A_TIME: Final = 8
@@ -121,7 +122,7 @@ class _Removal:
         session = self._shared.session
         with suppress(PosixError):
             while files and session.takes_steps and session.room.takes_tree_steps and not session.room.is_store_full:
-                steps = [step_of(m.Op.UNLINK, m.Unlink(self._who, parent, one.name), one.inode.ino) for one in files]
+                steps = [_step(m.Unlink(self._who, parent, one.name), one.inode.ino) for one in files]
                 outcomes = (await session.mutate(m.Op.STEPS, m.Steps(tuple(steps)), m.Stepped)).outcomes
                 self._report.removed(done := sum(not outcome.code for outcome in outcomes))
                 files = files[done:]
@@ -153,6 +154,11 @@ class _Removal:
             else:
                 self._report.removed(1, is_dir=True)
             directory, unlisted = directory.above, None
+
+
+def _step(request: m.Unlink, ino: InodeId) -> m.Step:
+    """It has no time, by which the leader knows that it has no leases either (`mds/model/step.py`)."""
+    return m.Step(m.Op.UNLINK, msgspec.Raw(msgspec.msgpack.encode(request)), ino)
 
 
 def _by_system_calls(top: bytes, report: Report) -> None:
