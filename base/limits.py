@@ -15,6 +15,9 @@ TIME_NS_MIN: Final = -(1 << 31) * 1_000_000_000  # what ext4 can store, 1901 to 
 TIME_NS_MAX: Final = 0x3_7FFF_FFFF * 1_000_000_000
 LINK_COUNT_MAX: Final = 1_000_000  # EMLINK beyond; the record has a u32; ext4 stops at 65,000
 FILE_SIZE_BYTES_MAX: Final = 16 * 1024 * 1024 * MIB  # 16 TiB; EFBIG beyond, as on ext4
+SCATTERED_OFFSET: Final = (
+    1 << 56
+)  # added to the offset in the header of a chunk whose bytes are not adjacent in the file
 XATTR_VALUE_BYTES_MAX: Final = 64 * KIB  # Linux XATTR_SIZE_MAX
 
 # --- layout ----------------------------------------------------------------------------------------------------------

@@ -131,7 +131,8 @@ def rebuild(
         made = salvage.rebuild(found, Path(options.data_dir), options.pool, options.layout, alone)
     print_line(f"{options.data_dir}: {made.files} files of {made.chunks} chunks are in /lost+found")
     if made.left_out:
-        print_line(f"{made.left_out} chunks are left out: their copies differ, or too few of their fragments remain")
+        why = "their copies differ, too few of their fragments remain, or they hold scattered pieces of a file"
+        print_line(f"{made.left_out} chunks are left out: {why}")
 
 
 def load_dump(

@@ -154,7 +154,7 @@ class ChunkWriter:
         """A writer of promised bytes (`fs/data/reservation.py`). For it a target is full only with its reserve."""
         writer = copy.copy(self)
         writer._is_promised, writer._full, writer._was_full = True, FailedTargets(), set()
-        writer.room = RoomWaits(self._metadata, writer._full.clear)
+        writer.room = RoomWaits(self._metadata, writer._full.clear, in_reserves=True)
         return writer
 
     @property

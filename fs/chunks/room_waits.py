@@ -18,6 +18,7 @@ SETTLE_S: Final = 3.0  # until the leader has heard of full targets, of closed f
 STARVED_S: Final = 120.0  # other writers may take all that is freed, for ever
 
 _POLL_S: Final = 0.1
+_RESERVES_RETRY_S: Final = 1.0
 _FORGOTTEN_S: Final = 10.0
 
 T = TypeVar("T")
@@ -40,9 +41,11 @@ class _Shortage:
 
 
 class RoomWaits:
-    """``forget_full`` makes the next attempt try the targets that were full."""
+    """``forget_full`` makes the next attempt try the targets that were full. ``in_reserves``: attempts may use the
+    reserves, whose room the leader does not report."""
 
-    def __init__(self, metadata: Metadata, forget_full: Callable[[], None]) -> None:
+    def __init__(self, metadata: Metadata, forget_full: Callable[[], None], *, in_reserves: bool = False) -> None:
+        self._retry_s = _RESERVES_RETRY_S if in_reserves else inf
         self._metadata = metadata
         self.forget_full = forget_full
         self._shortages = defaultdict[PoolId, _Shortage](_Shortage)
@@ -60,18 +63,20 @@ class RoomWaits:
         if refusal.errno != errno.ENOSPC or not self._metadata.room.makes_room:
             raise refusal
         shortage, request = self._shortages[pool], MakeRoom(self._metadata.session, pool, size_bytes)
+        tried_s = trio.current_time()
         with self._metadata.outages.waiting(f"space to be freed in pool {pool}"):
             while True:
                 is_last = not await self._has_hope(shortage, request)
                 if self._metadata.session != request.session:
                     raise SessionGone
-                if shortage.outlook.available_bytes >= size_bytes:
+                if shortage.outlook.available_bytes >= size_bytes or trio.current_time() >= tried_s + self._retry_s:
                     self.forget_full()
                     try:
                         result = await attempt()
                     except ShoalError as error:
                         if error.errno != errno.ENOSPC:
                             raise
+                        tried_s = trio.current_time()
                     else:
                         shortage.idle = shortage.starved = 0
                         return result

@@ -35,7 +35,7 @@ from shoalfs.base.errors import (
     TargetDown,
 )
 from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, chunk_pg
-from shoalfs.base.limits import CHUNK_BYTES_MAX, FILE_SIZE_BYTES_MAX, MERGED_EXTENTS_MAX, MIB
+from shoalfs.base.limits import CHUNK_BYTES_MAX, FILE_SIZE_BYTES_MAX, KIB, MERGED_EXTENTS_MAX, MIB, SCATTERED_OFFSET
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
@@ -59,6 +59,7 @@ OUTAGES: Final = (
 
 _PACKED_BATCH_BYTES: Final = 8 * MIB  # the memory that compaction takes from a mount, for each file
 _PACKED_PIECES_MAX: Final = 4_096  # in one chunk
+_ALONE_BYTES_MIN: Final = 256 * KIB  # a header and padding add at most 3 % to such a chunk
 _PIECES_AT_A_TIME: Final = 8
 _RUNS_AT_A_TIME: Final = 32
 _NEIGHBOURS: Final = 16  # runs that are fetched together, ahead of their pace
@@ -96,6 +97,12 @@ class Run(NamedTuple):
     def length_bytes(self) -> int:
         return sum(piece.length_bytes for piece in self.pieces)
 
+    @property
+    def header_offset_bytes(self) -> int:
+        """Where a rebuild from the headers puts the chunk (`mds/backup/salvage.py`)."""
+        start = self.pieces[0].offset_bytes
+        return start if self.pieces[-1].end_bytes - start == self.length_bytes else start + SCATTERED_OFFSET
+
 
 def runs(inode: Inode, extents: Iterable[Extent], stays: Callable[[ChunkId], bool]) -> Iterator[Run]:
     """What is to move, in chunks of the file's usual size, unless an extent is larger by itself. ``stays``: whether a
@@ -114,8 +121,24 @@ def runs(inode: Inode, extents: Iterable[Extent], stays: Callable[[ChunkId], boo
         yield Run(inode, tuple(run))
 
 
-def packed(inode: Inode, extents: Iterable[Extent]) -> Iterator[Run]:
-    """As :func:`runs`, for all of these extents, whatever lies between them."""
+def packed(inode: Inode, extents: Iterable[Extent]) -> list[Run]:
+    """As :func:`runs`, for all of these extents. Only short stretches share a chunk with what is not adjacent, because
+    such a chunk is of no use without the metadata."""
+    stretches: list[list[Extent]] = []
+    for extent in extents:
+        if not stretches or stretches[-1][-1].end_bytes != extent.offset_bytes:
+            stretches.append([])
+        stretches[-1].append(extent)
+    found, short = list[Run](), list[Extent]()
+    for stretch in stretches:
+        if stretch[-1].end_bytes - stretch[0].offset_bytes >= _ALONE_BYTES_MIN:
+            found += _filled(inode, stretch)
+        else:
+            short += stretch
+    return sorted([*found, *_filled(inode, short)], key=lambda run: run.pieces[-1].offset_bytes)
+
+
+def _filled(inode: Inode, extents: Iterable[Extent]) -> Iterator[Run]:
     run, size_bytes = list[Extent](), 0
     for extent in extents:
         if run and (size_bytes + extent.length_bytes > inode.chunk_bytes or len(run) == _PACKED_PIECES_MAX):
@@ -200,13 +223,13 @@ class ExtentMover:
             page = (await self._metadata.read(GET_EXTENTS, request)).body
             waiting += [one for one in page.extents if one.chunk in chunks and offset <= one.offset_bytes]
             offset = order.end_bytes if page.eof or not page.extents else page.extents[-1].end_bytes
-            ready = list(packed(msgspec.structs.replace(page.inode, pool=order.pool), waiting))
+            ready = packed(msgspec.structs.replace(page.inode, pool=order.pool), waiting)
             waiting = list(ready.pop().pieces) if ready and offset < order.end_bytes else []
             for batch in batches(ready, _PACKED_BATCH_BYTES):
                 for outcome in await self._move_batch(batch, Control()):
                     if isinstance(outcome, int):
                         moved_bytes += outcome
-                    elif not isinstance(outcome, LayoutConflict):  # which says that programs have replaced it all
+                    elif not isinstance(outcome, LayoutConflict):  # which says that programs have overwritten it
                         raise outcome
         return moved_bytes
 
@@ -261,8 +284,15 @@ class ExtentMover:
         """Returns for each run its length, or why it is still where it was."""
         if not batch:
             return []
+        with self._writer.discards.afterwards() as unused:
+            return await self._store_and_link(batch, control, unused)
+
+    async def _store_and_link(
+        self, batch: Sequence[Run], control: Control, unused: set[ChunkId]
+    ) -> list[int | ShoalError]:
+        """``unused`` has the new chunks from when they are stored until they are linked."""
         inos = {run.inode.ino for run in batch}
-        stored = await self._store_all(batch, control, await control.spared(inos))
+        stored = await self._store_all(batch, control, await control.spared(inos), unused)
         need = await self._writer.min_ack(batch[0].inode.pool)
         held = {one.chunk: one.holders for one in stored if isinstance(one, Stored)}
         began = trio.current_time()
@@ -274,16 +304,16 @@ class ExtentMover:
             if isinstance(one, ShoalError):
                 raise one
             _check_not_spared(run, spared)
-            return await self._replace(run, one._replace(receipts=receipts[one.chunk]))
+            size_bytes = await self._replace(run, one._replace(receipts=receipts[one.chunk]))
+            unused.discard(one.chunk)
+            return size_bytes
 
         outcomes = await settle_all([partial(replace, run, one) for run, one in zip(batch, stored, strict=True)])
-        failed = (one for one, outcome in zip(stored, outcomes, strict=True) if isinstance(outcome, ShoalError))
-        self._writer.discards.add(one.chunk for one in failed if isinstance(one, Stored))
         control.linked(sum(outcome for outcome in outcomes if isinstance(outcome, int)))
         return outcomes
 
     async def _store_all(
-        self, batch: Sequence[Run], control: Control, spared: Collection[InodeId]
+        self, batch: Sequence[Run], control: Control, spared: Collection[InodeId], unused: set[ChunkId]
     ) -> list[Stored | ShoalError]:
         """Once the pool has refused a chunk, which takes long, the runs that have not begun fail with that error."""
         refusals: list[ShoalError] = []
@@ -297,10 +327,11 @@ class ExtentMover:
             await self._fetch_neighbours(batch, at)
             payload = await self._read(run)
             try:
-                stored = await self._writer.store(run.inode, run.pieces[0].offset_bytes, payload, durable=False)
+                stored = await self._writer.store(run.inode, run.header_offset_bytes, payload, durable=False)
             except ShoalError as error:
                 refusals.append(error)
                 raise
+            unused.add(stored.chunk)
             control.worked(trio.current_time() - began)
             return stored
 
@@ -308,14 +339,27 @@ class ExtentMover:
 
     async def _read(self, run: Run) -> list[memoryview]:
         if not run.is_packed:
-            return [view for piece in run.pieces for view in await self._reader.read(piece)]
+            return [view for piece in run.pieces for view in await self._read_piece(run.inode.ino, piece)]
         data = bytearray()  # a view of a few bytes would keep the whole block that it was read with
         for at in range(0, len(run.pieces), _PIECES_AT_A_TIME):
             for views in await all_of(
-                [partial(self._reader.read, one) for one in run.pieces[at : at + _PIECES_AT_A_TIME]]
+                [partial(self._read_piece, run.inode.ino, one) for one in run.pieces[at : at + _PIECES_AT_A_TIME]]
             ):
                 data += b"".join(views)
         return [memoryview(data)]
+
+    async def _read_piece(self, ino: InodeId, piece: Extent) -> Sequence[memoryview]:
+        """Raises LayoutConflict if it cannot be read and was overwritten: a full pool deletes such chunks at once."""
+        try:
+            return await self._reader.read(piece)
+        except OUTAGES:
+            raise
+        except ShoalError as error:
+            request = GetExtents(ino, piece.offset_bytes, piece.length_bytes, _PAGE_EXTENTS)
+            page = (await self._metadata.read(GET_EXTENTS, request)).body
+            if any(extent.chunk == piece.chunk for extent in page.extents):
+                raise
+            raise LayoutConflict("the extents have changed") from error
 
     async def _fetch_neighbours(self, batch: Sequence[Run], at: int) -> None:
         """Small files that went out together lie side by side in one object, and come back with one request."""

@@ -115,10 +115,8 @@ class FileView:
         return self._contents.is_own and not self._contents.mixed and not self.is_dirty
 
     def compacted(self) -> None:
-        """Its extents were replaced. The next open drops the kernel's pages, too: no chunk that is known here says any
-        more what they contain (`fs/meta/given_pages.py`)."""
+        """Its extents were replaced by others with the same bytes, so the kernel's pages stay valid."""
         if not self._contents.is_inline:
-            self._contents.mixed = True
             self._contents.forget()
 
     def pages_dropped(self) -> None:

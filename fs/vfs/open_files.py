@@ -155,7 +155,8 @@ class OpenFiles:
         if flags & os.O_ACCMODE == os.O_RDONLY and file.has_uncommitted_hole:
             await file.flush(durable=False)  # SEEK_HOLE would, and `tar` fails if the ctime moves while it reads
         ino, mappings, before = file.ino, self._handles.mappings, file.foreign_changes
-        if keep and flags & os.O_ACCMODE == os.O_RDWR and mappings.on_recorded is not None and ino not in self._given:
+        is_recorded = flags & os.O_ACCMODE == os.O_RDWR and mappings.on_recorded is not None
+        if keep and is_recorded and ino not in self._given:
             keep = file.committed_inode.extents <= _RECORDED_EXTENTS_MAX
             if keep:
                 await file.committed.extents(0, file.size_bytes)
@@ -164,7 +165,10 @@ class OpenFiles:
             self._changing.extend_at_open(ino, file.size_bytes)
         if is_open or ino in self._changing.inodes:
             await self._attributes.update_kernel(ino, is_for_read=True)
-        return keep
+        if keep and is_recorded and ino not in self._given:  # the extents may have been invalidated meanwhile
+            end = min(file.size_bytes, file.committed_inode.size_bytes)
+            keep = file.foreign_changes == before and (not end or file.committed.known(0, end) is not None)
+        return keep and not file.is_mixed
 
     async def _truncate(self, who: m.Credentials, file: FileData, flags: int) -> None:
         """For O_TRUNC. A small file is then truncated when its new bytes are committed, if at all."""

@@ -5,6 +5,10 @@ The order: write a temporary file, sync it, rename it, sync the directory, and o
 crash leaves an incomplete file, which the next backup removes (`process/new_file.py`), and never fewer
 complete backups than are to be kept. If a backup fails, the node goes on and tries again soon. Until then
 `shoal status`, `shoal doctor` and a metric report the failure.
+
+Compaction and moves replace the chunks of files that no program has changed, and the old ones last only for the grace
+period. So while there is such garbage, an *interim* dump is written in each half of that period. The next dump
+replaces it, so it displaces none of the regular ones.
 """
 
 import errno
@@ -24,6 +28,7 @@ from shoalfs.base.errors import DamagedRecord, StorageFailed
 from shoalfs.base.method import Nothing
 from shoalfs.mds.backup import dump_file
 from shoalfs.mds.messages.backups import GET_BACKUP, BackupStatus
+from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.process.config import MdsTable
@@ -34,6 +39,7 @@ log: Final = logging.getLogger("shoal.mds.backup")
 _PART_OF_0_1: Final = "backup.part"  # what a crash of release 0.1 left
 _RETRY_S: Final = 5.0  # doubled after each failure, up to the interval
 _LATE_S: Final = 3_600.0
+_INTERIM_S_MIN: Final = 60.0
 T = TypeVar("T")
 
 
@@ -46,6 +52,8 @@ class Backups:
         self._store = store
         self._table = table
         self._newest_ns = 0
+        self._interim: Path | None = None  # the newest dump, if it is one
+        self._regular_ns = 0
         self._failure = ""
         self._late_at = math.inf  # when the attempt in progress counts as failed
 
@@ -74,10 +82,17 @@ class Backups:
         while True:
             try:
                 self._newest_ns = await self._attempt(trio.to_thread.run_sync(_newest_ns, self._store, directory))
-                age_s = max(0.0, time.time() - self._newest_ns / 1e9)
-                await trio.sleep(0 if self._failure else max(0.0, interval_s - age_s))
-                work = partial(make, directory=directory, keep=self._table.backup_keep, is_wanted=is_wanted)
+                if self._interim is None:
+                    self._regular_ns = self._newest_ns
+                left_s = interval_s - max(0.0, time.time() - self._regular_ns / 1e9)
+                is_interim = await self._wait(0 if self._failure else left_s)
+                replaced = self._interim
+                keep = self._table.backup_keep + is_interim + (replaced is not None)
+                work = partial(make, directory=directory, keep=keep, is_wanted=is_wanted)
                 path = await self._attempt(dump_file.in_thread(self._store, self._scratch, work))
+                self._interim = path if is_interim else None
+                if replaced is not None and path not in (None, replaced):
+                    await self._attempt(trio.to_thread.run_sync(partial(replaced.unlink, missing_ok=True)))
             except (OSError, StorageFailed, DamagedRecord) as error:
                 self._failure = str(getattr(error, "strerror", None) or error)
                 retry_s = min(retry_s, interval_s)
@@ -87,6 +102,16 @@ class Backups:
             else:
                 self._newest_ns, self._failure, retry_s = time.time_ns(), "", _RETRY_S
                 log.info("backup %s is written", path)
+
+    async def _wait(self, left_s: float) -> bool:
+        """For the next regular dump. Returns True, and sooner, if an interim one is due."""
+        with trio.move_on_after(max(0.0, left_s)):
+            while True:
+                await trio.sleep(max(_INTERIM_S_MIN, self._table.garbage_grace_ms / 2000))
+                with self._store.read() as txn:
+                    if scans.counts(txn).merged_garbage:
+                        return True
+        return False
 
     async def _attempt(self, work: Awaitable[T]) -> T:
         """A directory on another machine may hang."""

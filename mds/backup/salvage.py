@@ -7,7 +7,8 @@ attributes, and every file that was small enough to be inline.
 
 A later chunk (its sequence number is higher) replaces an earlier one of the same file where they overlap. Bytes that
 were truncated, punched out or removed shortly before come back if their chunks still existed. Bytes that files shared
-by cloning come back in the file for which they were written.
+by cloning come back in the file for which they were written. A chunk into which compaction has packed scattered pieces
+is left out and counted, because its header cannot say where they belong.
 
 Where copies of one chunk differ, the version on most targets counts. If there is none, the chunk is left out and
 counted. :mod:`shoalfs.mds.backup.salvage_fragments` restores chunks in fragments, and their pools. Deletion is
@@ -30,7 +31,7 @@ import msgspec
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId, PgId, PoolId, TargetId, chunk_pg, chunk_sequence
-from shoalfs.base.limits import CHUNK_BYTES_MAX, FILE_SIZE_BYTES_MAX, LOST_FOUND
+from shoalfs.base.limits import CHUNK_BYTES_MAX, FILE_SIZE_BYTES_MAX, LOST_FOUND, SCATTERED_OFFSET
 from shoalfs.mds.backup import salvage_fragments
 from shoalfs.mds.backup.restore import LOADING, SKIPPED, SKIPPED_EPOCHS
 from shoalfs.mds.backup.salvage_fragments import Fragmented, FragmentLine, FragmentsByChunk, StoredFragment
@@ -89,7 +90,7 @@ class Headers:
 class Rebuilt:
     files: int
     chunks: int
-    left_out: int  # chunks whose copies differ, or of which there are too few fragments
+    left_out: int  # chunks whose copies differ, of which there are too few fragments, or with scattered pieces
 
 
 def read(headers: Headers, source: BinaryIO, name: str) -> None:
@@ -147,7 +148,7 @@ def _begin(headers: Headers, found: _Line, name: str) -> int:
 def _chunk(found: _Line, name: str, number: int) -> ChunkId:
     fits = 0 < found.chunk <= keys.U64_MAX and chunk_pg(ChunkId(found.chunk)) and chunk_sequence(ChunkId(found.chunk))
     fits = fits and ROOT_INODE < found.ino < keys.U64_MAX - SKIPPED and 0 < found.bytes <= CHUNK_BYTES_MAX
-    fits = fits and 0 <= found.offset <= FILE_SIZE_BYTES_MAX - found.bytes
+    fits = fits and 0 <= found.offset & ~SCATTERED_OFFSET <= FILE_SIZE_BYTES_MAX - found.bytes
     try:
         fits = fits and len(bytes.fromhex(found.hash)) == _HASH_BYTES
     except ValueError:
@@ -187,8 +188,7 @@ def rebuild(headers: Headers, directory: Path, pool: Pool, layout: Layout, membe
 def _fill(store: LmdbStore, headers: Headers, pool: Pool, fragmented: Fragmented) -> Rebuilt:
     files: dict[InodeId, list[Extent]] = defaultdict(list)
     left_out = fragmented.left_out
-    for owner, extent in fragmented.extents:
-        files[owner].append(extent)
+    found = list(fragmented.extents)
     pool_of = {group.id: group.pool for group in fragmented.groups}
     for chunk, said in headers.said.items():
         ranked = Counter(says[1:] for says in said).most_common(2)
@@ -197,7 +197,12 @@ def _fill(store: LmdbStore, headers: Headers, pool: Pool, fragmented: Fragmented
             left_out += 1
             continue
         ino, offset, size_bytes, digest = ranked[0][0]
-        files[InodeId(ino)].append(Extent(offset, size_bytes, chunk, 0, size_bytes, digest))
+        found.append((InodeId(ino), Extent(offset, size_bytes, chunk, 0, size_bytes, digest)))
+    for owner, extent in found:
+        if extent.offset_bytes >= SCATTERED_OFFSET:
+            left_out += 1
+        else:
+            files[owner].append(extent)
     with store.write() as txn:
         _make_map(txn, headers, pool, fragmented)
         lost = _make_lost_found(txn, headers, fragmented.absent, max(files, default=InodeId(ROOT_INODE)))

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
-from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.ids import ChunkId, InodeId, PoolId
 from shoalfs.base.limits import DELETION_DELAY_MS, ENTRY_ITEMS_MAX, STEP_ITEMS_MAX, TRASH_LIST_MAX
 from shoalfs.base.method import Message
 from shoalfs.base.versions import SILENT_SESSIONS
@@ -138,7 +138,7 @@ class BackgroundPlan:
         self._share_at_ms = 0
         self._rebalance_at_ms = 0
         self._yield_at_ms = 0
-        self._yield_after = 0, 0
+        self._yield_after: dict[tuple[PoolId, ...], tuple[int, int]] = {}  # by the pools that need space
 
     def one(self) -> Steps:
         """All tasks, in this order."""
@@ -270,28 +270,31 @@ class BackgroundPlan:
         now_ms, state = self._clock.now_ms(), self._state
         with self._store.read() as txn:
             index = state.map_index(txn)
-            state.trash_tally.look(txn, now_ms, TRASH_TALLIED_MAX, _TALLY_REST_MS)
-            wanted_bytes, state.pressure.trash_wanted_bytes = state.pressure.trash_wanted_bytes, 0
+            state.trash_tally.look(txn, index, now_ms, TRASH_TALLIED_MAX, _TALLY_REST_MS)
+            pools = tuple(islice(state.pressure.trash_wanted_bytes, 1))
+            wanted_bytes = state.pressure.trash_wanted_bytes.pop(pools[0]) if pools else 0
             if now_ms < self._yield_at_ms and not wanted_bytes:
                 return
             self._yield_at_ms = now_ms + TRASH_YIELD_MS
             state.nearly_full = trash_reclaim.nearly_full(index, state.targets)
             is_full = self._is_full()
             if not (state.nearly_full or is_full or wanted_bytes) or not (trashed := scans.counts(txn).trashed):
-                self._yield_after = 0, 0
+                self._yield_after.clear()
                 return
+            pools = pools or tuple(full.pool for full in state.nearly_full)
             step = trash_reclaim.next_step(
                 txn,
                 index,
                 state.targets,
-                self._yield_after,
+                self._yield_after.get(pools, (0, 0)),
+                pools,
                 is_store_full=is_full,
                 wanted_bytes=wanted_bytes,
                 freed_chunks=len(state.garbage.freed),
             )
         if wanted_bytes:
-            state.pressure.spent_trash = 0 if step.inos or step.after != (0, 0) else trashed
-        self._yield_after = step.after
+            state.pressure.spent_trash[pools[0]] = 0 if step.inos or step.after != (0, 0) else trashed
+        self._yield_after[pools] = step.after
         if step.inos:
             which = f"the {len(step.inos)} oldest removed files"
             why = f"targets are {state.nearly_full[0].percent} % full" if state.nearly_full else "a writer needs space"

@@ -10,8 +10,10 @@ count: those from before a release (``deletions_released_ns``), those of scratch
 overwritten, truncated or merged, of which a database leaves very many.
 """
 
+from collections.abc import Iterator
 from typing import Final
 
+from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, DELAY_YIELDS_PERCENT
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -36,8 +38,12 @@ def all_heard(index: MapIndex, targets: TargetTable) -> bool:
 
 def is_space_short(index: MapIndex, targets: TargetTable) -> bool:
     """Whether a target that takes new chunks is so full that the mass-deletion limit must not keep garbage."""
-    usages = (targets.usage(t) for t, target in index.targets.items() if target.state is TargetState.UP)
-    return any(100 * one.used_bytes >= DELAY_YIELDS_PERCENT * one.capacity_bytes > 0 for one in usages if one)
+    return next(short_targets(index, targets), None) is not None
+
+
+def short_targets(index: MapIndex, targets: TargetTable) -> Iterator[TargetId]:
+    usages = ((t, targets.usage(t)) for t, target in index.targets.items() if target.state is TargetState.UP)
+    return (t for t, one in usages if one and 100 * one.used_bytes >= DELAY_YIELDS_PERCENT * one.capacity_bytes > 0)
 
 
 def reason_to_delay(txn: ReadTxn, index: MapIndex, targets: TargetTable, gone: int = 0) -> str:

@@ -1,7 +1,10 @@
 """Pressure: whether writers wait for space, and what they need of the trash and of compaction. Pure; leader memory."""
 
-from dataclasses import dataclass
+from collections import Counter
+from dataclasses import dataclass, field
 from typing import Final
+
+from shoalfs.base.ids import ChunkId, PoolId, SessionId
 
 PRESSED_MS: Final = 10_000  # after a writer has last asked: it is likely to fill the freed space, too
 
@@ -9,10 +12,12 @@ PRESSED_MS: Final = 10_000  # after a writer has last asked: it is likely to fil
 @dataclass
 class Pressure:
     until_ms: int = 0
-    trash_wanted_bytes: int = 0  # to be purged by the next background pass
-    spent_trash: int = 0  # the number of its entries when none of them had chunks
+    trash_wanted_bytes: dict[PoolId, int] = field(default_factory=dict)  # each background pass serves one pool
+    spent_trash: dict[PoolId, int] = field(default_factory=dict)  # its entries when none had chunks on those targets
+    # One of the chunks that inventories have listed before the session committed them.
+    uncommitted: dict[SessionId, dict[PoolId, ChunkId]] = field(default_factory=dict)
     last_resort_until_ms: int = 0  # only compaction can still free space
-    compacting: int = 0  # orders that are being carried out
+    compacting: Counter[PoolId] = field(default_factory=Counter)  # orders that are being carried out
     compacted_bytes: int = 0
 
     def is_on(self, now_ms: int) -> bool:

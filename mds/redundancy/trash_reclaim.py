@@ -7,16 +7,17 @@ deleted. So purging begins some percent before writes are refused, and counts ga
 Nothing is purged while deletion is suspended.
 """
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from shoalfs.base.ids import InodeId, TargetId
+from shoalfs.base.ids import InodeId, PoolId, TargetId
 from shoalfs.base.limits import TRASH_LIST_MAX, TRASH_YIELDED_PERCENT, TRASH_YIELDS_PERCENT
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.model import trash
 from shoalfs.mds.query import scans
-from shoalfs.mds.redundancy import deletion_guard
+from shoalfs.mds.redundancy import deletion_guard, pool_overlap
 from shoalfs.mds.redundancy.target_table import TargetTable, Usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
@@ -59,6 +60,7 @@ def next_step(
     index: MapIndex,
     targets: TargetTable,
     after: tuple[int, int],
+    pools: Collection[PoolId],
     *,
     is_store_full: bool = False,
     wanted_bytes: int = 0,
@@ -67,11 +69,14 @@ def next_step(
     """The oldest removed files with chunks after ``after``, as many as it takes to bring the targets to
     TRASH_YIELDED_PERCENT; if the metadata store is full, as many entries of all kinds as may go at a time. Call this
     only in one of these cases. Empty while deletion is suspended. ``wanted_bytes``: at least so much, for a writer
-    that waits. ``freed_chunks``: garbage that takes no space any more."""
+    that waits. ``freed_chunks``: garbage that takes no space any more. Only the targets of ``pools`` count, and the
+    files with chunks on them."""
     if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):
         return Step((), 0, (0, 0))
-    usages = [usage for _, usage in _usages(index, targets)]
-    wanted = sum(max(0, u.used_bytes - u.capacity_bytes * TRASH_YIELDED_PERCENT // 100) for u in usages)
+    short, reports = pool_overlap.targets_of(index, pools), dict(_usages(index, targets))
+    sharing, usages = pool_overlap.pools_on(index, short), reports.values()
+    own = (usage for target, usage in reports.items() if target in short)
+    wanted = sum(max(0, u.used_bytes - u.capacity_bytes * TRASH_YIELDED_PERCENT // 100) for u in own)
     copies = sum(usage.chunks for usage in usages)
     groups, members = len(index.groups), index.members
     # Garbage counts with the mean size of a chunk, because its size is not recorded. Chunks that were merged into
@@ -87,7 +92,7 @@ def next_step(
         if has_freed_enough or len(inos) == TRASH_LIST_MAX or looked_at > _LOOKED_AT_MAX:
             break
         after = place
-        if inode.extents or is_store_full:
+        if is_store_full or sharing & pool_overlap.pools_of_file(txn, index, inode):
             pool = index.pools[inode.pool]
             inos.append(inode.ino)
             freed += inode.used_bytes * pool.replicas // pool.data
@@ -125,11 +130,15 @@ class Tally:
     def __init__(self) -> None:
         self.total_bytes: int | None = 0
         self._after = 0, 0
-        self._sum_bytes = 0
+        self._totals, self._sums = Counter[frozenset[PoolId]](), Counter[frozenset[PoolId]]()  # bytes
         self._counted_files = 0  # as of the last total
         self._due_ms = 0
 
-    def look(self, txn: ReadTxn, now_ms: int, count: int, rest_ms: int) -> None:
+    def bytes_in(self, pools: set[PoolId]) -> int:
+        """Of the files with chunks in any of these pools."""
+        return sum(size_bytes for there, size_bytes in self._totals.items() if there & pools)
+
+    def look(self, txn: ReadTxn, index: MapIndex, now_ms: int, count: int, rest_ms: int) -> None:
         """Add up to ``count`` more inodes. A new total begins when the number of entries has changed, and after
         ``rest_ms``."""
         trashed = scans.counts(txn).trashed
@@ -142,6 +151,6 @@ class Tally:
             if seen > count:
                 return
             self._after = place
-            self._sum_bytes += inode.used_bytes
-        self.total_bytes, self._counted_files, self._due_ms = self._sum_bytes, trashed, now_ms + rest_ms
-        self._after, self._sum_bytes = (0, 0), 0
+            self._sums[pool_overlap.pools_of_file(txn, index, inode)] += inode.used_bytes
+        self.total_bytes, self._counted_files, self._due_ms = self._sums.total(), trashed, now_ms + rest_ms
+        self._after, self._totals, self._sums = (0, 0), self._sums, Counter()

@@ -15,11 +15,12 @@ from typing import Final, NamedTuple
 import msgspec
 
 from shoalfs.base.fragments import fragment_bytes, fragment_hash
-from shoalfs.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, TargetId, chunk_pg
+from shoalfs.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, SessionId, TargetId, chunk_pg
 from shoalfs.base.method import Message
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import ChunkClass
 from shoalfs.mds.messages.heartbeat import decoded_ids, id_count
+from shoalfs.mds.model.chunk_ranges import reserved_by
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
@@ -62,12 +63,14 @@ class Missing(Message, frozen=True):
 class Difference(Message, frozen=True):
     """The result of comparing a part of an inventory up to ``through``, which may be less than it covers. ``missing``:
     all, in rising order. ``used_bytes``: what the target should have of each group. ``others``: chunks that it has and
-    that may have to go, because they are of other groups or nothing refers to them."""
+    that may have to go, because they are of other groups or nothing refers to them. ``uncommitted``: one chunk for
+    each group and each session that may still commit some there."""
 
     through: int
     missing: list[Missing]
     used_bytes: dict[PgId, int]
     others: dict[ChunkId, ChunkClass]
+    uncommitted: tuple[tuple[SessionId, ChunkId], ...] = ()
 
 
 class _Run(NamedTuple):
@@ -106,7 +109,8 @@ def compare(txn: BulkTxn, part: InventoryPart) -> Difference:
             missing += _missing(run, here, before_bytes)
         used_bytes[run.group] = before_bytes + sum(run.lengths)
         last, rows_left = run.chunks[-1], rows_left - len(run.chunks)
-    return Difference(through, missing, used_bytes, _others(txn, part, inventory.unused(through)))
+    unused = scans.classified(txn, inventory.unused(through))
+    return Difference(through, missing, used_bytes, _others(part, unused), _uncommitted(txn, unused))
 
 
 def _missing(run: _Run, here: dict[ChunkId, bytes], before_bytes: int) -> Iterator[Missing]:
@@ -116,10 +120,16 @@ def _missing(run: _Run, here: dict[ChunkId, bytes], before_bytes: int) -> Iterat
         before_bytes += length
 
 
-def _others(txn: ReadTxn, part: InventoryPart, unused: list[ChunkId]) -> dict[ChunkId, ChunkClass]:
+def _uncommitted(txn: ReadTxn, unused: dict[ChunkId, ChunkClass]) -> tuple[tuple[SessionId, ChunkId], ...]:
+    reserved = islice((chunk for chunk, known in unused.items() if known is ChunkClass.RESERVED), OTHERS_MAX)
+    found = {(reserved_by(txn, chunk), chunk_pg(chunk)): chunk for chunk in reserved}
+    return tuple((session, chunk) for (session, _), chunk in found.items() if session is not None)
+
+
+def _others(part: InventoryPart, unused: dict[ChunkId, ChunkClass]) -> dict[ChunkId, ChunkClass]:
     """Garbage of the target's own groups is left out, and so is what is being written: both take their course."""
     own = {group for group, _, _ in part.groups}
-    classes = scans.classified(txn, unused).items()
+    classes = unused.items()
     found = ((chunk, known) for chunk, known in classes if known is ChunkClass.UNKNOWN or chunk_pg(chunk) not in own)
     return dict(islice(found, OTHERS_MAX))
 

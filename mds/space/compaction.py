@@ -6,6 +6,7 @@ file's last writer is asked first, then any mount. Nothing depends on an order: 
 
 import errno
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -15,7 +16,7 @@ import msgspec
 import trio
 
 from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod
-from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.ids import InodeId, PoolId, SessionId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, MIB, reserve_bytes
 from shoalfs.base.versions import PACKED_MERGES
 from shoalfs.mds import messages as m
@@ -26,6 +27,8 @@ from shoalfs.mds.redundancy import deletion_guard
 from shoalfs.mds.space.candidates import Candidate, Candidates
 from shoalfs.mds.space.compaction_plan import Planner, batches
 from shoalfs.mds.space.file_layout import FileLayout, Need
+from shoalfs.mds.space.reclaim import Reclaim
+from shoalfs.mds.space.reserve_budget import ReserveBudget
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.txn import ReadTxn
@@ -45,15 +48,14 @@ _FAILURES_MAX: Final = 3  # clients that try one order
 
 
 class Compaction:
-    """Of one leadership. ``may_delete``: whether the old chunks can be freed afterwards."""
+    """Of one leadership."""
 
-    def __init__(
-        self, store: LmdbStore, state: LeaderState, now_ms: Callable[[], int], may_delete: Callable[[ReadTxn], bool]
-    ) -> None:
+    def __init__(self, store: LmdbStore, state: LeaderState, now_ms: Callable[[], int], reclaim: Reclaim) -> None:
         self._store = store
         self._state = state
         self._now_ms = now_ms
-        self._may_delete = may_delete
+        self._reclaim = reclaim
+        self._budgets = defaultdict[PoolId, ReserveBudget](ReserveBudget)
         self.candidates = Candidates()
         self._changed: set[InodeId] = set()  # of which clients have not been notified
         self._unwilling: set[SessionId] = set()  # they compact no files of others
@@ -67,17 +69,33 @@ class Compaction:
         self._newest = max(newest, self._newest)
         if not newest or not self.candidates.due(Need.LAST, self._now_ms()) or (need := self._need()) is None:
             return
+        self._settle_budgets()
         due = iter(self.candidates.due(need, self._now_ms()))
         async with trio.open_nursery() as nursery:
             for _ in range(FILES_AT_ONCE):
                 nursery.start_soon(self._work, due, need)
+
+    def _settle_budgets(self) -> None:
+        with self._store.read() as txn:
+            index = self._state.map_index(txn)
+            for pool in filter(None, map(index.pools.get, self._budgets)):
+                space = self._state.targets.space(index, pool, self._now_ms())
+                self._budgets[pool.id].settle(space, has_garbage=self._reclaim.has_garbage(txn, pool))
+
+    def _take_budget(self, order: Compact, layout: FileLayout) -> bool:
+        with self._store.read() as txn:
+            index = self._state.map_index(txn)
+        if (pool := index.pools.get(order.pool)) is None:
+            return False
+        size_bytes = sum(layout.parts[chunk].live_bytes for chunk in order.chunks)
+        return self._budgets[pool.id].take(size_bytes, self._state.targets.space(index, pool, self._now_ms()))
 
     def _need(self) -> Need | None:
         """None: no file is compacted now."""
         state, now_ms = self._state, self._now_ms()
         with self._store.read() as txn:
             version = records.FORMAT.require(txn, keys.FORMAT).cluster_version
-            if not PACKED_MERGES.is_in(version) or not self._may_delete(txn):
+            if not PACKED_MERGES.is_in(version) or not self._reclaim.may_delete(txn):
                 return None
             is_short = state.pressure.is_on(now_ms) or deletion_guard.is_space_short(
                 state.map_index(txn), state.targets
@@ -103,6 +121,9 @@ class Compaction:
             self.candidates.remove(file)
             await trio.lowlevel.checkpoint()
             return True
+        if self._budgets[inode.pool].is_spent:  # the file stays due
+            await trio.lowlevel.checkpoint()
+            return True
         file.begin_look(need, self._now_ms(), inode)
         layout, has_moved = await self._layout(inode), False
         for orders, is_for_readers in self._orders(file, inode, layout, need):
@@ -110,6 +131,9 @@ class Compaction:
                 file.again()
                 return False
             for order in orders:
+                if order.may_use_reserves and not self._take_budget(order, layout):
+                    file.again()
+                    return True
                 moved_bytes = await self._carry_out(file, order)
                 file.ordered_bytes += is_for_readers * moved_bytes
                 has_moved |= moved_bytes > 0
@@ -168,11 +192,11 @@ class Compaction:
     async def _carry_out(self, file: Candidate, order: Compact) -> int:
         """Returns how many bytes were rewritten. Raises ShoalError."""
         pressure, began_s = self._state.pressure, trio.current_time()
-        pressure.compacting += (is_promising := not file.failures)
+        pressure.compacting[order.pool] += (is_promising := not file.failures)
         try:
             moved_bytes = await self._send(file, order)
         finally:
-            pressure.compacting -= is_promising
+            pressure.compacting[order.pool] -= is_promising
             self._changed.add(file.ino)
         pressure.compacted_bytes += moved_bytes
         await self._pause(YIELD_FACTOR * (trio.current_time() - began_s))

@@ -38,6 +38,14 @@ class EarlyDeletion:
         self._through = 0, 0
         self._needed: dict[ChunkId, None] = {}  # by clients, when they were last asked
         self._absent: set[TargetId] = set()  # have missed orders
+        self._spared: set[TargetId] = set()
+        self._passed_over: set[TargetId] = set()  # have kept garbage because they were spared
+
+    def spare(self, targets: set[TargetId]) -> None:
+        """From now on, garbage that only these targets have keeps its grace period."""
+        self._spared = targets
+        if not self._passed_over <= targets:
+            self._through, self._passed_over = (0, 0), set()
 
     def next_batch(self, txn: ReadTxn, before_ns: int, count: int) -> Batch:
         """Up to ``count`` chunks that became garbage before this time, about which clients are to be asked."""
@@ -55,7 +63,9 @@ class EarlyDeletion:
             self._needed.pop(chunk, None)
             if txn.get(keys.garbage(chunk)) is None:
                 continue
-            if chunk not in needed:
+            if self._spared and self._spared.issuperset(holders := _holders(index, chunk)):
+                self._passed_over.update(holders)
+            elif chunk not in needed:
                 self._window.add_ahead(chunk, self._present_holders(index, chunk))
             elif len(self._needed) < NEEDED_MAX:
                 self._needed[chunk] = None
@@ -75,7 +85,7 @@ class EarlyDeletion:
         """Whether these targets, which answer, have garbage left to delete. With much garbage that is assumed."""
         rows = scans.garbage_before(txn, keys.U64_MAX, _LOOKED_AT_MAX, self._through)
         left = [*islice(self._needed, _LOOKED_AT_MAX), *(chunk for _, chunk in rows)]
-        if len(left) >= _LOOKED_AT_MAX or any(map(self._window.orders, targets)):
+        if len(left) >= _LOOKED_AT_MAX or targets & self._passed_over or any(map(self._window.orders, targets)):
             return True
         return any(not targets.isdisjoint(_holders(index, chunk)) for chunk in left)
 

@@ -8,17 +8,17 @@ keeps, are never touched.
 from collections.abc import Callable
 from typing import Final
 
-from shoalfs.base.ids import PoolId, SessionId
+from shoalfs.base.ids import PoolId, SessionId, TargetId
 from shoalfs.base.limits import CHUNK_BYTES_MAX, SESSION_TTL_MS
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.messages.space import MakeRoom, RoomOutlook
 from shoalfs.mds.query import scans
-from shoalfs.mds.redundancy import deletion_guard
+from shoalfs.mds.redundancy import deletion_guard, pool_overlap
 from shoalfs.mds.redundancy.space_pressure import PRESSED_MS
 from shoalfs.mds.space.early_deletion import EarlyDeletion
-from shoalfs.mds.store import keys
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 SHORT_GRACE_MS: Final = 2 * SESSION_TTL_MS  # while a target is filling up, and no writer waits yet
@@ -35,14 +35,26 @@ class Reclaim:
         self._state = state
         self._now_ms = now_ms
         self.early = EarlyDeletion(state.garbage, lambda target: state.targets.answers(target, now_ms()))
-        self._last_resort_ms = 0  # since when
+        self._stuck_ms: dict[
+            PoolId, tuple[int, int]
+        ] = {}  # the first and last look in a row that found nothing to free
         self._looked: dict[PoolId, tuple[int, bool]] = {}  # until when, and whether space is being freed
 
     def may_delete(self, txn: ReadTxn) -> bool:
         index, targets = self._state.map_index(txn), self._state.targets
         if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):
             return False
-        return deletion_guard.is_space_short(index, targets) or not deletion_guard.reason_to_delay(txn, index, targets)
+        if deletion_guard.is_space_short(index, targets):
+            return True
+        return not (self._state.garbage.delay_reason or deletion_guard.reason_to_delay(txn, index, targets))
+
+    def targets_with_room(self, txn: ReadTxn) -> set[TargetId]:
+        """Those whose pools neither fill up nor have writers that wait."""
+        state, index, now_ms = self._state, self._state.map_index(txn), self._now_ms()
+        pools = pool_overlap.pools_on(index, set(deletion_guard.short_targets(index, state.targets)))
+        pools.update(pool for pool, (at_ms, _) in self._looked.items() if now_ms < at_ms + PRESSED_MS)
+        pools.update(full.pool for full in state.nearly_full)
+        return index.targets.keys() - pool_overlap.targets_of(index, pools)
 
     def grace_ms(self, txn: ReadTxn) -> int | None:
         """For how long garbage keeps its space now. None: as usual."""
@@ -64,6 +76,8 @@ class Reclaim:
         # Some room is in no group whose other members have room, too.
         usable_bytes = space.available_bytes - space.capacity_bytes // 20
         is_short = usable_bytes < request.size_bytes or self._is_nearly_full(pool)
+        if not is_short:
+            self._stuck_ms.pop(pool.id, None)
         if not is_short or not 0 < request.size_bytes <= space.capacity_bytes:
             return RoomOutlook(space.available_bytes, is_freeing=False)
         state.pressure.until_ms = now_ms + PRESSED_MS
@@ -79,48 +93,64 @@ class Reclaim:
 
     def _free(self, txn: BulkTxn, pool: m.Pool, request: MakeRoom, available_bytes: int) -> bool:
         """Begin with the next kind if necessary. Returns whether anything is being freed."""
-        state = self._state
-        if state.pressure.compacting or self._has_garbage(txn, pool):
+        state, index, now_ms = self._state, self._state.map_index(txn), self._now_ms()
+        sharing = pool_overlap.pools_on(index, pool_overlap.targets_of(index, [pool.id]))
+        since_ms, last_ms = self._stuck_ms.pop(pool.id, (now_ms, now_ms))
+        if any(state.pressure.compacting[one] for one in sharing) or self._expects_garbage(txn, pool):
             return True
         if available_bytes >= 2 * request.size_bytes and not self._is_nearly_full(pool):
             return False  # the writer has yet to try what was freed last
         lacking_bytes = request.size_bytes - available_bytes
         is_chunk = request.size_bytes <= CHUNK_BYTES_MAX  # an allocation that fails in any case must cost nothing
-        has_trash = scans.counts(txn).trashed not in (0, state.pressure.spent_trash)
-        if has_trash and (is_chunk or 0 < lacking_bytes <= (state.trash_tally.total_bytes or 0)):
-            state.pressure.trash_wanted_bytes = max(1, lacking_bytes) * pool.replicas // pool.data
+        has_trash = scans.counts(txn).trashed not in (0, state.pressure.spent_trash.get(pool.id))
+        if has_trash and (is_chunk or 0 < lacking_bytes <= state.trash_tally.bytes_in(sharing)):
+            state.pressure.trash_wanted_bytes[pool.id] = max(1, lacking_bytes) * pool.replicas // pool.data
             return True
         if not is_chunk:
             return False
-        now_ms = self._now_ms()
-        if now_ms >= state.pressure.last_resort_until_ms:
-            self._last_resort_ms = now_ms
+        if now_ms - last_ms >= _LAST_RESORT_MS:
+            since_ms = now_ms
+        self._stuck_ms[pool.id] = since_ms, now_ms
         state.pressure.last_resort_until_ms = now_ms + _LAST_RESORT_MS
-        return self._end_silent(txn, request.session, is_due=now_ms - self._last_resort_ms >= _LAST_RESORT_MS)
+        return self._end_silent(txn, request.session, sharing, is_due=now_ms - since_ms >= _LAST_RESORT_MS)
 
-    def _has_garbage(self, txn: BulkTxn, pool: m.Pool) -> bool:
-        """Also what is about to become garbage."""
-        state, now_ms = self._state, self._now_ms()
-        index = state.map_index(txn)
-        targets = {t for t, target in index.targets.items() if pool.uses(target) and state.targets.answers(t, now_ms)}
-        if state.strays or scans.cut_off(txn, 1) or self.early.will_free(txn, index, targets):
+    def has_garbage(self, txn: ReadTxn, pool: m.Pool) -> bool:
+        """Whether some still takes space on its targets."""
+        state, index, now_ms = self._state, self._state.map_index(txn), self._now_ms()
+        targets = {t for t in pool_overlap.targets_of(index, [pool.id]) if state.targets.answers(t, now_ms)}
+        return self.early.will_free(txn, index, targets)
+
+    def _expects_garbage(self, txn: BulkTxn, pool: m.Pool) -> bool:
+        """Whether there is some, or something is about to become garbage."""
+        if self._state.strays or scans.cut_off(txn, 1) or self.has_garbage(txn, pool):
             return True
-        return not all(map(state.sessions.may_be_open, scans.orphans(txn, _ORPHANS_MAX)))
+        return not all(map(self._state.sessions.may_be_open, scans.orphans(txn, _ORPHANS_MAX)))
 
-    def _end_silent(self, txn: BulkTxn, waiter: SessionId, *, is_due: bool) -> bool:
-        """Fence the silent sessions that may keep removed files open, or have chunks that are not committed. Returns
-        whether there are any, or such sessions that are about to fall silent."""
+    def _end_silent(self, txn: BulkTxn, waiter: SessionId, pools: set[PoolId], *, is_due: bool) -> bool:
+        """Fence the silent sessions that keep space in these pools. Returns whether there are any, or sessions that are
+        about to fall silent and may turn out to be such."""
         sessions, now_ms = self._state.sessions, self._now_ms()
-        orphans = scans.orphans(txn, _ORPHANS_MAX)
-
-        def may_hold_space(session: SessionId) -> bool:
-            missed = sessions.unanswered.get(session, ())
-            has_chunks = next(txn.range(*keys.under(b"n", session)), None) is not None
-            return has_chunks or any(sessions.may_have_open(session, ino) or ino in missed for ino in orphans)
-
         due_ms = 7 * peer_pace.renewal_period_ms(sessions.count, sessions.ttl_ms) // 5
-        late = {session for session, _, _, ago_ms in sessions.describe(now_ms) if ago_ms > due_ms}
-        holders = list(filter(may_hold_space, late | sessions.unreported))
+        late = {session for session, _, _, ago_ms in sessions.describe(now_ms) if ago_ms > due_ms} | sessions.unreported
+        holders = self._holders_among(txn, late, pools) if late else []
         if is_due:
             sessions.revoke(waiter, holders, now_ms)
-        return bool(holders)
+        # Inventories take a while to list the last chunks of a client that has just died.
+        return bool(holders) or any(next(txn.range(*keys.under(b"n", one)), None) for one in late - sessions.silent)
+
+    def _holders_among(self, txn: BulkTxn, late: set[SessionId], pools: set[PoolId]) -> list[SessionId]:
+        """Those with uncommitted chunks in these pools, or with removed files there that no other client has open."""
+        sessions, index = self._state.sessions, self._state.map_index(txn)
+        inodes = (records.INODE.load(txn, keys.inode(ino)) for ino in scans.orphans(txn, _ORPHANS_MAX))
+        orphans = {one.ino for one in inodes if one and pools & pool_overlap.pools_of_file(txn, index, one)}
+        orphans.difference_update(*(inos for one, inos in sessions.opens_among(orphans).items() if one not in late))
+
+        def holds_space(session: SessionId) -> bool:
+            listed = self._state.pressure.uncommitted.get(session, {})
+            classes = scans.classified(txn, (chunk for pool, chunk in listed.items() if pool in pools))
+            if m.ChunkClass.RESERVED in classes.values():
+                return True
+            missed = sessions.unanswered.get(session, ())
+            return any(sessions.may_have_open(session, ino) or ino in missed for ino in orphans)
+
+        return list(filter(holds_space, late))

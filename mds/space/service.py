@@ -74,7 +74,7 @@ class SpaceService:
     def _now(self) -> _Leadership:
         if self._last is None or self._last.term != self._state.term:
             reclaim = Reclaim(self._state, self._clock.now_ms)
-            compaction = Compaction(self._store, self._state, self._clock.now_ms, reclaim.may_delete)
+            compaction = Compaction(self._store, self._state, self._clock.now_ms, reclaim)
             self._last = _Leadership(self._state.term, reclaim, compaction)
         return self._last
 
@@ -158,6 +158,7 @@ class SpaceService:
             if not scans.counts(txn).garbage_chunks or (grace_ms := reclaim.grace_ms(txn)) is None:
                 return False
             reclaim.early.drop_absent()
+            reclaim.early.spare(reclaim.targets_with_room(txn))
             before_ns = self._clock.now_ns() - grace_ms * 1_000_000
             batch = reclaim.early.next_batch(txn, before_ns, _BATCH_CHUNKS)
         if not batch.chunks:
@@ -170,11 +171,14 @@ class SpaceService:
         return needed is not None and len(batch.chunks) == _BATCH_CHUNKS
 
     async def _needed(self, chunks: Sequence[ChunkId], *, spares_older: bool) -> set[ChunkId] | None:
-        """Those that clients still need. None: a session that is not silent has not answered. Clients of an older
-        release cannot answer, and count only with ``spares_older``."""
+        """Those that clients still need. None: a session has not answered. Silent ones and clients of an older release
+        cannot answer, and count only with ``spares_older``."""
+        sessions = self._state.sessions
+        if spares_older and sessions.silent:
+            return None
         coherence, request, needed = self._state.coherence, m.ChunkList(tuple(chunks)), set[ChunkId]()
         assert coherence is not None
-        unanswered = set(self._state.sessions.live())
+        unanswered = set(sessions.live())
 
         async def ask(session: SessionId) -> None:
             if (link := coherence.recalls.link(session)) is None:
@@ -190,4 +194,5 @@ class SpaceService:
         async with trio.open_nursery() as nursery:
             for session in sorted(unanswered):
                 nursery.start_soon(ask, session)
-        return needed if unanswered.isdisjoint(self._state.sessions.live()) else None
+        awaited = unanswered if spares_older else unanswered.intersection(sessions.live())
+        return None if awaited else needed

@@ -13,6 +13,7 @@ from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.erasure import is_there
 from shoalfs.base.errors import UserError
 from shoalfs.base.ids import ROOT_INODE, NodeId, PoolId
+from shoalfs.base.limits import SCATTERED_OFFSET
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.header_export import lines
 from shoalfs.cli.commands.fsck import check
@@ -280,3 +281,9 @@ def test_a_directory_in_use_and_a_target_twice_are_refused(tmp_path):
     found = read_lines([CHUNK])
     with pytest.raises(UserError, match="was read already"):
         salvage.read(found, io.BytesIO(json.dumps(HEAD | {"uuid": f"{0:032x}"}).encode() + b"\n"), "again")
+
+
+@pytest.mark.parametrize("lines", [[CHUNK], [fragment_line(0), fragment_line(1)]], ids=["copy", "fragments"])
+def test_chunk_with_scattered_pieces_is_left_out(tmp_path, lines):
+    found = read_lines(*([line | {"offset": SCATTERED_OFFSET + 5}] for line in lines))
+    assert salvage.rebuild(found, tmp_path / "a", POOL, Layout(), MEMBERS) == salvage.Rebuilt(0, 0, 1)

@@ -2,6 +2,7 @@
 
 import errno
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -57,3 +58,8 @@ async def test_writers_share_their_requests(autojump_clock):
             nursery.start_soon(pool.waited_s)
     assert pool.asked <= 10 * SETTLE_S + 20
     assert trio.current_time() == pytest.approx(SETTLE_S, abs=0.3)
+
+
+async def test_promised_bytes_are_retried_although_only_the_reserves_have_room(autojump_clock):
+    store = AsyncMock(side_effect=[PosixError(errno.ENOSPC), PosixError(errno.ENOSPC), "stored"])
+    assert await RoomWaits(FullPool(), lambda: None, in_reserves=True).run(1, 100, store) == "stored"

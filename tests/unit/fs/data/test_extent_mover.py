@@ -9,9 +9,11 @@ import trio
 
 from harness.in_process.clients import administer, connected
 from harness.in_process.vfs_world import world
+from shoalfs.base.errors import ChunkMissing
 from shoalfs.base.ids import chunk_pg
+from shoalfs.base.limits import MIB, SCATTERED_OFFSET
 from shoalfs.client.tiers import Tiers
-from shoalfs.fs.data.extent_mover import Run, batches, runs
+from shoalfs.fs.data.extent_mover import Control, Run, batches, packed, runs
 from shoalfs.mds import messages as m
 
 LARGE = random.Random(1).randbytes(9_000_000)
@@ -52,9 +54,13 @@ def pools_of(client, extents):
     return {groups[chunk_pg(extent.chunk)] for extent in extents}
 
 
-async def extents_of(client, path):
+async def page_of(client, path):
     ino = (await client.stat(path)).ino
-    return (await client.shared.metadata.read(m.GET_EXTENTS, m.GetExtents(ino, 0, 1 << 40))).body.extents
+    return (await client.shared.metadata.read(m.GET_EXTENTS, m.GetExtents(ino, 0, 1 << 40))).body
+
+
+async def extents_of(client, path):
+    return (await page_of(client, path)).extents
 
 
 async def test_a_file_moves_there_and_back_while_it_is_read(cluster):
@@ -132,3 +138,41 @@ async def test_many_small_files_are_stored_together(cluster):
         assert moved == {ino: len(files[path]) for ino, path in numbers.items()}
         assert len(syncs) <= 3, syncs
         assert await client.read_many(list(files)) == list(files.values())
+
+
+def test_only_short_stretches_are_packed_across_gaps_and_their_header_says_so():
+    extents = [extent(5, 10, 1), extent(MIB, 10, 2), extent(MIB + 10, MIB, 3), extent(3 * MIB, 10, 4)]
+    found = {run.header_offset_bytes: [one.chunk for one in run.pieces] for run in packed(inode_of(4 * MIB), extents)}
+    assert found == {MIB: [2, 3], SCATTERED_OFFSET + 5: [1, 4]}
+
+
+async def test_missing_chunk_fails_a_move_only_if_the_file_still_uses_it(cluster, monkeypatch):
+    async with connected(cluster) as client:
+        await client.write("/f", LARGE[:100_000])
+        inode, files = (await page_of(client, "/f")).inode, client.shared.files
+        pool, read = Tiers(client.shared, client.user).pool("other").id, files.reader.read
+
+        async def lost(piece):
+            raise ChunkMissing
+
+        async def overwritten(piece):
+            monkeypatch.setattr(files.reader, "read", read)
+            async with await client.open("/f", 2, commit_at_close=True) as file:
+                await file.write_at(0, LARGE[-100_000:])
+            raise ChunkMissing
+
+        monkeypatch.setattr(files.reader, "read", lost)
+        assert isinstance((await files.mover().move([inode], pool, Control()))[0], ChunkMissing)
+        monkeypatch.setattr(files.reader, "read", overwritten)
+        assert await files.mover().move([inode], pool, Control()) == [100_000]
+
+
+async def test_cancelled_move_releases_what_it_has_stored(cluster, monkeypatch):
+    async with connected(cluster) as client:
+        await client.write("/f", LARGE[:100_000])
+        inode, files, control, released = (await page_of(client, "/f")).inode, client.shared.files, Control(), []
+        monkeypatch.setattr(files.writer.discards, "add", released.extend)
+        with trio.CancelScope() as scope:
+            control.worked = lambda took_s: scope.cancel()
+            await files.mover().move([inode], Tiers(client.shared, client.user).pool("other").id, control)
+        assert len(released) == 1

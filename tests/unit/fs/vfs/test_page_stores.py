@@ -276,3 +276,15 @@ async def test_stores_beyond_an_outdated_size_are_kept_without_a_lease(pair, mon
     assert one.file.size_bytes == SIZE
     await one.msync(b"x" * PAGE, SIZE)
     assert await two.client.read_file(b"f") == OLD + b"x" * PAGE
+
+
+@pytest.mark.parametrize("is_during_open", [False, True])
+async def test_pages_of_a_compacted_file_are_kept_only_with_records(pair, monkeypatch, is_during_open):
+    one, _ = await opened(pair)
+    await one.client.close(one.number)
+    await one.client.open(b"f", os.O_RDONLY)
+    one.file.compacted()
+    if is_during_open:
+        update = AsyncMock(side_effect=lambda *_, **__: one.file.compacted())
+        monkeypatch.setattr(one.client.vfs.attributes, "update_kernel", update)
+    assert await one.open() == bool(one.given.in_chunks()) == (not is_during_open)

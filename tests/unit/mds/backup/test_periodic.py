@@ -2,7 +2,9 @@
 
 import os
 import re
+from types import SimpleNamespace
 
+import pytest
 import trio
 
 from harness.in_process.metadata import Metadata
@@ -52,3 +54,21 @@ def test_group_without_dumps_is_noted_only_if_all_nodes_say_so():
     assert backups.notes(none, 3)
     assert not backups.notes(none | {2: BackupStatus("/dumps")}, 3)
     assert not backups.notes({1: BackupStatus()}, 3), "the others are down, or of an older release"
+
+
+@pytest.mark.parametrize(("merged", "kept"), [(0, [1]), (1, [1, 4])])
+async def test_interim_dumps_follow_compaction_and_displace_no_other(
+    tmp_path, monkeypatch, autojump_clock, merged, kept
+):
+    store, numbers = Metadata().store, iter(range(1, 100))
+
+    async def at_once(work, *arguments):
+        return work(*arguments)
+
+    source = SimpleNamespace(store=store, write=lambda file, is_wanted: next(numbers))
+    monkeypatch.setattr(dump_file, "in_thread", lambda store, scratch, work: at_once(work, source))
+    monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
+    monkeypatch.setattr(periodic.scans, "counts", lambda txn: SimpleNamespace(merged_garbage=merged))
+    with trio.move_on_after(25 * 60):
+        await periodic.Backups(store, MdsTable(backup_dir=str(tmp_path), backup_keep=1), tmp_path).run()
+    assert sorted(int(path.stem.rpartition("-")[2]) for path in tmp_path.glob("*.jsonl")) == kept

@@ -163,7 +163,7 @@ def test_tally_proceeds_in_steps_and_restarts_when_files_change(desk):
 
     def look(now_ms=0, count=2):
         with desk.md.store.read() as txn:
-            tally.look(txn, now_ms, count, 60_000)
+            tally.look(txn, desk.state.map_index(txn), now_ms, count, 60_000)
         return tally.total_bytes
 
     assert [look() for _ in range(3)] == [None, None, 5010]
@@ -180,11 +180,11 @@ def test_the_tally_sees_open_files_grow_after_a_while(desk):
     ino = desk.removed(b"open", 1000)
     tally = Tally()
     with desk.md.store.read() as txn:
-        tally.look(txn, 0, 10, 60_000)
+        tally.look(txn, desk.state.map_index(txn), 0, 10, 60_000)
     desk.md.write(ino, 1000, 500)
     for now_ms, expected in ((59_999, 1000), (60_000, 1500)):
         with desk.md.store.read() as txn:
-            tally.look(txn, now_ms, 10, 60_000)
+            tally.look(txn, desk.state.map_index(txn), now_ms, 10, 60_000)
         assert tally.total_bytes == expected
     assert desk.md.read(lambda txn, _: scans.counts(txn), None).trashed == 1
 

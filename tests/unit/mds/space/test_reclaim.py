@@ -1,15 +1,23 @@
 """What yields to a writer that has found no room, in which order, and what never does."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from harness.in_process.metadata import ROOT
 from shoalfs.base.errors import ChunkNotReserved
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.limits import MIB, TARGET_DOWN_MS
+from shoalfs.base.limits import MIB, TARGET_DOWN_MS, reserve_bytes
 from shoalfs.mds import messages as m
+from shoalfs.mds.leader.heartbeats import Heartbeats
+from shoalfs.mds.messages.heartbeat import encoded_ids
+from shoalfs.mds.messages.pool_space import Space
 from shoalfs.mds.messages.space import MakeRoom
 from shoalfs.mds.redundancy import deletion_guard
 from shoalfs.mds.space.reclaim import SHORT_GRACE_MS, Reclaim
+from shoalfs.mds.space.reserve_budget import ReserveBudget
+from shoalfs.mds.space.service import SpaceService
+from shoalfs.mds.store.keys import U64_MAX
 from unit.mds.leader.test_garbage import GRACE_MS, Desk
 
 
@@ -114,10 +122,10 @@ def test_trash_is_wanted_only_after_the_garbage(leader):
     leader.md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
     leader.overwritten()
     leader.md.do(m.Unlink(ROOT, ROOT_INODE, b"file"))
-    assert (leader.is_freeing(), leader.state.pressure.trash_wanted_bytes) == (True, 0)
+    assert (leader.is_freeing(), leader.state.pressure.trash_wanted_bytes) == (True, {})
     leader.delete_early()
     assert not leader.is_freeing(1000 * MIB), "all of it would not be enough"
-    assert (leader.is_freeing(), leader.state.pressure.trash_wanted_bytes) == (True, 2 * MIB)
+    assert (leader.is_freeing(), leader.state.pressure.trash_wanted_bytes) == (True, {1: 2 * MIB})
 
 
 def test_removed_file_stays_until_the_session_that_has_it_open_is_silent(leader):
@@ -134,3 +142,106 @@ def test_removed_file_stays_until_the_session_that_has_it_open_is_silent(leader)
         assert sessions.accepts(holder)
     assert all(leader.is_freeing() for _ in range(30))
     assert sessions.expire(leader.now_ms) == [holder]
+
+
+def other_pool(leader):
+    """An empty one on a target of its own. Returns a group of it."""
+    md = leader.md
+    target = md.do(m.RegisterTarget(b"o" * 16, "o", "unix:/o", 1 << 40, media=m.OBJECT_STORE), session=0).target
+    md.do(m.CreatePool("other", 1, media=m.OBJECT_STORE), session=0)
+    leader.state.targets.report(m.TargetReport(target.id, target.epoch, 1 << 40, 0, 0), 0)
+    leader.targets.append(target.id)
+    return next(group for group in md.map().groups if group.pool != 1)
+
+
+def listed_chunk(leader, group=1):
+    """A new one, which an inventory has shown to the leader."""
+    chunk = leader.md.chunk(group)
+    number = leader.md.receipts(chunk)[0].target
+    epoch = next(target.epoch for target in leader.md.map().targets if target.id == number)
+    report = m.TargetReport(
+        number, epoch, 1000 * MIB, 980 * MIB, 1, inventory=encoded_ids([chunk]), inventory_through=U64_MAX
+    )
+    leader.md.read(Heartbeats(leader.state, lambda: leader.now_ms).heartbeat, m.Heartbeat("node", (report,)))
+    return chunk
+
+
+def fall_silent(leader):
+    """The session of ``leader.md`` does. Returns another one."""
+    sessions, waiter = leader.state.sessions, 71
+    sessions.renew(leader.md.session, (), 0)
+    sessions.opened(waiter, "test", 0)
+    while not sessions.lapse(leader.now_ms):
+        leader.now_ms += 5_000
+        sessions.renew(waiter, (), leader.now_ms)
+    return waiter
+
+
+@pytest.mark.parametrize("has", ["uncommitted", "committed", "chunk_elsewhere", "file_elsewhere"])
+def test_silent_session_is_fenced_only_if_that_frees_space_in_the_pool(leader, has):
+    md, sessions = leader.md, leader.state.sessions
+    chunk = listed_chunk(leader, other_pool(leader).id if "elsewhere" in has else 1)
+    if has in ("committed", "file_elsewhere"):
+        md.commit(ino := md.create(b"f").ino, md.extent(chunk, 0, 10))
+    if has == "file_elsewhere":
+        sessions.hold(md.session, ino)
+        md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
+    waiter = fall_silent(leader)
+    assert {leader.is_freeing(session=waiter) for _ in range(30)} == {has == "uncommitted"}
+    assert sessions.accepts(md.session) == (has != "uncommitted")
+
+
+def test_no_session_is_fenced_while_other_space_is_freed(leader):
+    listed_chunk(leader)
+    waiter = fall_silent(leader)
+    for look in range(50):
+        leader.state.pressure.compacting[1] = look % 10 == 0
+        assert leader.is_freeing(session=waiter)
+    assert leader.state.sessions.accepts(leader.md.session)
+
+
+def test_trash_and_compaction_on_other_targets_keep_no_writer_waiting(leader):
+    md, group = leader.md, other_pool(leader)
+    md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
+    md.commit(md.create(b"f").ino, md.extent(md.chunk(group.id), 0, 10))
+    md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
+    leader.state.pressure.compacting[group.pool] = 1
+    leader.is_freeing()
+    assert not list(leader.rounds.yield_trash())
+    assert not leader.is_freeing()
+    assert [leader.state.trash_tally.bytes_in({pool}) for pool in (1, group.pool)] == [0, 10]
+
+
+def test_garbage_on_other_targets_stays_until_these_fill_up(leader):
+    md, group = leader.md, other_pool(leader)
+    md.do(m.DiscardChunks((md.chunk(group.id),)))
+    for expected in (set(), set(group.targets)):
+        with md.store.read() as txn:
+            leader.reclaim.early.spare(leader.reclaim.targets_with_room(txn))
+        assert leader.delete_early() == expected
+        leader.fill(98)
+
+
+def test_delay_that_counts_deleted_chunks_holds_until_space_is_short(leader):
+    leader.state.garbage.delay_reason = "too many"
+    leader.fill(50)
+    assert (leader.is_freeing(1000 * MIB), leader.grace_ms()) == (False, None)
+    leader.fill(98)
+    assert leader.grace_ms() == 0
+
+
+async def test_silent_session_keeps_garbage_unless_the_pool_is_full(leader):
+    leader.state.session_ended(fall_silent(leader))
+    service = SimpleNamespace(_state=SimpleNamespace(sessions=leader.state.sessions, coherence=object()))
+    assert await SpaceService._needed(service, [1], spares_older=True) is None
+    assert await SpaceService._needed(service, [1], spares_older=False) == set()
+
+
+def test_compaction_takes_half_of_the_reserves_until_its_garbage_is_deleted():
+    budget, space = ReserveBudget(), Space(1000 * MIB, 0, 0)
+    size_bytes = reserve_bytes(space.capacity_bytes) // 4
+    assert [budget.take(size_bytes, space) for _ in range(3)] == [True, True, False]
+    budget.settle(space, has_garbage=True)
+    assert budget.is_spent
+    budget.settle(space, has_garbage=False)
+    assert budget.take(3 * size_bytes, space)
