@@ -208,7 +208,7 @@ def test_mistakes_are_one_clear_line(cluster, mnt, cold, tmp_path):
         (("tier", "move", tmp_path, cold, "-r"), "not in a shoalfs mount"),
         (("tier", "policy", "set", mnt, "--to", "none", "--after", "1d"), "there is no pool none"),
         (("tier", "policy", "set", mnt / "f", "--to", cold, "--after", "1d"), "not a directory: use `shoal tier move`"),
-        (("tier", "policy", "set", mnt, "--to", cold, "--after", "soon"), "as in 30d"),
+        (("tier", "policy", "set", mnt, "--to", cold, "--after", "soon"), "--after: expected a duration"),
         (("tier", "policy", "remove", mnt), "has no policy"),
         (("unpin", mnt / "f"), "was not pinned"),
         (("tier", "policy", "set", mnt, "--to", cold, "--after", "1d", "--promote", "0"), "'after 3 reads'"),
