@@ -55,7 +55,8 @@ class JobLoad:
             jobs[group] = OTHERS if cgroup is None else job_of(cgroup, uid)
             meters.add(jobs[group], uid, load := Load(*counts))
             # A cap may hold a change back long after it was counted.
-            if load.changes or load.written_bytes or (meters.rates and load.waited_s):
+            is_capped = not meters.rates.keys().isdisjoint((jobs[group], all_of_user(uid), meters.client))
+            if load.changes or load.written_bytes or (is_capped and load.waited_s):
                 self._fence.changed(uid, jobs[group])
             if cgroup is not None and (uid or jobs[group] not in users):  # root prepares the jobs of others
                 users[jobs[group]] = all_of_user(uid)
