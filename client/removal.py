@@ -23,6 +23,7 @@ from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import do_each, os_errors
 from shoalfs.client.mounted.client import MountClient, local_path
 from shoalfs.client.mounted.system_calls import in_thread
+from shoalfs.host import mountinfo
 from shoalfs.mds import messages as m
 
 _DIRECTORIES_AT_A_TIME: Final = 8
@@ -49,12 +50,15 @@ class Report:
             self.on_failure(path, text)
 
 
-async def remove(client: AsyncClient, path: str, report: Report) -> None:
+async def remove(client: AsyncClient, path: str, report: Report, ino: int | None = None) -> None:
     """Follows no symlink at or below ``path``. The client's caches are not kept current, so it must be closed
-    afterwards. Raises OSError for ``path`` itself, and if the cluster cannot be reached."""
+    afterwards. ``ino``: what the caller means, who may know it by an outdated path. Raises OSError for ``path`` itself,
+    and if the cluster cannot be reached."""
     found = await client.stat(path, follow_symlinks=False)
     if is_shown(InodeId(found.ino)):
         raise OSError(errno.EROFS, "a snapshot cannot be changed: see `shoal snapshot --help`", path)
+    if ino not in (None, found.ino):
+        raise OSError(errno.ESTALE, "it or a directory above it was moved: give its present path", path)
     if not found.is_dir:
         await client.unlink(path)
         report.removed(1)
@@ -67,6 +71,14 @@ async def remove(client: AsyncClient, path: str, report: Report) -> None:
                 raise PosixError(errno.EBUSY, "the root cannot be removed")
             listing = m.ReadDir(client.user, InodeId(found.ino), 0, READDIR_ENTRIES_MAX, is_uncached=True)
             await _Removal(client, report).run(_Directory(None, place.parent.ino, place.name, b"", listing))
+
+
+def refuse_mounts(resolved: str) -> None:
+    """Raises OSError if a filesystem is mounted at or below this local path."""
+    mounts = mountinfo.mounts()
+    for mount in (mountinfo.mount_of(resolved, mounts), *mountinfo.mounts_below(resolved, mounts)):
+        if mount is not None and len(mount.point) >= len(resolved):
+            raise OSError(errno.EBUSY, "a filesystem is mounted there: unmount it, or name what is in it", mount.point)
 
 
 @dataclass(slots=True)
@@ -173,6 +185,7 @@ def _by_system_calls(top: bytes, report: Report) -> None:
         else:
             report.removed(1, is_dir=is_dir)
 
+    refuse_mounts(os.fsdecode(os.path.realpath(top)))
     try:
         for path, directories, files, descriptor in os.fwalk(top, topdown=False):
             for names in files, directories:

@@ -11,7 +11,7 @@ from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json
 from shoalfs.client.connect import connect_async
 from shoalfs.client.mount_paths import client_path
-from shoalfs.client.removal import Report, remove
+from shoalfs.client.removal import Report, refuse_mounts, remove
 from shoalfs.host import mountinfo
 from shoalfs.process.progress import Meter, say
 
@@ -29,8 +29,10 @@ def rm(
     if os.path.basename(named) in ("", ".", ".."):
         raise UserError(f"rm: {path}: the root, . and .. are not removed: give the directory's name")
     if path.startswith("shoal://"):
+        ino = None
         connecting = connect_async(mds or None, config=config, state=state, label="rm")
     else:
+        ino = os.lstat(named).st_ino  # the working directory's path is outdated if another machine has moved it
         point, named = _in_mount(named)
         connecting = connect_async(point, label="rm")
 
@@ -39,7 +41,7 @@ def rm(
 
     async def run() -> None:
         async with connecting as client:
-            await remove(client, named, report)
+            await remove(client, named, report, ino)
 
     with Meter("removing", "names") as meter:
         report = Report(meter.advance, failed)
@@ -57,13 +59,11 @@ def as_json(report: Report) -> dict[str, int]:
 
 
 def _in_mount(path: str) -> tuple[str, str]:
-    """The mount point, and the path from there. Raises OSError unless the caller can reach it."""
-    os.lstat(path)
+    """The mount point, and the path from there."""
     above, name = os.path.split(path)
     real, mounts = os.path.join(os.path.realpath(above), name), mountinfo.mounts()
     mount = mountinfo.mount_of(real, mounts)
     if mount is None or not mount.is_shoal or mount.is_read_only:
         raise UserError(f"rm: {path}: not in a writable mount of shoalfs: name it in one, or as shoal://PATH")
-    if inner := [mount] if mount.point == real else mountinfo.mounts_below(real, mounts):
-        raise UserError(f"rm: {inner[0].point}: a filesystem is mounted there: unmount it, or name what is in it")
+    refuse_mounts(real)
     return mount.point, "/" + os.path.relpath(real, mount.point)

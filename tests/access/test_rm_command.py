@@ -87,3 +87,31 @@ def test_user_removes_only_what_it_may_and_a_second_run_the_rest(mnt, monkeypatc
     (top / "a").chmod(0o777)
     assert not has_failed()
     assert (os.listdir(mnt), os.listdir(mnt / "outside")) == (["outside"], ["kept"])
+
+
+def test_tree_that_took_the_path_of_the_working_directory_is_spared(mnt, monkeypatch):
+    make(mnt / "run/tree")
+    monkeypatch.chdir(mnt / "run")
+    with shoalfs.connect(mnt) as elsewhere:
+        elsewhere.rename("/run", "/run.old")
+        elsewhere.makedirs("/run/tree/new")
+    main(["rm", "tree"])
+    assert os.listdir(mnt / "run/tree") == ["new"]
+
+
+@as_root
+def test_user_who_works_through_the_mount_spares_other_filesystems(mnt, monkeypatch):
+    monkeypatch.setenv("HOME", "/nonexistent")
+    top = make(mnt / "tree")
+    (mnt / "outside").chmod(0o777)
+
+    def attempt():
+        with shoalfs.connect(mnt) as client, pytest.raises(OSError, match="is mounted there"):
+            run_with(client, lambda mounted: remove(mounted, "/tree", Report(lambda count: None, print)))
+
+    subprocess.run(["mount", "--bind", mnt / "outside", top / "a/b"], check=True)
+    try:
+        run_as(attempt)
+    finally:
+        subprocess.run(["umount", top / "a/b"], check=True)
+    assert os.listdir(mnt / "outside") == ["kept"]
