@@ -165,7 +165,7 @@ class LockClient:
         self._table.begin_conversion(_ME, lock)
         number, answer = next(self._numbers), None
         try:
-            if not self._places.has_free(lock.ino):
+            if not self._places.has_free(lock):
                 answer = await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock))
             while answer is None or answer.outcome not in (LockOutcome.DONE, LockOutcome.DEADLOCK):
                 with trio.CancelScope() as scope, self._parked.during((scope,)):
@@ -179,7 +179,7 @@ class LockClient:
         self._last_grant = lock, answer.inode
 
     async def _wait_once(self, lock: Lock, number: int) -> LockAnswer:
-        async with self._places.held(lock.ino):
+        async with self._places.held(lock):
             try:
                 return await self._ask(SET_LOCK, lambda: SetLock(self._client.session, self._term, lock, number))
             except PosixError as error:
