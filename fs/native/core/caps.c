@@ -191,7 +191,8 @@ static bool hold(struct load *load, const struct request *request, struct caller
     return true;
 }
 
-/* Whether it is an INTERRUPT of a request that waits here, which no handler knows. */
+/* Whether it is an INTERRUPT of a request that waits here, which no handler knows. If the mount cannot see the thread,
+ * nothing tells whether the signal is fatal, so the wait ends. */
 static bool interrupts_held(struct load *load, const struct request *request)
 {
     struct fuse_interrupt_in asked;
@@ -200,8 +201,10 @@ static bool interrupts_held(struct load *load, const struct request *request)
     if (request->header.opcode != FUSE_INTERRUPT || !request_argument(request, &asked, sizeof asked))
         return false;
     TAILQ_FOREACH (held, &load->held, link)
-        if (held->header.unique == asked.unique)
+        if (held->header.unique == asked.unique) {
+            held->charge.must_pass |= !held->header.pid;
             return true;
+        }
     return false;
 }
 
