@@ -23,7 +23,8 @@ def pools_on(index: MapIndex, targets: Collection[TargetId]) -> set[PoolId]:
 
 
 def pools_of_file(txn: ReadTxn, index: MapIndex, inode: m.Inode) -> frozenset[PoolId]:
-    """Where its chunks are, judged by its first and last extents: a move leaves ``inode.pool`` as it was."""
+    """Where its chunks are, judged by its first and last extents: a move leaves ``inode.pool`` as it was. Those
+    between them may be of later writes, which go to that pool."""
     if not inode.extents:
         return frozenset()
     if len(index.pools) == 1:
@@ -32,4 +33,5 @@ def pools_of_file(txn: ReadTxn, index: MapIndex, inode: m.Inode) -> frozenset[Po
     last_rows = islice(txn.range(first, end, reverse=True), _END_ROWS) if inode.extents > _END_ROWS else ()
     found = (records.EXTENT.decode(*row) for row in chain(islice(txn.range(first, end), _END_ROWS), last_rows))
     groups = (index.groups.get(chunk_pg(extent.chunk)) for extent in found)
-    return frozenset(group.pool if group else inode.pool for group in groups)
+    pools = frozenset(group.pool if group else inode.pool for group in groups)
+    return pools | {inode.pool} if inode.extents > 2 * _END_ROWS else pools
