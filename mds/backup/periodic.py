@@ -40,6 +40,7 @@ _PART_OF_0_1: Final = "backup.part"  # what a crash of release 0.1 left
 _RETRY_S: Final = 5.0  # doubled after each failure, up to the interval
 _LATE_S: Final = 3_600.0
 _INTERIM_S_MIN: Final = 60.0
+_REST_FACTOR: Final = 4  # interim dumps of a large store must not follow each other without a pause
 T = TypeVar("T")
 
 
@@ -54,6 +55,7 @@ class Backups:
         self._newest_ns = 0
         self._interim: Path | None = None  # the newest dump, if it is one
         self._regular_ns = 0
+        self._took_s = 0.0  # of the newest dump
         self._failure = ""
         self._late_at = math.inf  # when the attempt in progress counts as failed
 
@@ -89,7 +91,9 @@ class Backups:
                 replaced = self._interim
                 keep = self._table.backup_keep + is_interim + (replaced is not None)
                 work = partial(make, directory=directory, keep=keep, is_wanted=is_wanted)
+                began_s = trio.current_time()
                 path = await self._attempt(dump_file.in_thread(self._store, self._scratch, work))
+                self._took_s = trio.current_time() - began_s
                 self._interim = path if is_interim else None
                 if replaced is not None and path not in (None, replaced):
                     await self._attempt(trio.to_thread.run_sync(partial(replaced.unlink, missing_ok=True)))
@@ -107,7 +111,7 @@ class Backups:
         """For the next regular dump. Returns True, and sooner, if an interim one is due."""
         with trio.move_on_after(max(0.0, left_s)):
             while True:
-                await trio.sleep(max(_INTERIM_S_MIN, self._table.garbage_grace_ms / 2000))
+                await trio.sleep(max(_INTERIM_S_MIN, self._table.garbage_grace_ms / 2000, _REST_FACTOR * self._took_s))
                 with self._store.read() as txn:
                     if scans.counts(txn).merged_garbage:
                         return True
