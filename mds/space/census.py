@@ -113,16 +113,18 @@ class Census:
             if (report := self._targets.usage(number)) is None:
                 continue
             pools = [pool for pool in self._index.pools.values() if pool.uses(target)]
-            linked_bytes = sum([self._linked[pool.id][number] for pool in pools])
+            linked_bytes = sum(linked := [self._linked[pool.id][number] for pool in pools])
             now_bytes = min(linked_bytes, report.used_bytes) if report.stored_bytes is None else report.stored_bytes
             then_bytes = now_bytes if is_current else min(now_bytes, self._stored_before.get(number) or 0)
             garbage_bytes = max(0, then_bytes - linked_bytes)
-            weights = [1 + 1_000 * self._garbage_chunks[pool.id] * pool.replicas // pool.data for pool in pools]
-            for pool, weight in zip(pools, weights, strict=True):
+            linked = linked if linked_bytes else [len(self._linked[pool.id]) for pool in pools]
+            linked = linked if any(linked) else [1] * len(pools)
+            weights = [self._garbage_chunks[pool.id] * pool.replicas // pool.data for pool in pools]
+            weights = weights if any(weights) else linked
+            for pool, own_bytes, weight in zip(pools, linked, weights, strict=True):
                 used[pool.id] += report.used_bytes
                 garbage[pool.id] += garbage_bytes * weight // sum(weights)
-                own_bytes = self._linked[pool.id][number] + 1
-                stored[pool.id] += (now_bytes - garbage_bytes) * own_bytes // (linked_bytes + len(pools))
+                stored[pool.id] += (now_bytes - garbage_bytes) * own_bytes // sum(linked)
         age_ms = 0 if is_current else now_ms - self._began_ms
         return tuple(self._divided(pool, used[pool], stored[pool], garbage[pool], age_ms) for pool in self._index.pools)
 

@@ -150,6 +150,7 @@ def test_census_divides_what_the_targets_report(md):
         md.do(m.Unlink(ROOT, ROOT_INODE, name))
         md.do(m.Upkeep(trash_retention_ms=1 << 30), session=0)
     file(b"file", 1)
+    md.do(m.CreatePool("unused", 2), session=0)
     targets = TargetTable()
 
     def report(more_bytes):
@@ -165,6 +166,8 @@ def test_census_divides_what_the_targets_report(md):
     census = Census(MapIndex(md.map()), targets, 0)
     list(census.count(md.store.read, ()))
     assert parts(is_current=True) == [2, 4, 6, 8, 10, 12]
+    unused = census.usage(0, is_current=True)[1]
+    assert unused.other_bytes == sum(unused.parts.values()) > 0
     report(MIB)
     assert parts(is_current=False) == [5, 4, 6, 8, 10, 12]
 
