@@ -176,6 +176,8 @@ class Heartbeats:
         if may_ask and (count := usual_count(now_ms, request.node, servers, is_beside=is_beside, period_ms=period_ms)):
             due = (t for t, after in afters.items() if after or t in urgent or pace.may_begin(now_ms, t, index.members))
             counts = {target: count for target in due if target not in self._comparing}
+        if pace.is_used_up:  # even a short part may show thousands of missing copies
+            counts = {t: count for t, count in counts.items() if not (repairs.has_missing(t) or index.is_awaited(t))}
         is_hurried = may_ask and bool(urgent) and pace.may_hurry(now_ms, self._spare_us_per_s(index), awaited=awaited)
         if is_hurried:
             useful = {t: repairs.useful_chunks(index, t) for t in urgent if t not in self._comparing}

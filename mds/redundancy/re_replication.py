@@ -62,7 +62,7 @@ LACKS_PER_TARGET_MIN: Final = 64  # however many others lack
 LACKS_SHARED: Final = 16_000  # about the same for all targets together: each heartbeat and each status looks at them
 DETOUR_CHUNKS_MIN: Final = INVENTORY_HURRIED_MAX  # a target with fewer chunks is swept in a moment
 COPY_SOURCES_MAX: Final = 3  # in one order
-ORDERS_BYTES_MAX: Final = 384 * KIB  # for all targets of a server; the rest of a reply is for deletions
+ORDERS_BYTES_MAX: Final = 192 * KIB  # for all targets of a server, so that no heartbeat holds up clients for long
 COPY_RETRY_MS_MIN: Final = 1_000  # a failed copy is ordered again after this; the pause doubles up to COPY_RETRY_MS_MAX
 
 _NUMBERS_BYTES: Final = 16  # by which the orders of one group may differ in length

@@ -188,3 +188,19 @@ def test_clients_or_the_setting_limit_the_rate(setting, busy, mib):
 
 def test_orders_fit_their_part_of_the_reply():
     assert 2_000 < len(msgspec.msgpack.encode(orders_of_seconds(3, 3_000))) <= 3_000
+
+
+def test_no_more_copies_are_looked_for_while_repairs_have_no_time():
+    cluster = InventedCluster(targets(3), groups(targets(3)))
+    cluster.set_states(m.TargetState.SYNCING, 1)
+
+    def paused():
+        reports = tuple(m.TargetReport(target, 1, 1, 0, 0) for target in (1, 2))
+        with cluster.store.read() as txn:
+            return [one.inventory_paused for one in cluster.beats.heartbeat(txn, m.Heartbeat("n", reports)).orders]
+
+    assert paused() == [False, False]
+    cluster.beats._pace.found_missing(16_000)
+    assert paused() == [True, False]
+    cluster.now_ms += 10_000
+    assert paused() == [False, False]
