@@ -135,7 +135,7 @@ async def test_a_frame_that_is_cut_off(place, until, sent):
 async def test_peer_that_dies_within_a_payload_gives_its_room_back(place, until, monkeypatch):
     rooms = []
     real_room = rpc.PayloadBudget
-    monkeypatch.setattr(rpc, "PayloadBudget", lambda limit: rooms.append(real_room(limit)) or rooms[-1])
+    monkeypatch.setattr(rpc, "PayloadBudget", lambda *limits: rooms.append(real_room(*limits)) or rooms[-1])
     server = await place.start()
     link = await place.raw_link(server)
     await greet(link)
