@@ -181,6 +181,7 @@ class MdsService:
         self._is_overdue = is_overdue  # whether Raft waits for this thread
         self._late_reads = trio.Semaphore(LATE_READS_PER_TURN)
         self._late_heartbeats = trio.Semaphore(LATE_READS_PER_TURN)
+        self._late_repairs = trio.Semaphore(1)  # heartbeats with inventories or copies, which take milliseconds
         self._heartbeats = Heartbeats(state, now_ms, beside)
         self._quotas = QuotaLeases(store.now, state, now_ms)
         self._writes = WriteLeases(store.now, state, self._quotas, self.leading, self._hear, now_ms)
@@ -303,8 +304,11 @@ class MdsService:
             raise NotLeader(self._log.leader_address())
         await self.leading()
         if self._must_make_room(request):
-            term = self._state.term
-            async with self._late_heartbeats if isinstance(request, m.Heartbeat) else self._late_reads:
+            term, queue = self._state.term, self._late_reads
+            if isinstance(request, m.Heartbeat):
+                is_long = any(report.inventory_hashes or report.copied for report in request.targets)
+                queue = self._late_repairs if is_long else self._late_heartbeats
+            async with queue:
                 if self._log.term_as_leader() != term:
                     await self.leading()
 
