@@ -36,7 +36,7 @@ def items_of(txn: ReadTxn, bounds: Bounds, command: m.Command | m.Step) -> int:
     decode, count = _COUNTED[command.op]
     try:
         return count(txn, bounds, decode(command.body)) or 1
-    except (msgspec.DecodeError, DamagedRecord):
+    except (msgspec.DecodeError, RecursionError, DamagedRecord):
         return 1
 
 
