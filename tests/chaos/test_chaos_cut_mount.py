@@ -126,7 +126,7 @@ def test_mount_cut_off_past_its_lease_serves_nothing_old(cluster: DataCluster):
         with open(here / "locked", "rb") as mine:
             fcntl.flock(mine, fcntl.LOCK_EX | fcntl.LOCK_NB)
         assert writer.call("write", "kept", "fenced") == {"errno": errno.EIO}
-        assert shoal("acknowledge", here).returncode == 0
+        assert shoal("acknowledge", there).returncode == 0
         assert writer.call("write", "kept", "works again") == 11
         assert (here / "kept").read_text() == "works again"
         assert writer.call("close", "kept") is None

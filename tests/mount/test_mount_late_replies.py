@@ -15,7 +15,7 @@ from harness.waits import waits_for_a_mount
 PROGRAM = """
 import os, sys
 os.chdir(sys.argv[1])
-listing = os.scandir()
+listing, known = os.scandir(), os.open("known", os.O_RDONLY)
 print(os.stat("known"), os.stat("."), os.path.exists("new"), flush=True)
 input()
 eval(sys.argv[2])
@@ -32,7 +32,7 @@ CALLS = {
     "lookup": ("os.stat('other')", "other"),
     "listing": ("next(listing)", "other"),
     "create": ("os.open('new', os.O_CREAT)", "new"),
-    "setattr": ("os.utime('known')", "known"),
+    "setattr": ("os.utime(known)", "known"),
 }
 
 

@@ -345,7 +345,8 @@ def test_a_name_that_is_slow_to_come_keeps_no_other_waiting(cluster: Cluster, mn
     (mnt / "changed").mkdir()
     assert os.listdir(there / "changed") == []
     until_nobody_is_asked(cluster, (there / "known").stat)
-    (mnt / "changed" / "new").mkdir()  # now the kernel asks for every name again
+    (mnt / "changed" / "new").mkdir()
+    time.sleep(0.3)  # the kernel's names have expired, so it asks for each again
     (service,) = [record.process.pid for record in cluster.records() if record.kind == "mds"]
     with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
         task = first.submit(threading.get_native_id).result()

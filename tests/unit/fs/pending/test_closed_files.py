@@ -311,7 +311,8 @@ async def failing(cluster, monkeypatch):
             return await send(requests)
 
         async def full_one(op, request, reply, *_):
-            if is_full[0] and op in (m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS):
+            is_taken = op is m.Op.CREATE and getattr(is_full[0], "errno", 0) == errno.EEXIST
+            if is_taken or (is_full[0] and op in (m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS)):
                 raise is_full[0]
             return await mutate_one(op, request, reply)
 
