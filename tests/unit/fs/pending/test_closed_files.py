@@ -2,6 +2,7 @@
 
 import errno
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -311,8 +312,7 @@ async def failing(cluster, monkeypatch):
             return await send(requests)
 
         async def full_one(op, request, reply, *_):
-            is_taken = op is m.Op.CREATE and getattr(is_full[0], "errno", 0) == errno.EEXIST
-            if is_taken or (is_full[0] and op in (m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS)):
+            if is_full[0] and op in (m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS):
                 raise is_full[0]
             return await mutate_one(op, request, reply)
 
@@ -343,9 +343,10 @@ async def test_a_refused_file_is_kept_whole_and_later_calls_get_its_error(cluste
     assert not one.pending.counts.lost
 
 
-async def test_a_file_that_is_refused_for_good_takes_all_behind_it_along(cluster, failing, nothing_by_itself):
+async def test_a_file_that_is_refused_for_good_takes_all_behind_it_along(failing, nothing_by_itself, monkeypatch):
     one, directory, is_full = failing
     is_full[0] = PosixError(errno.EEXIST)
+    monkeypatch.setattr("shoalfs.fs.pending.plain_commits.PlainCommits._send", AsyncMock(side_effect=is_full[0]))
     for name in (b"first", b"second"):
         await one.write_file(name, b"data", directory)
     with pytest.raises(PosixError, check=lambda error: error.errno == errno.EIO):
