@@ -78,6 +78,7 @@ class Side:
 
     def copy(self, file, source, offset, size):
         fds, done = (self.fds[source], self.fds[file]), 0
+        os.fstat(fds[0])  # Linux copies only up to the size that it knows (docs/reference/posix.md)
         while done < size and (count := os.copy_file_range(*fds, size - done, done, offset + done)):
             done += count
         os.utime(self.fds[file])
