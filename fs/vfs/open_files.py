@@ -13,13 +13,13 @@ import os
 import stat
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import trio
 from msgspec import Struct
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.errors import LayoutConflict, PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX
 from shoalfs.base.snapshot_numbers import is_shown
@@ -159,7 +159,8 @@ class OpenFiles:
         if keep and is_recorded and ino not in self._given:
             keep = file.committed_inode.extents <= _RECORDED_EXTENTS_MAX
             if keep:
-                await file.committed.extents(0, file.size_bytes)
+                with suppress(LayoutConflict):  # then they are not known below
+                    await file.committed.extents(0, file.size_bytes)
             keep = keep and file.foreign_changes == before
         if not keep and not is_open:
             self._changing.extend_at_open(ino, file.size_bytes)

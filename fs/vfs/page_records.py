@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from shoalfs.base.errors import ShoalError
+from shoalfs.base.errors import LayoutConflict, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import GARBAGE_GRACE_MS_DEFAULT, MIB
 from shoalfs.fs.base.request_errors import errno_of
@@ -94,7 +94,11 @@ class PageRecords:
             given.holds_garbage = False
             given.file.forget()
         for start, end in ranges:
-            await given.file.committed.extents(start, end)
+            try:
+                await given.file.committed.extents(start, end)
+            except LayoutConflict:
+                await self._drop(given)  # they change too fast, or are too many, to be known at once
+                raise
             if given.is_current(start, end):
                 given.note_present(start, end)
             await trio.lowlevel.checkpoint()

@@ -288,3 +288,12 @@ async def test_pages_of_a_compacted_file_are_kept_only_with_records(pair, monkey
         update = AsyncMock(side_effect=lambda *_, **__: one.file.compacted())
         monkeypatch.setattr(one.client.vfs.attributes, "update_kernel", update)
     assert await one.open() == bool(one.given.in_chunks()) == (not is_during_open)
+
+
+async def test_open_drops_the_pages_of_a_file_whose_extents_keep_changing(pair, monkeypatch):
+    one, _ = await opened(pair)
+    await one.client.close(one.number)
+    await one.client.open(b"f", os.O_RDONLY)
+    one.file.compacted()
+    monkeypatch.setattr("shoalfs.fs.data.extent_fetcher._PAGES_MAX", 0)
+    assert not await one.open()
