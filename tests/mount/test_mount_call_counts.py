@@ -115,8 +115,10 @@ ROWS = {
 @pytest.fixture(params=["", pytest.param("holder", marks=needs_resend)])
 def points(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[list[Path]]:
     names = ("counted-here", "counted-there")
+    # Names that expire in a contended directory above would add lookups by the clock, and not by the call.
+    options = f"entry_timeout_ms=300000,{request.param}".rstrip(",")
     try:
-        yield [cluster.mount(name, request.param, (PATIENT,)) for name in names]
+        yield [cluster.mount(name, options, (PATIENT,)) for name in names]
     finally:
         for name in names:
             cluster.umount(name)
