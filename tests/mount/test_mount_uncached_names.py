@@ -132,7 +132,9 @@ def test_no_mount_sees_an_old_state(two: list[Path], seed: int):
         for directory in (here, here / "sub") if is_leased else ():
             until_leased(directory)
         views = [{name: seen(root / name) for name in [*names, "sub", "new"]} for root in two]
-        assert views[0]["sub"][-1] <= views[1]["sub"][-1]
+        first_ns, second_ns = (view["sub"][-1] for view in views)
+        # If the sharing has ended between the two looks, the mtime has gone back on both mounts.
+        assert first_ns <= second_ns or seen(two[0] / "sub")[-1] == second_ns
         for view in () if is_leased else views:
             ino, mode, _, entries, _ = view["sub"]
             view["sub"] = ino, mode, entries
