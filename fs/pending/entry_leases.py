@@ -128,32 +128,32 @@ class EntryLeases:
 
     async def _sweep(self, needed: Collection[InodeId], directory: InodeId) -> None:
         count = max(self._count(), UNUSED_MAX) - len(needed)  # steps that set attributes do not count for the rate
-        if not self._cache.is_complete(directory):
-            await self._list_on(directory, count)
+        listed = [] if self._cache.is_complete(directory) else await self._list_on(directory, count)
         if self.has_room and not self._in_use(needed):
             self._closed.update(self._until_s.keys() - self._cache.writes)
             self._closed.difference_update(needed)
             self._keep(needed)
-            wanted = self._worth(chain(self._entries_from(needed, directory), self._entries_ahead()), count)
+            wanted = self._worth(chain(self._entries_from(needed, directory), listed, self._entries_ahead()), count)
             self._sweeps.recalled(len(needed) + len(wanted))
             await self._request(needed, wanted, recalls=True, is_sweep=True)
 
-    async def _list_on(self, directory: InodeId, count: int) -> None:
-        """Cache the next entries of a directory. The program may have listed only their names."""
+    async def _list_on(self, directory: InodeId, count: int) -> list[InodeId]:
+        """The next entries of a directory, of which the program may have listed only the names. They are cached too,
+        unless another mount is writing there."""
+        inos: list[InodeId] = []
         first = m.ReadDir(m.MOUNT_CREDENTIALS, directory, 0, READDIR_ENTRIES_MAX)
         request = self._next_page if directory == self._listed else first
         try:
-            while request is not None and count > 0:
+            while request is not None and len(inos) < count:
                 page = await self._metadata.readdir(request)
                 self._directories.on_page(directory, page.entries)
-                request, count = (
-                    None if page.eof or not page.entries else request.after(page),
-                    count - len(page.entries),
-                )
+                inos += [entry.inode.ino for entry in page.entries]
+                request = None if page.eof or not page.entries else request.after(page)
         except ShoalError as error:
             log.debug("directory %d is not listed for its leases: %s", directory, error)
             request = None
         self._listed, self._next_page = directory, request
+        return inos
 
     def _entries_from(self, needed: Collection[InodeId], directory: InodeId) -> Iterable[InodeId | None]:
         """Programs go by the order of the listing, so the entries before the needed one come last."""

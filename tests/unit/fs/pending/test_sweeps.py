@@ -40,8 +40,10 @@ async def read_tree(client, count):
     return tops
 
 
-@pytest.mark.parametrize("call", ["chown", "link", "unlink"])
-async def test_only_the_first_calls_wait_for_the_leader(mounts, call):  # noqa: F811
+@pytest.mark.parametrize(("call", "is_busy"), [("chown", False), ("chown", True), ("link", False), ("unlink", False)])
+async def test_only_the_first_calls_wait_for_the_leader(mounts, monkeypatch, call, is_busy):  # noqa: F811
+    """A busy mount keeps the leases of its directories, so that the other one cannot cache their entries."""
+    monkeypatch.setattr(directory_leases, "_BUSY_S", 3600.0 * is_busy)
     async with mounts() as (one, two):
         tops = await read_tree(two, 3)
         links = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"links", 0o755)).ino
