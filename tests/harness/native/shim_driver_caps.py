@@ -62,16 +62,18 @@ def check_caps(shim, session: Session) -> None:
     shim.spare(8, False)
     read = hold(READ, transfer(), 8)
     send(INTERRUPT, struct.pack("=Q", HEADER.unpack_from(write)[2]))
-    assert shim.serve(64) == 0
+    passes(write)  # the mount cannot see this thread, so the signal may be fatal
+    write = hold(WRITE, transfer() + bytes(4_096))
     mkdir = hold(MKDIR, bytes(8) + b"name\0")
     assert all(shim.set_cap(0, 1e-3, 0))
     passes(close)
     passes(mkdir)
     session.kernel.send(killed := request(READ, next(uniques), transfer(), 8, NO_THREAD))
+    send(INTERRUPT, struct.pack("=Q", HEADER.unpack_from(killed)[2]))
     assert shim.serve(64) == 0
     assert set(memoryview(shim.held_threads()).cast("I")) == {0, NO_THREAD}
     shim.release_thread(NO_THREAD)
     passes(killed)
     shim.detach()
-    assert session.answer() == (HEADER.unpack_from(write)[2], errno.EIO, b"")
     assert session.answer() == (HEADER.unpack_from(read)[2], errno.EIO, b"")
+    assert session.answer() == (HEADER.unpack_from(write)[2], errno.EIO, b"")
