@@ -32,6 +32,7 @@ def source(tmp_path: Path):
     node.process.wait()
 
 
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_it_is_mounted_when_somebody_looks(tmp_path: Path, source: str):
     """As systemd does it: the kernel tells who is to mount, and lets only his process group there until it is done."""

@@ -18,7 +18,7 @@ from shoalfs.host import nfs_exports
 
 MANUAL = Path(__file__).parents[2] / "docs/operations/nfs.md"
 
-pytestmark = needs_debians_kernel
+pytestmark = [needs_debians_kernel, pytest.mark.release]
 
 
 def run(*command):

@@ -13,7 +13,7 @@ from bench.demo import job
 from harness.machine.guest_cluster import PATIENT, WAIT_S, needs_debians_kernel
 from harness.workloads import races
 
-pytestmark = [needs_debians_kernel, pytest.mark.timeout(900)]
+pytestmark = [needs_debians_kernel, pytest.mark.release, pytest.mark.timeout(900)]
 DIVISOR = 100  # of the demonstration's data
 COMMANDS = PATIENT + "import json\nsys.exit(any(map(main, json.loads(sys.argv[1]))))"
 

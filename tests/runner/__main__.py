@@ -10,10 +10,12 @@ import tempfile
 import time
 from pathlib import Path
 
+from tests.runner.passed import Passed
 from tests.runner.results import FAILED, LEFT_OUT, OK, STOPPED, Result, summary
-from tests.runner.steps import Step, chosen, steps_of
+from tests.runner.steps import RELEASE, Step, chosen, steps_of
 
 LOGS = Path(".shoal/check")
+PASSED = Path(".shoal/passed")
 # Tests wait about as long as they compute, so two of them fill a core.
 WORKERS_MAX = 2 * len(os.sched_getaffinity(0))
 _PROGRESS_S = 30.0
@@ -32,7 +34,7 @@ class Run:
         self._is_stopped = False
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
-                step.command or self._pytest(scratch),
+                self._command(scratch),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -40,8 +42,10 @@ class Run:
                 preexec_fn=lambda: _set_priority(step),
             )
 
-    def _pytest(self, scratch: Path) -> list[str]:
+    def _command(self, scratch: Path) -> list[str]:
         step = self.step
+        if step.command:
+            return [*step.command, *(["-m", step.markers] if step.markers else [])]
         command = [sys.executable, "-P", "-m", "pytest", "-q", "-m", step.markers, f"tests/{step.name}"]
         command += [f"--basetemp={scratch / step.name}", f"--junitxml={self._junit}", "-o", "junit_family=xunit1"]
         command += ["-n", str(step.workers), "--dist", "worksteal"] if step.workers > 1 else []
@@ -111,7 +115,9 @@ def _may_start(step: Step, running: list[Run]) -> bool:
     return not beside or beside + step.workers <= (WORKERS_MAX // 2 if step.yields else WORKERS_MAX)
 
 
-def _run_all(waiting: list[Step], results: list[Result], scratch: Path, *, keep_going: bool) -> None:
+def _run_all(
+    waiting: list[Step], results: list[Result], scratch: Path, passed: Passed | None, *, keep_going: bool
+) -> None:
     began = reported = time.monotonic()
     running: list[Run] = []
 
@@ -128,6 +134,8 @@ def _run_all(waiting: list[Step], results: list[Result], scratch: Path, *, keep_
             for run in [run for run in running if run.process.poll() is not None]:
                 running.remove(run)
                 results.append(result := run.result())
+                if passed:
+                    passed.add(run.step, result)
                 if result.outcome == FAILED:
                     print(run.log.read_text(errors="backslashreplace"))
                 say(result.line())
@@ -153,6 +161,9 @@ def main(arguments: list[str]) -> int:
         outcome = FAILED if os.environ.get("CI") else LEFT_OUT  # CI that has mounted nothing proves nothing
         results = [Result(step.name, outcome, notes=[why]) for step in steps if step.needs_fuse]
         steps = [step for step in steps if not step.needs_fuse]
+    if passed := Passed(Path.cwd(), PASSED) if RELEASE.name in arguments else None:
+        results += filter(None, map(passed.result, steps))
+        steps = [step for step in steps if not passed.result(step)]
     shutil.rmtree(LOGS, ignore_errors=True)
     LOGS.mkdir(parents=True)
     scratch = Path(tempfile.mkdtemp(prefix="check-"))
@@ -160,7 +171,7 @@ def main(arguments: list[str]) -> int:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell starts background jobs with it ignored
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        _run_all(steps, results, scratch, keep_going="--keep-going" in arguments)
+        _run_all(steps, results, scratch, passed, keep_going="--keep-going" in arguments or RELEASE.name in arguments)
     except KeyboardInterrupt:
         print("check: interrupted", file=sys.stderr)
         return 130

@@ -14,8 +14,9 @@ WITH_MOUNTS = ("mount", "access", "chaos")
 
 @dataclass(frozen=True)
 class Step:
-    """``command`` None: pytest, on the tier of this name and the tests that ``markers`` choose. ``workers``: processes
-    that work at once. ``yields``: it has no real time limits, so it runs at a low priority beside the others.
+    """``command`` None: pytest, on the tier of this name. ``markers`` choose its tests; a command gets them after -m.
+    ``workers``: processes that work at once.
+    ``yields``: it has no real time limits, so it runs at a low priority beside the others.
     ``is_urgent``: it misses its time limits unless it has a core to itself, and so would tests of mounts beside it.
     ``is_alone``: load changes its results, so no step runs beside it, except those that get only idle time."""
 
@@ -45,7 +46,7 @@ STATIC = (
 ONLY_IN_ALL = {
     "c-lint": Step("c-lint", (sys.executable, "-m", "tests.runner.c_checks", "lint"), yields=True, niceness=19),
     "calls": Step("calls", markers="not release", is_alone=True, needs_fuse=True),
-    "rdma": Step("rdma", ("tests/rdma/run",), is_urgent=True),
+    "rdma": Step("rdma", ("tests/rdma/run",), markers="not release", is_urgent=True),
     "package": Step("package", ("tests/package/run", sys.executable), needs_fuse=True),
     "clients": Step("clients", markers="not release", workers=2, needs_fuse=True),
     "system": Step("system", markers="not release", workers=2, needs_fuse=True),
@@ -97,6 +98,6 @@ def chosen(words: list[str]) -> list[Step]:
     known = {step.name: replace(step, markers="") for step in (*steps_of("all"), RELEASE)}
     steps = [known[word] for word in dict.fromkeys(words)]
     if RELEASE.name in words:
-        others = [step for step in known.values() if step.command is None and step.name not in words]
+        others = [step for step in steps_of("all") if step.markers and step.name not in words]
         steps += [replace(step, markers="release", is_alone=False) for step in others]
     return steps
