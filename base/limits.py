@@ -30,7 +30,7 @@ INLINE_BYTES_DEFAULT: Final = 20_456  # five LMDB pages; see docs/decisions/0017
 EXTENTS_PER_COMMIT_MAX: Final = 1024
 EXTENTS_PER_FILE_MAX: Final = 1 << 22  # 16 TiB of default chunks; EFBIG beyond, as on XFS
 CREATE_EXTENTS_MAX: Final = 64  # with which a file may be created; a file of 1 MiB in the smallest chunks has 16
-CLONE_EXTENTS_MAX: Final = 1_024  # made by one command, so that cloning a huge file does not delay other commands
+CLONE_EXTENTS_MAX: Final = 1_024  # made by one command; fewer from cluster version 14 on (mds/store/bounds.py)
 MERGED_EXTENTS_MAX: Final = 256  # merged by one command; with the hashes of 32 fragments each they take 150 KiB
 MERGED_BYTES_MAX: Final = 1 << 20  # small neighbouring extents are merged into one of at most this size
 CLONE_INLINE_BYTES_MAX: Final = 256 * KIB  # of inline extents, copied by one command
@@ -72,6 +72,7 @@ REQUEST_TIMEOUT_MS_MAX: Final = 600_000
 ENTRY_BYTES_MAX: Final = 512 * KIB  # one Raft entry; pysyncobj's fragmentation starts above its 1 MiB batch size
 ENTRY_COMMANDS_MAX: Final = 1024  # of one request
 ENTRY_ITEMS_MAX: Final = 256  # names, inodes, extents or chunks that one entry changes (`mds/ops/work.py`)
+COMMAND_ITEMS_MAX: Final = 256  # as STEP_ITEMS_MAX, where a client has to ask again for the rest
 STEP_ITEMS_MAX: Final = 128  # of one command whose work can be continued; a part of the log's format
 CHECKPOINT_LOG_BYTES: Final = 128 * MIB  # of new log; then the store makes a checkpoint, however recent the last one is
 LOG_BYTES_MAX: Final = 512 * MIB  # entries in memory: two checkpoints of the store (256 MiB); Overloaded beyond
@@ -88,7 +89,7 @@ DELETION_DELAY_MS: Final = 86_400_000  # how long garbage is kept beyond the mas
 DELAY_YIELDS_PERCENT: Final = 85  # when a target is this full, chunks of removed files are deleted without delay
 TRASH_YIELDS_PERCENT: Final = 95  # when a pool's target is this full, the oldest files in the trash are purged early
 TRASH_YIELDED_PERCENT: Final = 93  # the purge ends here
-REPAIR_ROWS_MAX: Final = 10_000  # rows changed or compared by one repair
+REPAIR_ROWS_MAX: Final = 10_000  # rows changed or compared by one repair, before cluster version 14
 PLANS_MAX: Final = 200  # findings in one request for repair plans
 PATHS_MAX: Final = 10_000  # inodes in one request for paths
 INSPECTIONS_MAX: Final = 4  # checks and repair plans at one time; each is a process of its own beside the service
@@ -243,5 +244,6 @@ assert STEP_COMMANDS_MAX * COMMAND_BYTES_MAX < CONTROL_BYTES_MAX
 assert OUTCOME_BYTES_MAX < CONTROL_BYTES_MAX
 assert WRITE_BACK_TTLS < WRITE_BACK_ATTEMPT_TTLS < RECALL_TIMEOUT_TTLS < LEASE_TTLS < 1
 assert GARBAGE_GRACE_MS_DEFAULT > 2 * SESSION_TTL_MS
+assert MERGED_EXTENTS_MAX <= COMMAND_ITEMS_MAX
 assert 2 * UNITS_EXTENTS_MAX <= EXTENTS_PER_COMMIT_MAX
 assert BLOCK_BYTES <= READAHEAD_BYTES_MIN <= READAHEAD_BYTES_MAX < READ_CACHE_BYTES_DEFAULT

@@ -17,7 +17,14 @@ from msgspec import Struct
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import TargetId
-from shoalfs.base.limits import CREATE_EXTENTS_MAX, DIRTY_RUN_COST_BYTES, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX
+from shoalfs.base.limits import (
+    COMMAND_BYTES_MAX,
+    COMMAND_ITEMS_MAX,
+    CREATE_EXTENTS_MAX,
+    DIRTY_RUN_COST_BYTES,
+    EXTENTS_PER_COMMIT_MAX,
+    FILE_SIZE_BYTES_MAX,
+)
 from shoalfs.base.range_map import RangeMap
 from shoalfs.mds.messages import Extent, Patch, Receipt
 
@@ -224,18 +231,25 @@ def patches_of(pieces: Iterable[tuple[int, Buffer]]) -> Iterator[Patch]:
         yield Patch(start, bytes(data))
 
 
+_EXTENT_BYTES, _RECEIPT_BYTES = 57, 43  # the longest encodings, without the hashes of fragments
+_COMMIT_BYTES_MAX: Final = COMMAND_BYTES_MAX - 4_096
+
+
 def commits_of(units: Iterable[Unit]) -> Iterator[list[Unit]]:
-    """Group stored units, in order, into commits of at most EXTENTS_PER_COMMIT_MAX extents, one of them left for the
-    inline bytes."""
+    """Group stored units, in order, into commits that one command can carry, and that a metadata node applies quickly.
+    Each has room for one more extent, of the inline bytes."""
     batch: list[Unit] = []
-    count = 1
+    count, size_bytes = 1, 0
     for unit in units:
+        assert unit.stored is not None
         extents = len(unit.extents())
-        if batch and count + extents > EXTENTS_PER_COMMIT_MAX:
+        more_bytes = extents * (_EXTENT_BYTES + len(unit.stored.fragments)) + len(unit.stored.receipts) * _RECEIPT_BYTES
+        is_long = count + extents > EXTENTS_PER_COMMIT_MAX or size_bytes + more_bytes > _COMMIT_BYTES_MAX
+        if batch and (is_long or len(batch) == COMMAND_ITEMS_MAX):
             yield batch
-            batch, count = [], 1
+            batch, count, size_bytes = [], 1, 0
         batch.append(unit)
-        count += extents
+        count, size_bytes = count + extents, size_bytes + more_bytes
     if batch:
         yield batch
 
