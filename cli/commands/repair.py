@@ -108,11 +108,11 @@ async def carry_out(operator: Operator, *, apply: bool, deep: bool = False) -> O
     """Check and repair. Raises ShoalError if the metadata service cannot be reached; earlier repairs stay."""
     outcome = Outcome(apply)
     refusals = 0
-    for _ in range(_ROUNDS_MAX):
+    for rounds_left in range(_ROUNDS_MAX, -1, -1):  # the last one only lists what remains
         report = await check(operator, deep=deep, grace_ms=GARBAGE_GRACE_MS_DEFAULT)
         pairs = await _plans(operator, [found for found in report.findings if found.row is not None])
         phase = min((plan.phase for _, plan in pairs if plan.repair is not None), default=None)
-        if apply and phase is not None and refusals < _REFUSALS_MAX:
+        if apply and rounds_left and phase is not None and refusals < _REFUSALS_MAX:
             steps = await _apply(operator, [(f, p) for f, p in pairs if p.repair is not None and p.phase == phase])
             repaired = [step for step in steps if step.outcome == "repaired"]
             outcome.steps += repaired

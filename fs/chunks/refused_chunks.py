@@ -11,7 +11,7 @@ import xxhash
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ChunkId
-from shoalfs.base.limits import CHUNK_LIST_MAX
+from shoalfs.base.limits import COMMAND_ITEMS_MAX
 from shoalfs.base.method import Nothing
 from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.mds.messages import DiscardChunks, Op
@@ -94,7 +94,7 @@ class Discards:
 
 async def discard(metadata: Metadata, chunks: Sequence[ChunkId]) -> None:
     try:
-        for at in range(0, len(chunks), CHUNK_LIST_MAX):
-            await metadata.mutate(Op.DISCARD_CHUNKS, DiscardChunks(tuple(chunks[at : at + CHUNK_LIST_MAX])), Nothing)
+        for at in range(0, len(chunks), COMMAND_ITEMS_MAX):
+            await metadata.mutate(Op.DISCARD_CHUNKS, DiscardChunks(tuple(chunks[at : at + COMMAND_ITEMS_MAX])), Nothing)
     except ShoalError as error:
         log.warning("chunks that no file uses stay until this session ends: %s", error)

@@ -6,13 +6,13 @@ The rules are in :mod:`shoalfs.mds.check.repair_planner`.
 import functools
 import stat
 from collections.abc import Callable
-from itertools import chain
+from itertools import chain, islice
 
 import msgspec
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
-from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, FILE_SIZE_BYTES_MAX
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, COMMAND_ITEMS_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.mds.check.repair_view import Change, Name, View, gone, unrepaired
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import NOT_CUT_OFF, Finding, Inode, Storage, acl
@@ -20,6 +20,7 @@ from shoalfs.mds.model import extents
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 
+_NAMES_MAX = COMMAND_ITEMS_MAX // 2  # that one repair removes; the next round goes on
 _FOLLOWS = "it follows from another finding: check again when that is repaired"
 
 # --- missing inodes, and their rows ---------------------------------------------------------------------------------
@@ -201,7 +202,7 @@ def two_names(view: View, finding: Finding) -> Change:
     if inode is None or len(names) < 2:
         return gone()
     kept = next((name for name in names if name.parent == inode.parent), names[0])
-    removed = [name for name in names if name is not kept]
+    removed = [name for name in names if name is not kept][:_NAMES_MAX]
     change = Change(f"keep the name {kept.name!r} in {kept.parent}, remove {len(removed)} others")
     view.see(change, keys.inode(inode.ino))
     view.see(change, keys.dentry(kept.parent, kept.name))
@@ -217,7 +218,7 @@ def parent(view: View, finding: Finding) -> Change:
     if inode.ino == ROOT_INODE:
         if names:
             change = Change("remove the names of the root")
-            for name in names:
+            for name in names[:_NAMES_MAX]:
                 _remove(view, change, name)
             return change
         return view.set_inode("make the root its own parent", inode, parent=ROOT_INODE)
@@ -441,6 +442,6 @@ def bytes_of_no_file(view: View, inode: Inode) -> Change:
     view.see(change, keys.inode(inode.ino))
     if not inode.is_symlink:
         view.drop(change, keys.inline(inode.ino))
-    for key, _ in view.txn.range(*keys.under(b"X", inode.ino)):
+    for key, _ in islice(view.txn.range(*keys.under(b"X", inode.ino)), COMMAND_ITEMS_MAX):  # the next round goes on
         view.drop(change, key)
     return change if change.is_repair else gone()

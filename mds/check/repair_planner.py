@@ -22,12 +22,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from shoalfs.base.errors import BadMessage, DamagedRecord
-from shoalfs.base.limits import PLANS_MAX, REPAIR_ROWS_MAX
+from shoalfs.base.limits import PLANS_MAX
 from shoalfs.mds.check import repair_inodes, repair_rows
 from shoalfs.mds.check.repair_view import Change, Unread, View, unrepaired
 from shoalfs.mds.messages import ApplyRepair, Finding, Plan, PlanRepair, RepairPlans
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys
+from shoalfs.mds.store.bounds import BOUNDS
 from shoalfs.mds.store.txn import ReadTxn
 
 
@@ -130,7 +131,7 @@ def _plan(view: View, finding: Finding, mended: int) -> Plan:
         change = way.work_out(view, finding)
     except DamagedRecord as error:
         return Plan(f"a record that it depends on is damaged: {error}")
-    if not change.is_repair or len(change.seen) > REPAIR_ROWS_MAX:
+    if not change.is_repair or len(change.seen) > BOUNDS.repaired_max:
         return Plan(change.text if not change.is_repair else "too many rows: restore from a dump")
     repair = ApplyRepair(
         mended,

@@ -3,6 +3,7 @@
 from collections import Counter
 
 from shoalfs.base.ids import ChunkId, InodeId, SessionId
+from shoalfs.base.limits import COMMAND_ITEMS_MAX
 from shoalfs.mds.check.repair_view import Change, View, gone, unrepaired
 from shoalfs.mds.messages import Account, AccountKind, Finding, Snapshot, SnapshotState, Usage
 from shoalfs.mds.model import usage
@@ -126,11 +127,14 @@ def links(view: View, finding: Finding) -> Change:
         return gone()
     change = view.set_inode(f"count it in the usage of directory {min(names)}", inode, parent=min(names), is_held=False)
     wanted = {keys.links(inode.ino, ino): count for ino, count in names.items() if names.total() > 1}
-    for key in [key for key, _ in view.txn.range(*keys.under(b"H", inode.ino)) if key not in wanted]:
-        view.drop(change, key)
-    for key, count in wanted.items():
-        if view.txn.get(key) != (value := records.LINKS.encode(records.Links(count))):
-            view.put(change, key, value)
+    found = dict(view.txn.range(*keys.under(b"H", inode.ino)))
+    rows = {key: records.LINKS.encode(records.Links(count)) for key, count in wanted.items()}
+    wrong = [key for key in found | rows if found.get(key) != rows.get(key)]
+    for key in wrong[:COMMAND_ITEMS_MAX]:  # the next round goes on
+        if key in rows:
+            view.put(change, key, rows[key])
+        else:
+            view.drop(change, key)
     return change
 
 

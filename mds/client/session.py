@@ -164,8 +164,7 @@ class SessionStart:
     is_hard: bool = False  # once it is open: see :class:`Outages`
 
 
-# Chunk numbers that are reserved at first. Then twice as many each time, because one command removes all ranges of a
-# session at its end.
+# Chunk numbers that are reserved at first. Then twice as many each time: a session keeps only its newest ranges.
 _RANGE = 1024
 
 

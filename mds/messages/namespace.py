@@ -384,7 +384,7 @@ class Allocate(Message, frozen=True):
 
 class CloneRange(Message, frozen=True):
     """Share a range of one file with another: the target gets extents of the same chunks, or the inline bytes. Ends at
-    the end of the source, and after CLONE_EXTENTS_MAX extents or CLONE_INLINE_BYTES_MAX in inline ones.
+    the end of the source, and after many extents (`mds/store/bounds.py`) or CLONE_INLINE_BYTES_MAX in inline ones.
 
     Raises LayoutConflict where this is impossible (inline bytes into a file with chunks, extents into a file that keeps
     inline bytes, different pools): the caller copies the bytes then.

@@ -4,10 +4,17 @@ from typing import Final
 
 from shoalfs.base.ids import ChunkId, SessionId, chunk_sequence
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.mds.store.write_batch import WriteBatch
 
 _TABLE: Final = ord("N")
+
+
+def drop_ranges(txn: Txn, listed: list[bytes]) -> None:
+    """``listed``: the keys of their rows ``n``."""
+    for key in listed:
+        txn.delete(keys.chunk_range(keys.second_field(key)))
+        txn.delete(key)
 
 
 def reserved_by(txn: ReadTxn, chunk: ChunkId) -> SessionId | None:

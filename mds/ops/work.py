@@ -26,6 +26,7 @@ from shoalfs.mds.store.txn import ReadTxn
 
 _FEW_EXTENTS: Final = 8  # of a file: they count as replaced, without a search
 _SESSION_ROWS_MAX: Final = 1_024  # counted; more would fill an entry, too
+_RANGES_ITEMS: Final = 32  # for reading the keys of all ranges that a session may have
 _PLAIN_ROWS_PER_ITEM: Final = 4  # rows that are deleted without being decoded
 
 
@@ -65,21 +66,25 @@ def _extents_in(txn: ReadTxn, file: m.Inode | None, first_bytes: int, length_byt
 def _commit(txn: ReadTxn, bounds: Bounds, request: m.CommitExtents) -> int:
     if (file := _inode(txn, request.ino)) is None:
         return 0
+    if file.cut_off_bytes != m.NOT_CUT_OFF:
+        return len(request.extents) + min(file.extents, bounds.rows_max)
     if file.extents <= _FEW_EXTENTS:
         return len(request.extents) + file.extents
     base_bytes, replaced = file.size_bytes if request.append else 0, 0
     for one in request.extents:
+        if replaced == bounds.rows_max:
+            break
         replaced += _extents_in(txn, file, base_bytes + one.offset_bytes, one.length_bytes, bounds.rows_max - replaced)
     return len(request.extents) + replaced
 
 
 def _clone(txn: ReadTxn, bounds: Bounds, request: m.CloneRange) -> int:
-    length = request.length_bytes
+    length, made_max = request.length_bytes, min(CLONE_EXTENTS_MAX, bounds.cloned_max)
     replaced = _extents_in(txn, _inode(txn, request.ino), request.offset_bytes, length, bounds.rows_max)
     if is_shown(request.source):
-        return replaced + min(CLONE_EXTENTS_MAX, max(0, length) // 4_096)  # its rows are slow to count
+        return replaced + min(made_max, max(0, length) // 4_096)  # its rows are slow to count
     source = _inode(txn, request.source)
-    return replaced + _extents_in(txn, source, request.source_offset_bytes, length, CLONE_EXTENTS_MAX)
+    return replaced + _extents_in(txn, source, request.source_offset_bytes, length, made_max)
 
 
 def _allocate(txn: ReadTxn, bounds: Bounds, request: m.Allocate) -> int:
@@ -97,7 +102,7 @@ def _truncate(txn: ReadTxn, bounds: Bounds, request: m.SetAttr) -> int:
 def _reap(txn: ReadTxn, bounds: Bounds, request: m.Reap) -> int:
     if (orphan := _inode(txn, request.ino)) is None:
         return 0
-    xattrs = _rows(txn, *keys.under(b"A", orphan.ino), bounds.rows_max) if orphan.xattr_bytes else 0
+    xattrs = _rows(txn, *keys.under(b"A", orphan.ino), bounds.xattrs_max) if orphan.xattr_bytes else 0
     return min(orphan.extents, bounds.reaped_max) + xattrs
 
 
@@ -126,6 +131,7 @@ COUNTS: Final[dict[m.Op, Count]] = {
     m.Op.SETATTR: _truncate,
     m.Op.STEPS: _steps,
     m.Op.END_SESSION: _end_session,
+    m.Op.RESERVE_CHUNKS: lambda _txn, _bounds, _request: _RANGES_ITEMS,
     m.Op.REAP: _reap,
     m.Op.TRIM: lambda _txn, bounds, _request: bounds.cut_max,
     m.Op.SWEEP_SNAPSHOT: lambda _txn, bounds, _request: bounds.swept_max,

@@ -24,9 +24,9 @@ def add_garbage(txn: Txn, context: Context, request: ChunkList) -> Nothing:
     return Nothing()
 
 
-def check_list(request: ChunkList) -> None:
-    if len(request.chunks) > CHUNK_LIST_MAX:
-        raise BadMessage(f"a list has at most {CHUNK_LIST_MAX} chunks")
+def check_list(request: ChunkList, count_max: int = CHUNK_LIST_MAX) -> None:
+    if len(request.chunks) > count_max:
+        raise BadMessage(f"a list has at most {count_max} chunks")
     if any(not 0 < chunk <= keys.U64_MAX for chunk in request.chunks):
         raise BadMessage("the list has a number that is no chunk")
 

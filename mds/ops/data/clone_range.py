@@ -38,7 +38,7 @@ def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:
     if source.storage is Storage.INLINE:
         target, fields = _clone_inline(txn, context, request, inline.load(shown, source.ino), target, length)
     else:
-        pieces, length = _pieces(shown, request, source, length)
+        pieces, length = _pieces(shown, request, source, length, min(CLONE_EXTENTS_MAX, context.bounds.cloned_max))
         _check_chunks(txn, request, source, target, pieces, length)
         written = [(piece.offset_bytes, piece.end_bytes) for piece in pieces]
         target = check_quotas(txn, context, target, written, (request.offset_bytes, request.offset_bytes + length))
@@ -86,14 +86,14 @@ def _clone_inline(
     return target, {"used_bytes": len(after)}
 
 
-def _pieces(txn: ReadTxn, request: CloneRange, source: Inode, length: int) -> tuple[list[Extent], int]:
+def _pieces(txn: ReadTxn, request: CloneRange, source: Inode, length: int, count_max: int) -> tuple[list[Extent], int]:
     """The extents of the range, with their offsets in the target, and the length that they cover."""
     first, end = request.source_offset_bytes, request.source_offset_bytes + length
     found: list[Extent] = []
     inline_bytes = 0
     for extent in extents.visible(txn, source, first, end):
         inline_bytes += len(extent.data)
-        if len(found) == CLONE_EXTENTS_MAX or inline_bytes > CLONE_INLINE_BYTES_MAX:
+        if len(found) == count_max or inline_bytes > CLONE_INLINE_BYTES_MAX:
             end = extent.offset_bytes
             break
         found.append(extent)

@@ -28,8 +28,8 @@ from shoalfs.base.limits import (
     FILE_SIZE_BYTES_MAX,
     INLINE_BYTES_MAX,
 )
-from shoalfs.base.versions import INLINE_EXTENTS
-from shoalfs.mds.messages import CommitExtents, Committed, Extent, Inode, Pool, Receipt, Storage
+from shoalfs.base.versions import ENTRY_ROWS, INLINE_EXTENTS
+from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Committed, Extent, Inode, Pool, Receipt, Storage
 from shoalfs.mds.model import extents, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.chunk_ranges import reserved_by
@@ -50,16 +50,24 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Commit
     placed = [msgspec.structs.replace(e, offset_bytes=e.offset_bytes + base_bytes) for e in request.extents]
     size_bytes = _check_extents(request, placed, inode.size_bytes)
     _check_chunks(txn, context.session, _in_chunks(context, inode, request))
+    must_trim = False
     if placed:
         context.check_more_bytes(inode)
-        inode = check_quotas(txn, context, inode, [(one.offset_bytes, one.end_bytes) for one in placed])
+        try:
+            inode = check_quotas(txn, context, inode, [(one.offset_bytes, one.end_bytes) for one in placed])
+        except PosixError:
+            # What a truncation has cut off still counts towards the quota.
+            if not (must_trim := inode.cut_off_bytes != NOT_CUT_OFF and ENTRY_ROWS.is_in(context.cluster_version)):
+                raise
 
     edit = extents.Edit(txn, inode, context.bounds.rows_max)
     if placed and inode.storage is Storage.INLINE:
         edit.used_bytes -= len(inline_bytes)
         inline.store(txn, inode.ino, inline_bytes, b"")
     left, left_from_bytes = 0, 0
-    if placed and _has_room(txn, inode, edit, placed, context.bounds, append=request.append):
+    if must_trim:
+        edit.uncover(FILE_SIZE_BYTES_MAX)
+    if placed and not must_trim and _has_room(txn, inode, edit, placed, context.bounds, append=request.append):
         left, left_from_bytes = _link(edit, placed)
     elif placed:
         left, left_from_bytes = len(placed), placed[0].offset_bytes
@@ -86,7 +94,7 @@ def check_quotas(
     txn: Txn, context: Context, inode: Inode, written: Sequence[Range], hole: Range | None = None
 ) -> Inode:
     """As :func:`~shoalfs.mds.model.quota.check_bytes`, for these ranges of the file. ``hole``: a range around them that
-    is emptied first. Only as many old extents are taken into account as one command may remove."""
+    is emptied first. Only a bounded number of old extents is taken into account."""
     if not written or not quota.applies(txn, context):
         return inode
     covered = _joined(written)
@@ -96,7 +104,7 @@ def check_quotas(
         if inode.storage is Storage.INLINE:
             return inode.used_bytes
         found = ((first, end, old) for first, end in ranges for old in extents.visible(txn, inode, first, end))
-        some = islice(found, context.bounds.rows_max)
+        some = islice(found, context.bounds.compared_max or context.bounds.rows_max)
         return sum(min(end, old.end_bytes) - max(first, old.offset_bytes) for first, end, old in some)
 
     written_bytes = sum(end - first for first, end in covered)

@@ -17,7 +17,7 @@ from shoalfs.mds.store.txn import Txn
 def discard_chunks(txn: Txn, context: Context, request: DiscardChunks) -> Nothing:
     """Leaves out chunks that a file uses, that are garbage already, or that are not the session's. Raises
     BadMessage."""
-    check_list(request)
+    check_list(request, context.bounds.discarded_max)
     unused = [
         chunk
         for chunk in dict.fromkeys(request.chunks)

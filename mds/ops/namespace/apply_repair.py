@@ -12,7 +12,7 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
-from shoalfs.base.limits import LOST_FOUND, REPAIR_ROWS_MAX
+from shoalfs.base.limits import LOST_FOUND
 from shoalfs.base.method import Nothing
 from shoalfs.base.versions import SNAPSHOTS
 from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, ApplyRepair, Inode, SnapshotState, Usage
@@ -64,7 +64,7 @@ _LOST_MODE: Final = 0o040700
 
 def apply_repair(txn: Txn, context: Context, request: ApplyRepair) -> Nothing:
     """Raises BadMessage, and EAGAIN if anything has changed since the repair was planned."""
-    _check_form(request)
+    _check_form(request, context.bounds.repaired_max)
     _check_snapshot_rows(request, context)
     if len(request.usage) > 1 or not all(_is_correction(txn, *one) for one in request.usage):
         raise BadMessage("a repair corrects the usage of one account at most, to numbers that can be stored")
@@ -112,9 +112,9 @@ def _present(txn: Txn, key: bytes) -> bytes | None:
         raise DamagedRecord(f"cannot be repaired before this is: {error}", error.key) from error
 
 
-def _check_form(request: ApplyRepair) -> None:
-    if len(request.seen) > REPAIR_ROWS_MAX:
-        raise BadMessage(f"a repair has at most {REPAIR_ROWS_MAX} rows")
+def _check_form(request: ApplyRepair, rows_max: int) -> None:
+    if len(request.seen) > rows_max:
+        raise BadMessage(f"a repair has at most {rows_max} rows")
     seen = {key for key, _ in request.seen}
     if not seen >= {*(key for key, _ in request.put), *request.delete, *map(_inode_key, request.nameless)}:
         raise BadMessage("a repair changes a row that it did not see")

@@ -1,9 +1,10 @@
-"""REAP: remove an orphan, a bounded number of extents at a time.
+"""REAP: remove an orphan, a bounded number of extents and extended attributes at a time.
 
 The leader proposes it once no client has the inode open.
 """
 
 import errno
+from itertools import islice
 
 import msgspec
 
@@ -25,6 +26,8 @@ def reap(txn: Txn, context: Context, request: Reap) -> Reaped:
     edit = extents.Edit(txn, inode, context.bounds.reaped_max)
     is_empty = edit.remove_some()
     fields = edit.settle(context.now_ns, removed=True)
+    if is_empty:
+        is_empty, fields["xattr_bytes"] = _remove_xattrs(txn, inode, context.bounds.xattrs_max)
     if not is_empty:
         inodes.store(txn, inodes.changed(inode, context.now_ns, **fields))
         return Reaped(done=False)
@@ -32,8 +35,6 @@ def reap(txn: Txn, context: Context, request: Reap) -> Reaped:
         inline.store(txn, inode.ino, inline.load(txn, inode.ino), b"")
     elif inode.is_symlink:
         txn.delete(keys.inline(inode.ino))
-    for key in [key for key, _ in txn.range(*keys.under(b"A", inode.ino))]:
-        txn.delete(key)
     usage.removed(txn, inode, context.now_ns)
     txn.delete(keys.orphan(inode.ino))
     txn.delete(keys.inode(inode.ino))
@@ -41,6 +42,15 @@ def reap(txn: Txn, context: Context, request: Reap) -> Reaped:
     counters = msgspec.structs.replace(counters, inodes=counters.inodes - 1, orphans=counters.orphans - 1)
     inodes.store_counters(txn, counters)
     return Reaped(done=True)
+
+
+def _remove_xattrs(txn: Txn, inode: Inode, count_max: int) -> tuple[bool, int]:
+    """Returns whether these were all, and the bytes of the others."""
+    found, left_bytes = list(islice(txn.range(*keys.under(b"A", inode.ino)), count_max + 1)), inode.xattr_bytes
+    for key, value in found[:count_max]:
+        txn.delete(key)
+        left_bytes -= len(keys.name_of(key)) + len(value)
+    return len(found) <= count_max, left_bytes
 
 
 def _orphan(txn: Txn, ino: InodeId) -> Inode | None:

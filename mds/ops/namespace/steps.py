@@ -8,7 +8,7 @@ decide the outcome, so a step is refused only if they were lost, or if the chunk
 * What follows a refused step is not tried, because a program may have removed the original of a copy that was refused,
   or marked it as done. Nor is what follows a commit that is done only in part. Before cluster version 12 a run of new
   files is tried to its end.
-* Nor are the steps tried that follow once commits have replaced many extents (`mds/store/bounds.py`).
+* Nor are the steps tried that follow once many extents were linked or replaced (`mds/store/bounds.py`).
 """
 
 import errno
@@ -50,9 +50,15 @@ _TEXT_MAX: Final = 100  # characters of a refusal
 _MAKES_DIRECTORY: Final[dict[int, bool]] = {m.Op.CREATE: False, m.Op.MKDIR: True, m.Op.SYMLINK: False}
 _CREATE: Final = int(m.Op.CREATE)
 _COMMIT_EXTENTS: Final = int(m.Op.COMMIT_EXTENTS)
+_LINKING: Final = (_CREATE, _COMMIT_EXTENTS)
 _committed: Final = msgspec.msgpack.Decoder(m.Committed).decode
 _DONE: Final = m.Outcome(0)
 _encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class _Progress(msgspec.Struct):
+    has_name: dict[InodeId, bool]  # of each inode that was changed
+    extents: int = 0  # that were linked or replaced
 
 
 def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
@@ -67,15 +73,16 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
         return m.Stepped((), (), (), ())
     context = msgspec.structs.replace(context, quotas=Quotas.PROMISED)
     outcomes: list[m.Outcome] = []
-    has_name: dict[InodeId, bool] = {}  # of each inode that was changed
+    has_name: dict[InodeId, bool] = {}
     made: dict[InodeId, bool] = {}  # whether each is a directory
     size_bytes, was_refused, files_go_on = 0, False, not PROMISES.is_in(context.cluster_version)
-    run, replaced = FileRun(txn, context), 0
+    run, progress = FileRun(txn, context), _Progress(has_name)
     for step in request.steps:
         if size_bytes > STEP_OUTCOMES_BYTES_MAX or (was_refused and step.op != _CREATE):
             break
-        extents = _extents_with(txn, step, run) if step.op == _COMMIT_EXTENTS else 0
-        outcome = _try(txn, context, step, run, has_name)
+        if progress.extents >= context.bounds.stepped_max:
+            break
+        outcome = _try(txn, context, step, run, progress)
         outcomes.append(outcome)
         size_bytes += len(outcome.body) + len(outcome.text.encode())
         if outcome.code:
@@ -83,9 +90,7 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
             if step.op != _CREATE or not files_go_on:
                 break
         elif step.op == _COMMIT_EXTENTS:
-            committed = _committed(outcome.body)
-            replaced += max(0, extents - committed.inode.extents)
-            if committed.left or replaced >= context.bounds.stepped_max:
+            if _committed(outcome.body).left:
                 break
         elif step.op in _MAKES_DIRECTORY:
             made[step.ino] = _MAKES_DIRECTORY[step.op]
@@ -98,15 +103,6 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     )
 
 
-def _extents_with(txn: ReadTxn, step: m.Step, run: FileRun) -> int:
-    """How many extents the file would have if this commit replaced none."""
-    run.save()
-    try:
-        return len(request_of(step).extents) + load(txn, step.ino).extents
-    except ShoalError:
-        return 0  # the step itself meets the same error
-
-
 def _are_applied(txn: ReadTxn, context: Context, slot: int, seq: int, count: int) -> bool:
     """Whether the recorded reply to this command of the session has so many steps, and no refusal."""
     recorded = records.RECORDED.load(txn, keys.slot(context.session, slot)) if 0 <= slot < STEP_COMMANDS_MAX else None
@@ -116,9 +112,9 @@ def _are_applied(txn: ReadTxn, context: Context, slot: int, seq: int, count: int
     return len(outcomes) == count > 0 and not outcomes[-1].code
 
 
-def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[InodeId, bool]) -> m.Outcome:
+def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, progress: _Progress) -> m.Outcome:
     assert isinstance(txn, WriteBatch)  # the state machine applies all commands in one
-    writes, at_ns, late_ns = txn.writes, context.now_ns, 0
+    has_name, writes, at_ns, late_ns = progress.has_name, txn.writes, context.now_ns, 0
     if step.at_ns is not None and step.at_ns < at_ns:
         if CHANGE_TIMES.is_in(context.cluster_version):
             at_ns = max(step.at_ns, at_ns - EARLIER_NS_MAX, 0)
@@ -127,6 +123,7 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[
             at_ns = max(step.at_ns, at_ns - _OLD_EARLIER_NS_MAX, 0)
     try:
         request = request_of(step, context.cluster_version)
+        progress.extents += len(request.extents) if step.op in _LINKING else 0
         if type(request) is m.Create and request.ino == step.ino and (file := run.create(request, at_ns)):
             has_name[request.parent] = has_name[step.ino] = True
             if context.changes is not None:
@@ -140,7 +137,9 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[
         run.save()
         writes = txn.writes
         if type(request) is m.CommitExtents and request.ino == step.ino:
+            with_all = load(txn, step.ino).extents + len(request.extents)
             committed = commit_extents(txn, context, request)
+            progress.extents += max(0, with_all - committed.inode.extents)
             has_name[step.ino] = bool(committed.inode.nlink)
             if context.changes is not None:
                 context.changes.applied(request, (committed.inode,))

@@ -10,6 +10,7 @@ from shoalfs.base.errors import NotAllowed
 from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import EndSession
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.chunk_ranges import drop_ranges
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
@@ -29,9 +30,7 @@ def end_session(txn: Txn, context: Context, request: EndSession) -> Nothing:
     counters = inodes.load_counters(txn)
     for key in slots:
         txn.delete(key)
-    for key in ranges:
-        txn.delete(keys.chunk_range(keys.second_field(key)))
-        txn.delete(key)
+    drop_ranges(txn, ranges)
     txn.delete(keys.nonce(row.nonce))
     txn.delete(keys.session(session))
     inodes.store_counters(txn, msgspec.structs.replace(counters, sessions=counters.sessions - 1))

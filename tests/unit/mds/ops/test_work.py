@@ -1,19 +1,32 @@
 """The rows that commands touch on large inputs: they follow the leader's count of items, and that is bounded."""
 
+import errno
+
 import pytest
 
 from harness.in_process.memory_store import MemoryTxn
 from harness.in_process.metadata import OP_OF, ROOT, Metadata, command
 from shoalfs.base.checksum import chunk_hash
+from shoalfs.base.errors import BadMessage, ChunkNotReserved, PosixError
 from shoalfs.base.ids import ROOT_INODE, chunk_id
-from shoalfs.base.limits import EXTENTS_PER_COMMIT_MAX, STEP_ITEMS_MAX
+from shoalfs.base.limits import (
+    CHUNK_RANGE_MAX,
+    COMMAND_BYTES_MAX,
+    COMMAND_ITEMS_MAX,
+    EXTENTS_PER_COMMIT_MAX,
+    STEP_ITEMS_MAX,
+)
 from shoalfs.base.versions import ENTRY_ROWS, NEWEST_VERSION
+from shoalfs.fs.base.interfaces import Stored
+from shoalfs.fs.data.pending_writes import Unit, commits_of, receipts_of
 from shoalfs.mds import messages as m
+from shoalfs.mds.check import repair_planner
 from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.work import COUNTS, items_of
 from shoalfs.mds.query import reads
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import BOUNDS
 
 ROWS_PER_ITEM = 16
@@ -102,12 +115,13 @@ def change_contents(md, one, other):
     md.do(m.CommitExtents(one, pieces, of_pieces))
     md.do(m.MergeExtents(one, pieces, merged, receipts))
     assert md.do(m.CloneRange(one, other, 0, 0, 1 << 30)).length_bytes < 2 * MOST
+    assert md.do(m.CommitExtents(one, *md.stored(MOST, MOST))).left == MOST - COMMAND_ITEMS_MAX
     assert md.do(m.CommitExtents(one, *md.stored(1, 0, 1 << 20))).left
     assert md.do(m.Allocate(one, 0, 1 << 30, m.AllocateMode.ZERO_RANGE)).left
     md.do(m.SetAttr(ROOT, one, size_bytes=0))
     assert not md.alone(m.Trim(one)).done
     md.do(m.CommitExtents(one, *md.stored(1, 0, 1 << 20), append=True))
-    md.do(m.DiscardChunks(unused := md.chunks(256)), op=m.Op.DISCARD_CHUNKS)
+    md.do(m.DiscardChunks(unused := md.chunks(BOUNDS.discarded_max)), op=m.Op.DISCARD_CHUNKS)
     md.alone(m.ChunkList(unused), m.Op.DROP_GARBAGE)
     md.alone(m.ChunkList(unused), m.Op.ADD_GARBAGE)
 
@@ -134,6 +148,8 @@ def change_names(md, names, large):
         md.do(m.Unlink(ROOT, top, name))
     md.alone(m.CountOpen(large))
     assert not md.alone(m.Reap(large)).done
+    assert not md.alone(m.Reap(free + 1)).done
+    assert not md.findings()
     assert md.alone(m.Reap(free + 1)).done
     md.alone(m.Upkeep(trash_retention_ms=60_000))
     md.do(m.Steps(tuple(step(m.Unlink(ROOT, top, name), ino) for name, ino in names.items())))
@@ -150,10 +166,10 @@ def change_settings(md):
     md.alone(m.SetScratch(cache := md.mkdir(b"cache").ino, True, 1 << 20))
     md.do(m.CommitExtents(md.create(b"f", parent=cache).ino, *md.stored(MOST)))
     md.alone(m.EvictFile(cache, cache, b"f", md.now_ns))
-    md.alone(m.ApplyRepair(0, tuple((b"O%08d" % at, None) for at in range(200))))
+    md.alone(m.ApplyRepair(0, tuple((b"O%08d" % at, None) for at in range(BOUNDS.repaired_max))))
     md.alone(m.NoteSilence(md.session, True))
-    for _ in range(300):
-        md.chunks(1)
+    for _ in range(BOUNDS.ranges_max + 200):
+        md.do(m.ReserveChunks(CHUNK_RANGE_MAX))
     md.alone(m.EndSession(md.session))
 
 
@@ -179,21 +195,99 @@ def test_every_operation_touches_few_rows_for_each_item(touched, is_coded):
     change_settings(md)
     assert set(m.Op) - OF_NO_FILE - md.items.keys() == set(), "add a large input for each new operation"
     assert {op for op, items in md.items.items() if items > 1} == COUNTS.keys()
-    assert max(md.items.values()) <= 2 * MOST
+    assert md.items.pop(m.Op.COMMIT_EXTENTS) == MOST + COMMAND_ITEMS_MAX
+    assert max(md.items.values()) <= 2 * COMMAND_ITEMS_MAX
+    assert md.items[m.Op.END_SESSION] == BOUNDS.ranges_max // 2
     assert {md.items[op] for op in (m.Op.SETATTR, m.Op.TRIM, m.Op.SWEEP_SNAPSHOT)} == {STEP_ITEMS_MAX}
 
 
-@pytest.mark.parametrize(("is_on", "steps", "cut", "reaped"), [(False, 3, 500, 1_000), (True, 2, 128, 128)])
+@pytest.mark.parametrize(("is_on", "steps", "cut", "reaped"), [(False, 5, 500, 1_000), (True, 3, 128, 128)])
 def test_entry_keeps_the_bounds_of_its_version(touched, is_on, steps, cut, reaped):
     md = Counted(touched)
     md.version, ino = ENTRY_ROWS.version - (not is_on), md.large(b"f", 4)
-    commits = tuple(step(m.CommitExtents(ino, *md.stored(1, at * 600, 600)), ino) for at in range(3))
+    commits = tuple(step(m.CommitExtents(ino, *md.stored(1, at * 200, 200)), ino) for at in range(5))
     assert len(md.do(m.Steps(commits)).outcomes) == steps
     before = md.extents(ino)
     assert md.do(m.SetAttr(ROOT, ino, size_bytes=4 * MOST - 500)).inode.extents == before - cut
     md.do(m.Unlink(ROOT, md.top, b"f"))
     md.alone(m.Reap(ino))
     assert md.extents(ino) == before - cut - reaped
+
+
+def test_longer_lists_are_taken_only_in_old_entries(touched):
+    md = Counted(touched)
+    md.version = ENTRY_ROWS.version - 1
+    discard = m.DiscardChunks(md.chunks(BOUNDS.discarded_max + 1))
+    repair = m.ApplyRepair(0, tuple((b"O%08d" % at, None) for at in range(BOUNDS.repaired_max + 1)))
+    md.do(discard, op=m.Op.DISCARD_CHUNKS)
+    md.alone(repair)
+    md.version = NEWEST_VERSION
+    with pytest.raises(BadMessage):
+        md.do(discard, op=m.Op.DISCARD_CHUNKS)
+    with pytest.raises(BadMessage):
+        md.alone(repair)
+
+
+def test_large_repair_takes_several_rounds(touched):
+    md = Counted(touched)
+    extents, _ = md.stored(3 * COMMAND_ITEMS_MAX)
+    with md.store.write() as txn:
+        for extent in extents:
+            records.EXTENT.store(txn, keys.extent(md.top, extent.offset_bytes), extent)
+    request = m.PlanRepair(tuple(one for one in md.findings() if one.kind == "bytes-of-no-file"))
+    for _ in range(3):
+        *_, planned = repair_planner.plan(md.store.now, request)
+        md.alone(planned.plans[0].repair)
+    assert not md.findings()
+
+
+def test_session_keeps_its_newest_ranges(touched):
+    md = Counted(touched)
+    ino, oldest, second = md.create(b"f").ino, md.stored(1), md.stored(1)
+    for _ in range(BOUNDS.ranges_max - 1):
+        md.do(m.ReserveChunks(CHUNK_RANGE_MAX))
+    md.do(m.CommitExtents(ino, *second))
+    with pytest.raises(ChunkNotReserved):
+        md.do(m.CommitExtents(ino, *oldest))
+    assert not md.findings()
+
+
+def test_steps_end_when_new_files_have_many_extents(touched):
+    md = Counted(touched)
+    inos = range(first := md.do(m.ReserveInodes(10)).first_ino, first + 10)
+    files = [step(m.Create(ROOT, md.top, b"%d" % ino, 0o600, True, 0, ino, b"", *md.stored(64)), ino) for ino in inos]
+    assert len(md.do(m.Steps(tuple(files))).outcomes) == BOUNDS.stepped_max // 64
+
+
+@pytest.mark.parametrize("truncates", [False, True])
+def test_file_of_many_extents_is_rewritten_in_a_full_quota(touched, truncates):
+    md = Counted(touched)
+    ino = md.large(b"f", 1)
+    md.alone(m.SetQuota(m.Account(m.AccountKind.DIRECTORY, md.top), m.Limits(size_bytes=MOST)))
+    if truncates:
+        md.do(m.SetAttr(ROOT, ino, size_bytes=0))
+    ((extent,), receipts), at = md.stored(1, 0, MOST), 0
+    for _ in range(MOST // COMMAND_ITEMS_MAX):
+        reply = md.do(m.CommitExtents(ino, (extent.part(at, MOST),), receipts))
+        at = reply.left_from_bytes
+    assert (reply.left, reply.inode.extents, reply.inode.used_bytes) == (0, 1, MOST)
+    with pytest.raises(PosixError) as refused:
+        md.do(m.CommitExtents(ino, *md.stored(1, MOST)))
+    assert refused.value.errno == errno.EDQUOT
+
+
+@pytest.mark.parametrize(("fragments", "parts"), [(0, 1), (11, 1), (32, 1), (20, 100)])
+def test_commits_of_a_mount_fit_into_commands(fragments, parts):
+    chunk, data = keys.U64_MAX, memoryview(bytes(1 << 16))
+    receipts = (m.Receipt(chunk, 1 << 31, 1 << 40, True, FRAGMENT),) * (fragments or 2)
+    unit = Unit([((at + 1) << 40, data) for at in range(parts)])
+    unit.stored = Stored(chunk, FRAGMENT, receipts, fragments * FRAGMENT)
+    batches = list(commits_of([unit] * 600))
+    assert sum(map(len, batches)) == 600
+    linked = max(batches, key=len)
+    request = m.CommitExtents(chunk, tuple(unit.extents()) * len(linked), receipts_of(linked))
+    assert len(linked) <= COMMAND_ITEMS_MAX
+    assert len(command(request).body) < COMMAND_BYTES_MAX
 
 
 @pytest.mark.parametrize("number", [-(1 << 63), -1, 0, (1 << 64) - 1])
