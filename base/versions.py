@@ -47,6 +47,7 @@ ENTRY_ROWS: Final = Feature("entry-rows", 14)
 CHAINED_STEPS: Final = Feature("chained-steps", 14)
 NEW_READERS: Final = Feature("new-readers", 14)
 USER_LIMITS: Final = Feature("user-limits", 14)
+REMOVED_BYTES: Final = Feature("removed-bytes", 14)
 PACKED_MERGES: Final = Feature("packed-merges", 14)
 COPY_BATCHES: Final = Feature("copy-batches", 14)  # of a connection alone
 TREE_STEPS: Final = Feature("tree-steps", 14)
@@ -75,6 +76,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     NEW_READERS,
     USER_LIMITS,
     PACKED_MERGES,
+    REMOVED_BYTES,
     TREE_STEPS,
 )
 

@@ -95,8 +95,8 @@ def brake(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Set the mass-deletion limit. If a larger share of all chunks waits for deletion, they are kept for a day, unless
-    space is short."""
+    """Set the mass-deletion limit. If a larger share of all chunks, by number or by size, waits for deletion, they are
+    kept for a day, unless space is short."""
     request = Upkeep(brake_percent=percent)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     say(f"mass-deletion limit: {percent} % of all chunks")

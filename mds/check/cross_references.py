@@ -225,13 +225,14 @@ def counted(txn: ReadTxn, findings: Findings) -> Generator[None, None, Counter[s
                 row = findings.decoded(records.GARBAGE, key, value, _NONE)
                 seen["garbage_chunks"] += 1
                 seen["merged_garbage"] += row is not None and row.merged
-                seen["removed_garbage"] += row is not None and row.counts_as_removed(released_ns)
+                if row is not None and row.counts_as_removed(released_ns):
+                    seen.update(removed_garbage=1, removed_bytes=row.size_bytes)
             elif (use := findings.decoded(records.CHUNK_USE, key, value, _NONE)) is not None and use.kept:
                 seen["held_bytes"] += use.held_bytes
             seen["next_sequence"] = max(seen["next_sequence"], 1 + chunk_sequence(ChunkId(keys.first_field(key))))
             if number % TICK_ROWS == 0:
                 yield
-    for name in ("sessions", "garbage_chunks", "merged_garbage", "removed_garbage"):
+    for name in ("sessions", "garbage_chunks", "merged_garbage", "removed_garbage", "removed_bytes"):
         seen[name] += 0
     return seen
 

@@ -31,8 +31,10 @@ from shoalfs.mds.ops.work import items_of
 from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy import deletion_guard, map_planner, trash_reclaim
 from shoalfs.mds.redundancy.map_change import Change
+from shoalfs.mds.redundancy.target_table import Amount
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import Bounds, bounds_in
+from shoalfs.mds.store.keys import U64_MAX
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 TRASH_YIELD_MS: Final = 5_000  # pause between two steps of this purge
@@ -290,7 +292,7 @@ class BackgroundPlan:
                 pools,
                 is_store_full=is_full,
                 wanted_bytes=wanted_bytes,
-                freed_chunks=len(state.garbage.freed),
+                freed_chunks=state.garbage.freed,
             )
         if wanted_bytes:
             state.pressure.spent_trash[pools[0]] = 0 if step.inos or step.after != (0, 0) else trashed
@@ -433,9 +435,14 @@ class BackgroundPlan:
             txn, after, before_ns, _GARBAGE_ROWS, garbage.room(), scratch=True
         )
         garbage.add(scratch, index)
-        may_go = deletion_guard.room(txn, index, self._state.targets) // 2 - garbage.early(now_ms - self._grace_ms)
+        room, gone = deletion_guard.room(txn, index, self._state.targets), garbage.early(now_ms - self._grace_ms)
+        may_go = room.chunks // 2 - gone.chunks
+        bytes_max = U64_MAX if needs_space else room.size_bytes // 2 - gone.size_bytes
         if (count := garbage.room() if needs_space else min(garbage.room(), may_go)) > 0:
             after = max(garbage.looked_through, (after_ns, 0))
-            removed, garbage.looked_through = scans.removed_garbage(txn, after, before_ns, _GARBAGE_ROWS, count)
+            removed, garbage.looked_through = scans.removed_garbage(
+                txn, after, before_ns, _GARBAGE_ROWS, count, bytes_max=bytes_max
+            )
             garbage.add(removed, index)
-            garbage.note_early(now_ms, 0 if needs_space else len(removed))
+            if removed and not needs_space:
+                garbage.note_early(now_ms, Amount(len(removed), sum(removed.values())))

@@ -47,7 +47,7 @@ class ChunkDelta:
             self._extents[extent.chunk] = self._extents.get(extent.chunk, 0) + change
             self._chunks[extent.chunk] = (extent.chunk_bytes, extent.chunk_hash, extent.fragments)
 
-    def settle(self, txn: Txn, now_ns: int, *, merged: bool, removed: bool, scratch: bool) -> None:
+    def settle(self, txn: Txn, now_ns: int, *, merged: bool, removed: bool, scratch: bool, with_sizes: bool) -> None:
         """Update the chunks' reference counts. A chunk without extents becomes garbage as of now, with these fields
         of a GarbageRow.
 
@@ -70,7 +70,8 @@ class ChunkDelta:
                 if use is not None and use.kept:
                     count_held(txn, row.held_bytes - use.held_bytes)
         if unused:
-            add_garbage(txn, unused, now_ns, merged=merged, removed=removed, scratch=scratch)
+            sizes = [self._chunks[chunk][0] for chunk in unused] if with_sizes and removed else ()
+            add_garbage(txn, unused, now_ns, merged=merged, removed=removed, scratch=scratch, sizes_bytes=sizes)
 
 
 def count_kept(txn: Txn, extent: Extent, sign: int, now_ns: int) -> None:
@@ -101,14 +102,21 @@ def count_held(txn: Txn, more_bytes: int) -> None:
 
 
 def add_garbage(
-    txn: Txn, chunks: list[ChunkId], now_ns: int, *, merged: bool = False, removed: bool = False, scratch: bool = False
+    txn: Txn,
+    chunks: list[ChunkId],
+    now_ns: int,
+    *,
+    merged: bool = False,
+    removed: bool = False,
+    scratch: bool = False,
+    sizes_bytes: Sequence[int] = (),
 ) -> None:
     """Record chunks as garbage that no extent uses, and that are not garbage yet."""
-    row = GarbageRow(now_ns, merged, removed, scratch)
-    for chunk in chunks:
+    rows = [GarbageRow(now_ns, merged, removed, scratch, size) for size in sizes_bytes or [0] * len(chunks)]
+    for chunk, row in zip(chunks, rows, strict=True):
         records.GARBAGE.store(txn, keys.garbage(chunk), row)
         txn.put(keys.garbage_by_time(now_ns, chunk), b"")
-    count_garbage(txn, [row] * len(chunks), 1)
+    count_garbage(txn, rows, 1)
 
 
 def count_garbage(txn: Txn, rows: Collection[GarbageRow], sign: int) -> None:
@@ -117,10 +125,12 @@ def count_garbage(txn: Txn, rows: Collection[GarbageRow], sign: int) -> None:
         return
     released_ns = map_store.load_upkeep(txn).deletions_released_ns
     counters = inodes.load_counters(txn)
+    removed = [row.size_bytes for row in rows if row.counts_as_removed(released_ns)]
     counted = {
         "garbage_chunks": counters.garbage_chunks + sign * len(rows),
         "merged_garbage": counters.merged_garbage + sign * sum(row.merged for row in rows),
-        "removed_garbage": counters.removed_garbage + sign * sum(row.counts_as_removed(released_ns) for row in rows),
+        "removed_garbage": counters.removed_garbage + sign * len(removed),
+        "removed_bytes": counters.removed_bytes + sign * sum(removed),
     }
     inodes.store_counters(txn, msgspec.structs.replace(counters, **counted))
 
@@ -287,11 +297,16 @@ class Edit:
         self.cut_off_bytes = NOT_CUT_OFF
         return True
 
-    def settle(self, now_ns: int, *, merged: bool = False, removed: bool = False) -> dict[str, int]:
+    def settle(
+        self, now_ns: int, *, merged: bool = False, removed: bool = False, with_sizes: bool = False
+    ) -> dict[str, int]:
         """Update the chunks and row ``C``. Returns the changed fields of the inode. ``merged``: the bytes of the
-        dropped extents are in the added ones; ``removed``: the file is being removed."""
+        dropped extents are in the added ones; ``removed``: the file is being removed; ``with_sizes``: the sizes of its
+        garbage are recorded."""
         scratch = removed and self._inode.is_scratch
-        self._delta.settle(self._txn, now_ns, merged=merged, removed=removed and not scratch, scratch=scratch)
+        self._delta.settle(
+            self._txn, now_ns, merged=merged, removed=removed and not scratch, scratch=scratch, with_sizes=with_sizes
+        )
         if (self.cut_off_bytes == NOT_CUT_OFF) != (self._inode.cut_off_bytes == NOT_CUT_OFF):
             key = keys.cut_off(self._inode.ino)
             if self.cut_off_bytes == NOT_CUT_OFF:

@@ -78,15 +78,22 @@ def garbage_before(
 
 
 def removed_garbage(
-    txn: ReadTxn, after: tuple[int, int], before_ns: int, rows_max: int, count: int, *, scratch: bool = False
-) -> tuple[list[ChunkId], tuple[int, int]]:
+    txn: ReadTxn,
+    after: tuple[int, int],
+    before_ns: int,
+    rows_max: int,
+    count: int,
+    *,
+    scratch: bool = False,
+    bytes_max: int = keys.U64_MAX,
+) -> tuple[dict[ChunkId, int], tuple[int, int]]:
     """Up to ``count`` chunks of removed files that became garbage after ``after`` (time, chunk) and before
-    ``before_ns``, and where to continue. Reads at most ``rows_max`` rows. ``scratch``: those of scratch directories
-    instead of the others."""
-    found: list[ChunkId] = []
+    ``before_ns``, with their sizes, and where to continue. Ends after ``rows_max`` rows, or once the chunks have
+    ``bytes_max``. ``scratch``: those of scratch directories instead of the others."""
+    found: dict[ChunkId, int] = {}
     first = keys.garbage_by_time(after[0], ChunkId(after[1])) + b"\0"
     for key, _ in islice(txn.range(first, keys.garbage_by_time(max(0, before_ns), ChunkId(0))), rows_max):
-        if len(found) == count:
+        if len(found) == count or bytes_max <= 0:
             break
         after = keys.first_field(key), keys.second_field(key)
         chunk = ChunkId(after[1])
@@ -95,7 +102,8 @@ def removed_garbage(
         except DamagedRecord:
             continue  # fsck reports it; the chunk is deleted when its grace period is over
         if row is not None and (row.scratch if scratch else row.removed):
-            found.append(chunk)
+            found[chunk] = row.size_bytes
+            bytes_max -= row.size_bytes
     return found, after
 
 

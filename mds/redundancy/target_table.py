@@ -157,6 +157,13 @@ class TargetTable:
         return gone
 
 
+class Amount(msgspec.Struct, frozen=True):
+    """Of chunks, each counted once however many copies it has."""
+
+    chunks: int = 0
+    size_bytes: int = 0
+
+
 class GarbageWindow:
     """Chunks whose deletion was ordered, with the targets that have not confirmed it yet."""
 
@@ -166,7 +173,7 @@ class GarbageWindow:
         self._done: dict[ChunkId, None] = {}  # deleted on all targets, but still in the list of garbage
         self._ahead: dict[TargetId, dict[ChunkId, None]] = {}  # see :meth:`add_ahead`; no empty entries
         self.freed: set[ChunkId] = set()  # those chunks, until their rows are removed
-        self._early: deque[tuple[int, int]] = deque()  # (when, how many)
+        self._early: deque[tuple[int, Amount]] = deque()  # each with its time
         self.looked_through = 0, 0  # (time, chunk) of the last garbage that was considered for early deletion
         self.due_through = 0, 0  # the same for garbage whose grace period is over
         self.scratch_through = 0, 0  # the same for garbage of scratch directories
@@ -228,16 +235,15 @@ class GarbageWindow:
             del self._ahead[target]
         return absent
 
-    def note_early(self, now_ms: int, count: int) -> None:
-        """Record that ``count`` chunks were added before their grace period was over."""
-        if count:
-            self._early.append((now_ms, count))
+    def note_early(self, now_ms: int, added: Amount) -> None:
+        """Record that these chunks were added before their grace period was over."""
+        self._early.append((now_ms, added))
 
-    def early(self, since_ms: int) -> int:
-        """How many chunks were added early since then. Later calls must not ask for an earlier time."""
+    def early(self, since_ms: int) -> Amount:
+        """What was added early since then. Later calls must not ask for an earlier time."""
         while self._early and self._early[0][0] < since_ms:
             self._early.popleft()
-        return sum(count for _, count in self._early)
+        return Amount(sum(one.chunks for _, one in self._early), sum(one.size_bytes for _, one in self._early))
 
     @property
     def has_orders(self) -> bool:

@@ -10,8 +10,9 @@ Nothing is purged while deletion is suspended.
 from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from itertools import islice
 
-from shoalfs.base.ids import InodeId, PoolId, TargetId
+from shoalfs.base.ids import ChunkId, InodeId, PoolId, TargetId, chunk_pg
 from shoalfs.base.limits import TRASH_LIST_MAX, TRASH_YIELDED_PERCENT, TRASH_YIELDS_PERCENT
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -23,6 +24,7 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
 _LOOKED_AT_MAX = 4 * TRASH_LIST_MAX  # inodes looked at in one step, including those without chunks
+_GARBAGE_SAMPLE = 500  # the newest chunks stand for all
 
 
 @dataclass(frozen=True)
@@ -64,7 +66,7 @@ def next_step(
     *,
     is_store_full: bool = False,
     wanted_bytes: int = 0,
-    freed_chunks: int = 0,
+    freed_chunks: Collection[ChunkId] = (),
 ) -> Step:
     """The oldest removed files with chunks after ``after``, as many as it takes to bring the targets to
     TRASH_YIELDED_PERCENT; if the metadata store is full, as many entries of all kinds as may go at a time. Call this
@@ -73,18 +75,10 @@ def next_step(
     files with chunks on them."""
     if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):
         return Step((), 0, (0, 0))
-    short, reports = pool_overlap.targets_of(index, pools), dict(_usages(index, targets))
-    sharing, usages = pool_overlap.pools_on(index, short), reports.values()
-    own = (usage for target, usage in reports.items() if target in short)
-    wanted = sum(max(0, u.used_bytes - u.capacity_bytes * TRASH_YIELDED_PERCENT // 100) for u in own)
-    copies = sum(usage.chunks for usage in usages)
-    groups, members = len(index.groups), index.members
-    # Garbage counts with the mean size of a chunk, because its size is not recorded. Chunks that were merged into
-    # others are small and very many, and do not count.
-    counts = scans.counts(txn)
-    waiting = max(0, counts.garbage_chunks - max(counts.merged_garbage, freed_chunks)) * members // max(1, groups)
-    wanted -= waiting * sum(usage.used_bytes for usage in usages) // max(1, copies)
-    wanted = max(wanted, wanted_bytes)
+    short = pool_overlap.targets_of(index, pools)
+    sharing, own = pool_overlap.pools_on(index, short), {t: u for t, u in _usages(index, targets) if t in short}
+    wanted = sum(max(0, u.used_bytes - u.capacity_bytes * TRASH_YIELDED_PERCENT // 100) for u in own.values())
+    wanted = max(wanted - _garbage_bytes(txn, index, own, freed_chunks), wanted_bytes)
     inos: list[InodeId] = []
     freed = looked_at = 0
     for looked_at, (place, inode) in enumerate(_from(txn, after), start=1):
@@ -99,6 +93,20 @@ def next_step(
     else:
         after = 0, 0
     return Step(tuple(inos), freed, after)
+
+
+def _garbage_bytes(txn: ReadTxn, index: MapIndex, usages: dict[TargetId, Usage], freed: Collection[ChunkId]) -> int:
+    """About what garbage takes on these targets. A chunk whose size is not recorded counts with the mean size there.
+    Those that were merged into others are mostly small and very many, and do not count."""
+    newest = islice(txn.range(*keys.all_of(b"z"), reverse=True), _GARBAGE_SAMPLE)
+    sample = [chunk for key, _ in newest if (chunk := ChunkId(keys.second_field(key))) not in freed]
+    mean_bytes = sum(u.used_bytes for u in usages.values()) // max(1, sum(u.chunks for u in usages.values()))
+    rows, total_bytes = records.GARBAGE.decode_intact([txn.get(keys.garbage(chunk)) for chunk in sample]), 0
+    for chunk, row in zip(sample, rows, strict=True):
+        if row is not None and not row.merged and (group := index.groups.get(chunk_pg(chunk))) is not None:
+            each_bytes = row.size_bytes // index.pools[group.pool].data if row.size_bytes else mean_bytes
+            total_bytes += each_bytes * sum(target in usages for target in group.targets)
+    return total_bytes * max(0, scans.counts(txn).garbage_chunks - len(freed)) // max(1, len(sample))
 
 
 def _usages(index: MapIndex, targets: TargetTable) -> Iterator[tuple[TargetId, Usage]]:

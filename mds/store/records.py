@@ -79,6 +79,7 @@ class GarbageRow(Message, frozen=True):
     merged: bool = False
     removed: bool = False
     scratch: bool = False
+    size_bytes: int = 0  # recorded only for chunks of removed files; 0: unknown
 
     def counts_as_removed(self, released_ns: int | None) -> bool:
         """Whether the chunk counts towards the mass-deletion limit. ``released_ns``: when an operator last released the
@@ -138,6 +139,7 @@ class Counters(Message, frozen=True):
     removed_garbage: int = 0  # rows Z of removed files that no operator has released since
     quotas: int = 0  # rows W
     held_bytes: int = 0  # of chunks that only snapshots use, and of the inline data in kept rows
+    removed_bytes: int = 0  # of the chunks that ``removed_garbage`` counts
 
 
 class HistoryRow(Message, frozen=True):
@@ -160,24 +162,31 @@ class Codec(Generic[T]):
     """Encoder and decoder of one record type.
 
     The fields from ``optional_from`` on are stored only if one of them is set. So until their feature is on, all
-    releases store the same bytes, which MEND compares, and the older release can load a dump.
+    releases store the same bytes, which MEND compares, and the older release can load a dump. ``later_from``: the
+    same for the fields of a later feature.
     """
 
-    def __init__(self, record: type[T], *, optional_from: str = "") -> None:
+    def __init__(self, record: type[T], *, optional_from: str = "", later_from: str = "") -> None:
         fields, self._encode = msgspec.structs.fields(record), msgspec.msgpack.Encoder().encode
         self._required = record.__struct_fields__.index(optional_from) if optional_from else len(fields)
         self._unset = tuple(field.default for field in fields[self._required :])
+        self._earlier = record.__struct_fields__.index(later_from) if later_from else len(fields)
+        self._later_unset = tuple(field.default for field in fields[self._earlier :])
         self.encode: Callable[[Any], bytes] = self._encode_shortest if optional_from else self._encode
         self._decode = msgspec.msgpack.Decoder(record).decode
 
     def _encode_shortest(self, record: T) -> bytes:
         values = msgspec.structs.astuple(record)
-        return self._encode(values[: self._required] if values[self._required :] == self._unset else values)
+        return self._encode(
+            values[: self._required] if values[self._required :] == self._unset else self.values(record)
+        )
 
     def values(self, record: T) -> tuple[object, ...]:
         """The fields that are stored."""
         values = msgspec.structs.astuple(record)
-        return values[: self._required] if values[self._required :] == self._unset else values
+        if values[self._required :] == self._unset:
+            return values[: self._required]
+        return values[: self._earlier] if values[self._earlier :] == self._later_unset else values
 
     def decode(self, key: bytes, value: bytes) -> T:
         """Raises DamagedRecord if ``value`` is not such a record."""
@@ -239,14 +248,14 @@ LINKS: Final = Codec(Links)
 USAGE: Final = Codec(Usage)
 QUOTA: Final = Codec(Quota, optional_from="evict_above_bytes")
 CHUNK_USE: Final = Codec(ChunkUse, optional_from="kept")
-GARBAGE: Final = Codec(GarbageRow, optional_from="scratch")
+GARBAGE: Final = Codec(GarbageRow, optional_from="scratch", later_from="size_bytes")
 TRASH: Final = Codec(TrashRow)
 RANGE: Final = Codec(RangeRow)
 SESSION: Final = Codec(SessionRow, optional_from="is_silent")
 RECORDED: Final = Codec(Recorded)
 FORMAT: Final = Codec(Format)
 MAP_EPOCH: Final = Codec(MapEpoch)
-COUNTERS: Final = Codec(Counters, optional_from="held_bytes")
+COUNTERS: Final = Codec(Counters, optional_from="held_bytes", later_from="removed_bytes")
 APPLIED: Final = Codec(Applied)
 MEMBERS: Final = Codec(Members, optional_from="readers")
 UPKEEP: Final = Codec(Upkeep)

@@ -31,7 +31,9 @@ def set_upkeep(txn: Txn, context: Context, request: Upkeep) -> Upkeep:
     if request.deletions_released_ns is not None:
         # The time in the request does not matter: all present garbage is released.
         upkeep = msgspec.structs.replace(upkeep, deletions_released_ns=context.now_ns)
-        inodes.store_counters(txn, msgspec.structs.replace(inodes.load_counters(txn), removed_garbage=0))
+        inodes.store_counters(
+            txn, msgspec.structs.replace(inodes.load_counters(txn), removed_garbage=0, removed_bytes=0)
+        )
     if request.deletions_due_ns is not None:
         upkeep = msgspec.structs.replace(upkeep, deletions_due_ns=context.now_ns)
     if request.deletions_held is not None:

@@ -14,7 +14,7 @@ from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import LOST_FOUND
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import SNAPSHOTS
+from shoalfs.base.versions import REMOVED_BYTES, SNAPSHOTS
 from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, ApplyRepair, Inode, SnapshotState, Usage
 from shoalfs.mds.model import dentry, usage
 from shoalfs.mds.model import inode as inodes
@@ -51,6 +51,7 @@ _COUNTED: Final = frozenset(
         "garbage_chunks",
         "merged_garbage",
         "removed_garbage",
+        "removed_bytes",
         "sessions",
         "quotas",
         "held_bytes",
@@ -66,6 +67,8 @@ def apply_repair(txn: Txn, context: Context, request: ApplyRepair) -> Nothing:
     """Raises BadMessage, and EAGAIN if anything has changed since the repair was planned."""
     _check_form(request, context.bounds.repaired_max)
     _check_snapshot_rows(request, context)
+    if "removed_bytes" in dict(request.counters) and not REMOVED_BYTES.is_in(context.cluster_version):
+        raise BadMessage("a repair changes a counter that no repair changes")
     if len(request.usage) > 1 or not all(_is_correction(txn, *one) for one in request.usage):
         raise BadMessage("a repair corrects the usage of one account at most, to numbers that can be stored")
     counters = inodes.load_counters(txn)

@@ -10,6 +10,7 @@ import msgspec
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
+from shoalfs.base.versions import REMOVED_BYTES
 from shoalfs.mds.messages import Inode, Reap, Reaped
 from shoalfs.mds.model import extents, inline, trash, usage
 from shoalfs.mds.model import inode as inodes
@@ -25,7 +26,7 @@ def reap(txn: Txn, context: Context, request: Reap) -> Reaped:
         return Reaped(done=True)
     edit = extents.Edit(txn, inode, context.bounds.reaped_max)
     is_empty = edit.remove_some()
-    fields = edit.settle(context.now_ns, removed=True)
+    fields = edit.settle(context.now_ns, removed=True, with_sizes=REMOVED_BYTES.is_in(context.cluster_version))
     if is_empty:
         is_empty, fields["xattr_bytes"] = _remove_xattrs(txn, inode, context.bounds.xattrs_max)
     if not is_empty:

@@ -114,9 +114,10 @@ def test_old_garbage_that_a_repair_adds_is_found_while_much_is_under_way(desk):
     assert desk.state.garbage.knows(chunk_id(1, 9_000))
 
 
-def test_most_of_what_pulls_the_brake_is_there_when_it_is_pulled(desk, monkeypatch):
+@pytest.mark.parametrize("limit", [("BRAKE_CHUNKS_MIN", 20), ("BRAKE_BYTES_MIN", 200)])
+def test_most_of_what_pulls_the_brake_is_there_when_it_is_pulled(desk, monkeypatch, limit):
     """Little by little, as a script does that removes the wrong tree."""
-    monkeypatch.setattr("shoalfs.mds.redundancy.deletion_guard.BRAKE_CHUNKS_MIN", 20)
+    monkeypatch.setattr(deletion_guard, *limit)
     assert BRAKE_CHUNKS_MIN > 20
     removed = deleted = 0
     while not desk.state.garbage.delay_reason:

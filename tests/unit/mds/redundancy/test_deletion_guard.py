@@ -73,7 +73,7 @@ def test_what_is_of_no_removed_file_does_not_count(md):
     make_garbage(md, STORED + 1, STORED * 5 // 100 - 1, 6)
     assert reason(md, heard(md)) == ""
     room = md.read(lambda txn, _: deletion_guard.room(txn, MapIndex(md.map()), heard(md)), None)
-    assert room == 1
+    assert room.chunks == 1
     make_garbage(md, 2 * STORED, 2, 7)
     assert "would be deleted at once" in reason(md, heard(md))
 
@@ -113,6 +113,28 @@ def test_the_count_follows_releases_and_deletions(md):
     assert told(m.Op.DROP_GARBAGE, stray[1]) == 1, "it was released"
     assert told(m.Op.DROP_GARBAGE, stray[3]) == 0
     assert told(m.Op.DROP_GARBAGE, stray[2]) == 0
+
+
+@pytest.mark.parametrize(("chunks", "is_delayed"), [(800, False), (801, True)])
+def test_few_large_chunks_count_by_their_bytes(md, chunks, is_delayed):
+    table, ino = heard(md), md.create(b"checkpoint").ino
+    for number in (1, 2, 3):
+        table.report(report(md, number, STORED, stored_bytes=(2001 << 30) // 3), 0)
+    md.commit(ino, *(md.extent(md.chunk(), at << 26, 1 << 26) for at in range(chunks)))
+    md.do(m.Unlink(m.ROOT_CREDENTIALS, 1, b"checkpoint"))
+    while not md.do(m.Reap(ino), session=0).done:
+        pass
+    assert counted(md) == chunks
+    assert ("more than 50 of about 1000 GiB" in reason(md, table)) == is_delayed
+    upkeep(md, deletions_held=False, deletions_released_ns=m.NOW)
+    assert (counted(md), reason(md, table)) == (0, "")
+
+
+def test_rows_without_sizes_are_stored_as_by_the_release_before():
+    assert records.GARBAGE.encode(records.GarbageRow(5, scratch=True)) == msgspec.msgpack.encode(
+        (5, False, False, True)
+    )
+    assert records.COUNTERS.values(records.Counters(2, held_bytes=7))[-1] == 7
 
 
 def test_few_chunks_go_whatever_their_share(md):

@@ -14,6 +14,7 @@ from shoalfs.mds.messages.heartbeat import encoded_ids
 from shoalfs.mds.messages.pool_space import Space
 from shoalfs.mds.messages.space import MakeRoom
 from shoalfs.mds.redundancy import deletion_guard
+from shoalfs.mds.redundancy.trash_reclaim import next_step
 from shoalfs.mds.space.reclaim import SHORT_GRACE_MS, Reclaim
 from shoalfs.mds.space.reserve_budget import ReserveBudget
 from shoalfs.mds.space.service import SpaceService
@@ -245,3 +246,14 @@ def test_compaction_takes_half_of_the_reserves_until_its_garbage_is_deleted():
     assert budget.is_spent
     budget.settle(space, has_garbage=False)
     assert budget.take(3 * size_bytes, space)
+
+
+def test_garbage_on_other_targets_does_not_save_the_trash(leader):
+    md, group = leader.md, other_pool(leader)
+    md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
+    ino = leader.file(b"f", 1)
+    md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
+    for number, purged in ((group.id, (ino,)), (1, ())):
+        md.do(m.DiscardChunks((md.chunk(number),)))
+        with md.store.read() as txn:
+            assert next_step(txn, leader.state.map_index(txn), leader.state.targets, (0, 0), [1]).inos == purged
