@@ -25,6 +25,7 @@ from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.base.versions import FEATURES, READER_NODES
 from shoalfs.mds import checkpoints, full_disk, metrics
 from shoalfs.mds.backup.dump_server import DumpServer
+from shoalfs.mds.backup.dump_survey import DumpSurvey
 from shoalfs.mds.backup.periodic import Backups
 from shoalfs.mds.check.worker_pool import CheckWorkers
 from shoalfs.mds.cluster import new_groups
@@ -304,10 +305,10 @@ async def _serve(
         state.map_rows, state.history = map_rows, lambda: machine.history
         history = HistoryService(store, state, batcher, metadata, network, service)
         GroupService(raft, cluster_id, lambda: machine.cluster_version).install(service)
-        dumps = DumpServer(store, Path(options.data_dir, DUMPING))
+        dumps, backups = DumpServer(store, directory / DUMPING), Backups(store, options.table, directory / DUMPING)
         dumps.install(service, metadata.leading)
-        backups = Backups(store, options.table, directory / DUMPING)
         backups.install(service)
+        survey = DumpSurvey(store, raft, network, backups, state.garbage)
         checkers = CheckWorkers(store, Path(options.data_dir, STORE), Path(options.data_dir, CHECKING))
         checkers.install(service, metadata.leading)
         service.add(DISK_TIME, partial(disk_time, lambda: [raft.syncs]))
@@ -326,7 +327,7 @@ async def _serve(
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
             await nursery.start(_serve_reads, store, map_rows, machine, raft, state, service)
-            for part in (metadata, grants, shares, batcher, jobs, comparers, *beside, changes, space):
+            for part in (metadata, grants, shares, batcher, jobs, comparers, *beside, changes, space, survey):
                 nursery.start_soon(part.run)
             nursery.start_soon(checkpoints.commit_regularly, store)
             nursery.start_soon(checkpoints.run, store, journal)

@@ -6,9 +6,9 @@ crash leaves an incomplete file, which the next backup removes (`process/new_fil
 complete backups than are to be kept. If a backup fails, the node goes on and tries again soon. Until then
 `shoal status`, `shoal doctor` and a metric report the failure.
 
-Compaction and moves replace the chunks of files that no program has changed, and the old ones last only for the grace
-period. So while there is such garbage, an *interim* dump is written in each half of that period. The next dump
-replaces it, so it displaces none of the regular ones.
+Compaction and moves replace the chunks of files that no program has changed, and the leader keeps the old ones until
+a later dump exists (`mds/backup/dump_survey.py`). So while there is such garbage, an *interim* dump is written in each
+half of the grace period. The next dump replaces it, so it displaces none of the regular ones.
 """
 
 import errno
@@ -18,16 +18,17 @@ import os
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
 import trio
 
-from shoalfs.base.errors import DamagedRecord, StorageFailed
+from shoalfs.base.errors import DamagedRecord, StorageFailed, UserError
 from shoalfs.base.method import Nothing
-from shoalfs.mds.backup import dump_file
-from shoalfs.mds.messages.backups import GET_BACKUP, BackupStatus
+from shoalfs.mds.backup import dump_file, dump_format
+from shoalfs.mds.messages.backups import GET_BACKUP, GET_DUMPED, BackupStatus, Dumped
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -41,6 +42,7 @@ _RETRY_S: Final = 5.0  # doubled after each failure, up to the interval
 _LATE_S: Final = 3_600.0
 _INTERIM_S_MIN: Final = 60.0
 _REST_FACTOR: Final = 4  # interim dumps of a large store must not follow each other without a pause
+_HEADER_BYTES_MAX: Final = 4_096
 T = TypeVar("T")
 
 
@@ -53,6 +55,7 @@ class Backups:
         self._store = store
         self._table = table
         self._newest_ns = 0
+        self.dumped_ns = 0 if table.backup_dir else None  # as in Dumped
         self._interim: Path | None = None  # the newest dump, if it is one
         self._regular_ns = 0
         self._took_s = 0.0  # of the newest dump
@@ -66,6 +69,10 @@ class Backups:
 
     def install(self, service: Service) -> None:
         service.add(GET_BACKUP, self._get)
+        service.add(GET_DUMPED, self._get_dumped)
+
+    async def _get_dumped(self, call: Call, request: Nothing, payload: memoryview) -> Dumped:
+        return Dumped(self.dumped_ns)
 
     async def _get(self, call: Call, request: Nothing, payload: memoryview) -> BackupStatus:
         return self.status()
@@ -84,6 +91,7 @@ class Backups:
         while True:
             try:
                 self._newest_ns = await self._attempt(trio.to_thread.run_sync(_newest_ns, self._store, directory))
+                self.dumped_ns = await self._attempt(trio.to_thread.run_sync(_dumped_ns, self._store, directory))
                 if self._interim is None:
                     self._regular_ns = self._newest_ns
                 left_s = interval_s - max(0.0, time.time() - self._regular_ns / 1e9)
@@ -140,6 +148,14 @@ def _newest_ns(store: LmdbStore, directory: Path) -> int:
     if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(directory))
     return max((path.stat().st_mtime_ns for path in dump_file.kept(directory, _cluster_id(store))), default=0)
+
+
+def _dumped_ns(store: LmdbStore, directory: Path) -> int:
+    """The time of the state in the newest backup; 0 if there is none, or it cannot be read."""
+    for path in dump_file.kept(directory, _cluster_id(store))[-1:]:
+        with suppress(OSError, UserError), path.open("rb") as file:
+            return dump_format.read_header(file.readline(_HEADER_BYTES_MAX)).time_ns
+    return 0
 
 
 def _cluster_id(store: LmdbStore) -> bytes:

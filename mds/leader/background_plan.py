@@ -418,6 +418,8 @@ class BackgroundPlan:
                 now_ns, ordered_ns = self._clock.now_ns(), map_store.load_upkeep(txn).deletions_due_ns or 0
                 before_ns = max(now_ns - grace_ms * 1_000_000, ordered_ns + 1)
                 due = scans.garbage_before(txn, before_ns, count, garbage.due_through)
+                if garbage.dumped_ns is not None and not needs_space:
+                    due = deletion_guard.until_needed_by_dump(txn, due, max(garbage.dumped_ns, ordered_ns), now_ns)
                 garbage.add((chunk for _, chunk in due), index)
                 garbage.due_through = due[-1] if due else garbage.due_through
                 if len(due) < count:

@@ -3,7 +3,7 @@
 from typing import Final
 
 from shoalfs.base.method import Message, Method, Nothing
-from shoalfs.mds.messages import OPERATORS
+from shoalfs.mds.messages import MDS, OPERATORS
 
 
 class BackupStatus(Message, frozen=True):
@@ -15,5 +15,10 @@ class BackupStatus(Message, frozen=True):
     failure: str = ""
 
 
+class Dumped(Message, frozen=True):
+    time_ns: int | None  # of the last log entry in the node's newest dump; 0: it has none yet; None: it writes none
+
+
+GET_DUMPED: Final = Method(524, "mds.get_dumped", Nothing, Dumped, roles=frozenset({MDS}))
 GET_BACKUP: Final = Method(396, "mds.get_backup", Nothing, BackupStatus, roles=OPERATORS)
 """Every node answers for itself. One of an older release answers UnknownMethod."""

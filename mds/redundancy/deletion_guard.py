@@ -16,13 +16,14 @@ chunks, and a tree of images few of the bytes.
 from collections.abc import Iterator
 from typing import Final
 
-from shoalfs.base.ids import TargetId
-from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, DELAY_YIELDS_PERCENT, MIB
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, DELAY_YIELDS_PERCENT, DELETION_DELAY_MS, MIB
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import TargetState, Upkeep
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy.target_table import Amount, TargetTable
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
 BRAKE_CHUNKS_MIN: Final = 10_000
@@ -74,6 +75,20 @@ def room(txn: ReadTxn, index: MapIndex, targets: TargetTable) -> Amount:
         return _NOTHING
     limit, counts = _limit(_stored(index, targets), _percent(upkeep)), scans.counts(txn)
     return Amount(max(0, limit.chunks - counts.removed_garbage), max(0, limit.size_bytes - counts.removed_bytes))
+
+
+def until_needed_by_dump(
+    txn: ReadTxn, due: list[tuple[int, ChunkId]], dumped_ns: int, now_ns: int
+) -> list[tuple[int, ChunkId]]:
+    """``due`` (time, chunk) up to the first chunk that was merged into another after the newest dump. Dumps that fail
+    are reported, and delay deletion by at most DELETION_DELAY_MS."""
+    after_ns = max(dumped_ns, now_ns - DELETION_DELAY_MS * 1_000_000)
+    for at, (since_ns, chunk) in enumerate(due if scans.counts(txn).merged_garbage else ()):
+        if since_ns > after_ns:
+            (row,) = records.GARBAGE.decode_intact([txn.get(keys.garbage(chunk))])
+            if row is not None and row.merged:
+                return due[:at]
+    return due
 
 
 def _percent(upkeep: Upkeep) -> int:

@@ -178,6 +178,8 @@ class GarbageWindow:
         self.due_through = 0, 0  # the same for garbage whose grace period is over
         self.scratch_through = 0, 0  # the same for garbage of scratch directories
         self.delay_reason = ""  # why the mass-deletion limit delays deletion; empty: it does not
+        # The time of the newest periodic dump of any node. 0: there is none, or it is unknown; None: none are written.
+        self.dumped_ns: int | None = None
         self._rewind_at_ms = 0
 
     def clear(self) -> None:

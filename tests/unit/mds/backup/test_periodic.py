@@ -3,14 +3,20 @@
 import os
 import re
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
 from harness.in_process.metadata import Metadata
+from shoalfs.base.errors import PeerUnreachable
 from shoalfs.cli.reports import backups
 from shoalfs.mds.backup import dump_file, periodic
-from shoalfs.mds.messages.backups import BackupStatus
+from shoalfs.mds.backup.dump_survey import DumpSurvey
+from shoalfs.mds.messages.backups import BackupStatus, Dumped
+from shoalfs.mds.messages.membership import Member
+from shoalfs.mds.raft.membership import founders
+from shoalfs.mds.redundancy.target_table import GarbageWindow
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.process.config import MdsTable
 
@@ -41,7 +47,7 @@ async def test_failure_is_reported_until_a_dump_succeeds(tmp_path):
                 (line,) = backups.failures({1: dumps.status()})
                 assert line.startswith(f"mds 1: dumps to {place} fail (File exists), there is none yet")
                 place.unlink()
-                while dumps.status().failure:
+                while dumps.status().failure or not dumps.dumped_ns:
                     await trio.sleep(0.01)
             assert dumps.status().newest_ns
             nursery.cancel_scope.cancel()
@@ -72,3 +78,14 @@ async def test_interim_dumps_follow_compaction_and_displace_no_other(
     with trio.move_on_after(25 * 60):
         await periodic.Backups(store, MdsTable(backup_dir=str(tmp_path), backup_keep=1), tmp_path).run()
     assert sorted(int(path.stem.rpartition("-")[2]) for path in tmp_path.glob("*.jsonl")) == kept
+
+
+async def test_leader_knows_the_newest_dump_also_of_a_node_that_has_gone_down():
+    raft = SimpleNamespace(node=1, members=founders([Member(node, "", "") for node in (1, 2)]))
+    answers = [SimpleNamespace(body=Dumped(time_ns)) for time_ns in (None, 0, 7)] + [PeerUnreachable()] * 2
+    own, network = SimpleNamespace(), SimpleNamespace(call=AsyncMock(side_effect=answers))
+    survey = DumpSurvey(None, raft, network, own, GarbageWindow())
+    for own_ns, expected in ((None, None), (None, 0), (5, 7), (None, 7), (9, 9)):
+        own.dumped_ns = own_ns
+        await survey.ask_all()
+        assert survey.garbage.dumped_ns == expected

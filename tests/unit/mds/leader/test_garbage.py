@@ -13,6 +13,7 @@ from shoalfs.mds.model import extents
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy import deletion_guard
 from shoalfs.mds.redundancy.deletion_guard import BRAKE_CHUNKS_MIN
+from unit.mds.ops.data.test_merge_extents import pieces_of
 
 GRACE_MS = 900_000
 
@@ -174,3 +175,20 @@ def test_scratch_garbage_neither_waits_nor_counts(delayed):
     assert delayed.md.read(lambda txn, _: scans.counts(txn).removed_garbage, None) == 30
     assert delayed.md.findings() == []
     assert delayed.deleted(6) == 25
+
+
+@pytest.mark.parametrize("end", ["dump", "day", "full target", "gc now"])
+def test_merged_chunks_stay_for_the_newest_dump(desk, end):
+    md = desk.md
+    md.write(ino := desk.file(b"f", 2), 0, 10)
+    desk.state.garbage.dumped_ns = 0
+    merged = md.extent(md.chunk(), 0, 20)
+    md.do(m.MergeExtents(ino, pieces_of(md, ino), merged, md.receipts(merged.chunk)))
+    assert desk.deleted(2 * GRACE_MS // 1000) == 1, "the overwritten one"
+    if end == "dump":
+        desk.state.garbage.dumped_ns = md.now_ns
+    elif end == "full target":
+        fill_one_target(desk)
+    elif end == "gc now":
+        md.do(m.Upkeep(deletions_due_ns=m.NOW), session=0)
+    assert desk.deleted(DELETION_DELAY_MS // 1000 if end == "day" else 0) == 2
