@@ -142,7 +142,7 @@ def new_inode(
     )
 
 
-class Extent(Message, frozen=True):
+class Extent(Message, frozen=True, gc=False):
     """``length_bytes`` of a file from ``offset_bytes`` are the bytes of a chunk from ``chunk_offset_bytes``.
 
     ``chunk_hash`` is the 16-byte hash of the *whole* chunk, whose length is ``chunk_bytes``: readers verify the blocks
@@ -186,7 +186,7 @@ class Extent(Message, frozen=True):
         )
 
 
-class Receipt(Message, frozen=True):
+class Receipt(Message, frozen=True, gc=False):
     """A target's confirmation that it stored a chunk, or its fragment of one, with this hash. Valid only while
     ``target_epoch`` is its current epoch."""
 

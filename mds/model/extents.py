@@ -26,7 +26,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds.cluster import map_store
-from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode
+from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode, Storage
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import Bounds
@@ -39,13 +39,13 @@ class ChunkDelta:
 
     def __init__(self) -> None:
         self._extents: dict[ChunkId, int] = {}
-        self._chunks: dict[ChunkId, tuple[int, bytes, bytes]] = {}  # length, hash, hashes of its fragments
+        self._chunks: dict[ChunkId, Extent] = {}  # one of each, for its length and hashes
 
     def count(self, extent: Extent, change: int) -> None:
         """The extent was added (1) or dropped (-1). An inline one has no chunk to count."""
-        if not extent.is_inline:
+        if extent.chunk:
             self._extents[extent.chunk] = self._extents.get(extent.chunk, 0) + change
-            self._chunks[extent.chunk] = (extent.chunk_bytes, extent.chunk_hash, extent.fragments)
+            self._chunks[extent.chunk] = extent
 
     def settle(self, txn: Txn, now_ns: int, *, merged: bool, removed: bool, scratch: bool, with_sizes: bool) -> None:
         """Update the chunks' reference counts. A chunk without extents becomes garbage as of now, with these fields
@@ -55,23 +55,33 @@ class ChunkDelta:
         unknown whether an extent is left, so the row is removed and the chunk does not become garbage. If it is
         unreferenced, the leader learns that from a target's inventory.
         """
-        unused: list[ChunkId] = []
-        for chunk, delta in self._extents.items():
-            use = records.CHUNK_USE.load(txn, keys.chunk_use(chunk))
-            extents = delta + (use.extents if use else 0)
-            if extents < 0:
-                txn.delete(keys.chunk_use(chunk))
-            elif extents == 0:
-                txn.delete(keys.chunk_use(chunk))
-                unused.append(chunk)
-            elif use is None or extents != use.extents:
-                row = ChunkUse(extents, *self._chunks[chunk], use.kept if use else 0)
-                records.CHUNK_USE.store(txn, keys.chunk_use(chunk), row)
-                if use is not None and use.kept:
-                    count_held(txn, row.held_bytes - use.held_bytes)
+        unused = [chunk for chunk, delta in self._extents.items() if not _count_use(txn, self._chunks[chunk], delta)]
         if unused:
-            sizes = [self._chunks[chunk][0] for chunk in unused] if with_sizes and removed else ()
+            sizes = [self._chunks[chunk].chunk_bytes for chunk in unused] if with_sizes and removed else ()
             add_garbage(txn, unused, now_ns, merged=merged, removed=removed, scratch=scratch, sizes_bytes=sizes)
+
+
+def _count_use(txn: Txn, extent: Extent, delta: int) -> int:
+    """Change the reference count of its chunk, and return it."""
+    use = records.CHUNK_USE.load(txn, key := keys.chunk_use(extent.chunk))
+    count = delta + (use.extents if use else 0)
+    if count <= 0:
+        txn.delete(key)
+    elif delta:
+        row = ChunkUse(count, extent.chunk_bytes, extent.chunk_hash, extent.fragments, use.kept if use else 0)
+        txn.put_record(key, row, records.CHUNK_USE.encode)
+        if use is not None and use.kept:
+            count_held(txn, row.held_bytes - use.held_bytes)
+    return count
+
+
+def with_only(txn: Txn, file: Inode, extent: Extent) -> Inode:
+    """Give a new file its one extent, in a chunk. The caller stores the inode."""
+    txn.put_record(keys.extent(file.ino, extent.offset_bytes), extent, records.EXTENT.encode)
+    _count_use(txn, extent, 1)
+    return msgspec.structs.replace(
+        file, size_bytes=extent.end_bytes, used_bytes=extent.length_bytes, extents=1, storage=Storage.EXTENTS
+    )
 
 
 def count_kept(txn: Txn, extent: Extent, sign: int, now_ns: int) -> None:
@@ -207,11 +217,11 @@ class Edit:
     def link(self, extent: Extent) -> int:
         """Link ``extent`` over what is there. Returns the offset up to which this is done: the extent's end, unless
         there are too many rows; then the next command continues there."""
-        first_bytes = extent.offset_bytes
-        if not self.uncover(extent.end_bytes):
+        first_bytes, wanted_bytes = extent.offset_bytes, extent.end_bytes
+        if not self.uncover(wanted_bytes):
             return first_bytes
-        end_bytes = self.hole(first_bytes, extent.end_bytes)
-        if end_bytes == extent.end_bytes:
+        end_bytes = self.hole(first_bytes, wanted_bytes)
+        if end_bytes == wanted_bytes:
             self.put(extent)
         elif end_bytes > first_bytes:
             self.put(extent.part(first_bytes, end_bytes))
@@ -221,7 +231,7 @@ class Edit:
         """Add an extent in a range that was just made a hole, in the order of offsets. One that continues the extent
         before it, in the file and in the chunk, is joined with it."""
         before = self._before
-        if before is not None and before.end_bytes == extent.offset_bytes and not extent.is_inline:
+        if before is not None and before.chunk == extent.chunk != 0 and before.end_bytes == extent.offset_bytes:
             joined = msgspec.structs.replace(before, length_bytes=before.length_bytes + extent.length_bytes)
             if joined.part(extent.offset_bytes, joined.end_bytes) == extent:
                 self._drop(before)

@@ -46,7 +46,7 @@ from shoalfs.mds.store.bounds import BOUNDS, UNBOUNDED, WIDE_BOUNDS
 from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.records import Applied, Recorded
 from shoalfs.mds.store.txn import Store
-from shoalfs.mds.store.write_batch import WriteBatch
+from shoalfs.mds.store.write_batch import KnownMap, WriteBatch
 
 _OPS: Final = {int(op): op for op in Op}
 _FEATURES: Final = {int(op): row.feature for op, row in OPERATIONS.items() if row.feature is not None}
@@ -87,6 +87,7 @@ class Machine:
             self.history = History(all_snapshots(txn))  # as of the last applied entry
             self._logs_changes = load_state(txn).phase is not Phase.OFF
         self._places = dict[InodeId, Place]()
+        self._map = KnownMap()
         self.on_progress: Callable[[], None] = lambda: None  # is called often while many rows are applied
 
     @property
@@ -125,8 +126,9 @@ class Machine:
         applied, made = self._applied, self._format
         outcomes: list[list[Outcome]] = []
         logs_changes, places, self._places = self._logs_changes, self._places, {}  # a failure drops the cache
+        known_map, self._map = self._map, KnownMap()  # likewise
         with self._store.write() as txn:
-            batch = WriteBatch(txn, self.on_progress)
+            batch = WriteBatch(txn, self.on_progress, known_map)
             recorder.follow(batch, self.history)
             for index, term, data in entries:
                 assert index == applied.index + 1, (index, applied.index)
@@ -164,7 +166,7 @@ class Machine:
             batch.save()
         self._applied, self._format, self.history = applied, made, recorder.history_of(batch)
         self._members, self.cluster_version = members or self._members, made.cluster_version
-        self._logs_changes, self._places = logs_changes, places
+        self._logs_changes, self._places, self._map = logs_changes, places, known_map
         return outcomes
 
 

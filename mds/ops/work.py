@@ -18,6 +18,7 @@ from shoalfs.base.limits import CLONE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import ROWS_TOGETHER_MAX
+from shoalfs.mds.model.request_heads import CommitHead, CreateHead
 from shoalfs.mds.ops.namespace.setattr import truncated_max
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
@@ -63,18 +64,17 @@ def _extents_in(txn: ReadTxn, file: m.Inode | None, first_bytes: int, length_byt
     return _rows(txn, keys.extent(file.ino, first_bytes), keys.extent(file.ino, end_bytes), count_max)
 
 
-def _commit(txn: ReadTxn, bounds: Bounds, request: m.CommitExtents) -> int:
+def _commit(txn: ReadTxn, bounds: Bounds, request: CommitHead) -> int:
     if (file := _inode(txn, request.ino)) is None:
         return 0
     if file.cut_off_bytes != m.NOT_CUT_OFF:
         return len(request.extents) + min(file.extents, bounds.rows_max)
     if file.extents <= _FEW_EXTENTS:
         return len(request.extents) + file.extents
-    base_bytes, replaced = file.size_bytes if request.append else 0, 0
-    for one in request.extents:
-        if replaced == bounds.rows_max:
-            break
-        replaced += _extents_in(txn, file, base_bytes + one.offset_bytes, one.length_bytes, bounds.rows_max - replaced)
+    replaced = 0
+    for one in () if request.append else request.extents:
+        if one.offset_bytes < file.size_bytes and replaced < bounds.rows_max:
+            replaced += _extents_in(txn, file, one.offset_bytes, one.length_bytes, bounds.rows_max - replaced)
     return len(request.extents) + replaced
 
 
@@ -150,5 +150,8 @@ COUNTS: Final[dict[m.Op, Count]] = {
 }
 """Every other operation is one item."""
 
-_COUNTED: Final = {int(op): (msgspec.msgpack.Decoder(OPERATIONS[op].request).decode, COUNTS[op]) for op in COUNTS}
+_HEADS: Final = {m.Op.COMMIT_EXTENTS: CommitHead, m.Op.CREATE: CreateHead}
+_COUNTED: Final = {
+    int(op): (msgspec.msgpack.Decoder(_HEADS.get(op, OPERATIONS[op].request)).decode, COUNTS[op]) for op in COUNTS
+}
 _LINKING: Final = frozenset({int(m.Op.CREATE), int(m.Op.COMMIT_EXTENTS)})

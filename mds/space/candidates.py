@@ -13,6 +13,7 @@ import msgspec
 from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import MIB
 from shoalfs.mds import messages as m
+from shoalfs.mds.model.request_heads import CommitHead
 from shoalfs.mds.space.file_layout import Need
 
 REST_MS: Final = 5_000  # a file that has not changed for so long is at rest
@@ -22,7 +23,7 @@ CREDIT_MS: Final = 24 * 3_600_000  # after this time a file may be put in order 
 _BUSY_BYTES_MIN: Final = 64 * MIB  # a file that never rests is looked at after so many written bytes, or its size
 _LOOK_MS: Final = 500  # between two looks at one file, at least
 _RETRY_MS_MAX: Final = 600_000
-_decode_commit: Final = msgspec.msgpack.Decoder(m.CommitExtents).decode
+_decode_commit: Final = msgspec.msgpack.Decoder(CommitHead).decode
 _decode_allocate: Final = msgspec.msgpack.Decoder(m.Allocate).decode
 _OPS: Final = frozenset({m.Op.COMMIT_EXTENTS, m.Op.ALLOCATE})
 
@@ -84,7 +85,7 @@ class Candidates:
                 continue  # the outcome is the recorded one of an earlier command
             if (file := self.add(body.ino, now_ms)) is not None:
                 file.changed_ms, file.writer = now_ms, request.session
-                if isinstance(body, m.CommitExtents):
+                if isinstance(body, CommitHead):
                     file.written_bytes += sum([extent.length_bytes for extent in body.extents])
 
     def add(self, ino: InodeId, now_ms: int) -> Candidate | None:

@@ -9,12 +9,25 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, Protocol
 
+from msgspec import Struct
+
+from shoalfs.base.ids import TargetId
+from shoalfs.mds.messages import Pool
 from shoalfs.mds.store.keys import KEPT_TABLES
 from shoalfs.mds.store.txn import Txn
 
 ROWS_MAX: Final = 65_536  # kept in memory at a time, about 30 MB; then they are written and dropped
 _PROGRESS_READS: Final = 32  # each may wait for a disk
 _PROGRESS_WRITES: Final = 256
+_MAP_TABLES: Final = frozenset(b"GPT")
+
+
+class KnownMap(Struct):
+    """What commits have read of the cluster map. The chunks of one batch lie in different groups and on different
+    targets, so it is handed from batch to batch. Any write to the map empties it."""
+
+    groups: dict[int, tuple[tuple[TargetId, ...], Pool]] = {}  # their members and pools
+    epochs: dict[TargetId, int] = {}
 
 
 class Watcher(Protocol):
@@ -31,7 +44,10 @@ class WriteBatch:
     when these are saved. Both are by table, the first byte of the keys: a range needs only its own table saved.
     """
 
-    def __init__(self, below: Txn, on_progress: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, below: Txn, on_progress: Callable[[], None] = lambda: None, known_map: KnownMap | None = None
+    ) -> None:
+        self._map = known_map or KnownMap()
         self._on_progress = on_progress
         self.below = below
         self._rows: dict[bytes, bytes | None] = {}
@@ -42,6 +58,12 @@ class WriteBatch:
         self._reads = 0
         self.writes = 0  # to check that refused operations wrote nothing
         self.watcher: Watcher | None = None
+
+    def known_map(self) -> KnownMap:
+        """Valid until the next write to the map."""
+        if not _MAP_TABLES.isdisjoint(self._unsaved):
+            self._save(*_MAP_TABLES)
+        return self._map
 
     def get(self, key: bytes) -> bytes | None:
         if key in self.decoded and (encode := self._unsaved[key[0]].get(key)) is not None:
@@ -120,6 +142,8 @@ class WriteBatch:
     def _save(self, *tables: int) -> None:
         rows, decoded, values, saved = self._rows, self.decoded, {}, {}
         for table in tables:
+            if table in _MAP_TABLES and self._unsaved.get(table):
+                self._map.groups, self._map.epochs = {}, {}
             for key, encode in self._unsaved.pop(table, {}).items():
                 if encode is None:
                     values[key] = rows[key]

@@ -1,9 +1,8 @@
 """COMMIT_EXTENTS: link stored chunks into a file.
 
-This makes data part of the filesystem. So it checks all that a failed or faulty client could get wrong: that the
-session may use these chunk numbers, that the chunks are not garbage, and that enough targets confirmed, in their
-current epochs, that they have them. Set-id bits are cleared as in COMMIT_INLINE. An inline extent brings its bytes, and
-needs none of this.
+This makes data part of the filesystem. So it checks all that a failed or faulty client could get wrong
+(`mds/ops/data/chunk_checks.py`). Set-id bits are cleared as in COMMIT_INLINE. An inline extent brings its bytes, and
+needs no receipts.
 
 If more extents lie under the new ones than one command may remove, the commit ends before the rest, which the client
 commits with another one. An append is never divided: it waits until the extents that were cut off behind the end are
@@ -11,16 +10,14 @@ removed.
 """
 
 import errno
-from collections import defaultdict
 from collections.abc import Sequence
 from itertools import islice, pairwise
 
 import msgspec
 
-from shoalfs.base.checksum import CHUNK_HASH_BYTES, chunk_hash
-from shoalfs.base.errors import BadMessage, ChunkNotReserved, LayoutConflict, PosixError, StaleReceipt
-from shoalfs.base.fragments import fragment_hash
-from shoalfs.base.ids import ChunkId, InodeId, PoolId, SessionId, TargetId, chunk_pg, chunk_sequence
+from shoalfs.base.checksum import CHUNK_HASH_BYTES
+from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError, StaleReceipt
+from shoalfs.base.ids import PoolId, SessionId
 from shoalfs.base.limits import (
     CHUNK_BYTES_MAX,
     CREATE_EXTENTS_MAX,
@@ -29,12 +26,11 @@ from shoalfs.base.limits import (
     INLINE_BYTES_MAX,
 )
 from shoalfs.base.versions import ENTRY_ROWS, INLINE_EXTENTS
-from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Committed, Extent, Inode, Pool, Receipt, Storage
+from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Committed, Extent, Inode, Receipt, Storage
 from shoalfs.mds.model import extents, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.model.chunk_ranges import reserved_by
+from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
 from shoalfs.mds.ops.data.commit_inline import load_writable
-from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import Bounds
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -47,14 +43,18 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Commit
     inode = load_writable(txn, request.ino)
     inline_bytes = _check_layout(txn, inode, request)
     base_bytes = inode.size_bytes if request.append else 0
-    placed = [msgspec.structs.replace(e, offset_bytes=e.offset_bytes + base_bytes) for e in request.extents]
-    size_bytes = _check_extents(request, placed, inode.size_bytes)
-    _check_chunks(txn, context.session, _in_chunks(context, inode, request))
+    size_bytes = _check_extents(request.extents, base_bytes, max(inode.size_bytes, request.size_bytes or 0))
+    placed = list(request.extents)
+    if base_bytes:
+        placed = [msgspec.structs.replace(one, offset_bytes=one.offset_bytes + base_bytes) for one in placed]
+    if in_chunks := _in_chunks(context, inode, placed):
+        ChunkChecks(txn, context.session).check(in_chunks, request.receipts, durable=request.durable)
+    ranges = [(one.offset_bytes, one.offset_bytes + one.length_bytes) for one in placed]
     must_trim = False
     if placed:
         context.check_more_bytes(inode)
         try:
-            inode = check_quotas(txn, context, inode, [(one.offset_bytes, one.end_bytes) for one in placed])
+            inode = check_quotas(txn, context, inode, ranges)
         except PosixError:
             # What a truncation has cut off still counts towards the quota.
             if not (must_trim := inode.cut_off_bytes != NOT_CUT_OFF and ENTRY_ROWS.is_in(context.cluster_version)):
@@ -67,7 +67,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Commit
     left, left_from_bytes = 0, 0
     if must_trim:
         edit.uncover(FILE_SIZE_BYTES_MAX)
-    if placed and not must_trim and _has_room(txn, inode, edit, placed, context.bounds, append=request.append):
+    if placed and not must_trim and _has_room(txn, inode, edit, ranges, context.bounds, append=request.append):
         left, left_from_bytes = _link(edit, placed)
     elif placed:
         left, left_from_bytes = len(placed), placed[0].offset_bytes
@@ -122,19 +122,14 @@ def _joined(written: Sequence[Range]) -> list[Range]:
     return ranges
 
 
-def check_replacement(
-    txn: ReadTxn, session: SessionId, ino: InodeId, extent: Extent, receipts: tuple[Receipt, ...]
-) -> None:
+def check_replacement(txn: ReadTxn, session: SessionId, extent: Extent, receipts: tuple[Receipt, ...]) -> None:
     """Check whether this extent may replace others that are on disk (MERGE_EXTENTS). Raises what COMMIT_EXTENTS
     raises."""
-    request = CommitExtents(ino, (extent,), receipts, durable=True)
-    _check_extents(request, [extent], 0)
-    _check_chunks(txn, session, request)
+    _check_extents([extent])
+    ChunkChecks(txn, session).check([extent], receipts, durable=True)
 
 
-def check_first(
-    txn: ReadTxn, session: SessionId, pool: PoolId, placed: Sequence[Extent], receipts: tuple[Receipt, ...]
-) -> None:
+def check_first(checks: ChunkChecks, pool: PoolId, placed: Sequence[Extent], receipts: tuple[Receipt, ...]) -> None:
     """Check whether a file of ``pool`` may be created with these extents (CREATE). Raises what COMMIT_EXTENTS raises,
     and StaleReceipt also for a chunk of another pool: the directory's was closing, which the client did not know."""
     if not placed:
@@ -143,11 +138,10 @@ def check_first(
         raise BadMessage(f"a file is made with at most {CREATE_EXTENTS_MAX} extents")
     if len(placed) > 1 and any(one.end_bytes > other.offset_bytes for one, other in pairwise(placed)):
         raise BadMessage("the extents that a file is made with lie one behind the other")
-    request = CommitExtents(InodeId(0), tuple(placed), receipts)
-    _check_extents(request, list(placed), 0)
-    _check_chunks(txn, session, request)
+    _check_extents(placed)
+    checks.check(placed, receipts, durable=False)
     for extent in placed:
-        if records.GROUP.require(txn, keys.group(chunk_pg(extent.chunk))).pool != pool:
+        if checks.group_of(extent.chunk)[1].id != pool:
             raise StaleReceipt(f"chunk {extent.chunk} is not in pool {pool}, where the file is")
 
 
@@ -168,19 +162,16 @@ def link_first(txn: Txn, context: Context, inode: Inode, placed: Sequence[Extent
     return written
 
 
-def _has_room(
-    txn: Txn, inode: Inode, edit: extents.Edit, placed: list[Extent], bounds: Bounds, *, append: bool
-) -> bool:
+def _has_room(txn: Txn, inode: Inode, edit: extents.Edit, ranges: list[Range], bounds: Bounds, *, append: bool) -> bool:
     """Whether linking may begin. If not, some of the extents that a truncation cut off are removed. Raises EFBIG."""
-    ranges = [(extent.offset_bytes, extent.end_bytes) for extent in placed]
-    if not extents.check_count(txn, inode, ranges, len(placed), bounds):
+    if not extents.check_count(txn, inode, ranges, len(ranges), bounds):
         edit.uncover(FILE_SIZE_BYTES_MAX)
         return False
     if append:
-        if not edit.uncover(max(extent.end_bytes for extent in placed)):
+        if not edit.uncover(max(end for _, end in ranges)):
             return False
         # Behind the end, extents can only replace others of this commit. Each adds at most three rows.
-        edit.rows_left = max(bounds.rows_max, 3 * len(placed))
+        edit.rows_left = max(bounds.rows_max, 3 * len(ranges))
     return True
 
 
@@ -188,7 +179,7 @@ def _link(edit: extents.Edit, placed: list[Extent]) -> tuple[int, int]:
     """Returns how many of the last extents are left, and where the first of these continues."""
     for number, extent in enumerate(placed):
         done_bytes = edit.link(extent)
-        if done_bytes < extent.end_bytes:
+        if done_bytes < extent.offset_bytes + extent.length_bytes:
             return len(placed) - number, done_bytes
     return 0, 0
 
@@ -210,114 +201,33 @@ def _check_layout(txn: ReadTxn, inode: Inode, request: CommitExtents) -> bytes:
     return inline_bytes
 
 
-def _check_extents(request: CommitExtents, placed: list[Extent], size_bytes: int) -> int:
-    """The file's size afterwards. Raises BadMessage or EFBIG if the extents are invalid by themselves."""
-    if len(placed) > EXTENTS_PER_COMMIT_MAX:
+def _check_extents(asked: Sequence[Extent], base_bytes: int = 0, size_bytes: int = 0) -> int:
+    """The file's size afterwards, if their offsets count from ``base_bytes``. Raises BadMessage or EFBIG if the extents
+    are invalid by themselves."""
+    if len(asked) > EXTENTS_PER_COMMIT_MAX:
         raise BadMessage(f"a commit has at most {EXTENTS_PER_COMMIT_MAX} extents")
-    for asked, extent in zip(request.extents, placed, strict=True):
-        inside = extent.chunk_offset_bytes >= 0 and extent.length_bytes > 0 and asked.offset_bytes >= 0
-        fits = extent.chunk_offset_bytes + extent.length_bytes <= extent.chunk_bytes <= CHUNK_BYTES_MAX
-        if not inside or not fits or len(extent.chunk_hash) != CHUNK_HASH_BYTES:
+    for extent in asked:
+        first, length = extent.chunk_offset_bytes, extent.length_bytes
+        fits = 0 <= first < first + length <= extent.chunk_bytes <= CHUNK_BYTES_MAX
+        if not fits or extent.offset_bytes < 0 or len(extent.chunk_hash) != CHUNK_HASH_BYTES:
             raise BadMessage("an extent does not lie within its chunk")
-        if len(extent.data) != (extent.length_bytes if extent.is_inline else 0):
+        if len(extent.data) != (0 if extent.chunk else length):
             raise BadMessage("an extent has a chunk or all of its bytes, and not both")
-        size_bytes = max(size_bytes, extent.end_bytes)
-    if request.size_bytes is not None:
-        size_bytes = max(size_bytes, request.size_bytes)
+        if (end_bytes := base_bytes + extent.offset_bytes + length) > size_bytes:
+            size_bytes = end_bytes
     if size_bytes > FILE_SIZE_BYTES_MAX:
         raise PosixError(errno.EFBIG)
     return size_bytes
 
 
-def _in_chunks(context: Context, inode: Inode, request: CommitExtents) -> CommitExtents:
-    """The request without its inline extents. Raises BadMessage unless the file may have these."""
-    inlined = [extent for extent in request.extents if extent.is_inline]
+def _in_chunks(context: Context, inode: Inode, placed: list[Extent]) -> list[Extent]:
+    """Without the inline extents. Raises BadMessage unless the file may have these."""
+    inlined = [extent for extent in placed if not extent.chunk]
     if not inlined:
-        return request
+        return placed
     if not INLINE_EXTENTS.is_in(context.cluster_version):
         raise BadMessage("the cluster takes no inline extents before `shoal cluster upgrade finish`")
     bytes_max = min(inode.inline_bytes_max, INLINE_BYTES_MAX)
     if inode.storage is Storage.INLINE or any(one.fragments or one.chunk_bytes > bytes_max for one in inlined):
         raise BadMessage(f"inline extents have at most {bytes_max} bytes, and are for files that have left their inode")
-    return msgspec.structs.replace(request, extents=tuple(one for one in request.extents if not one.is_inline))
-
-
-# --- chunks and receipts ------------------------------------------------------------------------------------
-
-
-def _check_chunks(txn: ReadTxn, session: SessionId, request: CommitExtents) -> None:
-    receipts: dict[ChunkId, list[Receipt]] = defaultdict(list)
-    for receipt in request.receipts:
-        receipts[receipt.chunk].append(receipt)
-    epochs: dict[TargetId, int] = {}
-    known: dict[ChunkId, tuple[int, bytes, bytes]] = {}
-    for extent in request.extents:
-        chunk = extent.chunk
-        if chunk not in known:
-            use = _check_reserved(txn, session, chunk)
-            known[chunk] = (
-                (use.chunk_bytes, use.chunk_hash or extent.chunk_hash, use.fragments) if use else _identity(extent)
-            )
-            _check_receipts(txn, extent, receipts[chunk], epochs, durable=request.durable)
-        if _identity(extent) != known[chunk]:
-            raise BadMessage(f"chunk {chunk} has two lengths or two hashes")
-
-
-def _identity(extent: Extent) -> tuple[int, bytes, bytes]:
-    return extent.chunk_bytes, extent.chunk_hash, extent.fragments
-
-
-def _check_reserved(txn: ReadTxn, session: SessionId, chunk: ChunkId) -> records.ChunkUse | None:
-    """The chunk's record, if an extent uses it already. Raises ChunkNotReserved if the session may not link it."""
-    if not 0 < chunk <= keys.U64_MAX or not chunk_pg(chunk) or not chunk_sequence(chunk):
-        raise BadMessage(f"{chunk} is no chunk")
-    use = records.CHUNK_USE.load(txn, keys.chunk_use(chunk))
-    if use is not None:
-        return use
-    if txn.get(keys.garbage(chunk)) is not None:
-        raise ChunkNotReserved(f"chunk {chunk} is garbage")
-    if reserved_by(txn, chunk) != session:
-        raise ChunkNotReserved(f"chunk {chunk} is not reserved by session {session}")
-    return None
-
-
-def _check_receipts(
-    txn: ReadTxn, extent: Extent, receipts: list[Receipt], epochs: dict[TargetId, int], *, durable: bool
-) -> None:
-    """Raises StaleReceipt unless ``min_ack`` targets of the chunk's group confirmed, in their current epochs, that they
-    have it; BadMessage if the extent does not fit the pool.
-
-    Chunks that are not durable yet are synced later, on the targets that gave receipts. So a receipt of a target that
-    is not a member (any more) is refused: no client reads from there, and the copy will be deleted. A present member is
-    released only once the others were seen to have the chunk.
-    """
-    chunk = extent.chunk
-    group = records.GROUP.load(txn, keys.group(chunk_pg(chunk)))
-    if group is None:
-        raise StaleReceipt(f"chunk {chunk} is of an unknown placement group")
-    pool = records.POOL.require(txn, keys.pool(group.pool))
-    _check_fragments(extent, pool)
-    holders: set[TargetId] = set()
-    for receipt in receipts:
-        if receipt.target not in group.targets and not durable:
-            raise StaleReceipt(f"target {receipt.target} is no member of the group of chunk {chunk}: the map is old")
-        if receipt.target not in group.targets or (durable and not receipt.durable):
-            continue
-        expected = fragment_hash(extent.fragments, group.place(receipt.target)) if pool.data > 1 else extent.chunk_hash
-        if receipt.chunk_hash != expected:
-            continue
-        if receipt.target not in epochs:
-            epochs[receipt.target] = records.TARGET.require(txn, keys.target(receipt.target)).epoch
-        if receipt.target_epoch == epochs[receipt.target]:
-            holders.add(receipt.target)
-    if len(holders) < pool.min_ack:
-        raise StaleReceipt(f"chunk {chunk} has {len(holders)} valid receipts and needs {pool.min_ack}")
-
-
-def _check_fragments(extent: Extent, pool: Pool) -> None:
-    """Raises BadMessage unless the extent names exactly the fragments of a chunk in this pool."""
-    wanted = pool.replicas * CHUNK_HASH_BYTES if pool.data > 1 else 0
-    if len(extent.fragments) != wanted:
-        raise BadMessage(f"chunk {extent.chunk} is of a pool of {pool.redundancy}, its extent is not")
-    if wanted and chunk_hash(extent.fragments) != extent.chunk_hash:
-        raise BadMessage(f"the hash of chunk {extent.chunk} is not that of its fragments")
+    return [one for one in placed if one.chunk]

@@ -39,7 +39,7 @@ def merge_extents(txn: Txn, context: Context, request: MergeExtents) -> Committe
         raise BadMessage("extents that are merged lie one behind the other")
     if (extent.offset_bytes, extent.end_bytes) != (pieces[0].offset_bytes, pieces[-1].end_bytes):
         raise BadMessage("the merged extent lies where its pieces lie")
-    check_replacement(txn, context.session, inode.ino, extent, request.receipts)
+    check_replacement(txn, context.session, extent, request.receipts)
     if len(pieces) == 1 and _pool(txn, pieces[0]) == _pool(txn, extent):
         raise BadMessage("a single extent is replaced only by one in another pool")
     rows_max = context.bounds.rows_max
@@ -61,7 +61,7 @@ def _packed(txn: ReadTxn, context: Context, inode: Inode, request: MergeExtents)
         raise BadMessage("extents that are packed lie within a file, in order")
     if extent.length_bytes != sum(piece.length_bytes for piece in pieces):
         raise BadMessage("the packed extent is as long as its pieces together")
-    check_replacement(txn, context.session, inode.ino, extent, request.receipts)
+    check_replacement(txn, context.session, extent, request.receipts)
     found: list[Extent] = []
     at_bytes, rows_left = extent.chunk_offset_bytes, context.bounds.rows_max
     for piece in pieces if inode.storage is Storage.EXTENTS else ():

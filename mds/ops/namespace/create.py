@@ -18,6 +18,7 @@ from shoalfs.mds.messages.inheritance import group_in
 from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, is_plain_mode, may_own
 from shoalfs.mds.model import dentry, quota
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
 from shoalfs.mds.ops.data.commit_extents import check_first, link_first
 from shoalfs.mds.ops.data.commit_inline import commit_inline
 from shoalfs.mds.ops.namespace import make_entry
@@ -38,7 +39,7 @@ def create(txn: Txn, context: Context, request: Create) -> Created:
     if found is not None and request.ino == found.ino:
         child = inodes.load(txn, found.ino)
         if _is_empty(child):
-            check_first(txn, context.session, child.pool, request.extents, request.receipts)
+            check_first(ChunkChecks(txn, context.session), child.pool, request.extents, request.receipts)
         context = _admitted(txn, context, request, parent, child)
         return Created(_complete(txn, context, request, child), created=True)
     if found is not None:
@@ -102,7 +103,7 @@ def check_contents(txn: ReadTxn, context: Context, request: Create, parent: Inod
     make_entry.check_number(txn, context, request.ino)
     if len(request.data) > min(parent.inline_bytes_max, INLINE_BYTES_MAX):
         raise LayoutConflict("the file is too large for the metadata")
-    check_first(txn, context.session, inodes.pool_below(txn, parent), request.extents, request.receipts)
+    check_first(ChunkChecks(txn, context.session), inodes.pool_below(txn, parent), request.extents, request.receipts)
 
 
 def _admitted(txn: Txn, context: Context, request: Create, parent: Inode, child: Inode | None) -> Context:

@@ -24,6 +24,7 @@ from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, blank_file, new_file
 from shoalfs.mds.model import dentry, extents, links, permission, scratch, trash, usage
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.quota_margins import Margins
+from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
 from shoalfs.mds.ops.data.commit_extents import check_first
 from shoalfs.mds.ops.namespace.create import check_request, directory_times
 from shoalfs.mds.ops.namespace.make_entry import reserved_around
@@ -56,6 +57,7 @@ class FileRun:
         self._context = context
         self._directories: dict[InodeId, _Directory] = {}
         self._reserved = range(0)  # inode numbers of the session; no step changes them
+        self._checks: ChunkChecks | None = None
         self._margins: Margins | None = None  # None: there are no quotas
         self._usage: defaultdict[usage.Attribution, list[int]] = defaultdict([0, 0].copy)  # bytes and files
         self._inline_files = self._inline_bytes = self._orphans = 0
@@ -90,7 +92,9 @@ class FileRun:
                 return None
         except ShoalError:
             return None
-        if request.extents:
+        if len(request.extents) == 1:
+            file = extents.with_only(txn, file, request.extents[0])
+        elif request.extents:
             edit = extents.Edit(txn, file, self._context.bounds.rows_max)
             for extent in request.extents:
                 edit.put(extent)
@@ -120,7 +124,8 @@ class FileRun:
         if request.ino not in self._reserved or txn.get(keys.inode(request.ino)) is not None:
             return False
         if request.extents:
-            check_first(txn, self._context.session, pool, request.extents, request.receipts)
+            self._checks = self._checks or ChunkChecks(txn, self._context.session)
+            check_first(self._checks, pool, request.extents, request.receipts)
         if size_bytes and txn.get(keys.inline(request.ino)) is not None:
             return False  # left behind in a damaged store
         return txn.get(keys.dentry(parent.ino, request.name)) is None

@@ -22,6 +22,7 @@ from shoalfs.mds.messages.heartbeat import decoded_ids
 from shoalfs.mds.model import extents
 from shoalfs.mds.ops.cluster import change_group, register_target, set_target_state
 from shoalfs.mds.ops.data import add_garbage, commit_extents, merge_extents
+from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
 from shoalfs.mds.ops.namespace import apply_repair, create
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.query import scans, trash
@@ -58,12 +59,12 @@ def _with_receipts(stack: ExitStack, change: Callable[[Any, Any, Any], Any]) -> 
     """Let the check of receipts see others: ``change`` gets the transaction, the extent and the receipts."""
 
     def make(check: Any) -> Any:
-        def _check_receipts(txn: Any, extent: Any, receipts: Any, epochs: Any, *, durable: bool) -> None:
-            check(txn, extent, change(txn, extent, receipts), epochs, durable=durable)
+        def _check_receipts(self: Any, extent: Any, receipts: Any, *, durable: bool) -> None:
+            check(self, extent, change(self._txn, extent, receipts), durable=durable)
 
         return _check_receipts
 
-    replaced(stack, commit_extents, "_check_receipts", make)
+    replaced(stack, ChunkChecks, "_check_receipts", make)
 
 
 @bug("old receipts")
@@ -105,24 +106,24 @@ def receipts_of_others_than_members_are_passed_over(stack: ExitStack) -> None:
 @bug("old receipts")
 def one_receipt_is_enough(stack: ExitStack) -> None:
     def make(check: Any) -> Any:
-        def _check_receipts(txn: Any, extent: Any, receipts: Any, epochs: Any, *, durable: bool) -> None:
+        def _check_receipts(self: Any, extent: Any, receipts: Any, *, durable: bool) -> None:
             try:
-                check(txn, extent, receipts, epochs, durable=durable)
+                check(self, extent, receipts, durable=durable)
             except commit_extents.StaleReceipt:
                 if not receipts:
                     raise
 
         return _check_receipts
 
-    replaced(stack, commit_extents, "_check_receipts", make)
+    replaced(stack, ChunkChecks, "_check_receipts", make)
 
 
 @bug("repeated commit")
 def garbage_may_be_linked(stack: ExitStack) -> None:
-    def _check_reserved(txn: Any, session: Any, chunk: Any) -> Any:
-        return records.CHUNK_USE.load(txn, keys.chunk_use(chunk))
+    def _check_reserved(self: Any, chunk: Any) -> Any:
+        return records.CHUNK_USE.load(self._txn, keys.chunk_use(chunk))
 
-    stack.enter_context(patch.object(commit_extents, "_check_reserved", _check_reserved))
+    stack.enter_context(patch.object(ChunkChecks, "_check_reserved", _check_reserved))
 
 
 @bug("old receipts")
@@ -140,10 +141,10 @@ def clients_bring_their_receipts_up_to_date(stack: ExitStack) -> None:
 @bug("made")
 def files_are_made_whatever_their_receipts_say(stack: ExitStack) -> None:
     def make(check: Any) -> Any:
-        def check_first(txn: Any, session: Any, pool: Any, placed: Any, receipts: Any) -> None:
-            now = {r.target: records.TARGET.require(txn, keys.target(r.target)).epoch for r in receipts}
+        def check_first(checks: Any, pool: Any, placed: Any, receipts: Any) -> None:
+            now = {r.target: records.TARGET.require(checks._txn, keys.target(r.target)).epoch for r in receipts}
             fresh = tuple(msgspec.structs.replace(r, target_epoch=now[r.target]) for r in receipts)
-            check(txn, session, pool, placed, fresh)
+            check(checks, pool, placed, fresh)
 
         return check_first
 

@@ -42,7 +42,7 @@ def with_losses(commit, *, is_overwritten):
 @mistake(with_losses(session_losses.close_a_chunk, is_overwritten=True), "older one has landed")
 def a_commit_goes_on_under_the_next_session(patch):
     """The leader would also refuse the chunks of another session."""
-    patch.setattr("shoalfs.mds.ops.data.commit_extents._check_reserved", lambda *_: None)
+    patch.setattr("shoalfs.mds.ops.data.chunk_checks.ChunkChecks._check_reserved", lambda *_: None)
     commands_name_no_session(patch)
 
 
