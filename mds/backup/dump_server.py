@@ -22,6 +22,7 @@ from shoalfs.base.limits import DUMP_PIECE_BYTES
 from shoalfs.mds.backup import dump_file
 from shoalfs.mds.messages import OPEN_DUMP, READ_DUMP, DumpOffer, DumpPiece, OpenDump, ReadDump
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.process import large_files
 from shoalfs.transport.rpc.service import Call, Service
 
 DUMP_LEASE_MS: Final = 60_000  # a dump is removed if no client reads from it for this long
@@ -132,7 +133,7 @@ class DumpServer:
             self._dump = None
         await made.ended.wait()
         with trio.CancelScope(shield=True):
-            await trio.Path(made.path).unlink(missing_ok=True)  # gigabytes take a while
+            await trio.to_thread.run_sync(large_files.remove, made.path)
 
 
 def _piece(path: Path, offset_bytes: int) -> bytes:

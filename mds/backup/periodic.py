@@ -32,6 +32,7 @@ from shoalfs.mds.messages.backups import GET_BACKUP, GET_DUMPED, BackupStatus, D
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.process import large_files
 from shoalfs.process.config import MdsTable
 from shoalfs.process.new_file import new_file
 from shoalfs.transport.rpc.service import Call, Service
@@ -104,7 +105,7 @@ class Backups:
                 self._took_s = trio.current_time() - began_s
                 self._interim = path if is_interim else None
                 if replaced is not None and path not in (None, replaced):
-                    await self._attempt(trio.to_thread.run_sync(partial(replaced.unlink, missing_ok=True)))
+                    await self._attempt(trio.to_thread.run_sync(large_files.remove, replaced))
             except (OSError, StorageFailed, DamagedRecord) as error:
                 self._failure = str(getattr(error, "strerror", None) or error)
                 retry_s = min(retry_s, interval_s)
@@ -179,5 +180,5 @@ def make(
         new.finish(path)
     for old in dump_file.kept(directory, cluster_id)[:-keep]:
         if old != path:
-            old.unlink()
+            large_files.remove(old)
     return path

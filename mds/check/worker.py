@@ -14,8 +14,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import IO, BinaryIO, Final
 
 import msgspec
 
@@ -26,7 +27,7 @@ from shoalfs.base.method import Message
 from shoalfs.mds.check import find_paths, namespace, repair_planner
 from shoalfs.mds.check.earlier_state import EarlierState, read_earlier
 from shoalfs.mds.messages import Finding, FoundPaths, NamespaceChecked, PlanRepair, RepairPlans
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.process import large_files
 
 INSPECTION_STEP_MS: Final = 500  # it answers after this time, with an empty page if it has no result yet
 
@@ -97,13 +98,21 @@ class _Turns:
             self.answer(self._nothing)
 
 
-def _begin(txn: ReadTxn, task: Task, scratch: str) -> tuple[Iterator[Page | None], Page]:
+def _begin(txn: EarlierState, task: Task, scratch: str) -> tuple[Iterator[Page | None], Page]:
     """The work, and the empty page that says that it goes on."""
     if task.findings is not None:
         return repair_planner.plan(txn, PlanRepair(task.findings)), RepairPlans((), False)
     if task.inos is not None:
         return find_paths.find(txn, task.inos), FoundPaths((), False)
-    return namespace.check(txn, lambda: tempfile.TemporaryFile(dir=scratch)), NamespaceChecked(False, 0, (), ())
+    return namespace.check(txn, lambda: _scratch_file(scratch, txn)), NamespaceChecked(False, 0, (), ())
+
+
+@contextmanager
+def _scratch_file(directory: str, state: EarlierState) -> Iterator[IO[bytes]]:
+    with tempfile.TemporaryFile(dir=directory) as file:
+        yield file
+        file.flush()
+        large_files.shrink(file.fileno(), state.pause)
 
 
 def _step(pages: Iterator[Page | None]) -> Page | None:
