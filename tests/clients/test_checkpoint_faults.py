@@ -54,6 +54,7 @@ def test_files_that_no_rank_has_synced_survive_a_power_cut_once_published(machin
     assert [(points[2] / f"latest/{rank}").read_bytes() for rank in range(4)] == parts
 
 
+@pytest.mark.release
 def test_reader_never_loads_half_a_checkpoint(machines, tmp_path):
     cluster, points = machines
     run, chance = points[2] / "run", random.Random(1)

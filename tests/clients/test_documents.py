@@ -65,6 +65,7 @@ def test_python_examples_run_with_a_direct_connection(there):
     run_examples(["python.md"], there, "AsyncClient")
 
 
+@pytest.mark.release
 def test_checkpoint_examples_run_and_resume_with_two_ranks(there, tmp_path):
     training, by_hand = examples("checkpoints.md")
     blocks = [
@@ -90,6 +91,7 @@ def test_checkpoint_examples_run_and_resume_with_two_ranks(there, tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+@pytest.mark.release
 def test_all_examples_run_as_an_ordinary_user(there):
     (there / "train").mkdir()
     (there / "train/0").write_bytes(b"1")

@@ -100,6 +100,7 @@ def state_of(cluster: Cluster) -> tuple[object, ...]:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="owners are restored by root")
+@pytest.mark.release
 def test_backup_under_a_writing_job_restores_into_a_new_cluster(tmp_path: Path):
     with Swift(tmp_path / "swift") as swift:
         operator = Operator(tmp_path, swift.endpoint)
@@ -253,6 +254,7 @@ def test_backup_of_0_4_0_restores(repository: Repository, there: Path, tmp_path:
     assert (done.returncode, os.listdir(new), new.stat().st_mode & 0o777) == (0, ["file"], 0o750), done.stderr
 
 
+@pytest.mark.release
 def test_no_killed_step_blocks_or_displaces_a_whole_backup(repository: Repository, cluster: Cluster, there: Path):
     def left() -> tuple[int, int]:
         listed = json.loads(cluster.run("snapshot", "list", "--json", "--state", cluster.state))["snapshots"]

@@ -45,6 +45,7 @@ def ranks(cluster, tmp_path_factory):
         "stateful_resumed",
     ],
 )
+@pytest.mark.release
 def test_each_sample_comes_once_in_a_new_order(ranks, job):
     for rank in ranks:
         assert isinstance(rank[job], list), rank[job]
@@ -55,6 +56,7 @@ def test_each_sample_comes_once_in_a_new_order(ranks, job):
 
 
 @pytest.mark.parametrize("job", ["accelerate_prepared", "trainer_own_loader_resumed"])
+@pytest.mark.release
 def test_loader_built_from_an_epoch_loader_is_refused(ranks, job):
     for rank in ranks:
         assert "TypeError: another loader was built from an EpochLoader" in rank[job]

@@ -97,6 +97,7 @@ def test_reboot_of_a_client_keeps_what_jobs_write_while_they_stop(machines):
     assert_clean_shutdowns(train1)
 
 
+@pytest.mark.release
 def test_server_stops_after_its_mount_and_clients_wait_for_it_at_boot(machines):
     a, train1 = machines
     a.run(f"mkdir /mnt/shoal && {FSTAB} && systemctl daemon-reload")
@@ -142,6 +143,7 @@ def test_umount_of_a_mount_that_is_in_use_or_also_elsewhere(machines):
     eventually(train1.is_idle, "the mount's process has ended")
 
 
+@pytest.mark.release
 def test_version_in_fstab_is_there_from_boot_until_its_readers_stop(machines):
     require_erofs()
     if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 12):

@@ -186,6 +186,7 @@ def operator_of(services):
 
 
 @pytest.mark.parametrize("name", CHUNKS)
+@pytest.mark.long
 async def test_chunks(name, tmp_path):
     kinds, outcome = CATALOGUE[name]
     inject, lost_files = CHUNKS[name]

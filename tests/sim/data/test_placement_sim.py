@@ -11,6 +11,7 @@ from sim.seeds import seeds
 
 
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
+@pytest.mark.long
 def test_the_map_settles(seed: int) -> None:
     PlacementWorld(seed).run()
 

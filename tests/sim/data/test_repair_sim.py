@@ -41,6 +41,7 @@ def test_a_target_that_returns_gets_what_was_written_meanwhile():
     assert set(away.disk) == set(old) | set(new)
 
 
+@pytest.mark.long
 def test_a_disk_that_lost_its_chunks_is_filled_again():
     world = DataWorld(3)
     chunks = written(world, 300)
@@ -247,6 +248,7 @@ def test_a_paused_rebalance_moves_nothing():
     world.until(lambda: world.md.map().groups != before, "it goes on")
 
 
+@pytest.mark.long
 def test_lost_fragments_are_rebuilt_in_their_places():
     world = DataWorld(6, replicas=6, min_ack=5, data=4)
     chunks = written(world, 60)

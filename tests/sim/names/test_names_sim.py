@@ -51,6 +51,7 @@ def test_without_faults_nothing_fails_and_many_creates_are_local():
 
 
 @pytest.mark.parametrize("seed", seeds(2, quick=1, in_ci=2))
+@pytest.mark.long
 def test_names_are_those_of_one_directory_where_removals_are_steps(seed: int):
     world = simulate_names(seed, SECONDS, ("reset",) if seed % 2 else (), kind=OrderedNameWorld)
     assert world.counts["checked"] > 30, world.counts
@@ -58,6 +59,7 @@ def test_names_are_those_of_one_directory_where_removals_are_steps(seed: int):
 
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 @pytest.mark.parametrize("name", DIRECTED)
+@pytest.mark.long
 def test_a_directed_history_passes_and_finds_its_mistake(name: str, seed: int, monkeypatch: pytest.MonkeyPatch):
     world = WORLDS.get(DIRECTED[name], NameWorld)
     play(world, DIRECTED[name], seed)

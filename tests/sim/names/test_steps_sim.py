@@ -55,6 +55,7 @@ def test_a_slow_program_has_few_batches_and_all_is_committed_soon_without_fsync(
 
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 @pytest.mark.parametrize("name", DIRECTED)
+@pytest.mark.long
 def test_a_directed_history_passes(name: str, seed: int, no_timer: None):
     play(StepWorld, DIRECTED[name], seed)
 

@@ -23,6 +23,7 @@ def small_pieces(monkeypatch):
 
 
 @pytest.mark.parametrize("bytes_max", [1 << 15, pytest.param(1 << 30, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_promises_hold(bytes_max, directory, monkeypatch):
     monkeypatch.setattr(World, "backlog_bytes_max", bytes_max)
     worlds = histories(directory, seed_range(2))

@@ -252,6 +252,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("history", MISTAKES)
+@pytest.mark.long
 def test_a_history_passes_and_finds_its_mistake(history, monkeypatch):
     run_job(2, history)
     monkeypatch.setattr(*MISTAKES[history])
@@ -378,6 +379,7 @@ def test_a_dead_mount_holds_up_no_create_and_no_append():
 
 
 @pytest.mark.parametrize("is_read", [True, False], ids=["many reads", "one writer"])
+@pytest.mark.long
 def test_leases_return_when_they_would_pay(is_read):
     async def script(job):
         ino, one = await contend(job), job.ranks[0]

@@ -109,6 +109,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("row", "ranks", "pause_s"), CASES)
+@pytest.mark.long
 def test_messages_for_each_rank(row, ranks, pause_s):
     first, steps = (3, 1) if ranks > 12 else (4, 3)
     is_noisy = row is log and ranks > 12  # single steps differ by a third and more

@@ -78,6 +78,7 @@ def change_at_random(fs, chance, top, outside, written):
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.long
 def test_copy_equals_the_tree_whenever_the_follower_has_caught_up(fs, seed, monkeypatch):
     """The copy loses a file as soon as the tree does, so one that comes back must be listed again."""
     monkeypatch.setattr(arrivals, "NAMES_MAX", 2 + seed % 4)

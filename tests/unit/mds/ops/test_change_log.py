@@ -51,6 +51,7 @@ def change_at_random(fs, chance):
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.long
 def test_replay_gives_the_tree_and_restarts_change_no_row(seed):
     stores = []
     for restarts in (False, True):
