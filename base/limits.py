@@ -189,6 +189,7 @@ COPIES_AT_ONCE_MAX: Final = 4  # large chunks, or batches of small ones, that on
 # --- client ----------------------------------------------------------------------------------------------------------
 FUSE_IO_BYTES_MAX: Final = 1 * MIB  # max_write and max_read
 DIRTY_BYTES_DEFAULT: Final = 256 * MIB  # memory of one mount for data that is not stored yet; writers wait at the limit
+DIRTY_BYTES_USUAL_MAX: Final = 8192 * MIB  # up to here that follows the memory of the machine
 IMAGE_MEMORY_SHARE: Final = 4  # of the available memory, for frozen data sets; the page cache may need as much again
 READ_CACHE_BYTES_DEFAULT: Final = 256 * MIB
 READAHEAD_BYTES_MAX: Final = 16 * MIB

@@ -51,6 +51,7 @@ REMOVED_BYTES: Final = Feature("removed-bytes", 14)
 PACKED_MERGES: Final = Feature("packed-merges", 14)
 COPY_BATCHES: Final = Feature("copy-batches", 14)  # of a connection alone
 TREE_STEPS: Final = Feature("tree-steps", 14)
+GROWN_CHUNKS: Final = Feature("grown-chunks", 14)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -78,6 +79,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     PACKED_MERGES,
     REMOVED_BYTES,
     TREE_STEPS,
+    GROWN_CHUNKS,
 )
 
 OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused

@@ -113,7 +113,8 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     min_ack: Annotated[int, Meta(ge=0, le=8)] = 0
     """Copies that must be stored before a write is committed. 0: half of `replicas`, rounded up."""
     chunk_bytes: ByteSize = ByteSize(CHUNK_BYTES_DEFAULT)
-    """Maximum chunk size of a new file: 64KiB to 64MiB, a multiple of 64KiB. A directory can override it."""
+    """Chunk size of a new file: 64KiB to 64MiB, a multiple of 64KiB. A directory can override it. Chunks of 4MiB
+    [grow](../internals/data_path.md#growing-chunks) in large files; any other size is a maximum."""
     inline_bytes: ByteSize = ByteSize(INLINE_BYTES_DEFAULT)
     """Files up to this size (at most 65512) are stored inline, in the metadata. So are appends up to this size, until
     they are merged into chunks. A directory can override it."""
@@ -251,8 +252,8 @@ class MountTable(_Table, frozen=True, kw_only=True):
     and fsync report the loss (docs/reference/durability.md)."""
     dirty_bytes: ByteSize | None = None
     """Memory for written data that is not stored yet. Writers block when it is full, and sooner on a slow link.
-    Not set: 256 MiB, or 32 MiB for each processor, up to 1 GiB and a sixteenth of the free memory; less where the
-    cgroup or machine has under 2 GiB."""
+    Not set: a sixteenth of the free memory of the cgroup or machine, from 256 MiB to 8 GiB; less where that has under
+    2 GiB."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
     """Memory for the read cache and read-ahead. Small files that were just written use at most a quarter of it.
     With the default, a mounted data set may use more (docs/guide/datasets.md)."""

@@ -7,14 +7,19 @@ workload reaches in all of them at once. With a ceiling each is lowered, so that
 from dataclasses import dataclass, replace
 from typing import Final
 
-from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, DIRTY_BYTES_DEFAULT, MIB, READ_CACHE_BYTES_DEFAULT
+from shoalfs.base.limits import (
+    CHUNK_BYTES_DEFAULT,
+    DIRTY_BYTES_DEFAULT,
+    DIRTY_BYTES_USUAL_MAX,
+    MIB,
+    READ_CACHE_BYTES_DEFAULT,
+)
 
 FETCHES_MAX: Final = 256  # of the read engine, which uses fewer with few cores and servers; a chunk each at most
 GETS_IN_FLIGHT_MAX: Final = 32  # of Python: from disks, and as many from object stores
 PUTS_IN_FLIGHT_MIN: Final = 16  # chunks that one mount stores at one time; 64 MiB of default chunks fill 10 Gbit/s
 PUTS_IN_FLIGHT_MAX: Final = 64
 
-_DIRTY_BYTES_EACH: Final = 32 * MIB  # for a processor
 _PROGRAM_BYTES: Final = 80 * MIB  # the interpreter with its modules and threads, and the buffers of connections
 # At their full bounds: names 60, inodes 160, files 64, their inline bytes 128, scans 90, versions of pages 30, and the
 # tables of the native extension 108.
@@ -27,9 +32,9 @@ _LOADED_BYTES_MAX: Final = 6_144 * MIB  # after a failover the mount walks all i
 _DIRTY, _CACHE, _GETS, _TABLES = 0.15, 0.20, 0.10, 0.30
 
 
-def dirty_bytes_for(processors: int, room_bytes: int) -> int:
+def dirty_bytes_for(room_bytes: int) -> int:
     """The default of a mount on this machine, or in this container."""
-    return max(DIRTY_BYTES_DEFAULT, min(processors * _DIRTY_BYTES_EACH, room_bytes // 16, 4 * DIRTY_BYTES_DEFAULT))
+    return max(DIRTY_BYTES_DEFAULT, min(room_bytes // 16, DIRTY_BYTES_USUAL_MAX))
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,6 +51,7 @@ from shoalfs.fs.base.memory import PUTS_IN_FLIGHT_MIN
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.batch_parts import BatchParts
 from shoalfs.fs.chunks.block_cache import WRITTEN_SHARE, Cache, Run
+from shoalfs.fs.chunks.chunk_sizes import turn_of
 from shoalfs.fs.chunks.encoding import Pieces, hash_chunks, prepare
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.partial_chunk import PartialChunk
@@ -220,7 +221,8 @@ class ChunkWriter:
         """The caller has a slot. ``pieces``: of the payload, if they are known. ``begun``: by an earlier attempt.
         ``waits`` False: it leaves an outage to the file's commit, because chunks of other pools queue behind it."""
         inode, offset_bytes, payload, _ = write
-        index, session, attempts = offset_bytes // inode.chunk_bytes, self._metadata.session, 0
+        index = turn_of(inode.chunk_bytes, offset_bytes, sum(map(len, payload)))
+        session, attempts = self._metadata.session, 0
         errors: list[ShoalError] = []
         with Backoff(self._metadata) as pauses, self.discards.afterwards() as unused:
             unused.update(receipt.chunk for receipt in (begun.receipts if begun else ()))
@@ -301,7 +303,7 @@ class ChunkWriter:
             inode, offset_bytes, payload, _ = one.write
             size_bytes = sum(map(len, payload))
             one.pieces = Pieces(digest, b"", ((payload, digest),), pool, size_bytes)
-            index = offset_bytes // inode.chunk_bytes
+            index = turn_of(inode.chunk_bytes, offset_bytes, size_bytes)
             group, targets, has_room, is_rerouted = await self._choose(pool.id, inode.ino, index, size_bytes)
             if has_room and targets[0].media != OBJECT_STORE and self._was_full.isdisjoint(group.targets):
                 if is_rerouted:

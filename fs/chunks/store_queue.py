@@ -32,9 +32,11 @@ class _Chunk(NamedTuple):
 
 
 class StoreQueue:
-    """:meth:`run` must be running. The budget for uncommitted bytes bounds it."""
+    """:meth:`run` must be running. The budget for uncommitted bytes bounds it. ``rounds_bytes_max``: no round beyond
+    PUTS_IN_FLIGHT_MIN begins while the others have more."""
 
-    def __init__(self, writer: ChunkWriter) -> None:
+    def __init__(self, writer: ChunkWriter, rounds_bytes_max: int) -> None:
+        self._room_bytes = rounds_bytes_max  # what is left of it
         self._writer = writer
         self._waiting: deque[_Chunk] = deque()
         self._in_rounds = 0  # chunks
@@ -65,6 +67,7 @@ class StoreQueue:
                     elif waiting and self._has_room():
                         taken = [waiting.popleft() for _ in range(self._round_length())]
                         self._in_rounds += len(taken)
+                        self._room_bytes -= len(taken) * taken[0].size_bytes
                         nursery.start_soon(self._store_round, taken)
                     else:
                         await self._idle.park()
@@ -76,7 +79,8 @@ class StoreQueue:
         if self._in_rounds <= PUTS_IN_FLIGHT_MIN:
             return True
         writer = self._writer
-        return self._in_rounds <= writer.puts_max and len(self._waiting) >= ROUND_CHUNKS_MAX and not writer.held_back
+        has_memory = self._in_rounds <= writer.puts_max and self._room_bytes >= 0
+        return has_memory and len(self._waiting) >= ROUND_CHUNKS_MAX and not writer.held_back
 
     def _round_length(self) -> int:
         """How many of the first chunks go together."""
@@ -90,6 +94,7 @@ class StoreQueue:
 
         def end(at: int, result: Stored | Exception | None) -> None:
             self._in_rounds -= 1
+            self._room_bytes += left[at].size_bytes
             if self._idle and self._waiting and self._has_room():
                 self._idle.unpark()
             self._end(left.pop(at), result)

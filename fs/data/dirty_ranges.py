@@ -6,6 +6,8 @@ crosses a window's border. Bytes that are written again are overwritten in place
 writes cost no copying beyond the growth of the run. A large write is a run of its own: it keeps the writer's buffer,
 and is copied to a bytearray only if some of it is written again.
 
+The windows of a long stream (`fs/chunks/chunk_sizes.py`) are taken several at a time, for one larger chunk.
+
 ``take_*`` return the bytes as parts of units (`fs/data/pending_writes.py`); they are no longer dirty here then.
 """
 
@@ -14,7 +16,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, KIB, UNITS_EXTENTS_MAX
+from shoalfs.base.limits import BLOCK_BYTES, DIRTY_RUN_COST_BYTES, KIB, UNITS_EXTENTS_MAX
+from shoalfs.fs.chunks.chunk_sizes import grown_bytes
 from shoalfs.fs.data.pending_writes import Unit
 
 _LARGE_BYTES: Final = 64 * KIB  # a write of this size is kept without a copy, if its buffer cannot change
@@ -22,7 +25,8 @@ _LARGE_BYTES: Final = 64 * KIB  # a write of this size is kept without a copy, i
 
 class DirtyRanges:
     """Invariants: runs do not overlap and are not empty; ``_offsets`` are theirs, in order; ``_window_bytes[w]`` is the
-    sum of the runs of window w; ``full`` are the windows for which that sum is ``window_bytes``.
+    sum of the runs of window w; ``full`` are the windows for which that sum is ``window_bytes``. All of the stream from
+    ``_untaken`` on is dirty, and no run crosses that offset.
 
     A list and a dict, because most files have one run: a SortedDict costs as much as everything else in writing a small
     file, and a list of the 100,000 runs that the budget allows is moved in 20 us.
@@ -37,6 +41,23 @@ class DirtyRanges:
         self.cost_bytes = 0  # the memory that is used: the bytes, and a fixed cost for each run
         self.end_bytes = 0  # of the last dirty byte; 0 if there is none
         self.full: set[int] = set()
+        self._stream_start = self._stream_end = self._untaken = 0
+        self._limit_bytes = 0  # of the stream's chunks
+
+    @property
+    def stream(self) -> range:
+        """The offsets of the last writes, as far back as each has followed the one before."""
+        return range(self._stream_start, self._stream_end)
+
+    @property
+    def has_chunk(self) -> bool:
+        """Whether the bytes of a chunk are complete."""
+        return bool(self.full) and self._grown_end() <= self._stream_end
+
+    def begin_stream(self, offset_bytes: int) -> None:
+        """Chunks are small again."""
+        self._stream_start = self._stream_end = offset_bytes
+        self._untaken, self._limit_bytes = offset_bytes + -offset_bytes % self._size, 0
 
     def __bool__(self) -> bool:
         return bool(self._runs)
@@ -45,6 +66,9 @@ class DirtyRanges:
         """``is_given``: the caller never changes the buffer."""
         view = memoryview(data).cast("B")
         is_constant = is_given or isinstance(view.obj, bytes)
+        if offset_bytes != self._stream_end:
+            self.begin_stream(offset_bytes)
+        self._stream_end += len(view)
         while view:
             room = self._size - offset_bytes % self._size
             self._write_in_window(offset_bytes, view[:room], is_constant)
@@ -62,6 +86,8 @@ class DirtyRanges:
 
     def truncate(self, size_bytes: int) -> None:
         """Drop the bytes from ``size_bytes`` on."""
+        if size_bytes < self._stream_end:
+            self.begin_stream(size_bytes)
         for offset in reversed(self._touching(size_bytes, self.end_bytes)):
             if offset >= size_bytes:
                 self._remove(offset)
@@ -71,13 +97,35 @@ class DirtyRanges:
                 self._runs[offset] = run[: size_bytes - offset]
         self._find_end()
 
-    def take_full(self) -> list[Unit]:
-        """Return the complete windows, one unit each."""
-        return [self._take_window(window) for window in sorted(self.full)]
+    def take_full(self, limit_bytes: int = 0) -> list[Unit]:
+        """Return the complete chunks, one unit each. Those of the stream may grow to ``limit_bytes``."""
+        self._limit_bytes, units = limit_bytes, []
+        for window in sorted(self.full):
+            start, end = window * self._size, (window + 1) * self._size
+            while window in self.full:
+                if not (self._untaken < end and start < self._stream_end and (grown_end := self._grown_end())):
+                    units.append(self._take(start, end))
+                elif grown_end <= self._stream_end:
+                    units.append(self._take(self._untaken, grown_end))
+                else:
+                    break
+        return units
+
+    def _grown_end(self) -> int:
+        """Where the next chunk of the stream ends; 0 if it does not grow. A large one begins at a block of the file, or
+        each aligned read of it would fetch a block more."""
+        start = self._untaken
+        size_bytes = grown_bytes(self._size, start - self._stream_start, self._limit_bytes)
+        if size_bytes == self._size:
+            return 0
+        return start - start % self._size + (self._size if start % BLOCK_BYTES else size_bytes)
 
     def take_all(self) -> list[Unit]:
-        """Return everything: complete windows as one unit each, the rest packed into as few units as possible."""
-        units = self.take_full()
+        """Return everything: complete chunks as one unit each, the rest packed into as few units as possible."""
+        units = self.take_full(self._limit_bytes) if self.full else []
+        if self.full:  # they were waiting for more of the stream
+            units.append(self._take(self._untaken, self._stream_end))
+        self._untaken = self._stream_end
         packing: list[tuple[int, Buffer]] = []
         room = self._size
         for offset in self._offsets:
@@ -95,9 +143,11 @@ class DirtyRanges:
         self.cost_bytes = self.end_bytes = 0
         return units
 
-    def _take_window(self, window: int) -> Unit:
-        start = window * self._size
-        first, end = bisect_left(self._offsets, start), bisect_left(self._offsets, start + self._size)
+    def _take(self, start: int, stop: int) -> Unit:
+        """The runs that begin in this range."""
+        if start < self._stream_end:
+            self._untaken = max(self._untaken, stop)
+        first, end = bisect_left(self._offsets, start), bisect_left(self._offsets, stop)
         runs = [(offset, self._runs.pop(offset)) for offset in self._offsets[first:end]]
         del self._offsets[first:end]
         for offset, run in runs:

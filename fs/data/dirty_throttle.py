@@ -61,6 +61,11 @@ class DirtyThrottle:
         return self.limit_bytes - self._counted_bytes
 
     @property
+    def rate(self) -> float:
+        """The bytes per second that were stored lately."""
+        return self._recent_bytes / DRAIN_S
+
+    @property
     def is_pressed(self) -> bool:
         """Whether more than half is used: write-back should work."""
         return 2 * self._counted_bytes > self.limit_bytes

@@ -30,6 +30,7 @@ from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.chunks.refused_chunks import RefusedChunks
 from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.appends import APPENDED_BYTES_MAX
+from shoalfs.fs.data.chunk_growth import ChunkGrowth
 from shoalfs.fs.data.commit_lock import CommitLock, Fault, HeldUp, concerns_one_file, is_lack_of_room
 from shoalfs.fs.data.committed_reads import CommittedReads
 from shoalfs.fs.data.committed_state import CommittedState
@@ -77,6 +78,7 @@ class Services:
     reader: ChunkReader
     budget: DirtyThrottle
     reservation: Reservation
+    growth: ChunkGrowth
     counters: Counter[str]
     wrote: Callable[["FileData"], None]
     cleaned: Callable[["FileData"], None]
@@ -132,6 +134,7 @@ class FileData(FileView):
         self._written_in = NO_SESSION  # the session under which the file became dirty
         self._appends_waiting = 0  # calls of :meth:`append` in progress
         self._share = Share(services.budget)  # Invariant: it has ``_cost_bytes`` when a method here returns
+        self._room_bytes = services.budget.bytes_max  # for the uncommitted bytes of all files
         self._lost: ShoalError | None = None  # once set, all calls fail with EIO or ESTALE, until the file is closed
         self._refused: ShoalError | None = None  # Invariant: None if nothing is dirty
         self._is_refusal_reported = False  # a close has returned the error, so the bytes may be dropped
@@ -343,6 +346,8 @@ class FileData(FileView):
             if self._appends.cost_bytes:
                 await self._commit_appends()
             self._take(self._dirty.take_all)
+            if durable:  # chunks that wait to grow would make the next fsync longer
+                self._dirty.begin_stream(self._dirty.stream.stop)
             hole_bytes = self._take_hole()
             await self._committer.commit(for_fsync=durable)
             await self._commit_hole(hole_bytes)
@@ -503,8 +508,12 @@ class FileData(FileView):
                 self._note_failure(error if isinstance(error, ShoalError) else self._fault(error))
             self.recharge()
 
+        def take() -> list[Unit]:
+            dirty, growth = self._dirty, self._services.growth
+            return dirty.take_full(growth.limit_bytes(self._contents.inode, dirty.stream, self._room_bytes))
+
         try:
-            for unit in self._take(self._dirty.take_full):
+            for unit in self._take(take):
                 self._committer.store_later(unit, queue, ended)
         except PosixError as error:
             ended(error)

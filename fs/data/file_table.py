@@ -27,6 +27,7 @@ from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Write
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.chunks.slow_targets import SlowTargets
+from shoalfs.fs.data.chunk_growth import ChunkGrowth
 from shoalfs.fs.data.committer import sync_units
 from shoalfs.fs.data.extent_mover import ExtentMover
 from shoalfs.fs.data.file_data import FileData, Services
@@ -94,6 +95,7 @@ class FileTable:
             reader=self.reader,
             budget=self._write_back.budget,
             reservation=self.reservation,
+            growth=ChunkGrowth(metadata, self.budget, self.reservation, self._write_back.streams),
             counters=self.counters,
             wrote=self._wrote,
             cleaned=self._write_back.cleaned,

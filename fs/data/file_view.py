@@ -88,7 +88,7 @@ class FileView:
     @property
     def has_full_window(self) -> bool:
         """Whether the dirty bytes of a whole chunk are complete."""
-        return bool(self._dirty.full)
+        return self._dirty.has_chunk
 
     def in_memory(self, start: int, end: int) -> tuple[list[tuple[int, Buffer]], list[tuple[int, int]]]:
         """The uncommitted parts of [start, end), later writes over earlier ones, and the gaps."""

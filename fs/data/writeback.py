@@ -45,7 +45,7 @@ class WriteBack:
     """Bound: every file here has at least one run of dirty bytes, so the budget bounds their number."""
 
     def __init__(self, dirty_bytes: int, writer: ChunkWriter) -> None:
-        self._queue = StoreQueue(writer)
+        self._queue = StoreQueue(writer, dirty_bytes // 4)
         self.budget = DirtyThrottle(dirty_bytes, self._press)
         # The time at which each file became dirty, the oldest first.
         self._since: dict[FileData, float] = {}
@@ -54,6 +54,7 @@ class WriteBack:
         self._left_waiting: set[FileData] = set()  # their commits wait for servers
         self._commits: trio.Nursery
         self._full: dict[FileData, None] = {}
+        self._streams: set[FileData] = set()  # the dirty files that have filled a chunk
         self._aging = Bell()
         self._streaming = trio.Event()
         self._pressed = trio.Event()
@@ -65,11 +66,16 @@ class WriteBack:
             self._since[file] = now()
         if file.has_full_window:
             self._full[file] = None
+            self._streams.add(file)
             self._streaming.set()
 
     def cleaned(self, file: FileData) -> None:
         """Called when everything that was written to this file is committed or dropped."""
         self._since.pop(file, None)
+        self._streams.discard(file)
+
+    def streams(self) -> int:
+        return len(self._streams)
 
     async def run(self) -> NoReturn:
         """Work until cancelled. Bytes that are dirty then stay dirty."""

@@ -99,7 +99,7 @@ _total_bytes = cache(total_bytes)
 
 @cache
 def _usual_dirty_bytes() -> int:
-    return dirty_bytes_for(processors(), room_bytes())
+    return dirty_bytes_for(room_bytes())
 
 
 @dataclass(frozen=True, slots=True)

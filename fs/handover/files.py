@@ -71,6 +71,7 @@ class KeptFile(FileData):
         super().__init__(services, inode)
         self._kept = kept
         self._core = core
+        self._room_bytes = kept.journal.size_bytes
         self._is_recorded = False  # as unsynced
         self._dated_ns = 0  # the time in its last entry of the journal
         self.is_outdated = False  # its attributes may be those of a record, whatever is leased

@@ -465,6 +465,7 @@ class MdsService:
             takes_promises=self._state.setting(txn, reads.takes_promises),
             takes_sizes=self._state.setting(txn, reads.takes_sizes),
             takes_tree_steps=self._state.setting(txn, reads.takes_tree_steps),
+            grows_chunks=self._state.setting(txn, reads.grows_chunks),
         )
         has_room = self._state.setting(txn, reads.takes_commit_times) and not room.is_store_full
         return m.Renewed(

@@ -54,7 +54,7 @@ class Inode(Message, frozen=True, gc=False):
     data_version: int  # rises with every change of the file's bytes or size, or of the directory's entries
     storage: Storage = Storage.INLINE
     pool: PoolId = PoolId(1)  # where new chunks of this file (or of files made in this directory) go
-    chunk_bytes: int = 0  # layout: the largest chunk; inherited from the parent directory at creation
+    chunk_bytes: int = 0  # layout: of a chunk, unless it grows (fs/data/chunk_growth.py); inherited at creation
     inline_bytes_max: int = 0  # layout: the file moves to chunks when it grows past this
     parent: InodeId = InodeId(0)  # where `..` leads, from the root to itself; where a file counts (mds/model/links.py)
     next_cookie: int = 0  # directories only: the cookie of the next new entry

@@ -89,6 +89,7 @@ class Room(Message, frozen=True):
     takes_sizes: bool = False  # the cluster knows ``NewAttributes.size_bytes``
     makes_room: bool = False  # the leader knows MAKE_ROOM
     takes_tree_steps: bool = False  # a step may give any file up to STEP_LINKS_MAX names, and unlink without leases
+    grows_chunks: bool = False  # all clients read parts of large chunks cheaply
 
 
 class Renewed(Message, frozen=True):

@@ -1,7 +1,7 @@
 """A directory's layout as extended attributes: how files created in it are stored. Pure.
 
 ``trusted.shoal.inline_bytes`` (how large a file may grow inside its inode) and ``trusted.shoal.chunk_bytes`` (its
-largest chunk) are fields of the inode record, which root reads and sets as decimal numbers. ``trusted.shoal.pool`` is
+chunk size) are fields of the inode record, which root reads and sets as decimal numbers. ``trusted.shoal.pool`` is
 the name of the pool that takes the chunks. They apply to what is created in the directory from then on, including
 directories. A file has a pool, too, which takes what is written to it from then on. They are not listed, so that
 copying a tree with its attributes does not copy layouts.

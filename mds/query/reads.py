@@ -27,6 +27,7 @@ from shoalfs.base.snapshot_numbers import DIRECTORY_XATTR, VIEWS_MAX, WAY_OF_ALL
 from shoalfs.base.versions import (
     COMMIT_TIMES,
     CREATE_SIZES,
+    GROWN_CHUNKS,
     INLINE_EXTENTS,
     LINK_STEPS,
     PROMISES,
@@ -397,6 +398,10 @@ def takes_promises(txn: ReadTxn) -> bool:
 
 def takes_tree_steps(txn: ReadTxn) -> bool:
     return TREE_STEPS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+
+
+def grows_chunks(txn: ReadTxn) -> bool:
+    return GROWN_CHUNKS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 def takes_sizes(txn: ReadTxn) -> bool:

@@ -1,5 +1,6 @@
 """The pure parts of the data path against a bytearray: ranges, extents, dirty bytes, units."""
 
+import random
 from unittest.mock import patch
 
 import pytest
@@ -113,7 +114,20 @@ def test_dirty_and_queued_bytes_show_the_last_write_of_each_byte(large_bytes, st
         check_steps(steps)
 
 
-def check_steps(steps) -> None:
+@pytest.mark.parametrize("seed", range(30))
+def test_a_stream_in_growing_chunks_shows_the_last_write_of_each_byte(seed, monkeypatch) -> None:
+    monkeypatch.setattr("shoalfs.fs.chunks.chunk_sizes.CHUNKS_PER_SIZE", 1)
+    monkeypatch.setattr("shoalfs.fs.data.dirty_ranges.BLOCK_BYTES", 2)
+    monkeypatch.setitem(globals(), "WINDOW", 8)
+    chance, steps, end = random.Random(seed), [], 0
+    for kind in chance.choices(["write", "take_full", "take_all", "drop", "truncate"], [30, 12, 2, 2, 1], k=200):
+        goes_on = kind == "write" and end < SIZE and chance.random() < 0.9
+        steps.append((kind, end if goes_on else chance.randrange(SIZE), chance.randint(1, 30)))
+        end = sum(steps[-1][1:]) if kind == "write" else end
+    check_steps(steps, growth_max=8)
+
+
+def check_steps(steps, growth_max=1) -> None:
     dirty, backlog = DirtyRanges(WINDOW), Backlog()
     model: dict[int, int] = {}  # what is neither committed nor cut off
     committed: dict[int, int] = {}
@@ -137,11 +151,13 @@ def check_steps(steps) -> None:
             backlog.drop(units)
         else:
             before = by_offset(dirty.read(0, 2 * SIZE))
-            units = getattr(dirty, kind)()
+            units = dirty.take_all() if kind == "take_all" else dirty.take_full(WINDOW * min(length, growth_max))
             after = by_offset((part.offset_bytes, part.data) for unit in units for part in unit.parts)
             assert before.items() >= after.items()
             assert kind == "take_full" or (before == after and not dirty)
-            assert all(unit.payload_bytes <= WINDOW for unit in units)
+            assert all(unit.payload_bytes <= growth_max * WINDOW for unit in units)
+            assert all(unit.parts for unit in units)
+            assert not dirty.has_chunk
             for unit in units:
                 backlog.add(unit)
         shown = dict(committed)

@@ -509,7 +509,7 @@ async def new_file(world: World, mount: Any, **options: Any) -> Any:
 
 async def store_full_windows(mount: FileTable, file: Any) -> None:
     """As write-back does, for a mount without its background tasks."""
-    queue = StoreQueue(mount.writer)
+    queue = StoreQueue(mount.writer, 0)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(queue.run)
         file.store_full_windows(queue)

@@ -20,7 +20,7 @@ CONTENTS = [noise(1_024, seed) * 1_024 for seed in range(10)]
 
 async def store(world, contents, within_s=600):
     writer, results = world.mount().writer, {}
-    queue, inode = StoreQueue(writer), world.service.create(chunk_bytes=MIB)
+    queue, inode = StoreQueue(writer, 0), world.service.create(chunk_bytes=MIB)
     for at, data in enumerate(contents):
         queue.add(Write(inode, at * MIB, [memoryview(data)]), len(data), lambda one, at=at: results.update({at: one}))
     async with trio.open_nursery() as nursery:
@@ -88,14 +88,16 @@ async def test_a_server_that_gets_every_chunk_gets_more_only_when_it_has_answere
     assert [sum(sizes) for _, sizes in world.servers.batches] == [8 * MIB]
 
 
-@pytest.mark.parametrize(("waiting", "held_back", "begun"), [(47, 0, 40), (100, 0, 72), (100, 1, 24)])
-async def test_a_large_machine_begins_more_rounds_if_they_are_whole(waiting, held_back, begun):
+@pytest.mark.parametrize(
+    ("waiting", "held_back", "mib", "begun"), [(47, 0, 99, 40), (100, 0, 99, 72), (100, 1, 99, 24), (100, 0, 30, 32)]
+)
+async def test_a_large_machine_begins_more_rounds_if_they_are_whole(waiting, held_back, mib, begun):
     async def store_round(writes):
         rounds.append(len(writes))
         await trio.sleep_forever()
 
     rounds, inode = [], World().service.create(chunk_bytes=MIB)
-    queue = StoreQueue(SimpleNamespace(puts_max=64, held_back=held_back, store_round=store_round))
+    queue = StoreQueue(SimpleNamespace(puts_max=64, held_back=held_back, store_round=store_round), mib * MIB)
     for at in range(waiting):
         queue.add(Write(inode, at * MIB, []), MIB, lambda _: None)
     with trio.move_on_after(1):

@@ -93,8 +93,7 @@ def test_loaded_files_follow_the_free_memory_unless_the_user_has_set_a_limit():
     assert Budget().under(4_000 * MIB).loaded_bytes(1 << 40) == 90 * MIB
 
 
-def test_the_budget_for_writes_follows_processors_and_free_memory():
-    machines = (2, 512), (16, 512), (128, 512), (128, 8), (128, 1)
-    budgets = [Budget(dirty_bytes_for(processors, room_gib << 30)) for processors, room_gib in machines]
+def test_the_budget_for_writes_follows_free_memory():
+    budgets = [Budget(dirty_bytes_for(room_gib << 30)) for room_gib in (1, 8, 24, 512)]
     found = [(budget.dirty_bytes // MIB, budget.puts) for budget in budgets]
-    assert found == [(256, 16), (512, 32), (1_024, 64), (512, 32), (256, 16)]
+    assert found == [(256, 16), (512, 32), (1_536, 64), (8_192, 64)]
