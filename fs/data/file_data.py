@@ -124,7 +124,7 @@ class FileData(FileView):
         self.opener = self._committer.opener
         self.room = services.writer.room
         self.wait_streamed = committer.wait_streamed
-        self.foreign_writes = ForeignWrites(services.writer, contents, self._fetcher)
+        self.foreign_writes = ForeignWrites(services.metadata, services.writer, contents, self._fetcher)
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
         self._lock = Lock()

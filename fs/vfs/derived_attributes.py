@@ -98,8 +98,7 @@ class DerivedAttributes:
         if name == UNCOMMITTED:
             return msgspec.json.encode(await uncommitted.after_sending(self._core, self._pending))
         if name == WRITTEN:
-            await self._files.commit(ino)
-            return msgspec.json.encode(bool((await self._metadata.read(m.FIND_WRITTEN, m.InodeList((ino,)))).body.inos))
+            return msgspec.json.encode(await self._is_written(ino))
         if name == QUOTA:
             return msgspec.json.encode(await self._quota(who, m.Account(m.AccountKind.DIRECTORY, ino)))
         if found := _OF_ACCOUNT.fullmatch(name):
@@ -111,6 +110,15 @@ class DerivedAttributes:
         if (found := _ARRIVALS_AFTER.fullmatch(name)) and not is_shown(ino):
             return await self._log_page(READ_ARRIVALS, ReadArrivals(who, ino, _mark(found[1])))
         return None
+
+    async def _is_written(self, ino: InodeId) -> bool:
+        """Publishers of all releases ask this, and then rely on an fsync to fail if a part of the file is lost."""
+        await self._files.commit(ino)
+        if (await self._metadata.read(m.FIND_WRITTEN, m.InodeList((ino,)))).body.inos:
+            return True
+        if (inode := await self._metadata.getattr(ino)).extents:
+            (self._file_table.find(ino) or self._file_table.file(inode)).foreign_writes.are_checked = True
+        return False
 
     async def _log_page(self, method: AnyMethod, request: ReadChangeLog | ReadArrivals) -> bytes:
         await self._pending.commit_closed()

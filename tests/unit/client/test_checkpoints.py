@@ -129,6 +129,17 @@ async def test_damaged_copy_raises_and_displaces_no_older_one(tmp_path, path, da
         assert (await run.publish("/staged", "3", keep=1, expect_files=2, wait_s=0)).removed == ["1"]
 
 
+async def test_publish_refuses_a_file_whose_chunks_no_target_confirms(tmp_path, monkeypatch):
+    async def has_none(self, asked, **options):
+        return ()
+
+    async with world(tmp_path) as cluster, connected(cluster) as client, connected(cluster) as rank:
+        await stage(rank, "1" * 100_000)
+        monkeypatch.setattr("shoalfs.chunkserver.target.target.Target.sync", has_none)
+        with refused(errno.EIO):
+            await publish(client, "1")
+
+
 async def test_only_checkpoint_renamed_or_lost_is_never_none(tmp_path):
     async with world(tmp_path) as cluster, connected(cluster) as client:
         run = Checkpoints(client, "/")

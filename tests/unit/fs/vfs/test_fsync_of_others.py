@@ -26,6 +26,22 @@ def synced(monkeypatch):
     return chunks
 
 
+@pytest.fixture
+def _with_old_clients(monkeypatch):
+    monkeypatch.setattr("shoalfs.mds.query.reads.takes_promises", lambda _: False)
+
+
+async def test_fsync_commits_the_writes_of_a_recent_client_and_syncs_nothing_again(tmp_path, synced):
+    async with world(tmp_path) as cluster, cluster.client() as one, cluster.client() as other:
+        await other.write_file(b"file", DATA)
+        mine, _ = await one.open(b"file", os.O_RDWR)
+        theirs, _ = await other.open(b"file", os.O_RDWR)
+        await other.vfs.files.write(theirs, len(DATA), DATA)
+        await one.vfs.files.fsync(mine)
+        assert (synced, other.data_path.dirty_bytes) == ([], 0)
+
+
+@pytest.mark.usefixtures("_with_old_clients")
 @pytest.mark.parametrize("history", ["closed before", "closed meanwhile", "still open", "written by both", "truncated"])
 async def test_fsync_syncs_what_another_client_wrote_once(tmp_path, synced, history):
     async with world(tmp_path) as cluster, cluster.client() as one, cluster.client() as other:
@@ -49,6 +65,7 @@ async def test_fsync_syncs_what_another_client_wrote_once(tmp_path, synced, hist
         assert not synced
 
 
+@pytest.mark.usefixtures("_with_old_clients")
 async def test_fsync_fails_as_long_as_no_target_has_what_another_client_wrote(tmp_path, monkeypatch):
     async def has_none(self, asked, **options):
         return ()
