@@ -34,10 +34,12 @@ PYTHON_LIMITS = {
         "CONTENDED_READS_MAX": (2, 16),
         "INLINE_BYTES_DEFAULT": (100, 4_000),
         "CHUNK_BYTES_DEFAULT": (65_536,),
+        "QUOTA_CREDIT_BYTES": (50_000, 2_000_000),
     },
     "fs/data/appends.py": {"APPENDED_BYTES_MAX": (1_000, 40_000)},
     "fs/data/extent_fetcher.py": {"_PAGE_EXTENTS": (2, 8)},
     "fs/data/file_table.py": {"FILES_KEPT_MAX": (2, 8), "INLINE_KEPT_BYTES_MAX": (10_000,)},
+    "fs/data/reservation.py": {"_LARGE_CREDIT_S": (0.005, 0.1)},
     "fs/data/writeback.py": {"WRITE_BACK_MS": (40, 400)},
     "fs/meta/changing_files.py": {"_RANGES_MAX": (1, 2)},
     "fs/meta/lease_table.py": {"NAMES_MAX": (8, 32), "INODES_MAX": (64,), "DOUBTFUL_MAX": (1, 4)},
@@ -59,6 +61,11 @@ PYTHON_LIMITS = {
     "mds/client/session.py": {"_RANGE": (1, 4)},
     "mds/leases/sharing.py": {"SHARED_MAX": (2, 4), "PAUSE_MS": (100, 500)},
     "mds/messages/operations.py": {"STEPS_TOGETHER_MAX": (2, 8)},
+}
+GROWTH_LIMITS = {  # chunks grow only with all of them
+    "base/limits.py": {"CHUNK_BYTES_DEFAULT": (65_536,)},
+    "fs/chunks/chunk_sizes.py": {"CHUNKS_PER_SIZE": (1,), "GROWTH_MAX": (2, 8)},
+    "fs/data/chunk_growth.py": {"FAST_BYTES_PER_S": (0,), "_ROUND_S": (10, 1_000)},
 }
 C_LIMITS = {
     "fs/native/cache/invalidate.c": {"LOCKED_MAX": (1, 4)},
@@ -84,9 +91,9 @@ def _replace(path: Path, pattern: str, value: object) -> None:
     path.write_text(text)
 
 
-def _shrink(package: Path, limits: dict, definition: str, seed: int) -> list[str]:
+def _shrink(package: Path, limits: dict, definition: str, seed: int, share: float = 0) -> list[str]:
     """Each limit is drawn by itself, so that a seed keeps its meaning when the list grows."""
-    chosen, share = [], random.Random(seed).choice(SHRUNKEN_SHARES)
+    chosen, share = [], share or random.Random(seed).choice(SHRUNKEN_SHARES)
     for module, constants in limits.items():
         for name, values in constants.items():
             chance = random.Random(f"{seed} {module} {name}")
@@ -100,7 +107,9 @@ def install(directory: Path, seed: int, extensions: Path) -> list[str]:
     """Make ``directory`` a ``release`` for commands. ``extensions``: where compiled ones are kept for other seeds.
     Returns what the seed has drawn."""
     package = shutil.copytree(Path(shoalfs.__file__).parent, directory / "shoalfs")
-    chosen = _shrink(package, PYTHON_LIMITS, r"^({}(?:: Final)? = )(\(\n.*\n\)|.*)", seed)
+    chosen = _shrink(package, PYTHON_LIMITS, definition := r"^({}(?:: Final)? = )(\(\n.*\n\)|.*)", seed)
+    if seed % 4 == 0:
+        chosen += _shrink(package, GROWTH_LIMITS, definition, seed, share=1)
     chosen += _shrink(package, C_LIMITS, r"^(#define {} )(.*)", group := seed // SEEDS_PER_EXTENSION)
     version = NEWEST_VERSION - (0, 1, 2, 0)[seed % 4]  # an older one: as before `upgrade finish`
     _replace(package / "mds/model/store_format.py", r"(Format\(cluster_id, FORMAT_VERSION, )NEWEST_VERSION", version)

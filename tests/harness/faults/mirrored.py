@@ -266,6 +266,8 @@ class Program:
             **{name: (name, key) for name in ("futime", "chmod", "xattr")},
             **{name: (name,) for name in ("close_a_copy", "read", "end", "stat", "touch", "lock", "sync")},
         }
+        if size == SIZES[-1] and key % 3 == 0:  # long enough for tiny chunks to grow
+            calls["write"] = ("write", range(offset, offset + 5 * size, size), size, key)
         if chance.random() < (0.02 if os.fstat(fds[file]).st_nlink else 0.3):
             return "give_name", file, mount, self._new_name()
         name, *arguments = calls[chance.choices(("write", "resize", chance.pick([*calls])), (4, 1.5, 4))[0]]
