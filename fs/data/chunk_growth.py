@@ -48,7 +48,7 @@ class ChunkGrowth:
         if self._epoch != map_.epoch:
             self._epoch, self._pools = map_.epoch, dict(_described(map_, one) for one in map_.pools)
         servers, bytes_max = self._pools.get(inode.pool, (1, 0))
-        reserved_bytes = budget.used_bytes + self._reservation.room_bytes(inode, needs_credit=False)
+        reserved_bytes = self._reservation.limit_bytes(inode)
         return min(
             bytes_max,
             int(budget.rate * _ROUND_S) // servers,

@@ -1,4 +1,4 @@
-"""When the chunks of a file grow, over a cluster in memory whose default chunk has 64 KiB."""
+"""When the chunks of a file grow, over a cluster in memory whose default chunk has 4 KiB."""
 
 from collections import Counter
 
@@ -10,17 +10,19 @@ from shoalfs.base.limits import MIB
 from shoalfs.fs.chunks.chunk_sizes import grown_bytes, turn_of
 from shoalfs.fs.data import chunk_growth
 from shoalfs.mds import messages as m
-from unit.fs.world import CHUNK, World, new_file, noise
+from unit.fs.world import World, new_file, noise
 
+CHUNK = 4096
 DATA = noise(192 * CHUNK)
 GROWN = [1] * 32 + [2] * 16 + [4] * 16 + [8] * 8
 
 
 @pytest.fixture(autouse=True)
-def _small(monkeypatch, autojump_clock):
+def _small(monkeypatch):
     monkeypatch.setattr(chunk_growth, "CHUNK_BYTES_DEFAULT", CHUNK)
     monkeypatch.setattr(chunk_growth, "FAST_BYTES_PER_S", 6 * CHUNK)
     monkeypatch.setattr(chunk_growth, "_ROUND_S", 4.0)
+    monkeypatch.setattr("shoalfs.fs.data.dirty_ranges.BLOCK_BYTES", CHUNK)
 
 
 async def write(file, start=0, end=192 * CHUNK, pause_s=0.001):
@@ -35,11 +37,11 @@ def sizes(world, file):
 
 
 @pytest.mark.parametrize("case", ["new", "with its size set first", "erasure coded"])
-async def test_the_chunks_of_a_stream_double_and_use_all_targets_equally(case):
+async def test_the_chunks_of_a_stream_double_and_use_all_targets_equally(case, autojump_clock):
     world = World(replicas=3, min_ack=3, data=2) if case == "erasure coded" else World()
     async with world.running() as mount:
         world.clients[0].room = m.Room(grows_chunks=True)
-        file = await new_file(world, mount)
+        file = await new_file(world, mount, chunk_bytes=CHUNK)
         if case == "with its size set first":
             await file.setattr(m.SetAttr(m.ROOT_CREDENTIALS, file.ino, size_bytes=len(DATA)))
         await write(file)
@@ -52,15 +54,15 @@ async def test_the_chunks_of_a_stream_double_and_use_all_targets_equally(case):
 @pytest.mark.parametrize(
     "why", ["old cluster", "slow", "memory", "small disks", "small share", "layout", "no name", "overwrite", "fsync"]
 )
-async def test_chunks_stay_small(why, monkeypatch):
+async def test_chunks_stay_small(why, monkeypatch, autojump_clock):
     world = World()
-    async with world.running(dirty_bytes=3 * MIB if why == "memory" else 256 * MIB) as mount:
-        world.clients[0].room = m.Room(sharers=10**5 * (why == "small share"), grows_chunks=why != "old cluster")
+    async with world.running(dirty_bytes=48 * CHUNK if why == "memory" else 256 * MIB) as mount:
+        world.clients[0].room = m.Room(sharers=10**6 * (why == "small share"), grows_chunks=why != "old cluster")
         if why == "small disks":
             monkeypatch.setattr(chunk_growth, "reserve_bytes", lambda _: 15 * CHUNK)
         if why == "layout":
             monkeypatch.setattr(chunk_growth, "CHUNK_BYTES_DEFAULT", 2 * CHUNK)
-        inode = world.service.create()
+        inode = world.service.create(chunk_bytes=CHUNK)
         world.service.files[inode.ino].inode = replace(inode, linkable=why == "no name")
         file = await world.opened(mount, inode.ino)
         if why == "overwrite":
@@ -74,22 +76,22 @@ async def test_chunks_stay_small(why, monkeypatch):
 
 
 @pytest.mark.parametrize(("cut", "following"), [(3, [3, 8]), (3.5, [3.5, 0.5, 8])])
-async def test_a_stream_goes_on_after_a_commit_with_large_chunks_at_whole_blocks(cut, following):
+async def test_a_stream_goes_on_after_a_commit_with_large_chunks_at_whole_blocks(cut, following, autojump_clock):
     world = World()
     async with world.running() as mount:
         world.clients[0].room = m.Room(grows_chunks=True)
-        file = await new_file(world, mount)
+        file = await new_file(world, mount, chunk_bytes=CHUNK)
         await write(file, 0, int((128 + cut) * CHUNK))
         await write(file, file.size_bytes)
         assert sizes(world, file)[64:][: len(following)] == following
         assert world.service.read_back(file.ino) == DATA
 
 
-async def test_many_streams_share_the_memory_without_cutting_their_chunks():
+async def test_many_streams_share_the_memory_without_cutting_their_chunks(autojump_clock):
     world = World()
-    async with world.running(dirty_bytes=16 * MIB) as mount:
+    async with world.running(dirty_bytes=256 * CHUNK) as mount:
         world.clients[0].room = m.Room(grows_chunks=True)
-        files = [await new_file(world, mount) for _ in range(14)]
+        files = [await new_file(world, mount, chunk_bytes=CHUNK) for _ in range(14)]
         async with trio.open_nursery() as nursery:
             for file in files:
                 nursery.start_soon(write, file, 0, 144 * CHUNK)
