@@ -64,8 +64,7 @@ class FileTable:
         has_page_cache: bool = False,
     ) -> None:
         self.engine, self.fence = engine, LossFence()
-        self._gets = budget.gets
-        self._share = budget.share
+        self._gets, self._share = budget.gets, budget.share
         self._make = make
         self.counters: Counter[str] = engine.counters
         self.readahead = Readahead(self.counters, budget.cache_bytes, engine)

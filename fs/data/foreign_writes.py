@@ -18,7 +18,7 @@ from shoalfs.fs.data.extent_fetcher import ExtentFetcher
 
 class ForeignWrites:
     """``are_adopted``: this mount answers for such chunks as for its own writes, and has not synced them since. It has
-    cloned them, or taken the file over from its predecessor. ``are_checked``: the next fsync syncs them in any cluster."""
+    cloned them, or taken the file over from its predecessor. ``are_checked``: the next fsync has to sync them."""
 
     def __init__(
         self, metadata: Metadata, writer: ChunkWriter, contents: CommittedState, fetcher: ExtentFetcher
