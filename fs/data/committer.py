@@ -442,7 +442,7 @@ class Committer:
                 done = tuple(msgspec.structs.replace(e, offset_bytes=e.offset_bytes + shift_bytes) for e in done)
             self._contents.committed_extents(reply, done)
             if done:
-                self._merger.linked(done, append=request.append)
+                self._merger.linked(done[-1])
             landed = reply.offset_bytes if landed < 0 or request.append else landed
             if not left:
                 return landed

@@ -15,6 +15,7 @@ inline extents do.
 
 import errno
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -138,10 +139,15 @@ def packed(inode: Inode, extents: Iterable[Extent]) -> list[Run]:
     return sorted([*found, *_filled(inode, short)], key=lambda run: run.pieces[-1].offset_bytes)
 
 
+def _joined(inode: Inode, extents: Iterable[Extent]) -> list[Run]:
+    """In place of :func:`packed`, before the cluster has that feature."""
+    return [run for run in runs(inode, extents, lambda chunk: False) if len(run.pieces) > 1]
+
+
 def _filled(inode: Inode, extents: Iterable[Extent]) -> Iterator[Run]:
-    run, size_bytes = list[Extent](), 0
+    run, size_bytes, limit_bytes = list[Extent](), 0, min(inode.chunk_bytes, _PACKED_BATCH_BYTES)
     for extent in extents:
-        if run and (size_bytes + extent.length_bytes > inode.chunk_bytes or len(run) == _PACKED_PIECES_MAX):
+        if run and (size_bytes + extent.length_bytes > limit_bytes or len(run) == _PACKED_PIECES_MAX):
             yield Run(inode, tuple(run), is_packed=True)
             run, size_bytes = [], 0
         run.append(extent)
@@ -211,8 +217,9 @@ class ExtentMover:
             outcomes[inode.ino] = busy if isinstance(refused[inode.ino], LayoutConflict) else refused[inode.ino]
         return [outcomes[inode.ino] for inode in inodes]
 
-    async def compact(self, order: Compact) -> int:
-        """Returns how many bytes were rewritten. Raises ShoalError; some may have been rewritten then."""
+    async def compact(self, order: Compact, large_turn: trio.Lock) -> int:
+        """Returns how many bytes were rewritten. An extent is copied whole, so batches with a large one take turns,
+        to bound the memory. Raises ShoalError; some bytes may have been rewritten then."""
         chunks, offset, moved_bytes = set(order.chunks), order.start_bytes, 0
         if order.with_inline:
             chunks.add(ChunkId(0))
@@ -223,10 +230,14 @@ class ExtentMover:
             page = (await self._metadata.read(GET_EXTENTS, request)).body
             waiting += [one for one in page.extents if one.chunk in chunks and offset <= one.offset_bytes]
             offset = order.end_bytes if page.eof or not page.extents else page.extents[-1].end_bytes
-            ready = packed(msgspec.structs.replace(page.inode, pool=order.pool), waiting)
+            ready = (packed if order.may_pack else _joined)(
+                msgspec.structs.replace(page.inode, pool=order.pool), waiting
+            )
             waiting = list(ready.pop().pieces) if ready and offset < order.end_bytes else []
             for batch in batches(ready, _PACKED_BATCH_BYTES):
-                for outcome in await self._move_batch(batch, Control()):
+                async with large_turn if batch[0].length_bytes > _PACKED_BATCH_BYTES else nullcontext():
+                    outcomes = await self._move_batch(batch, Control())
+                for outcome in outcomes:
                     if isinstance(outcome, int):
                         moved_bytes += outcome
                     elif not isinstance(outcome, LayoutConflict):  # which says that programs have overwritten it
@@ -338,8 +349,8 @@ class ExtentMover:
         return await settle_all([partial(store, at, run) for at, run in enumerate(batch)], _RUNS_AT_A_TIME)
 
     async def _read(self, run: Run) -> list[memoryview]:
-        if not run.is_packed:
-            return [view for piece in run.pieces for view in await self._read_piece(run.inode.ino, piece)]
+        if len(run.pieces) == 1:
+            return [*await self._read_piece(run.inode.ino, run.pieces[0])]
         data = bytearray()  # a view of a few bytes would keep the whole block that it was read with
         for at in range(0, len(run.pieces), _PIECES_AT_A_TIME):
             for views in await all_of(

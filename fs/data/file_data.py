@@ -108,7 +108,7 @@ class FileData(FileView):
         contents, backlog = CommittedState(inode, kept=services.inline_kept), Backlog()
         self._fetcher = ExtentFetcher(services.metadata, contents)
         watch = partial(services.watch_tail, self)
-        self.merger = Merger(services.metadata, services.writer, services.reader, contents, self._fetcher, watch)
+        self.merger = Merger(services.metadata, services.writer, contents, self._fetcher, watch)
         refused = RefusedChunks(services.discard)
         committer = Committer(
             services.metadata,
@@ -488,7 +488,7 @@ class FileData(FileView):
             self._look_at_pieces()
 
     async def merge(self, start: int, end: int) -> int:
-        """Merge inline and small extents in [start, end). Returns how many were merged. Raises ShoalError: the outcome
+        """Merge the inline extents in [start, end). Returns how many were merged. Raises ShoalError: the outcome
         may be unknown, and the cached extents are invalidated. Cancelled: the outcome is unknown as well."""
         return 0 if self._lost else await self.merger.merge(start, end)
 

@@ -31,7 +31,7 @@ from shoalfs.fs.data.chunk_growth import ChunkGrowth
 from shoalfs.fs.data.committer import sync_units
 from shoalfs.fs.data.extent_mover import ExtentMover
 from shoalfs.fs.data.file_data import FileData, Services
-from shoalfs.fs.data.merging.compactor import Compactor
+from shoalfs.fs.data.merging.merge_queue import MergeQueue
 from shoalfs.fs.data.pending_writes import ClosedBytes, Unit
 from shoalfs.fs.data.readahead import Readahead
 from shoalfs.fs.data.reservation import Reservation
@@ -68,7 +68,7 @@ class FileTable:
         self._make = make
         self.counters: Counter[str] = engine.counters
         self.readahead = Readahead(self.counters, budget.cache_bytes, engine)
-        self._merger = Compactor(self.counters)
+        self._merger = MergeQueue(self.counters)
         self._bad_replicas = BadReplicaReports(metadata)
         self._files: OrderedDict[InodeId, FileData] = OrderedDict()  # least recently used first
         self._is_open = is_open

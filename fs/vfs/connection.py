@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+import trio
+
 from shoalfs.base.errors import Overloaded
 from shoalfs.base.method import Nothing
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
@@ -55,6 +57,7 @@ class Dispatcher:
         self.parts: Parts | None = None
         self._handles = handles
         self._ledger = ledger
+        self._large_turn = trio.Lock()  # of compaction
         self.service = Service()
         self.service.add(m.INVALIDATE, self._invalidate)
         self.service.add(m.WRITE_BACK, self._write_back)
@@ -106,7 +109,9 @@ class Dispatcher:
             raise Overloaded("the client is starting")
         if not (order.is_own or self.parts.compacts_for_others):
             return Compacted(None)
-        return Compacted(await self.parts.core.files.mover(in_reserves=order.may_use_reserves).compact(order))
+        return Compacted(
+            await self.parts.core.files.mover(in_reserves=order.may_use_reserves).compact(order, self._large_turn)
+        )
 
     async def _forget_extents(self, call: Call, request: m.InodeList, payload: memoryview) -> Nothing:
         await self._ledger.wait_restored()

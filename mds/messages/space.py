@@ -33,6 +33,8 @@ class Compact(Message, frozen=True):
     with_inline: bool = False  # and the inline extents there
     may_use_reserves: bool = False
     is_own: bool = False  # the client is the last that has written to the file
+    size_bytes: int = 0  # of those extents, when the order was planned
+    may_pack: bool = True  # False: the cluster's version allows only merges of adjacent extents
 
 
 class Compacted(Message, frozen=True):

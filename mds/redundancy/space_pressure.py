@@ -17,6 +17,7 @@ class Pressure:
     # One of the chunks that inventories have listed before the session committed them.
     uncommitted: dict[SessionId, dict[PoolId, ChunkId]] = field(default_factory=dict)
     last_resort_until_ms: int = 0  # only compaction can still free space
+    last_resort_pools: dict[PoolId, int] = field(default_factory=dict)  # until when that holds for each
     compacting: Counter[PoolId] = field(default_factory=Counter)  # orders that are being carried out
     compacted_bytes: int = 0
 

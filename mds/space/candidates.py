@@ -5,7 +5,7 @@ a clone no longer shares, and those that found no place here.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
@@ -14,13 +14,15 @@ from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import MIB
 from shoalfs.mds import messages as m
 from shoalfs.mds.model.request_heads import CommitHead
-from shoalfs.mds.space.file_layout import Need
+from shoalfs.mds.space.file_layout import DENSE_EXTENTS, PIECE_BYTES, Need
+from shoalfs.mds.space.traffic import Traffic
 
 REST_MS: Final = 5_000  # a file that has not changed for so long is at rest
 FILES_MAX: Final = 10_000
 CREDIT_MS: Final = 24 * 3_600_000  # after this time a file may be put in order once more
 
 _BUSY_BYTES_MIN: Final = 64 * MIB  # a file that never rests is looked at after so many written bytes, or its size
+_BUSY_PIECES_MIN: Final = 2 * DENSE_EXTENTS  # or after so many short extents, or a quarter of those that it has
 _LOOK_MS: Final = 500  # between two looks at one file, at least
 _RETRY_MS_MAX: Final = 600_000
 _decode_commit: Final = msgspec.msgpack.Decoder(CommitHead).decode
@@ -34,9 +36,9 @@ class Candidate:
     since_ms: int
     changed_ms: int
     writer: SessionId = NO_SESSION
-    written_bytes: int = 0  # by programs, since ``since_ms``
-    ordered_bytes: int = 0  # rewritten for the sake of readers, likewise
-    busy_bytes: int = _BUSY_BYTES_MIN  # the ``written_bytes`` from which it is due without a rest
+    traffic: Traffic = field(default_factory=Traffic)  # since ``since_ms``
+    busy_bytes: int = _BUSY_BYTES_MIN  # that remain to be written until it is due without a rest
+    busy_pieces: int = _BUSY_PIECES_MIN  # likewise
     served: int = 0  # the highest need for which it was looked at since it last changed
     was_resting: bool = False  # at that look
     looked_ms: int = 0
@@ -46,20 +48,23 @@ class Candidate:
     def rests(self, now_ms: int) -> bool:
         return now_ms - self.changed_ms >= REST_MS
 
-    def may_order(self, live_bytes: int) -> bool:
-        """Rewriting for readers is limited to what programs wrote, and one pass over the file."""
-        return self.ordered_bytes < self.written_bytes + live_bytes
+    def wrote(self, extents: Sequence[m.Extent]) -> None:
+        size_bytes = sum([one.length_bytes for one in extents])
+        self.traffic.written_bytes += size_bytes
+        self.busy_bytes -= size_bytes
+        self.busy_pieces -= sum([one.length_bytes < PIECE_BYTES and not one.is_inline for one in extents])
 
     def is_due(self, need: Need, now_ms: int) -> bool:
         if now_ms < (self.looked_ms + _LOOK_MS if need is Need.LAST else self.next_ms):
             return False
         if self.rests(now_ms) and not self.was_resting:
             return True
-        return self.served < need and (need > Need.NONE or self.written_bytes >= self.busy_bytes)
+        return self.served < need and (need > Need.NONE or self.busy_bytes <= 0 or self.busy_pieces <= 0)
 
     def begin_look(self, need: Need, now_ms: int, inode: m.Inode) -> None:
         self.served, self.was_resting = need, self.rests(now_ms)
-        self.busy_bytes = self.written_bytes + max(_BUSY_BYTES_MIN, inode.used_bytes)
+        self.busy_bytes = max(_BUSY_BYTES_MIN, inode.used_bytes)
+        self.busy_pieces = max(_BUSY_PIECES_MIN, inode.extents // 4)
         self.looked_ms, self.next_ms = now_ms, now_ms + _LOOK_MS + inode.extents // 4
 
     def again(self) -> None:
@@ -86,7 +91,7 @@ class Candidates:
             if (file := self.add(body.ino, now_ms)) is not None:
                 file.changed_ms, file.writer = now_ms, request.session
                 if isinstance(body, CommitHead):
-                    file.written_bytes += sum([extent.length_bytes for extent in body.extents])
+                    file.wrote(body.extents)
 
     def add(self, ino: InodeId, now_ms: int) -> Candidate | None:
         """None: there are too many."""
@@ -104,7 +109,7 @@ class Candidates:
 
     def settle(self, file: Candidate, *, may_gain: bool) -> None:
         """A look has found nothing to do. While there is room, the file stays for a higher need, or for its counts."""
-        is_worth = (may_gain or file.ordered_bytes) and 2 * len(self._files) < FILES_MAX
+        is_worth = (may_gain or file.traffic.ordered_bytes) and 2 * len(self._files) < FILES_MAX
         if file.served and file.was_resting and not is_worth:
             self.remove(file)
 

@@ -16,17 +16,18 @@ import msgspec
 import trio
 
 from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod
-from shoalfs.base.ids import InodeId, PoolId, SessionId
-from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, MIB, reserve_bytes
+from shoalfs.base.ids import InodeId, PoolId, SessionId, chunk_pg
+from shoalfs.base.limits import EXTENTS_PER_FILE_MAX, FILE_SIZE_BYTES_MAX, MIB, reserve_bytes
 from shoalfs.base.versions import PACKED_MERGES
 from shoalfs.mds import messages as m
+from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.messages.space import COMPACT, FORGET_EXTENTS, Compact
 from shoalfs.mds.model import extents
 from shoalfs.mds.redundancy import deletion_guard
 from shoalfs.mds.space.candidates import Candidate, Candidates
 from shoalfs.mds.space.compaction_plan import Planner, batches
-from shoalfs.mds.space.file_layout import FileLayout, Need
+from shoalfs.mds.space.file_layout import ChunkPart, FileLayout, Need
 from shoalfs.mds.space.reclaim import Reclaim
 from shoalfs.mds.space.reserve_budget import ReserveBudget
 from shoalfs.mds.store import keys, records
@@ -39,12 +40,17 @@ log = logging.getLogger("shoal.mds.compaction")
 ORDER_BYTES_MAX: Final = 64 * MIB
 FILES_AT_ONCE: Final = 4
 YIELD_FACTOR: Final = 3  # unless writers wait, the pause after an order is so many times as long as the order
+CROWDED_EXTENTS: Final = EXTENTS_PER_FILE_MAX // 2  # writes to such a file must not fail, whatever the traffic
 
 _ORDER_MS: Final = 60_000
 _NOTICE_MS: Final = 2_000
 _PAGE_ROWS: Final = 500
 _PAGE_REST_S: Final = 0.02  # reading a page takes a tenth of that
 _FAILURES_MAX: Final = 3  # clients that try one order
+
+
+def _may_pack(txn: ReadTxn) -> bool:
+    return PACKED_MERGES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 class Compaction:
@@ -82,25 +88,30 @@ class Compaction:
                 space = self._state.targets.space(index, pool, self._now_ms())
                 self._budgets[pool.id].settle(space, has_garbage=self._reclaim.has_garbage(txn, pool))
 
-    def _take_budget(self, order: Compact, layout: FileLayout) -> bool:
+    def _take_budget(self, order: Compact) -> bool:
         with self._store.read() as txn:
             index = self._state.map_index(txn)
         if (pool := index.pools.get(order.pool)) is None:
             return False
-        size_bytes = sum(layout.parts[chunk].live_bytes for chunk in order.chunks)
-        return self._budgets[pool.id].take(size_bytes, self._state.targets.space(index, pool, self._now_ms()))
+        return self._budgets[pool.id].take(order.size_bytes, self._state.targets.space(index, pool, self._now_ms()))
 
     def _need(self) -> Need | None:
         """None: no file is compacted now."""
         state, now_ms = self._state, self._now_ms()
         with self._store.read() as txn:
-            version = records.FORMAT.require(txn, keys.FORMAT).cluster_version
-            if not PACKED_MERGES.is_in(version) or not self._reclaim.may_delete(txn):
+            if not deletion_guard.all_heard(state.map_index(txn), state.targets):
                 return None
+            is_limited, may_delete = self._is_limited(txn), self._reclaim.may_delete(txn)
             is_short = state.pressure.is_on(now_ms) or deletion_guard.is_space_short(
                 state.map_index(txn), state.targets
             )
+        if is_limited:
+            return None if is_short and not may_delete else Need.NONE
         return Need.LAST if now_ms < state.pressure.last_resort_until_ms else Need.SHORT if is_short else Need.NONE
+
+    def _is_limited(self, txn: ReadTxn) -> bool:
+        """Whether compaction can free no space now. It still keeps down the extents of files that are being written."""
+        return not (_may_pack(txn) and self._reclaim.may_delete(txn))
 
     async def _work(self, due: Iterator[Candidate], need: Need) -> None:
         for file in due:
@@ -126,16 +137,17 @@ class Compaction:
             return True
         file.begin_look(need, self._now_ms(), inode)
         layout, has_moved = await self._layout(inode), False
+        file.traffic.looked(layout)
         for orders, is_for_readers in self._orders(file, inode, layout, need):
             if orders and self._need() is not need:
                 file.again()
                 return False
             for order in orders:
-                if order.may_use_reserves and not self._take_budget(order, layout):
+                if order.may_use_reserves and not self._take_budget(order):
                     file.again()
                     return True
-                moved_bytes = await self._carry_out(file, order)
-                file.ordered_bytes += is_for_readers * moved_bytes
+                moved_bytes = await self._carry_out(file, order, yields=inode.extents < CROWDED_EXTENTS)
+                file.traffic.copied(max(moved_bytes, order.size_bytes), is_for_readers=is_for_readers)
                 has_moved |= moved_bytes > 0
             await self._pause(0 if orders else _PAGE_REST_S)
         file.failures = 0
@@ -161,35 +173,59 @@ class Compaction:
     ) -> Iterator[tuple[Sequence[Compact], bool]]:
         """Each time with whether they are for readers. Those come first, because they free most waste as well; but
         only at their end, so they need room for the whole file."""
-        state = self._state
-
-        def planner(txn: ReadTxn) -> Planner:
-            return Planner(txn, state.map_index(txn), state.history(), inode, layout)
-
         with self._store.read() as txn:
-            index = state.map_index(txn)
+            index = self._state.map_index(txn)
         if not layout.may_gain or inode.pool not in index.pools:
             return
-        space, before_bytes = state.targets.space(index, index.pools[inode.pool], self._now_ms()), file.ordered_bytes
-        has_room = space.available_bytes > layout.live_bytes or not layout.wasteful(need)
-        windows = layout.ragged_windows()[::-1] if layout.is_ragged and has_room else []
-        while windows and file.rests(self._now_ms()) and file.may_order(layout.live_bytes):
-            if state.pressure.is_on(self._now_ms()) or state.nearly_full:
-                file.was_resting = False  # it stays due
-                break
-            with self._store.read() as txn:
-                orders, rest = planner(txn).ordering(windows.pop())
-            windows += [] if rest is None else [rest]
-            yield orders, True
-        if file.ordered_bytes > before_bytes:
-            return  # the layout is outdated
+        space = self._state.targets.space(index, index.pools[inode.pool], self._now_ms())
+        before_bytes = file.traffic.ordered_bytes
+        if layout.is_ragged and (space.available_bytes > layout.live_bytes or not layout.wasteful(need)):
+            yield from ((orders, True) for orders in self._orders_for_readers(file, inode, layout))
+        if file.traffic.ordered_bytes > before_bytes:
+            file.busy_bytes = 0  # the layout is outdated, and its waste must not wait for a rest
+            return
         room_bytes = max(space.available_bytes, reserve_bytes(space.capacity_bytes)) // (2 * FILES_AT_ONCE)
-        for batch in batches(layout.wasteful(need), min(max(MIB, room_bytes), ORDER_BYTES_MAX)):
+        for batch in batches(self._wasteful(index, layout, need), min(max(MIB, room_bytes), ORDER_BYTES_MAX)):
             with self._store.read() as txn:
-                orders = planner(txn).emptying(batch)
+                if self._is_limited(txn):
+                    return
+                orders = self._planner(txn, inode, layout).emptying(batch)
             yield [msgspec.structs.replace(one, may_use_reserves=need > Need.NONE) for one in orders], False
 
-    async def _carry_out(self, file: Candidate, order: Compact) -> int:
+    def _orders_for_readers(self, file: Candidate, inode: m.Inode, layout: FileLayout) -> Iterator[list[Compact]]:
+        """Of a file that is being written only the dense windows are rewritten; its writer merges inline extents."""
+        with self._store.read() as txn:
+            is_resting, may_pack = file.was_resting and not self._is_limited(txn), _may_pack(txn)
+        is_crowded = inode.extents >= CROWDED_EXTENTS and file.traffic.written_bytes > 0
+        windows = (layout.ragged_windows() if is_resting or is_crowded else layout.dense_windows())[::-1]
+        while windows and (is_crowded or not is_resting or file.rests(self._now_ms())):
+            if self._state.pressure.is_on(self._now_ms()) or self._state.nearly_full:
+                file.was_resting = False  # it stays due
+                return
+            with self._store.read() as txn:
+                if is_resting and self._is_limited(txn):
+                    return
+                orders, rest = self._planner(txn, inode, layout).ordering(windows.pop(), with_inline=is_resting)
+            size_bytes = sum(one.size_bytes for one in orders)
+            if not (is_crowded or file.traffic.may_order(size_bytes, layout, is_resting=is_resting)):
+                return
+            windows += [] if rest is None else [rest]
+            yield [msgspec.structs.replace(one, may_pack=may_pack) for one in orders]
+
+    def _wasteful(self, index: MapIndex, layout: FileLayout, need: Need) -> list[ChunkPart]:
+        """The last resort exceeds the bound on traffic, so it is only for the pools in which a write would fail."""
+        now_ms, until_ms = self._now_ms(), self._state.pressure.last_resort_pools
+
+        def is_wanted(part: ChunkPart) -> bool:
+            group = index.groups.get(chunk_pg(part.chunk))
+            return part.fill * Need.SHORT.ratio < 1 or (group is not None and now_ms < until_ms.get(group.pool, 0))
+
+        return list(filter(is_wanted, layout.wasteful(need)))
+
+    def _planner(self, txn: ReadTxn, inode: m.Inode, layout: FileLayout) -> Planner:
+        return Planner(txn, self._state.map_index(txn), self._state.history(), inode, layout)
+
+    async def _carry_out(self, file: Candidate, order: Compact, *, yields: bool) -> int:
         """Returns how many bytes were rewritten. Raises ShoalError."""
         pressure, began_s = self._state.pressure, trio.current_time()
         pressure.compacting[order.pool] += (is_promising := not file.failures)
@@ -199,7 +235,7 @@ class Compaction:
             pressure.compacting[order.pool] -= is_promising
             self._changed.add(file.ino)
         pressure.compacted_bytes += moved_bytes
-        await self._pause(YIELD_FACTOR * (trio.current_time() - began_s))
+        await self._pause(yields * YIELD_FACTOR * (trio.current_time() - began_s))
         return moved_bytes
 
     async def _send(self, file: Candidate, order: Compact) -> int:

@@ -19,8 +19,9 @@ from shoalfs.mds.messages import Extent
 
 WINDOW_BYTES: Final = CHUNK_BYTES_DEFAULT  # breaks are counted for each stretch of this size
 GAIN_BYTES_MIN: Final = 64 * KIB  # less is not worth an order
+PIECE_BYTES: Final = 512 * KIB  # extents of this mean length are read nearly as fast as whole chunks
+DENSE_EXTENTS: Final = 128  # a window with so many is rewritten even while the file is being written
 
-_PIECE_BYTES: Final = 512 * KIB  # extents of this mean length are read nearly as fast as whole chunks
 _FILE_BREAKS: Final = 8  # so many more are allowed in a file
 _WINDOW_BREAKS: Final = 2  # and in a window: rewriting leaves these
 _ROW_BYTES: Final = 32  # counts as live for each extent, or a chunk of tiny ones would never be full enough
@@ -65,10 +66,12 @@ class FileLayout:
 
     def __init__(self, chunk_bytes: int) -> None:
         self._chunk_bytes = chunk_bytes
-        self._piece_bytes = min(_PIECE_BYTES, chunk_bytes // 4)
+        self._piece_bytes = min(PIECE_BYTES, chunk_bytes // 4)
         self.parts: dict[ChunkId, ChunkPart] = {}
         self._partial: dict[ChunkId, ChunkPart] = {}  # those that may be wasteful
         self.live_bytes = self._taken_bytes = 0
+        self.stored_bytes = 0  # of its chunks and inline extents, without headers and padding
+        self._extents = Counter[int]()  # by window, without inline ones
         self._excess = Counter[int]()  # by window: its breaks, each as the bytes of a piece, less its bytes
         self._ragged: dict[int, None] = {}  # those that had too many at some point
         self._breaks, self._end_bytes = 0, -1
@@ -77,17 +80,20 @@ class FileLayout:
         """In the order of their offsets."""
         is_break, window = extent.offset_bytes == self._end_bytes, extent.offset_bytes // WINDOW_BYTES
         self._breaks += is_break
-        self._excess[window] += is_break * self._piece_bytes - extent.length_bytes
+        self._excess[window] += is_break * self._piece_bytes - min(extent.length_bytes, WINDOW_BYTES)
         if self._has_many_breaks(window):
             self._ragged[window] = None
         self._end_bytes = extent.end_bytes
         self.live_bytes += extent.length_bytes
         if extent.is_inline:
+            self.stored_bytes += extent.length_bytes
             return
+        self._extents[window] += 1
         if (part := self.parts.get(extent.chunk)) is None:
             part = ChunkPart(extent.chunk, taken_bytes(extent.chunk_bytes), extent.offset_bytes)
             self.parts[extent.chunk] = part
             self._taken_bytes += part.taken_bytes
+            self.stored_bytes += extent.chunk_bytes
             if 16 * extent.length_bytes < 15 * part.taken_bytes:
                 self._partial[extent.chunk] = part
         part.end_bytes = self._end_bytes
@@ -110,6 +116,9 @@ class FileLayout:
     def ragged_windows(self) -> list[int]:
         """The offsets of those that have too many breaks."""
         return [window * WINDOW_BYTES for window in filter(self._has_many_breaks, self._ragged)]
+
+    def dense_windows(self) -> list[int]:
+        return [start for start in self.ragged_windows() if self._extents[start // WINDOW_BYTES] >= DENSE_EXTENTS]
 
     def wasteful(self, need: Need) -> list[ChunkPart]:
         """The chunks to empty, the emptiest first. Without need, none while the file as a whole is small enough."""

@@ -112,6 +112,7 @@ class Reclaim:
             since_ms = now_ms
         self._stuck_ms[pool.id] = since_ms, now_ms
         state.pressure.last_resort_until_ms = now_ms + _LAST_RESORT_MS
+        state.pressure.last_resort_pools.update(dict.fromkeys(sharing, now_ms + _LAST_RESORT_MS))
         return self._end_silent(txn, request.session, sharing, is_due=now_ms - since_ms >= _LAST_RESORT_MS)
 
     def has_garbage(self, txn: ReadTxn, pool: m.Pool) -> bool:

@@ -2,7 +2,8 @@
 
     python -m tests.long_runs full_pool [--times 20] [--seed 1] [--erasure] [--target-mib 128] [--chunk-kib 4096]
 
-Needs root. No call may fail, every byte must be right, and fsck must be clean.
+Needs root. No call may fail, every byte must be right, fsck must be clean, and compaction may copy at most three
+times what was written.
 """
 
 import argparse
@@ -28,11 +29,12 @@ def main() -> None:
         churn = Churn(cluster, arguments.seed, *(("--erasure", "2+1") if arguments.erasure else ("--replicas", "2")))
         for number in range(arguments.times):
             churn.one_round(fault := FAULTS[number % len(FAULTS)])
-            compacted = cluster.counters()["compacted_bytes"] >> 20
-            what = f"round {number + 1}, killed: {fault or 'none'}; this leader has compacted {compacted} MiB"
+            compacted = churn.compacted_bytes() >> 20
+            what = f"round {number + 1}, killed: {fault or 'none'}; compacted so far: {compacted} MiB"
             print(f"{time.monotonic() - began:.0f} s: {what}", flush=True)
         churn.check()
         written = churn.writers[0].written + churn.writers[1].written
+        assert churn.compacted_bytes() <= 3 * written.total(), "compaction has copied too much"
         kinds = ", ".join(f"{kind} {size_bytes >> 20}" for kind, size_bytes in sorted(written.items()))
         print(f"ok: {written.total() >> 20} MiB ({kinds}) into a pool of {churn.pool_bytes >> 20} MiB")
 

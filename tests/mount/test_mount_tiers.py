@@ -12,6 +12,7 @@ from harness.daemons.parts import one_line
 from harness.frozen import freeze
 from harness.waits import sync
 from harness.workloads.workload import stored_bytes
+from shoalfs.base.limits import CHUNK_BYTES_MAX, MIB
 
 DAY_S = 86_400
 BYTES = os.urandom(300_000)
@@ -67,6 +68,23 @@ def test_a_file_moves_and_comes_back(cluster, mnt, cold):
     assert "moved 0 B" in cluster.run("tier", "move", mnt, cold, "-r")
     cluster.run("tier", "move", mnt / "f", "default")
     assert places(cluster, mnt / "f") == {"default": len(BYTES)}
+
+
+def test_chunk_of_the_largest_size_moves_and_is_compacted_in_its_new_pool(cluster, mnt, cold):
+    os.setxattr(mnt, "trusted.shoal.chunk_bytes", b"%d" % CHUNK_BYTES_MAX)
+    (path := mnt / "f").write_bytes(content := os.urandom(CHUNK_BYTES_MAX))
+    sync(path)
+    cluster.run("tier", "move", path, cold)
+
+    def extents():
+        return json.loads(cluster.run("info", path, "-o", "json"))["extents"]
+
+    moved = extents()[0]["chunk"]
+    os.truncate(path, 12 * MIB)
+    wait_until(lambda: extents()[0]["chunk"] != moved, "the rest of the chunk is copied", 60)
+    assert places(cluster, path) == {cold: 12 * MIB}
+    is_right = stored_bytes(path) == content[: 12 * MIB]
+    assert is_right
 
 
 def test_frozen_version_moves_and_stays_sealed(cluster, mnt, cold):

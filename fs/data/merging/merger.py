@@ -1,23 +1,22 @@
-"""Merger: decides which writes to one file become inline extents, and merges these and other small ones into chunks.
+"""Merger: decides which writes to one file become inline extents, and stores these as chunks later.
 
-Order of a merge: the extents are read and verified; their bytes are stored as one chunk, durably; MERGE_EXTENTS
-replaces the extents with it, if they are still current. After a crash before the last step the new chunk is garbage,
-after it the old ones are. No lock is held: programs go on writing.
+It rewrites no chunk: the leader decides that (`mds/space/compaction.py`).
+
+Order of a merge: the bytes of the extents are stored as one chunk, durably; MERGE_EXTENTS
+replaces the extents with it, if they are still current. After a crash before the last step the new chunk is garbage.
+No lock is held: programs go on writing.
 """
 
 from collections.abc import Callable, Sequence
-from functools import partial
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.limits import INLINE_BYTES_MAX, MERGED_BYTES_MAX
-from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata
-from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
 from shoalfs.fs.data.extent_map import Span
-from shoalfs.fs.data.merging import compaction_policy, tail
+from shoalfs.fs.data.merging import tail
 from shoalfs.fs.data.pending_writes import Unit
 from shoalfs.mds.messages import Committed, Extent, MergeExtents, Op
 
@@ -29,7 +28,6 @@ class Merger:
         self,
         metadata: Metadata,
         writer: ChunkWriter,
-        reader: ChunkReader,
         contents: CommittedState,
         fetcher: ExtentFetcher,
         watch_tail: Callable[[], bool],
@@ -37,11 +35,9 @@ class Merger:
         self.tail = tail.Tail()
         self._metadata = metadata
         self._writer = writer
-        self._reader = reader
         self._contents = contents
         self._fetcher = fetcher
         self._watch_tail = watch_tail
-        self._pieces = 0  # extents of the file after the last commit
         self._ragged: tuple[int, int] | None = None
 
     def as_inline(self, units: Sequence[Unit], *, append: bool) -> Extent | None:
@@ -62,23 +58,16 @@ class Merger:
             return None
         return tail.inline_extent(part.offset_bytes, part.data) if self._watch_tail() and self.tail.has_room else None
 
-    def linked(self, extents: Sequence[Extent], *, append: bool) -> None:
-        """A commit of this client has linked these extents. Appenders all write to the same place, so each counts only
-        what it has added: one of them merges, however many they are."""
-        inode, last = self._contents.inode, extents[-1]
-        before, self._pieces = inode.extents - len(extents) if append else self._pieces, inode.extents
+    def linked(self, last: Extent) -> None:
+        """A commit of this client has ended with this extent."""
         if last.is_inline:
             self.tail.add(last)
             self._watch_tail()
-            is_due = tail.is_due(inode, last)
-        else:
-            is_due = before // compaction_policy.PIECES_MIN != inode.extents // compaction_policy.PIECES_MIN
-        if is_due:
-            start = min(extents[0].offset_bytes, last.offset_bytes)  # they are in the order of writing
-            self._ragged = max(0, start - MERGED_BYTES_MAX), last.end_bytes + MERGED_BYTES_MAX
+            if tail.is_due(self._contents.inode, last):
+                self._ragged = max(0, last.offset_bytes - MERGED_BYTES_MAX), last.end_bytes + MERGED_BYTES_MAX
 
     def ragged(self) -> tuple[int, int] | None:
-        """The range to check for small extents, if commits since the last call have made many more."""
+        """The range to check for inline extents, if commits since the last call have made many more."""
         around, self._ragged = self._ragged, None
         return around
 
@@ -88,18 +77,7 @@ class Merger:
         for run in tail.runs(await self._spans(start, end)):
             count += await self._replace(run, [memoryview(b"".join(piece.data for piece in run))])
         self.tail.remove(own)
-        if pieces := compaction_policy.choose(await self._spans(start, end)):
-            count += await self._replace(pieces, await self._read(pieces))
         return count
-
-    async def _read(self, pieces: Sequence[Extent]) -> list[memoryview]:
-        """Those that are whole chunks share requests."""
-        reader = self._reader
-        whole = [one for one in pieces if one.length_bytes == one.chunk_bytes and not one.is_inline]
-        await reader.fetch_many(whole, lambda chunk, data: None)
-        found = [(one, reader.cached(one, one.offset_bytes, one.end_bytes)) for one in pieces]
-        rest = iter(await all_of([partial(reader.read, one) for one, view in found if view is None]))
-        return [part for _, view in found for part in (next(rest) if view is None else [view])]
 
     async def _spans(self, start: int, end: int) -> Sequence[Span]:
         found = await self._fetcher.committed(start, min(end, self._contents.inode.size_bytes))

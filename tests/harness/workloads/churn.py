@@ -88,6 +88,7 @@ class Churn:
     def __init__(self, cluster: Cluster, seed: int, *redundancy: str) -> None:
         self._cluster, self._chance = cluster, Random(seed)
         self.faults = Counter[str]()
+        self._compacted_bytes = 0  # by leaders that were killed
         cluster.run("pool", "create", "churn", *redundancy, "--state", cluster.state)
         cluster.run("trash", "retention", "1d", "--state", cluster.state)
         (top := cluster.point / "churn").mkdir()
@@ -97,6 +98,9 @@ class Churn:
         file_bytes = self.pool_bytes * 70 // 100 // (2 * FILES)
         self.writers = [Writer("a", top, file_bytes, seed), Writer("b", cluster.mount("b") / "churn", file_bytes, seed)]
 
+    def compacted_bytes(self) -> int:
+        return self._compacted_bytes + self._cluster.counters()["compacted_bytes"]
+
     def one_round(self, fault: str = "") -> None:
         """Write the pool's size once, and read each file through the other mount."""
         if fault == "mount":
@@ -105,6 +109,7 @@ class Churn:
             running = [threads.submit(writer.run, self.pool_bytes // 2) for writer in self.writers]
             if fault == "leader":
                 time.sleep(2 * self._chance.random())
+                self._compacted_bytes = self.compacted_bytes()
                 self._cluster.kill(f"mds-{self._cluster.status()['leader']}")
                 self._cluster.up()
             for one in running:

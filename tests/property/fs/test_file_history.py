@@ -28,10 +28,10 @@ from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, SessionId, TargetId
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.data.merging import compaction_policy
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.cluster.map_store import load_map
+from shoalfs.mds.messages.space import Compact
 from shoalfs.mds.model.store_format import Layout, format_store
 from shoalfs.mds.ops.data import merge_extents
 from shoalfs.mds.ops.log_entry import encode_entry
@@ -419,6 +419,13 @@ class History:
         with suppress(ShoalError):
             self.merged += await self.file.merge(at // 2, at + length)
 
+    async def compact(self, at: int, length: int) -> None:
+        """As on the leader's order, whose notice reaches no client. An odd ``at``: as before an upgrade is finished."""
+        chunks = tuple(extent.chunk for extent in self.cluster.extents(self.ino)[0].extents)
+        order = Compact(self.ino, PoolId(1), at // 2, at + length, chunks, may_pack=at % 2 == 0)
+        with suppress(ShoalError):
+            await self.a.mover().compact(order, trio.Lock())
+
     async def seek(self, at: int, length: int) -> None:
         """A hole is zeros, and what lies before the data that is found is a hole."""
         if self.behind:
@@ -562,7 +569,7 @@ class History:
 
 
 MINE = ["write"] * 5 + ["flush"] * 2 + ["stream", "append", "truncate", "read", "read", "reopen", "crash"]
-MINE += ["punch", "zero", "extend", "clone", "seek", "merge"]
+MINE += ["punch", "zero", "extend", "clone", "seek", "merge", "compact"]
 OTHERS = [
     "b_write",
     "b_read",
@@ -596,14 +603,12 @@ small = st.tuples(st.sampled_from(MINE + OTHERS), st.integers(0, INLINE), st.int
 
 
 def run(steps: list[tuple[str, int, int]], pool: m.Pool = REPLICAS, voters: int = 0) -> History:
-    """Two pieces of a file are enough to be merged."""
     history = History(Cluster(pool, voters))
 
     async def main() -> None:
         await history.run(steps)
 
-    with mock.patch.object(compaction_policy, "PIECES_MIN", 2):
-        trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     return history
 
 
@@ -666,35 +671,36 @@ async def test_commit_with_lost_answer_and_collected_chunk_is_repeated() -> None
 
 
 IN_PIECES = [step for at in range(0, 24_000, 4_000) for step in (("write", at, 4_000), ("flush", 0, 1))]
-WRITTEN_SINCE = [*IN_PIECES, ("b_read", 0, 1), ("write", 5_000, 50), ("flush", 0, 1), ("b_merge", 0, 24_000)]
+WITH_TAIL = [*IN_A_CHUNK, ("log", 0, 100), ("log", 0, 100)]
+WRITTEN_SINCE = [*WITH_TAIL, ("b_read", 0, 1), ("write", INLINE + 9, 50), ("flush", 0, 1), ("b_merge", 0, 2 * INLINE)]
 
 
 @pytest.mark.parametrize("pool", [REPLICAS, FRAGMENTS])
-def test_pieces_become_one_and_the_old_ones_garbage(pool) -> None:
-    history = run([*IN_PIECES, ("merge", 0, 24_000), ("collect", 0, 0), ("read", 0, 24_000), ("reopen", 0, 0)], pool)
-    assert history.merged == 6
+@pytest.mark.parametrize("at", [0, 1], ids=["packed", "adjacent"])
+def test_pieces_become_one_and_the_old_ones_garbage(pool, at) -> None:
+    history = run([*IN_PIECES, ("compact", at, 24_000), ("collect", 0, 0), ("read", 0, 24_000), ("reopen", 0, 0)], pool)
     assert len(history.linked()) == 1
 
 
 def test_later_writes_stay_and_a_stale_client_is_noticed() -> None:
-    assert run(WRITTEN_SINCE).merged == 0
+    assert run(WRITTEN_SINCE, voters=3).merged == 0
     with mock.patch.object(merge_extents, "_places", return_value=[]), pytest.raises(AssertionError):
-        run(WRITTEN_SINCE)
+        run(WRITTEN_SINCE, voters=3)
 
 
 def test_merge_of_unsynced_bytes_is_refused_and_would_be_noticed() -> None:
     """Unsynced bytes may be merged, and synced ones with them."""
-    steps = [*IN_PIECES, ("merge", 0, 24_000), ("flush", 0, 1)]
+    steps = [*WITH_TAIL, ("merge", 0, 2 * INLINE), ("flush", 0, 1)]
     real = ChunkWriter.store
 
     async def lazily(self: Any, *arguments: Any, durable: bool) -> Any:
         return await real(self, *arguments, durable=False)
 
     with mock.patch.object(ChunkWriter, "store", lazily):
-        assert run(steps).merged == 0
+        assert run(steps, voters=3).merged == 0
         ignored = mock.patch.object(merge_extents, "check_replacement")
         with ignored, pytest.raises(AssertionError):
-            run(steps)
+            run(steps, voters=3)
 
 
 def test_a_clone_of_nothing_does_not_tell_of_what_others_changed() -> None:

@@ -5,7 +5,7 @@ import msgspec
 import pytest
 
 from shoalfs.fs.data.committer import Committer
-from shoalfs.fs.data.merging import compaction_policy, compactor, tail
+from shoalfs.fs.data.merging import merge_queue, tail
 from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.membership import Member
@@ -43,8 +43,7 @@ class TailWorld(FileWorld):
 @pytest.fixture(autouse=True)
 def short_tails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tail, "TAIL_BYTES", 64)
-    monkeypatch.setattr(compactor, "TAIL_S", 1.0)
-    monkeypatch.setattr(compaction_policy, "PIECES_MIN", 4)
+    monkeypatch.setattr(merge_queue, "TAIL_S", 1.0)
 
 
 def simulate(seed: int, seconds: float) -> TailWorld:
@@ -67,7 +66,7 @@ def test_a_log_with_a_tail_is_a_log_whatever_breaks(seed: int):
 
 def a_merge_joins_the_pieces_backwards(patch: pytest.MonkeyPatch) -> None:
     def backwards(self, pieces, payload, real=Merger._replace):
-        return real(self, pieces, [memoryview(piece.data) for piece in pieces[::-1]] if pieces[0].data else payload)
+        return real(self, pieces, [memoryview(piece.data) for piece in pieces[::-1]])
 
     patch.setattr(Merger, "_replace", backwards)
 

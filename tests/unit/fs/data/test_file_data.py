@@ -8,7 +8,7 @@ import trio.lowlevel
 import trio.testing
 
 from shoalfs.base.errors import LayoutConflict, PosixError
-from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, MIB
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.data.committer import COMMIT_ATTEMPTS_MAX
 from shoalfs.mds.messages import Op, SetAttr, Storage
 from unit.fs.world import CHUNK, INLINE, KIB, WHO, World, new_file, noise
@@ -310,42 +310,6 @@ async def test_an_older_answer_does_not_undo_a_newer_one() -> None:
     file.refresh(old, b"")
     assert file.inode.size_bytes == 3
     assert bytes(await file.read(0, 3)) == b"new"
-
-
-async def test_commit_of_chunks_in_falling_order_is_checked_for_merges(nursery, caplog, autojump_clock) -> None:
-    world = World()
-    mount = world.mount()
-    nursery.start_soon(mount.run)
-    file = await new_file(world, mount, chunk_bytes=4 * MIB)
-    await file.write(8 * MIB, bytes(4 * MIB))
-    await file.flush(durable=False)
-    await file.write(12 * MIB, bytes(4 * MIB))  # a full window is taken before the rest
-    for at in range(17):
-        await file.write(at * MIB // 2, b"x")
-    await file.flush(durable=False)
-    await trio.sleep(1)
-    assert not caplog.records
-    assert "merges" in mount.counters
-
-
-async def test_one_of_many_appenders_merges(nursery, autojump_clock) -> None:
-    world = World()
-    mounts = [world.mount() for _ in range(8)]
-    first = await new_file(world, mounts[0])
-    await first.append(noise(CHUNK))
-    files, asked = [await world.opened(mount, first.ino) for mount in mounts], []
-
-    async def merge(start, end):
-        asked.append(start)
-        return 0
-
-    for mount, file in zip(mounts, files, strict=True):
-        file.merger.merge = merge
-        nursery.start_soon(mount.run)
-    for file in files * 3:
-        await file.append(noise(CHUNK // 2))
-    await trio.sleep(1)
-    assert len(asked) == 1
 
 
 async def test_read_of_a_file_that_changes_during_every_fetch_succeeds() -> None:

@@ -14,7 +14,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.extent_map import ExtentMap, Hole
 from shoalfs.fs.data.extent_mover import Control
-from shoalfs.fs.data.merging import compactor, tail
+from shoalfs.fs.data.merging import merge_queue, tail
 from shoalfs.mds import messages as m
 from unit.fs.world import noise
 
@@ -90,7 +90,7 @@ async def make_log(client, name=b"log", flags=os.O_RDWR | os.O_APPEND):
 
 @pytest.fixture(autouse=True)
 def tails_stay(monkeypatch):
-    monkeypatch.setattr(compactor, "TAIL_S", 3_600)
+    monkeypatch.setattr(merge_queue, "TAIL_S", 3_600)
     monkeypatch.setattr("shoalfs.mds.space.candidates.REST_MS", 3_600_000)
 
 
@@ -186,7 +186,7 @@ async def test_a_tail_is_merged_when_it_has_grown(tmp_path, monkeypatch):
 
 
 async def test_a_tail_is_merged_after_a_while_also_of_a_closed_file(tmp_path, monkeypatch):
-    monkeypatch.setattr(compactor, "TAIL_S", 0.05)
+    monkeypatch.setattr(merge_queue, "TAIL_S", 0.05)
     async with logging(tmp_path) as (_, log):
         await log.add(LINES[0])
         await log.client.close(log.number)
@@ -209,7 +209,7 @@ async def test_a_tail_that_cannot_be_merged_ends_and_the_writer_gets_the_error(t
 
 
 async def test_only_so_many_files_have_a_tail(tmp_path, monkeypatch):
-    monkeypatch.setattr(compactor, "TAILS_MAX", 1)
+    monkeypatch.setattr(merge_queue, "TAILS_MAX", 1)
     async with logging(tmp_path) as (_, log):
         second = await make_log(log.client, b"second")
         await log.add(LINES[0])

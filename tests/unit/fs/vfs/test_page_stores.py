@@ -19,6 +19,7 @@ from shoalfs.fs.vfs.page_records import PageRecords
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.mds.messages.space import Compact
 from unit.fs.meta.test_metadata_cache import leased
 
 PAGE = 4096
@@ -213,11 +214,12 @@ async def test_copies_beyond_the_bound_end_with_a_drop_of_the_pages(pair, monkey
 
 async def test_references_follow_extents_that_are_merged_elsewhere(pair, monkeypatch):
     one, two = await opened(pair)
-    monkeypatch.setattr(two.file.merger, "ragged", lambda: None)
+    monkeypatch.setattr("shoalfs.mds.space.candidates.REST_MS", 3_600_000)
     for start in range(0, SIZE, 2048):
         await two.pwrite(start, OLD[start : start + 2048])
     pages = await one.fault()
-    assert await two.file.merge(0, SIZE)
+    chunks = tuple(extent.chunk for extent in await two.file.committed.extents(0, SIZE))
+    assert await two.client.data_path.mover().compact(Compact(two.file.ino, 1, 0, SIZE, chunks), trio.Lock()) == SIZE
     async with upkeep(one, monkeypatch):
         await until(lambda: len(one.given.contents(0, SIZE)) == 1)
     await check_columns(one, two, pages)

@@ -2,6 +2,7 @@
 
 import os
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -14,11 +15,15 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.redundancy.space_pressure import Pressure
 from shoalfs.mds.redundancy.target_table import TargetTable
 from shoalfs.mds.space import candidates
 from shoalfs.mds.space.census import Census, find_candidates
+from shoalfs.mds.space.compaction import Compaction
 from shoalfs.mds.space.compaction_plan import Planner
 from shoalfs.mds.space.file_layout import FileLayout, Need, taken_bytes
+from shoalfs.mds.space.traffic import Traffic
+from unit.fs.data.test_tail import make_log
 from unit.mds.ops.data.test_merge_extents import in_pieces, inode_of, pieces_of
 
 
@@ -42,11 +47,15 @@ def punched(md, live_bytes=MIB, name=b"f"):
     return ino
 
 
-def orders(md, ino, need=Need.NONE):
+def layout_of(md, ino):
     layout = FileLayout(4 * MIB)
     for extent in pieces_of(md, ino):
         layout.add(extent)
-    index, inode = MapIndex(md.map()), inode_of(md, ino)
+    return layout
+
+
+def orders(md, ino, need=Need.NONE):
+    index, inode, layout = MapIndex(md.map()), inode_of(md, ino), layout_of(md, ino)
     with md.store.read() as txn:
         planner = Planner(txn, index, md.machine.history, inode, layout)
         return planner.ordering(0)[0] if layout.is_ragged else planner.emptying(layout.wasteful(need))
@@ -76,6 +85,47 @@ def test_chunks_from_after_a_snapshot_are_compacted(md):
     snapshot(md)
     md.commit(ino, new := md.extent(md.chunk(), 0, 4 * MIB).part(0, KIB))
     assert [order.chunks for order in orders(md, ino)] == [(new.chunk,)]
+
+
+def test_last_resort_is_only_for_the_pool_that_is_full(md):
+    layout, state = layout_of(md, punched(md, 4 * MIB * 9 // 10)), SimpleNamespace(pressure=Pressure())
+    for pool, count in ((2, 0), (1, 4)):
+        state.pressure.last_resort_pools[pool] = 1
+        assert (
+            len(Compaction(md.store, state, lambda: 0, None)._wasteful(MapIndex(md.map()), layout, Need.LAST)) == count
+        )
+
+
+def test_updates_at_the_head_of_a_large_chunk_do_not_copy_its_rest(md):
+    md.write(ino := md.create(b"f").ino, 0, 64 * MIB)
+    for at in range(100):
+        md.write(ino, at * 8 * KIB, 4 * KIB)
+    assert [(order.end_bytes, order.size_bytes) for order in orders(md, ino)] == [(796 * KIB, 796 * KIB)]
+
+
+def test_new_lines_of_a_log_do_not_copy_the_old_ones(md):
+    md.write(ino := md.create(b"log").ino, 0, MIB)
+    for at in range(20):
+        md.write(ino, MIB + at * 50, 50)
+    assert [(order.start_bytes, order.size_bytes) for order in orders(md, ino)] == [(MIB, 1_000)]
+
+
+@pytest.mark.parametrize(("written", "waste", "busy", "resting"), [(0, 0, 0, 10), (0, 9, 0, 10), (5, 1, 12, 22)])
+def test_readers_get_the_traffic_that_waste_does_not_need(written, waste, busy, resting):
+    traffic, layout = Traffic(written), SimpleNamespace(live_bytes=10, stored_bytes=10 + waste)
+    for is_resting, expected in ((False, busy), (True, resting)):
+        for _ in range(100):
+            traffic.copied(traffic.may_order(1, layout, is_resting=is_resting), is_for_readers=True)
+        assert traffic.copied_bytes == expected
+
+
+def test_growth_counts_as_written_unless_it_was_counted_or_copied():
+    traffic = Traffic()
+    traffic.looked(SimpleNamespace(stored_bytes=100))
+    traffic.written_bytes += 5
+    traffic.copied(20, is_for_readers=True)
+    traffic.looked(SimpleNamespace(stored_bytes=128))
+    assert traffic.written_bytes == 8
 
 
 def packing(md, ino):
@@ -199,3 +249,21 @@ async def test_file_is_compacted_after_its_writer_and_its_leader_are_gone(tmp_pa
                     await trio.sleep(0.1)
             assert replace(file.committed_inode, version=before.version, extents=before.extents) == before
             assert await reader.read_file(b"table") == content
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("when", ["deletion is suspended", "the upgrade is not finished"])
+async def test_log_that_never_rests_is_compacted_even_while(tmp_path, monkeypatch, when):
+    monkeypatch.setattr(candidates, "REST_MS", 1 << 40)
+    if "upgrade" in when:
+        monkeypatch.setattr("shoalfs.mds.model.store_format.NEWEST_VERSION", 13)
+    else:
+        monkeypatch.setattr("shoalfs.mds.redundancy.deletion_guard.is_held", lambda txn: True)
+    async with world(tmp_path, is_ordered=False) as cluster, cluster.client() as writer:
+        log = await make_log(writer)
+        for number in range(260):
+            await log.add(b"line %d\n" % number)
+        with trio.fail_after(60):
+            while (await writer.session.read(m.GET_EXTENTS, m.GetExtents(log.ino, 0, 1))).body.inode.extents > 10:
+                await trio.sleep(0.1)
+        assert await writer.read_file(b"log") == log.content

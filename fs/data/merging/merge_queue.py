@@ -1,7 +1,7 @@
-"""Compactor: merges small extents of files in the background, one file at a time.
+"""MergeQueue: merges the inline extents of files in the background, one file at a time.
 
-Nothing waits for it or depends on it. A file is looked at when it has many more extents, and TAIL_S after it got an
-inline one.
+Nothing waits for it or depends on it. A file is looked at when its tail has grown, and TAIL_S after it got an
+inline extent.
 
 A program that keeps writing to the same range is always faster than a merge. So a merge that failed for that reason is
 tried again a few times, after pauses that double.
@@ -21,7 +21,7 @@ MERGES_QUEUED_MAX: Final = 64
 TAIL_S: Final = 10.0
 TAILS_MAX: Final = 1_024  # files with inline extents; merging them all takes some seconds
 
-log = logging.getLogger("shoal.fs.compactor")
+log = logging.getLogger("shoal.fs.merge_queue")
 
 _AGAIN_S: Final = 1.0
 _TIMES_MAX: Final = 6  # the last attempt is half a minute after the one before
@@ -34,7 +34,7 @@ class _Look(NamedTuple):
     times: int = 0  # attempts that failed
 
 
-class Compactor:
+class MergeQueue:
     """``counters``: merges, pieces_merged, merges_failed, merges_dropped. Bound: MERGES_QUEUED_MAX requests are queued,
     and as many files, each once, wait for another attempt; TAILS_MAX files wait for their time."""
 
@@ -53,7 +53,7 @@ class Compactor:
         return file in self._tails
 
     def ask(self, file: FileData, start: int, end: int) -> None:
-        """Queue a check for small extents in [start, end) of the file, or drop it if the queue is full."""
+        """Queue a check for inline extents in [start, end) of the file, or drop it if the queue is full."""
         if file not in self._resting:
             self._queue(_Look(file, start, end))
 
