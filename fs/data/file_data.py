@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
+from weakref import ref
 
 import msgspec
 
@@ -90,6 +91,11 @@ class Services:
     lost: Callable[["FileData"], None]  # writes that have returned
 
 
+def _watch_tail(services: Services, weak: "ref[FileData]") -> bool:
+    """With a strong reference, a file that is gone would stay in memory until the next full garbage collection."""
+    return (file := weak()) is not None and services.watch_tail(file)
+
+
 class FileData(FileView):
     """Errors: every method that reads or changes bytes raises ShoalError. A commit that fails in the background leaves
     kept bytes (`fs/data/kept_writes.py`) dirty and is tried again; the next flush tries it too, and raises the error.
@@ -107,7 +113,7 @@ class FileData(FileView):
     def __init__(self, services: Services, inode: Inode) -> None:
         contents, backlog = CommittedState(inode, kept=services.inline_kept), Backlog()
         self._fetcher = ExtentFetcher(services.metadata, contents)
-        watch = partial(services.watch_tail, self)
+        watch = partial(_watch_tail, services, ref(self))
         self.merger = Merger(services.metadata, services.writer, contents, self._fetcher, watch)
         refused = RefusedChunks(services.discard)
         committer = Committer(

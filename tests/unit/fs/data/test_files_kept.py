@@ -1,11 +1,14 @@
 """How much a mount remembers of closed files, and that it never forgets an open one (fs/data/file_table.py)."""
 
+import gc
 import os
+import weakref
 
 import pytest
 import trio
 
 from harness.in_process.vfs_world import world
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 
 
@@ -49,3 +52,16 @@ async def test_an_open_file_is_not_forgotten(cluster, monkeypatch, limit):
         await one.close(again)
         await one.write_file(b"d", b"y" * 100)
         await forgotten(one, ino)
+
+
+async def test_removed_file_is_freed_without_the_garbage_collector(cluster, request):
+    """That visits old objects about once an hour."""
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    async with cluster.client() as one:
+        file = weakref.ref(one.data_path.find(await one.write_file(b"file", b"x" * 30_000)))
+        await one.vfs.unlink(ROOT, ROOT_INODE, b"file")
+        await one.write_file(b"next", b"x" * 30_000)  # loops keep the last file in a variable
+        with trio.fail_after(10):
+            while file() is not None:
+                await trio.sleep(0.01)
