@@ -25,7 +25,7 @@ from harness.scale import shards
 from harness.scale.day import Day
 from harness.scale.node import KINDS
 from harness.scale.peers import DISKS_PER_SERVER
-from harness.scale.story import HOLD_S, Size, Stage, Story, tell
+from harness.scale.story import HOLD_S, Size, Stage, Story, run_stages
 
 OPTIONAL = (
     "dump",
@@ -45,17 +45,17 @@ COLLECTOR_THRESHOLDS = 50_000, 5, 1_000
 
 
 def show(stage: Stage) -> None:
-    told = stage.measured
+    measured = stage.measured
 
     def cell(spent_s: float, kind: str) -> str:
-        return f"{100 * spent_s / told['wall_s']:.1f} ({1000 * told['longest_s'].get(kind, 0):.0f})".rjust(12)
+        return f"{100 * spent_s / measured['wall_s']:.1f} ({1000 * measured['longest_s'].get(kind, 0):.0f})".rjust(12)
 
-    kinds = "".join(cell(told["spent_s"].get(kind, 0), kind) for kind in KINDS)
-    head = f"{stage.name:13}{told['wall_s']:6.0f}{stage.terms:6}{told['memory_bytes'] >> 20:6}"
+    kinds = "".join(cell(measured["spent_s"].get(kind, 0), kind) for kind in KINDS)
+    head = f"{stage.name:13}{measured['wall_s']:6.0f}{stage.terms:6}{measured['memory_bytes'] >> 20:6}"
     waits = sorted(stage.waits_s)
     quiet = "".join(f"{1000 * waits[round((len(waits) - 1) * share)]:6.0f}" for share in (0.5, 0.99, 1) if waits)
     print(
-        f"{head}{cell(told['busy_s'], 'turns')}{kinds}{1000 * told['longest_s'].get('stalls', 0):12.0f}{quiet}",
+        f"{head}{cell(measured['busy_s'], 'turns')}{kinds}{1000 * measured['longest_s'].get('stalls', 0):12.0f}{quiet}",
         flush=True,
     )
     if stage.copied_bytes_per_s:
@@ -85,8 +85,8 @@ def sum_up(stages: list[Stage]) -> None:
 
 
 def unasked_percent(stage: Stage) -> float:
-    told = stage.measured
-    return float(100 * (told["busy_s"] - told["spent_s"].get("asked", 0)) / told["wall_s"])
+    measured = stage.measured
+    return float(100 * (measured["busy_s"] - measured["spent_s"].get("asked", 0)) / measured["wall_s"])
 
 
 @contextmanager
@@ -137,13 +137,18 @@ def main() -> None:
         kept = (
             options.directory / f"{kind.__name__.lower()}-{servers}-{files}-{options.nodes}" if options.keep else None
         )
-        told = {"patience_s": options.patience, "skipped": tuple(options.skip), "hold_s": options.hold, "kept": kept}
+        settings = {
+            "patience_s": options.patience,
+            "skipped": tuple(options.skip),
+            "hold_s": options.hold,
+            "kept": kept,
+        }
         if options.day:
-            told |= {"ranks": max(1, options.ranks * percent // 100), "memory_bytes": options.memory << 20}
-            if files <= 2 * told["ranks"]:
+            settings |= {"ranks": max(1, options.ranks * percent // 100), "memory_bytes": options.memory << 20}
+            if files <= 2 * settings["ranks"]:
                 parser.error("the day needs more --chunks than two checkpoints have")
         with directory_of_run(options.directory, is_fixed=options.keep) as directory:
-            sum_up(trio.run(tell, directory, Size(servers, mounts, files, options.nodes, **told), show, kind))
+            sum_up(trio.run(run_stages, directory, Size(servers, mounts, files, options.nodes, **settings), show, kind))
 
 
 if __name__ == "__main__":

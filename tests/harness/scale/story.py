@@ -319,7 +319,7 @@ class Story:
         return {what: count for what, count in found.items() if count}
 
 
-async def tell(directory, size, on_stage=lambda stage: None, kind=Story):
+async def run_stages(directory, size, on_stage=lambda stage: None, kind=Story):
     """Returns all stages. Raises AssertionError, also in a group."""
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
