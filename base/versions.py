@@ -46,6 +46,7 @@ CREATE_SIZES: Final = Feature("create-sizes", 13)
 ENTRY_ROWS: Final = Feature("entry-rows", 14)
 CHAINED_STEPS: Final = Feature("chained-steps", 14)
 NEW_READERS: Final = Feature("new-readers", 14)
+MANY_LOCKS: Final = Feature("many-locks", 14)
 USER_LIMITS: Final = Feature("user-limits", 14)
 REMOVED_BYTES: Final = Feature("removed-bytes", 14)
 PACKED_MERGES: Final = Feature("packed-merges", 14)
@@ -75,6 +76,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     ENTRY_ROWS,
     CHAINED_STEPS,
     NEW_READERS,
+    MANY_LOCKS,
     USER_LIMITS,
     PACKED_MERGES,
     REMOVED_BYTES,

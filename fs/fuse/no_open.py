@@ -7,6 +7,8 @@ whose attributes it may not cache, it requests them; if they are still not lease
 leader as open.
 """
 
+from typing import Final
+
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.fuse.kernel_inodes import KernelInode, KernelInodes
 from shoalfs.fs.meta.changing_files import ChangingFiles
@@ -15,6 +17,9 @@ from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.mds.messages import Inode
+
+# To a new leader. Each kernel may know millions of files, of which few are open, and all clients wait for the reports.
+REPORTED_MAX: Final = 65_536
 
 
 class KnownFiles:
@@ -36,6 +41,7 @@ class KnownFiles:
         self._changing = changing
         self._inodes = inodes
         self._known = inodes.known
+        handles.reported_max = REPORTED_MAX
 
     def _take_over(self, ino: InodeId) -> KernelInode | None:
         """Python answers for the file from now on. Returns what the kernel knows of it."""

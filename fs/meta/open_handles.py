@@ -27,7 +27,6 @@ from shoalfs.fs.meta.mappings import Mappings
 from shoalfs.fs.native.interface import NothingNative, Part, Shown, Tables
 from shoalfs.transport.waiting import Lock
 
-REPORTED_MAX: Final = 65_536  # inodes of nine bytes each; base.limits.CONTROL_BYTES_MAX holds them
 OPENED_NATIVELY: Final = 1 << 63  # the first number of handles that the native extension opens
 
 
@@ -70,6 +69,7 @@ class OpenHandles:
     inode_of: Callable[[int], InodeId] = InodeId
     end_gathering: Callable[[], object] = lambda: None  # see `fs/vfs/write_gathering.py`
     on_watched: Callable[[InodeId], None] = lambda ino: None  # see :meth:`ChangingFiles.watch`
+    reported_max: int | None = None  # see `fs/fuse/no_open.py`
     invalidator: Invalidator = field(init=False)
     _next: int = 1
     _files: dict[int, FileHandle] = field(default_factory=dict)
@@ -131,9 +131,10 @@ class OpenHandles:
         return tuple(self._held)
 
     def reported(self) -> tuple[InodeId, ...]:
-        """The open inodes that are reported to a new leader, in one message: the newest REPORTED_MAX."""
+        """The open inodes that are reported to a new leader. The newest come first, because they are closed soonest,
+        and a release that overtakes its report has no effect."""
         self.invalidator.invalidate(None, (), Part.OPENS)
-        return tuple(islice(reversed(self._held), REPORTED_MAX))
+        return tuple(islice(reversed(self._held), self.reported_max))
 
     def hold(self, ino: InodeId) -> None:
         """Add a handle on the inode, until :meth:`unhold`."""

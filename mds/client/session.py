@@ -48,6 +48,7 @@ from shoalfs.mds.client.lost_locks import LostLocks
 from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.client.readers import Readers
+from shoalfs.mds.client.report_parts import parts_of
 from shoalfs.mds.client.request_batcher import Carried, RequestBatcher, would_wait
 from shoalfs.mds.client.slots import STEPS_SLOTS, Slots
 from shoalfs.mds.client.waiting_places import WaitingPlaces
@@ -518,8 +519,10 @@ class MdsClient:
                 return
             self.ids.learn(reply.grants)
             if reply.want_opens:
-                await self._owner.on_new_leader()
-                report = self._owner.report()
+                if not (renew.is_partial and renew.reported_term == term):
+                    await self._owner.on_new_leader()
+                    parts = parts_of(self._owner.report(), takes_parts=reply.takes_parts)
+                report = next(parts)
                 continue
             report = nothing
             self.ttl_ms, self.takes_steps, self.voters = reply.ttl_ms, reply.takes_steps, reply.voters

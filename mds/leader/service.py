@@ -238,6 +238,7 @@ class MdsService:
             self._now_ms,
             LockedFiles(self._state, lambda ino: _find(self._state.shown(self._txn), ino)),
             self.leads,
+            lambda: reads.cluster_version(self._txn),
         )
         locks.install(service)
         self.jobs.install(service)
@@ -446,7 +447,9 @@ class MdsService:
     def _renew(self, txn: ReadTxn, request: m.Renew) -> m.Renewed:
         opens = request.opens if request.reported_term == self._state.term else None
         reports = opens is not None and not self._state.sessions.has_reported(request.session)
-        want_opens = self._state.sessions.renew(request.session, opens, self._now_ms(), request.read_bytes)
+        want_opens = self._state.sessions.renew(
+            request.session, opens, self._now_ms(), request.read_bytes, is_partial=request.is_partial
+        )
         self._state.sessions.note_troubles(request)
         if reports:
             self._writes.restore(txn, request)
@@ -482,6 +485,7 @@ class MdsService:
             takes_xattrs=has_room,
             takes_data_steps=has_room and not room.has_quotas,
             room=room,
+            takes_parts=True,
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
         )

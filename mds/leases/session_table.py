@@ -177,7 +177,15 @@ class SessionTable:
         """Whether a session other than ``besides`` may hold leases that the present leader does not know of."""
         return len(self.unreported) > (besides in self.unreported)
 
-    def renew(self, session: SessionId, opens: Iterable[InodeId] | None, now_ms: int, read_bytes: int = 0) -> bool:
+    def renew(
+        self,
+        session: SessionId,
+        opens: Iterable[InodeId] | None,
+        now_ms: int,
+        read_bytes: int = 0,
+        *,
+        is_partial: bool = False,
+    ) -> bool:
         """The session was renewed. Returns whether it should report its open inodes. The session must be known."""
         live = self._live[session] = self._live.pop(session)
         if live.read_bytes is not None and now_ms > live.renewed_ms:
@@ -190,8 +198,9 @@ class SessionTable:
         self.silent.discard(session)
         live.renewed_ms, live.heard_ms, live.read_bytes = now_ms, self._heard_ms, read_bytes
         if opens is not None and not live.reported:
-            live.reported = True
-            self.unreported.discard(session)
+            if not is_partial:
+                live.reported = True
+                self.unreported.discard(session)
             for ino in opens:
                 self.hold(session, ino)
         return not live.reported

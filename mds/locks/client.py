@@ -30,6 +30,7 @@ from shoalfs.mds.messages import (
     CANCEL_LOCK,
     GET_LOCK,
     RECLAIM_LOCKS,
+    RECLAIMED_LOCKS_MAX,
     SET_LOCK,
     CancelLock,
     GetLock,
@@ -38,6 +39,7 @@ from shoalfs.mds.messages import (
     LockAnswer,
     LockKind,
     LockOutcome,
+    LocksReclaimed,
     ReclaimLocks,
     SetLock,
 )
@@ -274,7 +276,7 @@ class LockClient:
         self._unpublished |= due
         async with self._publishing:
             for ino in tuple(self._unpublished):
-                for lock in [lock for lock in self._table.locks_of(_ME) if lock.ino == ino]:
+                for lock in list(self._table.locks_on(_ME, ino)):
                     if not await self._publish(lock):
                         self._lose((ino,), "the metadata service has refused it")
                         break
@@ -300,8 +302,7 @@ class LockClient:
                 self._unpublished |= self._local  # this leader gets them, so it has to learn of their ends
                 self._local.clear()
                 self._delegated.clear()
-                locks = tuple(self._table.locks_of(_ME))
-                reply = (await self._client.read(RECLAIM_LOCKS, ReclaimLocks(self._client.session, term, locks))).body
+                reply = await self._reclaim(term)
                 if reply.term != term:
                     term = reply.term
                     continue
@@ -310,6 +311,17 @@ class LockClient:
                     self._lose(reply.lost, "after a change of leader this mount reclaimed it too late")
                 for scope in self._parked:
                     scope.cancel()
+
+    async def _reclaim(self, term: int) -> LocksReclaimed:
+        """In parts. Returns the last reply."""
+        session, rest = self._client.session, tuple(self._table.locks_of(_ME))
+        while True:
+            locks, rest = rest[:RECLAIMED_LOCKS_MAX], rest[RECLAIMED_LOCKS_MAX:]
+            reply = (await self._client.read(RECLAIM_LOCKS, ReclaimLocks(session, term, locks, bool(rest)))).body
+            if not rest or reply.term != term:
+                return reply
+            if not reply.takes_parts:
+                return LocksReclaimed(term, (*reply.lost, *{lock.ino for lock in rest}))
 
     def session_lost(self) -> None:
         """The session has ended, and all locks with it."""
@@ -324,9 +336,5 @@ class LockClient:
             self._on_lost(lost, "its session has ended")
 
     def _lose(self, inos: Iterable[InodeId], reason: str) -> None:
-        gone = set(inos)
-        lost = [lock for lock in self._table.locks_of(_ME) if lock.ino in gone]
-        for lock in lost:
-            self._table.set(_ME, msgspec.structs.replace(lock, kind=LockKind.UNLOCK))
-        if lost:
+        if lost := [lock for ino in inos for lock in self._table.release_file(_ME, ino)]:
             self._on_lost(lost, reason)

@@ -25,6 +25,7 @@ from shoalfs.base.errors import BadMessage, PosixError, SessionGone
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LOCK_PARK_MS, LOCK_WAITS_PER_SESSION_MAX
 from shoalfs.base.method import Nothing
+from shoalfs.base.versions import MANY_LOCKS
 from shoalfs.mds import messages as m
 from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.locks.table import LockTable, Refusal, Wait, restored
@@ -33,7 +34,7 @@ from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal
 
-LOCKS_PER_SESSION_MAX: Final = 16_384  # one message reclaims them all from a new leader; ENOLCK beyond
+LOCKS_PER_SESSION_MAX: Final = 262_144  # 256 processes that lock all their 1,024 open files; ENOLCK beyond
 
 _KINDS = frozenset(m.LockKind)
 _FINAL = frozenset({m.LockOutcome.DONE, m.LockOutcome.CONFLICT, m.LockOutcome.CANCELLED, m.LockOutcome.DEADLOCK})
@@ -108,6 +109,7 @@ class LeaderLocks:
         self._left_free: dict[InodeId, trio.Event] = {}
         self._parked: dict[tuple[SessionId, int], _Parked] = {}
         self.unreclaimed: set[SessionId] = set()  # sessions of the replicated state that have yet to reclaim locks
+        self._lost: dict[SessionId, set[InodeId]] = {}  # of those, in the parts that they have reclaimed so far
         self.term = 0
 
     def lead(self, term: int, sessions: Iterable[SessionId]) -> None:
@@ -118,6 +120,7 @@ class LeaderLocks:
         self._turns = Turns()
         self._parked = {}
         self.unreclaimed = set(sessions)
+        self._lost = {}
         self.term = term
 
     def opened(self, session: SessionId) -> None:
@@ -129,16 +132,27 @@ class LeaderLocks:
         for (sid, _), parked in list(self._parked.items()):
             if sid == session:
                 parked.end(m.LockOutcome.CANCELLED)
+        self._lost.pop(session, None)
         self._table.end(session)
         self._answer_granted()
 
-    def reclaim(self, session: SessionId, locks: Iterable[m.Lock]) -> list[InodeId]:
-        """Grant a session the locks that it reclaims, once. Returns the files where it cannot have them."""
+    def reclaim(self, session: SessionId, locks: Iterable[m.Lock], *, is_partial: bool) -> list[InodeId]:
+        """Grant a session the locks that it reclaims, once. With the last part, returns the files where it cannot have
+        them."""
         if session not in self.unreclaimed:
             return []
-        lost = restored(self._table, session, locks)
+        if self.count(session) > 2 * LOCKS_PER_SESSION_MAX:  # an unlock can split a lock, so the limit is not exact
+            raise BadMessage(f"a session has at most {LOCKS_PER_SESSION_MAX} locks")
+        self._lost.setdefault(session, set()).update(restored(self._table, session, locks))
+        if is_partial:
+            return []
         self.unreclaimed.discard(session)
+        for ino in (lost := sorted(self._lost.pop(session))):
+            self._table.release_file(session, ino)
         return lost
+
+    def count(self, session: SessionId) -> int:
+        return self._table.count(session)
 
     def test(self, session: SessionId, lock: m.Lock) -> m.Lock | None:
         return self._table.conflict(session, lock)
@@ -153,9 +167,6 @@ class LeaderLocks:
         return self._table.in_the_way(session, lock)
 
     def set(self, session: SessionId, lock: m.Lock) -> m.Lock | None:
-        """Raises PosixError(ENOLCK) if the session has too many."""
-        if lock.kind != m.LockKind.UNLOCK and self._table.count(session) >= LOCKS_PER_SESSION_MAX:
-            raise PosixError(errno.ENOLCK)
         conflict = self._table.set(session, lock)
         self._was_taken(lock)
         self._answer_granted()
@@ -191,9 +202,7 @@ class LeaderLocks:
     def wait(self, session: SessionId, lock: m.Lock, number: int) -> _Parked | m.LockOutcome:
         """Grant the lock, or queue the request. Raises PosixError(ENOLCK)."""
         key = (session, number)
-        if self._table.count(session) >= LOCKS_PER_SESSION_MAX or self._table.waits(session) >= (
-            LOCK_WAITS_PER_SESSION_MAX
-        ):
+        if self._table.waits(session) >= LOCK_WAITS_PER_SESSION_MAX:
             raise PosixError(errno.ENOLCK)
         if (before := self._parked.get(key)) is not None:
             self.leave(before)  # the same request again, over another connection
@@ -240,7 +249,9 @@ class LockService:
         now_ms: Callable[[], int],
         files: Files,
         leads: Callable[[], bool],
+        cluster_version: Callable[[], int],
     ) -> None:
+        self._cluster_version = cluster_version
         self._files = files
         self._leads = leads
         self.holdups = Holdups(now_ms)
@@ -302,6 +313,8 @@ class LockService:
                 return early
         if attempt.is_overtaken:
             return self._answer(m.LockOutcome.GRACE)
+        if lock.kind != m.LockKind.UNLOCK and not self._has_room(call, request.session):
+            raise PosixError(errno.ENOLCK)
         if not request.wait or lock.kind == m.LockKind.UNLOCK or not self._locks.is_locked(lock.ino):
             return self._decide(request)
         term = self._locks.term
@@ -339,13 +352,14 @@ class LockService:
     async def _reclaim(self, call: Call, request: m.ReclaimLocks, payload: memoryview) -> m.LocksReclaimed:
         await self._lead()
         self._hear(call, request.session)
-        if len(request.locks) > LOCKS_PER_SESSION_MAX:
-            raise BadMessage(f"a session has at most {LOCKS_PER_SESSION_MAX} locks")
+        if len(request.locks) > m.RECLAIMED_LOCKS_MAX:
+            raise BadMessage(f"at most {m.RECLAIMED_LOCKS_MAX} locks are reclaimed at a time")
         for lock in request.locks:
             _check_lock(lock)
         if request.term != self._locks.term:
             return m.LocksReclaimed(self._locks.term)  # meant for another leader: nothing is reclaimed
-        return m.LocksReclaimed(self._locks.term, tuple(self._locks.reclaim(request.session, request.locks)))
+        lost = self._locks.reclaim(request.session, request.locks, is_partial=request.is_partial)
+        return m.LocksReclaimed(self._locks.term, tuple(lost), takes_parts=True)
 
     async def _check(self, call: Call, session: SessionId, term: int, lock: m.Lock) -> m.LockAnswer | None:
         """The reply to a request that cannot be carried out now; None: it can. Raises SessionGone, NotAllowed,
@@ -369,6 +383,12 @@ class LockService:
             session, unreclaimed or self._locks.in_the_way(session, lock), self._now_ms()
         )
         return self._answer(m.LockOutcome.GRACE) if is_revoking or unreclaimed else None
+
+    def _has_room(self, call: Call, session: SessionId) -> bool:
+        """More locks than fit one message need a client, and a next leader, that can reclaim them in parts."""
+        if (count := self._locks.count(session)) < m.RECLAIMED_LOCKS_MAX:
+            return True
+        return count < LOCKS_PER_SESSION_MAX and MANY_LOCKS.is_in(min(call.peer.version, self._cluster_version()))
 
     def _needs_recall(self, session: SessionId, lock: m.Lock) -> bool:
         writer = self._files.writer(lock.ino)

@@ -10,14 +10,18 @@ The leader has a table for all sessions; each client has one for its own locks, 
 import enum
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
-from operator import attrgetter
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias, TypeVar
+
+from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.messages import Lock, LockKind
 
 Owner: TypeAlias = tuple[SessionId, int]
 _Place: TypeAlias = tuple[InodeId, bool]  # (inode, of flock)
+
+K = TypeVar("K")
+L = TypeVar("L")
 
 
 class Held(NamedTuple):
@@ -44,8 +48,11 @@ class LockTable:
     """After a change, :meth:`granted` returns the requests that no longer wait."""
 
     def __init__(self) -> None:
-        # Sorted by start. Invariant: no empty lists; no two locks of one owner in one list overlap.
-        self._held: dict[_Place, list[Held]] = {}
+        # Each list is sorted, and no two of its locks overlap. Invariant of these three: nothing in them is empty.
+        self._held: dict[_Place, dict[Owner, list[Held]]] = {}
+        # The lists that have a WRITE lock: every process of a job may share a lock, and must not look at all others.
+        self._writing: dict[_Place, dict[Owner, list[Held]]] = {}
+        self._of_session: dict[SessionId, dict[tuple[_Place, Owner], list[Held]]] = {}
         # In the order of their arrival. Invariant: no empty lists.
         self._waits: dict[_Place, list[Wait]] = {}
         self._waits_of: defaultdict[Owner, list[Wait]] = defaultdict(list)
@@ -72,7 +79,7 @@ class LockTable:
         return (ino, True) in self._held or (ino, False) in self._held
 
     def holders(self, ino: InodeId) -> set[SessionId]:
-        return {held.owner[0] for flock in (False, True) for held in self._held.get((ino, flock), ())}
+        return {session for flock in (False, True) for session, _ in self._held.get((ino, flock), ())}
 
     def conflict(self, session: SessionId, lock: Lock) -> Lock | None:
         held = next(self._conflicts((session, lock.owner), lock), None)
@@ -83,27 +90,33 @@ class LockTable:
         return (held.owner[0] for held in self._conflicts((session, lock.owner), lock))
 
     def holds(self, session: SessionId, ino: InodeId, owner: int, *, flock: bool) -> bool:
-        return (session, owner) in map(attrgetter("owner"), self._held.get((ino, flock), ()))
+        return (session, owner) in self._held.get((ino, flock), ())
 
     def owned(self, session: SessionId, ino: InodeId, owner: int, *, flock: bool) -> Iterator[Lock]:
-        for held in self._held.get((ino, flock), ()):
-            if held.owner == (session, owner):
-                yield Lock(ino, flock, owner, held.start_bytes, held.end_bytes, int(held.kind), held.pid)
+        for held in self._own((ino, flock), (session, owner)):
+            yield Lock(ino, flock, owner, held.start_bytes, held.end_bytes, int(held.kind), held.pid)
 
     def locks_of(self, session: SessionId) -> Iterator[Lock]:
-        for (ino, flock), places in self._held.items():
-            for held in places:
-                if held.owner[0] == session:
-                    yield Lock(ino, flock, held.owner[1], held.start_bytes, held.end_bytes, int(held.kind), held.pid)
+        for (ino, flock), (_, owner) in self._of_session.get(session, ()):
+            yield from self.owned(session, ino, owner, flock=flock)
+
+    def locks_on(self, session: SessionId, ino: InodeId) -> Iterator[Lock]:
+        for flock in (False, True):
+            for holder, owner in self._held.get((ino, flock), ()):
+                if holder == session:
+                    yield from self.owned(session, ino, owner, flock=flock)
+
+    def _own(self, place: _Place, owner: Owner) -> list[Held]:
+        return self._held.get(place, {}).get(owner, [])
 
     def _conflicts(self, owner: Owner, lock: Lock) -> Iterator[Held]:
-        for held in self._held.get((lock.ino, lock.flock), ()):
-            if held.start_bytes > lock.end_bytes:
-                return
-            if held.end_bytes < lock.start_bytes or held.owner == owner:
-                continue
-            if LockKind.WRITE in (held.kind, lock.kind):
-                yield held
+        is_write = lock.kind == LockKind.WRITE
+        for other, locks in (self._held if is_write else self._writing).get((lock.ino, lock.flock), {}).items():
+            for held in locks if other != owner else ():
+                if held.start_bytes > lock.end_bytes:
+                    break
+                if held.end_bytes >= lock.start_bytes and (is_write or held.kind == LockKind.WRITE):
+                    yield held
 
     # --- changes -----------------------------------------------------------------------------------------------------
 
@@ -129,7 +142,7 @@ class LockTable:
     def begin_conversion(self, session: SessionId, lock: Lock) -> None:
         """For flock(2): release a lock of the other kind before the new one is requested."""
         owner, place = (session, lock.owner), (lock.ino, lock.flock)
-        if lock.flock and any(held.owner == owner and held.kind != lock.kind for held in self._held.get(place, ())):
+        if lock.flock and any(held.kind != lock.kind for held in self._own(place, owner)):
             self._clear(place, owner, lock.start_bytes, lock.end_bytes)
             self._wake(place)
 
@@ -155,14 +168,19 @@ class LockTable:
         for owner in [owner for owner in self._waits_of if owner[0] == session]:
             for wait in list(self._waits_of[owner]):
                 self.cancel(wait)
-        if not self._count[session]:
-            return
-        for place in list(self._held):
-            kept = [held for held in self._held[place] if held.owner[0] != session]
-            if len(kept) != len(self._held[place]):
-                self._store(place, kept)
-                self._wake(place)
+        ended = list(self._of_session.get(session, ()))
+        for place, owner in ended:
+            self._store(place, owner, [])
+        for place in dict(ended):
+            self._wake(place)
         del self._count[session]
+
+    def release_file(self, session: SessionId, ino: InodeId) -> list[Lock]:
+        """Release all locks of the session on the file, and return them."""
+        locks = list(self.locks_on(session, ino))
+        for lock in locks:
+            self.set(session, replace(lock, kind=LockKind.UNLOCK))
+        return locks
 
     def granted(self) -> list[Wait]:
         """The requests that waited and were granted since the last call."""
@@ -177,36 +195,32 @@ class LockTable:
         self._clear(place, owner, lock.start_bytes, lock.end_bytes)
         start, end = lock.start_bytes, lock.end_bytes
         kept: list[Held] = []
-        for held in self._held.get(place, []):
-            touches = held.start_bytes <= end + 1 and start <= held.end_bytes + 1
-            if held.owner == owner and held.kind == kind and touches:
+        for held in self._own(place, owner):
+            if held.kind == kind and held.start_bytes <= end + 1 and start <= held.end_bytes + 1:
                 start, end = min(start, held.start_bytes), max(end, held.end_bytes)
-                self._count[owner[0]] -= 1
             else:
                 kept.append(held)
         kept.append(Held(start, end, owner, kind, lock.pid))
-        self._count[owner[0]] += 1
-        self._store(place, sorted(kept))
+        self._store(place, owner, sorted(kept))
 
     def _clear(self, place: _Place, owner: Owner, start: int, end: int) -> None:
         """Remove the owner's locks from ``start`` to ``end``, both included; the parts outside stay."""
         kept: list[Held] = []
-        for held in self._held.get(place, []):
-            if held.owner != owner or held.end_bytes < start or held.start_bytes > end:
+        for held in (before := self._own(place, owner)):
+            if held.end_bytes < start or held.start_bytes > end:
                 kept.append(held)
                 continue
-            self._count[owner[0]] -= 1
             for part in ((held.start_bytes, start - 1), (end + 1, held.end_bytes)):
                 if part[0] <= part[1]:
                     kept.append(held._replace(start_bytes=part[0], end_bytes=part[1]))
-                    self._count[owner[0]] += 1
-        self._store(place, sorted(kept))
+        if before:
+            self._store(place, owner, kept)
 
-    def _store(self, place: _Place, held: list[Held]) -> None:
-        if held:
-            self._held[place] = held
-        else:
-            self._held.pop(place, None)
+    def _store(self, place: _Place, owner: Owner, locks: list[Held]) -> None:
+        self._count[owner[0]] += len(locks) - len(self._own(place, owner))
+        _put(self._held, place, owner, locks)
+        _put(self._writing, place, owner, locks if any(held.kind == LockKind.WRITE for held in locks) else [])
+        _put(self._of_session, owner[0], (place, owner), locks)
 
     def _wake(self, place: _Place) -> None:
         """Grant locks to waiting requests that no longer conflict, in the order of their arrival. Starts again after
@@ -246,6 +260,15 @@ class LockTable:
 
     def _owners(self, wait: Wait) -> list[Owner]:
         return [held.owner for held in self._conflicts(wait.owner, wait.lock)]
+
+
+def _put(table: dict[K, dict[L, list[Held]]], outer: K, inner: L, locks: list[Held]) -> None:
+    if locks:
+        table.setdefault(outer, {})[inner] = locks
+    elif outer in table:
+        table[outer].pop(inner, None)
+        if not table[outer]:
+            del table[outer]
 
 
 def _as_lock(session: SessionId, asked: Lock, held: Held) -> Lock:

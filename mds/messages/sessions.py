@@ -73,6 +73,7 @@ class Renew(Message, frozen=True):
     extra_wanted: int = 0  # in addition to its equal share of the reserves; see ``Room.extra``
     extra_held: int = 0  # what it may still be using of earlier ones
     fenced: tuple[str, ...] = ()  # the jobs and users whose changes get EIO after a loss
+    is_partial: bool = False  # further ``opens`` and ``writes`` follow; only after ``Renewed.takes_parts``
 
 
 class Room(Message, frozen=True):
@@ -109,7 +110,10 @@ class Renewed(Message, frozen=True):
     grants: tuple[msgspec.Raw, ...] | None = ()  # each a Grant, for a client that applies them; None: those it named
     takes_data_steps: bool = False  # a step may be a COMMIT_INLINE; not with a full store or any quota
     room: Room = Room()
+    takes_parts: bool = False  # the leader knows ``Renew.is_partial``
 
+
+RECLAIMED_LOCKS_MAX: Final = 16_384  # in one message
 
 LOCK_END: Final = (1 << 63) - 1
 """The last byte of a lock that reaches to the end of the file, however long it becomes: OFFSET_MAX of Linux."""
@@ -172,7 +176,8 @@ class ReclaimLocks(Message, frozen=True):
 
     session: SessionId
     term: int
-    locks: tuple[Lock, ...]
+    locks: tuple[Lock, ...]  # at most RECLAIMED_LOCKS_MAX
+    is_partial: bool = False  # more follow
 
 
 class LocksReclaimed(Message, frozen=True):
@@ -180,6 +185,7 @@ class LocksReclaimed(Message, frozen=True):
 
     term: int
     lost: tuple[InodeId, ...] = ()
+    takes_parts: bool = False  # the leader knows ``ReclaimLocks.is_partial``
 
 
 class LockOutcome(enum.IntEnum):

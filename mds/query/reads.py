@@ -396,6 +396,10 @@ def takes_promises(txn: ReadTxn) -> bool:
     return PROMISES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
+def cluster_version(txn: ReadTxn) -> int:
+    return records.FORMAT.require(txn, keys.FORMAT).cluster_version
+
+
 def takes_tree_steps(txn: ReadTxn) -> bool:
     return TREE_STEPS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 

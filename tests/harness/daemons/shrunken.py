@@ -58,6 +58,7 @@ PYTHON_LIMITS = {
     "fs/pending/native_creates.py": {"_NUMBERS": (2, 6), "_NUMBERS_LEFT": (1,), "_ENTRIES_MAX": (4, 16)},
     "fs/pending/queue_sender.py": {"STEPS_MS": (2, 300)},
     "fs/vfs/write_gathering.py": {"GATHERING_S": (0.005, 0.05)},
+    "mds/client/report_parts.py": {"PART_INODES_MAX": (1, 4)},
     "mds/client/session.py": {"_RANGE": (1, 4)},
     "mds/leases/sharing.py": {"SHARED_MAX": (2, 4), "PAUSE_MS": (100, 500)},
     "mds/messages/operations.py": {"STEPS_TOGETHER_MAX": (2, 8)},

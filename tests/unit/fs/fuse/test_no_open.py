@@ -10,8 +10,8 @@ from harness.in_process.vfs_world import Client, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.fuse.kernel_inodes import KernelInodes
-from shoalfs.fs.fuse.no_open import KnownFiles
-from shoalfs.fs.meta.open_handles import REPORTED_MAX, OpenHandles
+from shoalfs.fs.fuse.no_open import REPORTED_MAX, KnownFiles
+from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.meta.release_queue import _DELAY_S
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -194,10 +194,12 @@ async def test_a_new_leader_is_told(cluster):
         assert await read(two, known, ino) == b"bytes"
 
 
-def test_what_is_told_of_fits_a_message():
+def test_new_leader_learns_of_the_newest_known_files():
     handles = OpenHandles()
     for ino in range(REPORTED_MAX + 10):
         handles.hold(InodeId((1 << 40) + ino))
+    assert len(handles.reported()) == REPORTED_MAX + 10, "all that programs have opened"
+    KnownFiles(None, None, handles, None, None, SimpleNamespace(known={}))
     reported = handles.reported()
     assert len(reported) == REPORTED_MAX
     assert reported[0] == (1 << 40) + REPORTED_MAX + 9, "the newest"

@@ -10,6 +10,7 @@ import trio.testing
 from shoalfs.base.errors import BadMessage, PosixError, SessionGone
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LOCK_PARK_MS, SESSION_TTL_MS
+from shoalfs.base.versions import MANY_LOCKS, NEWEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.locks.client import LockClient
@@ -28,6 +29,7 @@ class Group:
 
     def __init__(self):
         self.term = 0
+        self.version = NEWEST_VERSION
         self.sessions = []
         self.now_ms = 0
         self.inodes = {}
@@ -47,6 +49,7 @@ class Group:
             lambda: self.now_ms,
             SimpleNamespace(find=self.inodes.get, writer=lambda ino: None, uncached=lambda session, ino: None),
             lambda: self.hold_next is None,
+            lambda: self.version,
         )
 
     async def lead(self):
@@ -76,6 +79,7 @@ class Client:
         self.group = group
         self.session = session
         self.lost = []
+        self.version = NEWEST_VERSION
         self.locks = LockClient(self, lambda locks, reason: self.lost.extend(lock.ino for lock in locks))
 
     async def wait_leased(self):
@@ -89,7 +93,7 @@ class Client:
             m.CANCEL_LOCK: service._cancel,
             m.RECLAIM_LOCKS: service._reclaim,
         }[method]
-        answer = Answer(await handler(None, request, b""))
+        answer = Answer(await handler(SimpleNamespace(peer=self), request, b""))
         if self.group.lose_answers:
             await trio.sleep_forever()
         return answer
@@ -363,3 +367,36 @@ async def test_who_removed_a_lock_file_lets_others_have_the_next_one(group, auto
     assert trio.current_time() == began
     await one.locks.wait(ex(ino=9))
     assert 0 < trio.current_time() - began < 0.1
+
+
+@pytest.fixture
+def small_messages(monkeypatch):
+    monkeypatch.setattr(m, "RECLAIMED_LOCKS_MAX", 2)
+    monkeypatch.setattr("shoalfs.mds.locks.client.RECLAIMED_LOCKS_MAX", 2)
+    monkeypatch.setattr("shoalfs.mds.locks.service.LOCKS_PER_SESSION_MAX", 5)
+
+
+@pytest.mark.parametrize(("old", "count"), [("", 5), ("client", 2), ("cluster", 2)])
+async def test_session_gets_as_many_locks_as_it_can_reclaim(group, small_messages, autojump_clock, old, count):
+    one, two = group.client(), group.client()
+    if old:
+        (one if old == "client" else group).version = MANY_LOCKS.version - 1
+    for ino in range(count):
+        assert await one.locks.set(ex(ino=ino)) is None
+    for take in (one.locks.set, one.locks.wait):
+        with pytest.raises(PosixError, check=lambda error: error.errno == errno.ENOLCK):
+            await take(ex())
+    group.fail_over()
+    await one.locks.leader_is(group.term)
+    assert not one.lost
+    assert all([await two.locks.set(sh(ino=ino)) for ino in range(count)])
+
+
+async def test_file_that_is_lost_in_one_part_keeps_no_lock_of_another(group, small_messages):
+    one, two = group.client(), group.client()
+    for at in range(5):
+        await one.locks.set(ex(at, at, at))
+    group.fail_over()
+    group.locks.reclaim(two.session, [ex(1, 2, 2)], is_partial=False)
+    await one.locks.leader_is(group.term)
+    assert (one.lost, group.locks.holders(F)) == ([F] * 5, {two.session})
