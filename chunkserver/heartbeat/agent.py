@@ -106,7 +106,7 @@ class HeartbeatLoop:
         self._copier = Copier(self._membership, self._targets, peers, self._wake)
         self._refusals: dict[bytes, str] = {}  # why a target is not registered, as logged last
         self._look_at = -math.inf  # when to check again whether a failed target was removed
-        self._something_came = trio.Event()  # reasons for an early heartbeat: copies are done, a target was added
+        self._something_came = trio.Event()  # reasons for an early heartbeat: orders are done, a target was added
 
     def _take_in(self, target: Target, nursery: trio.Nursery) -> None:
         """Begin to report the target, and to verify what it has."""
@@ -274,4 +274,5 @@ class HeartbeatLoop:
             _log.warning("%s: cannot delete %d chunks: %s", target.path, len(chunks), error)
         finally:
             self._membership.end_deleting(target.uuid, deleted)
+            self._wake()
         return bool(deleted)

@@ -44,6 +44,7 @@ from shoalfs.mds.messages import (
 from shoalfs.mds.messages.heartbeat import encoded_ids
 
 DAMAGED_REPORTED_MAX: Final = 1_000  # damaged chunks found by scrubbing, in one heartbeat
+DELETED_REPORTED_MAX: Final = 8_000  # in one heartbeat: 72 KB; with more, the next one is sent early
 HURRIED_BEAT_MS: Final = 200  # between heartbeats while the metadata service waits for inventories
 
 _NO_TARGET: Final = TargetId(0)
@@ -174,16 +175,19 @@ class ReportState:
         reports: list[TargetReport] = []
         room = INVENTORY_CHUNKS_MAX
         copiers = max(1, sum(bool(member.copied or member.failures) for member in self._members.values()))
+        deleters = max(1, sum(bool(member.deleted) for member in self._members.values()))
         for uuid, member in self._members.items():
             if member.id:
                 condition = conditions[uuid]
                 if len(condition.inventory) > room:  # a slow disk has listed its share of an earlier heartbeat
                     condition = condition._replace(part=None, inventory=(), hashes=b"")
                 room -= len(condition.inventory)
-                reports.append(self._report(member, condition, copiers, is_idle))
+                reports.append(self._report(member, condition, copiers, deleters, is_idle))
         return Heartbeat(self._node, tuple(reports), waiting_peers)
 
-    def _report(self, member: _Member, condition: Condition, copiers: int, is_idle: bool) -> TargetReport:
+    def _report(
+        self, member: _Member, condition: Condition, copiers: int, deleters: int, is_idle: bool
+    ) -> TargetReport:
         part, inventory = condition.part or _NO_PART, condition.inventory
         through = inventory[-1] if len(inventory) >= part.chunks_max else _ALL_IDS
         return TargetReport(
@@ -193,7 +197,7 @@ class ReportState:
             used_bytes=condition.used_bytes,
             chunks=condition.chunks,
             failed=condition.failed,
-            deleted=tuple(islice(member.deleted, ORDERS_PER_HEARTBEAT_MAX // self._sharers)),
+            deleted=tuple(islice(member.deleted, DELETED_REPORTED_MAX // deleters)),
             inventory=encoded_ids(inventory),
             inventory_after=part.after,
             inventory_through=through if condition.part is not None else _NO_CHUNK,
@@ -279,7 +283,10 @@ class ReportState:
 
     @property
     def has_results(self) -> bool:
-        """Whether a target has done most of its copies: then a heartbeat is sent early, before it runs out of work."""
+        """Whether a target has done most of its copies, or more is deleted than one heartbeat can confirm. Then one is
+        sent early, before the disks run out of work."""
+        if sum(len(one.deleted) for one in self._members.values() if one.id) > DELETED_REPORTED_MAX:
+            return True
         done = (one for one in self._members.values() if one.copied or one.failures)
         return any(len(one.copied) + len(one.failures) > len(one.copies) + len(one.copying) for one in done)
 

@@ -83,7 +83,7 @@ class Heartbeats:
             if known.get(target) is not report:
                 orders.append(m.TargetOrders(target, known=False))
                 continue
-            delete = self._deletions(txn, index, target, now_ms) if may_delete else ()
+            delete = self._deletions(txn, index, target, now_ms, known) if may_delete else ()
             copy = state.repairs.orders(txn, index, target, now_ms, answers, orders_bytes)
             after, count, is_paused = parts[target]
             orders.append(m.TargetOrders(target, True, delete, copy, after, count, scrub, is_paused))
@@ -110,14 +110,19 @@ class Heartbeats:
         asked = state.repairs.heard(txn, index, report, now_ms)
         return None if target in self._comparing else asked
 
-    def _deletions(self, txn: ReadTxn, index: MapIndex, target: TargetId, now_ms: int) -> tuple[ChunkId, ...]:
+    def _deletions(
+        self, txn: ReadTxn, index: MapIndex, target: TargetId, now_ms: int, of_server: Iterable[TargetId]
+    ) -> tuple[ChunkId, ...]:
         state = self._state
         garbage = state.garbage.orders(target)
         if garbage or not state.evictions.waiting(target):
             return garbage
         if state.pressure.is_on(now_ms):
             state.evictions.end_grace(target, now_ms)
-        return state.evictions.orders(txn, index, target, now_ms, partial(is_whole, index, state.repairs, self.answers))
+        sharers = sum(map(bool, map(state.evictions.waiting, of_server)))
+        return state.evictions.orders(
+            txn, index, target, now_ms, partial(is_whole, index, state.repairs, self.answers), sharers
+        )
 
     # --- inventories -------------------------------------------------------------------------------------------------
 

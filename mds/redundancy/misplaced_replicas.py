@@ -26,29 +26,45 @@ class MisplacedReplicas:
     def __init__(self, grace_ms: int) -> None:
         self._grace_ms = grace_ms
         self._seen: dict[TargetId, dict[ChunkId, int]] = {}  # since when; at most EVICTIONS_PER_TARGET_MAX each
+        # Of groups with more than that, their epoch and since when. Else a disk would free so few in each grace period.
+        self._left: dict[tuple[TargetId, PgId], tuple[int, int]] = {}
 
     def clear(self) -> None:
         self._seen.clear()
+        self._left.clear()
 
     def consider(self, index: MapIndex, target: TargetId, classes: dict[ChunkId, ChunkClass], now_ms: int) -> None:
         """Record those of the chunks reported by a target that do not belong there."""
         seen = self._seen.setdefault(target, {})
         for chunk, known in classes.items():
-            misplaced = known in _GOES and not index.holds(target, chunk_pg(chunk))
-            if misplaced and len(seen) < EVICTIONS_PER_TARGET_MAX:
-                seen.setdefault(chunk, now_ms)
+            if known not in _GOES or index.holds(target, number := chunk_pg(chunk)):
+                continue
+            since_ms, has_room = now_ms, len(seen) < EVICTIONS_PER_TARGET_MAX
+            if known is ChunkClass.LINKED and (group := index.groups.get(number)) is not None:
+                if (left := self._left.get((target, number))) is not None and left[0] == group.epoch:
+                    since_ms = left[1]  # the target cannot have been a member meanwhile
+                elif not has_room:
+                    self._left[target, number] = group.epoch, now_ms
+            if has_room:
+                seen.setdefault(chunk, since_ms)
 
     def orders(
-        self, txn: ReadTxn, index: MapIndex, target: TargetId, now_ms: int, is_whole: Callable[[PgId], bool]
+        self,
+        txn: ReadTxn,
+        index: MapIndex,
+        target: TargetId,
+        now_ms: int,
+        is_whole: Callable[[PgId], bool],
+        sharers: int = 1,
     ) -> tuple[ChunkId, ...]:
         """What the target must delete now; repeated until it confirms. ``is_whole``: every member of the group is up
-        and has all of it."""
+        and has all of it. ``sharers``: the targets of its server that get such orders, each of which costs a lookup."""
         seen = self._seen.get(target)
         if not seen:
             return ()
         due = [chunk for chunk, since_ms in seen.items() if now_ms - since_ms >= self._grace_ms]
         goes = []
-        for chunk, known in scans.classified(txn, due[:ORDERS_PER_HEARTBEAT_MAX]).items():
+        for chunk, known in scans.classified(txn, due[: ORDERS_PER_HEARTBEAT_MAX // sharers]).items():
             if known not in _GOES or index.holds(target, chunk_pg(chunk)):
                 del seen[chunk]  # it is needed there after all
             elif _GOES[known] or is_whole(chunk_pg(chunk)):

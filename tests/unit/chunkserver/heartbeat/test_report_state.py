@@ -1,7 +1,14 @@
 """What a chunkserver says to the metadata service, beat by beat."""
 
+import msgspec
+
 from shoalfs.base.ids import ChunkId, TargetId
-from shoalfs.base.limits import INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
+from shoalfs.base.limits import (
+    CONTROL_BYTES_MAX,
+    INVENTORY_PER_HEARTBEAT_MAX,
+    ORDERS_PER_HEARTBEAT_MAX,
+    TARGETS_PER_SERVER_MAX,
+)
 from shoalfs.chunkserver.heartbeat.report_state import DAMAGED_REPORTED_MAX, Condition, InventoryRange, ReportState
 from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX, CopyFailed, CopyOrder, CopySource, HeartbeatReply, TargetOrders
 from shoalfs.mds.messages.heartbeat import decoded_ids
@@ -99,7 +106,23 @@ def test_orders_and_reports_are_bounded():
     assert len(chunks) == ORDERS_PER_HEARTBEAT_MAX
     membership.end_deleting(B, chunks)
     sent = membership.heartbeat({A: condition(), B: condition()})
-    assert [len(report.deleted) for report in sent.targets] == [0, ORDERS_PER_HEARTBEAT_MAX // 2]
+    assert [len(report.deleted) for report in sent.targets] == [0, ORDERS_PER_HEARTBEAT_MAX]
+    assert not membership.has_results
+
+
+def test_many_disks_confirm_deletions_in_early_heartbeats_that_fit():
+    uuids = [bytes([n]) for n in range(TARGETS_PER_SERVER_MAX)]
+    membership, chunks, beats = registered(*uuids), range(1 << 60, (1 << 60) + ORDERS_PER_HEARTBEAT_MAX), 0
+    for uuid in uuids:
+        membership.end_deleting(uuid, chunks)
+    conditions = dict.fromkeys(uuids, condition(*chunks[: INVENTORY_CHUNKS_MAX // len(uuids)]))
+    while membership.has_results:
+        membership.answered(membership.heartbeat(conditions), HeartbeatReply(1, ()))
+        beats += 1
+    assert beats == 7
+    for uuid in uuids:
+        membership.end_copies(uuid, (), chunks, [CopyFailed(chunk, 1, 1) for chunk in chunks])
+    assert len(msgspec.msgpack.encode(membership.heartbeat(conditions))) < CONTROL_BYTES_MAX - 64_000, "for reasons"
 
 
 def test_orders_for_others_are_ignored():

@@ -14,7 +14,7 @@ from shoalfs.chunkserver.heartbeat.report_state import InventoryRange
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Proposal
 from shoalfs.mds.messages.heartbeat import encoded_ids
-from shoalfs.mds.redundancy import re_replication
+from shoalfs.mds.redundancy import misplaced_replicas, re_replication
 from shoalfs.mds.store import keys
 
 PER_GROUP = 100
@@ -204,3 +204,24 @@ def test_no_more_copies_are_looked_for_while_repairs_have_no_time():
     assert paused() == [True, False]
     cluster.now_ms += 10_000
     assert paused() == [False, False]
+
+
+@pytest.mark.parametrize(("changes_again", "count"), [(False, PER_GROUP), (True, 10)])
+def test_surplus_copies_of_a_large_group_share_one_grace_period(large, monkeypatch, changes_again, count):
+    monkeypatch.setattr(misplaced_replicas, "EVICTIONS_PER_TARGET_MAX", 10)
+    surplus, group = misplaced_replicas.MisplacedReplicas(1_000), large.cluster.map().groups[-1]
+    former = max(large.disks.keys() - group.targets)
+    left = set(files.chunks_of(group.id, group.id, PER_GROUP * group.id))
+
+    def sweep(now_ms):
+        surplus.consider(large.cluster.index(), former, dict.fromkeys(left, m.ChunkClass.LINKED), now_ms)
+        with large.cluster.store.read() as txn:
+            deleted = surplus.orders(txn, large.cluster.index(), former, now_ms, bool)
+        surplus.confirm(former, deleted)
+        left.difference_update(deleted)
+        return len(deleted)
+
+    assert sweep(0) == sweep(999) == 0
+    if changes_again:
+        large.move_last_group()
+    assert sum(sweep(1_000) for _ in range(20)) == count
