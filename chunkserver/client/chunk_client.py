@@ -33,6 +33,7 @@ from shoalfs.base.limits import (
     COLD_GET_TIMEOUT_MS,
     GET_MANY_BYTES_MAX,
     GET_MANY_CHUNK_BYTES_MAX,
+    MIB,
     PUT_LARGE_BYTES_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
@@ -84,6 +85,8 @@ from shoalfs.transport.wire.link import buffers_of, size_of
 # Hashed in the event loop, in about 0.2 ms. A thread waits for the interpreter lock after each block, which costs more.
 HASH_INLINE_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT
 UNVERIFIED_BYTES_MIN: Final = GET_MANY_CHUNK_BYTES_MAX  # smaller reads of an object store do not wait for neighbours
+# Of one GET for a copy. A source holds that much for each fetch, and its disk and its connection are taken meanwhile.
+COPY_PART_BYTES: Final = 4 * MIB
 
 
 class _CameWrong(Exception):
@@ -101,7 +104,7 @@ async def hash_chunk(payload: Payload) -> bytes:
 class Fetched(NamedTuple):
     """A verified chunk, and its place in its file when it was stored."""
 
-    data: memoryview
+    parts: list[memoryview]  # all but the last have COPY_PART_BYTES
     ino: InodeId
     file_offset_bytes: int
 
@@ -315,7 +318,7 @@ class ChunkClient:
         return [
             from_wire(came.code, f"target {source.target} does not give chunk {one.chunk:#x}")
             if came.code
-            else _if_wanted(source, one, Fetched(part, came.ino, came.file_offset_bytes), digest)
+            else _if_wanted(source, one, Fetched([part], came.ino, came.file_offset_bytes), digest)
             for one, came, part, digest in zip(wanted, body.chunks, parts, hashes, strict=True)
         ]
 
@@ -326,12 +329,17 @@ class ChunkClient:
             raise PeerUnreachable(str(error)) from error
 
     async def _fetch_one(self, source: CopySource, wanted: Wanted) -> Fetched | ShoalError:
-        request = GetChunk(source.target, wanted.chunk, 0, wanted.chunk_bytes)
-        try:
-            body, payload = await self.call(source.address, GET, request, timeout_ms=COLD_GET_TIMEOUT_MS)
-        except (ChunkMissing, ChunkCorrupt, BadMessage) as error:  # the last: its chunk is shorter
-            return error
-        return _if_wanted(source, wanted, Fetched(payload, body.ino, body.file_offset_bytes), await hash_chunk(payload))
+        parts: list[memoryview] = []
+        for start in range(0, max(1, wanted.chunk_bytes), COPY_PART_BYTES):
+            request = GetChunk(source.target, wanted.chunk, start, min(COPY_PART_BYTES, wanted.chunk_bytes - start))
+            try:
+                body, payload = await self.call(source.address, GET, request, timeout_ms=COLD_GET_TIMEOUT_MS)
+            except (ChunkMissing, ChunkCorrupt, BadMessage) as error:  # the last: its chunk is shorter
+                return error
+            if len(payload) != request.length_bytes:
+                break  # of another chunk
+            parts.append(payload)
+        return _if_wanted(source, wanted, Fetched(parts, body.ino, body.file_offset_bytes), await hash_chunk(parts))
 
     async def sync(
         self, target: Target, chunks: Sequence[ChunkId], *, timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT
@@ -370,7 +378,7 @@ class ChunkClient:
 
 
 def _if_wanted(source: CopySource, wanted: Wanted, came: Fetched, digest: bytes) -> Fetched | ChunkCorrupt:
-    if len(came.data) == wanted.chunk_bytes and digest == wanted.chunk_hash:
+    if sum(map(len, came.parts)) == wanted.chunk_bytes and digest == wanted.chunk_hash:
         return came
     return ChunkCorrupt(f"target {source.target} has another chunk {wanted.chunk:#x} than the file")
 

@@ -72,7 +72,8 @@ class Copier:
         all_bytes = sum(self._bytes[uuid] for uuid, target in self._targets.items() if not target.is_stalled)
         if self.has_clients and (all_bytes if self._is_congested else self._bytes[least]) >= YIELDING_BYTES:
             return None
-        return least if all_bytes < PAYLOAD_IN_FLIGHT_BYTES_MAX + further_bytes(len(self._targets)) else None
+        # Twice what writes get: each disk can fetch one of the largest chunks while it stores another.
+        return least if all_bytes < PAYLOAD_IN_FLIGHT_BYTES_MAX + further_bytes(2 * len(self._targets)) else None
 
     def _count(self, uuid: bytes, orders: list[CopyOrder], sign: int) -> None:
         sources = read_from(orders[0])

@@ -96,9 +96,9 @@ class _Batch:
         return {chunk: result for chunk, result in pairs if isinstance(result, Fetched)}
 
     def _take(self, found: dict[ChunkId, Fetched]) -> None:
-        for chunk, (data, ino, offset_bytes) in found.items():
+        for chunk, (parts, ino, offset_bytes) in found.items():
             order = self._missing.pop(chunk)
-            self._found.append(NewChunk(chunk, ino, offset_bytes, [data], order.chunk_hash, order.fragment))
+            self._found.append(NewChunk(chunk, ino, offset_bytes, parts, order.chunk_hash, order.fragment))
 
     async def _rebuild(self, plan: Rebuild) -> None:
         """As many fragments are fetched at a time as are still missing. Raises PosixError(EOPNOTSUPP)."""
@@ -175,9 +175,10 @@ def _rebuilt(found: dict[ChunkId, dict[int, Fetched]], plan: Rebuild) -> list[tu
     """The wanted fragment of each chunk, with its hash."""
     results = []
     for chunk, have in found.items():
-        fragments = {place: have[place].data for place in sorted(have)[: plan.data]}
-        (data,) = erasure.rebuild(fragments, [plan.place], plan.data, plan.parity)
-        results.append((chunk, have[min(have)]._replace(data=data), chunk_hash(*hash_blocks([[data]]))))
+        places, parts = sorted(have)[: plan.data], []
+        for stripe in zip(*[have[place].parts for place in places], strict=True):
+            parts += erasure.rebuild(dict(zip(places, stripe, strict=True)), [plan.place], plan.data, plan.parity)
+        results.append((chunk, have[places[0]]._replace(parts=parts), chunk_hash(*hash_blocks([parts]))))
     return results
 
 

@@ -124,7 +124,7 @@ class Scrubber:
                 began += read_bytes / bytes_per_s(order, self._state, used_bytes)
                 yield_s = _YIELD_FACTOR * (now_s - reading_s) if self._target.jobs.is_busy else 0
                 await self._pause_until(max(began, now_s + yield_s), order)
-                if self._order() != order:
+                if self._order() != order or trio.current_time() >= note_at:
                     break
             else:
                 if len(page) < _CHUNKS_PER_STEP:

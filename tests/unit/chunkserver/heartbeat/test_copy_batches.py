@@ -9,7 +9,7 @@ from chunkserver_support import content, hash_of
 from harness.in_process.one_chunkserver import running
 from shoalfs.base import erasure
 from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, PeerUnreachable, TargetFull
-from shoalfs.base.limits import GET_MANY_BYTES_MAX, GET_MANY_CHUNK_BYTES_MAX, GET_MANY_CHUNKS_MAX, MIB
+from shoalfs.base.limits import BLOCK_BYTES, GET_MANY_BYTES_MAX, GET_MANY_CHUNK_BYTES_MAX, GET_MANY_CHUNKS_MAX, MIB
 from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.chunkserver import buffer_sizes
 from shoalfs.chunkserver.client import chunk_client
@@ -129,6 +129,35 @@ async def test_fragments_are_rebuilt_together_around_gaps(tmp_path, monkeypatch,
         assert (calls["chunk.fetch_many"], calls["chunk.get"]) == (3, 0)
         for chunk in copied:
             assert await cluster.get(1, chunk, coded[chunk][0]) == coded[chunk][0]
+
+
+@pytest.mark.parametrize("wrong_bytes", [2 * BLOCK_BYTES, 3 * BLOCK_BYTES + 5, 4 * BLOCK_BYTES])
+async def test_large_chunk_is_copied_in_parts_past_a_wrong_source(tmp_path, monkeypatch, calls, wrong_bytes):
+    monkeypatch.setattr(chunk_client, "COPY_PART_BYTES", BLOCK_BYTES)
+    data = content(1, 3 * BLOCK_BYTES + 5)
+    async with running(tmp_path, targets=disks(tmp_path, 3)) as cluster:
+        await registered(cluster, 3)
+        await cluster.put(2, 1, data[:BLOCK_BYTES].ljust(wrong_bytes))
+        await cluster.put(3, 1, data)
+        order = m.CopyOrder(1, len(data), hash_of(data), (m.CopySource(2, HERE), m.CopySource(3, HERE)))
+        copied, failures = await obeyed(cluster, monkeypatch, [order])
+        assert (copied, [source for _, source, _ in failures]) == ({1}, [2])
+        assert calls["chunk.get"] in (7, 8)
+        assert await cluster.get(1, 1, data) == data
+
+
+async def test_large_fragment_is_rebuilt_in_parts(tmp_path, monkeypatch, calls):
+    monkeypatch.setattr(chunk_client, "COPY_PART_BYTES", BLOCK_BYTES)
+    lost, *others = map(bytes, erasure.encode([content(1, 5 * BLOCK_BYTES + 1)], 2, 1))
+    async with running(tmp_path, targets=disks(tmp_path, 3)) as cluster:
+        await registered(cluster, 3)
+        for target, fragment in enumerate(others, 2):
+            await cluster.put(target, 1, fragment)
+        sources = tuple(m.FragmentSource(at, at + 1, HERE, hash_of(one)) for at, one in enumerate(others, 1))
+        order = m.CopyOrder(1, len(lost), hash_of(lost), (), False, m.Rebuild(0, 2, 1, sources))
+        assert await obeyed(cluster, monkeypatch, [order]) == ({1}, set())
+        assert calls["chunk.get"] == 6
+        assert await cluster.get(1, 1, lost) == lost
 
 
 @pytest.mark.parametrize("size_bytes_max", [100, 100_000, MIB])

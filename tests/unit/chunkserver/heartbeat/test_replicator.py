@@ -36,7 +36,7 @@ class Peers:
         if isinstance(answer, Exception):
             raise answer
         assert hash_of(answer) == order.chunk_hash
-        return [Fetched(memoryview(answer), InodeId(9), 1 << 20)]
+        return [Fetched([memoryview(answer)], InodeId(9), 1 << 20)]
 
 
 async def carry_out(target, order, peers):
