@@ -14,7 +14,7 @@ numbers.
 import copy
 import errno
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain, filterfalse
 from typing import Final
 
@@ -33,12 +33,14 @@ _DRAWN_BITS: Final = 64
 _LN2_UP: Final = 45_427  # ln 2, times 2^_LOG_BITS, rounded up
 _GONE = {TargetState.SYNCING: 1, TargetState.DRAINING: 2, TargetState.DOWN: 3, TargetState.OUT: 4}
 
+Preference = Callable[[list[Target]], list[Target]]
+"""Returns at least one of these targets."""
+
 
 class Roster:
     """The targets of ``pool`` that can take new data, with precomputed sums, so that a choice looks at each of them
     once. ``memberships``: how many groups each target is a member of, updated by :meth:`moved`; without it, no target
-    is crowded. ``usable``: choose from these targets instead. ``receiving``: how many groups each target is
-    copying; the caller may set it."""
+    is crowded. ``usable``: choose from these targets instead."""
 
     def __init__(
         self,
@@ -50,7 +52,6 @@ class Roster:
         if usable is None:
             usable = [target for target in targets.values() if target.state in TAKES_NEW_DATA and pool.uses(target)]
         self.targets = targets
-        self.receiving: Mapping[TargetId, int] = {}
         self._of_other_class = {target.id for target in targets.values() if not pool.uses(target)}
         self.usable = len(usable)
         self._places: dict[tuple[str, str], list[Target]] = {}  # rack and node -> targets there
@@ -88,10 +89,16 @@ class Roster:
                 self._memberships[target] += sign
                 self._members += sign
 
-    def choose(self, number: PgId, members: Sequence[Target], passed_over: Collection[TargetId]) -> Target | None:
+    def choose(
+        self,
+        number: PgId,
+        members: Sequence[Target],
+        passed_over: Collection[TargetId],
+        prefer: Preference | None = None,
+    ) -> Target | None:
         """The target that is to join these members of a group. Those that share least with the members come first;
-        among these, those that are copying least, and then rendezvous hashing decides. A crowded one is chosen only if
-        all are crowded. None: all are in ``passed_over``."""
+        among these, those that ``prefer`` returns, and then rendezvous hashing decides. A crowded one is chosen only if
+        all of those are crowded. None: all are in ``passed_over``."""
         nodes, racks = _names(members)
         by_closeness: tuple[list[list[Target]], ...] = [], [], []
         for (rack, node), there in self._places.items():
@@ -99,18 +106,16 @@ class Roster:
         for places in by_closeness:
             free = [target for target in chain.from_iterable(places) if target.id not in passed_over]
             if free:
-                if self.receiving and (best := self._best(number, self._least_busy(free), spare_crowded=True)):
-                    return best
+                free = prefer(free) if prefer else free
                 return self._best(number, free, spare_crowded=True) or self._best(number, free, spare_crowded=False)
         return None
 
-    def _least_busy(self, targets: list[Target]) -> list[Target]:
-        """A repair lasts until the target with the most to copy is done."""
-        if idle := [target for target in targets if target.id not in self.receiving]:
-            return idle
-        loads = [self.receiving[target.id] / _weight(target) for target in targets]
-        least = min(loads)
-        return [target for target, load in zip(targets, loads, strict=True) if load == least]
+    def fuller_than_most(self, used_bytes: Callable[[TargetId], int]) -> set[TargetId]:
+        """Those whose fill is _IMBALANCE_PERCENT above the mean, or nearer to full than to the mean."""
+        used = [(target, used_bytes(target.id)) for target in chain.from_iterable(self._places.values())]
+        all_bytes = sum([size_bytes for _, size_bytes in used])
+        most_bytes = min(all_bytes * (100 + _IMBALANCE_PERCENT) // 100, (all_bytes + self._capacity) // 2)
+        return {one.id for one, size_bytes in used if size_bytes * self._capacity > most_bytes * one.capacity_bytes}
 
     def has_farther(self, target: Target, members: Sequence[Target]) -> bool:
         """Whether another target shares less with the members than ``target``, which is not one of them."""
@@ -182,7 +187,9 @@ def _filled(roster: Roster, number: PgId, members: list[Target], pool: Pool) -> 
 # --- replacing members ----------------------------------------------------------------------------------------------
 
 
-def with_replacements(roster: Roster, group: PlacementGroup, replaced: Collection[TargetId]) -> tuple[TargetId, ...]:
+def with_replacements(
+    roster: Roster, group: PlacementGroup, replaced: Collection[TargetId], prefer: Preference | None = None
+) -> tuple[TargetId, ...]:
     """The group's members, with other targets that take new data in the place of ``replaced``, as far as there are any.
     All others keep their place. In an erasure-coded pool, an outgoing target can return to its own place only."""
     staying = [roster.targets[t] for t in group.targets if t in roster.targets and t not in replaced]
@@ -192,7 +199,7 @@ def with_replacements(roster: Roster, group: PlacementGroup, replaced: Collectio
         if member not in replaced:
             continue
         elsewhere = {target for target in group.leaving if not may_take(group, place, target)}
-        chosen = roster.choose(group.id, staying, passed_over | elsewhere)
+        chosen = roster.choose(group.id, staying, passed_over | elsewhere, prefer)
         if chosen is not None:
             members[place] = chosen.id
             staying.append(chosen)

@@ -233,6 +233,7 @@ class BackgroundPlan:
                 repairs=self._state.repairs,
                 answers=lambda target: self._state.targets.answers(target, now_ms),
                 is_opening=lambda target: self._state.targets.is_opening(target, now_ms),
+                used_bytes=self._state.targets.used_bytes,
                 now_ns=self._clock.now_ns(),
                 out_ms=self.out_ms,
                 led_ms=self._state.targets.led_ms(now_ms),

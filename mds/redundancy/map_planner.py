@@ -15,10 +15,9 @@ some microseconds, so that its caller can let others have their turn.
 """
 
 from bisect import bisect_right
-from collections import Counter
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property, partial
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Final, TypeAlias, TypeVar
@@ -26,6 +25,7 @@ from typing import Final, TypeAlias, TypeVar
 from shoalfs.base.ids import PgId, TargetId
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import new_groups, placement
+from shoalfs.mds.cluster.incoming import Incoming
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import TargetState
 from shoalfs.mds.redundancy import rebalancing
@@ -68,6 +68,13 @@ class View:
     led_ms: int
     rebalance: bool
     is_opening: Answers = lambda _: False
+    used_bytes: Callable[[TargetId], int] = lambda _: 0  # as last reported
+
+    def bytes_of(self, group: PgId) -> int:
+        """What each member stores of the group. Until that was compared, it is the mean of a member's groups."""
+        if (known := self.repairs.group_bytes.get(group)) is not None:
+            return known
+        return max(self.used_bytes(t) // len(self.index.member_of(t)) for t in self.index.groups[group].targets)
 
     @cached_property
     def absences(self) -> tuple[m.Absence, ...]:
@@ -185,7 +192,8 @@ class Planner:
 
     def _replaced(self, view: View) -> Planning:
         """Groups with members that are out, or down and draining, come first and all at once, because a copy is
-        missing. Those with members that are only draining follow, a few at a time."""
+        missing. Those with members that are only draining follow, a few at a time. Large groups are placed before
+        small ones, which then even out what the targets have to copy."""
         index = view.index
         leaving = [target for target in index.unusual.values() if target.leaves]
         if not any(index.member_of(target.id) for target in leaving):
@@ -195,33 +203,46 @@ class Planner:
         urgent = sorted({group for target in gone for group in index.member_of(target)})
         usual = sorted({group for target in draining for group in index.member_of(target)}.difference(urgent))
         rosters = yield from rebalancing.rosters_of(index)
-        found: list[Change] = []
-        self._joined = {group: new for group, new in self._joined.items() if group in index.moving}
-        receiving = Counter(chain.from_iterable(self._joined.values()))
+        incoming, fuller = self._incoming(view), cache(lambda roster: roster.fuller_than_most(view.used_bytes))
+        placed: dict[PgId, tuple[TargetId, ...]] = {}
+
+        def place(group: m.PlacementGroup) -> int:
+            """Takes back an earlier choice. Returns its steps."""
+            roster, size_bytes, before = rosters.of(group), view.bytes_of(group.id), placed.pop(group.id, group.targets)
+            rosters.moved(before, group.targets)
+            incoming.add({*before} - {*group.targets}, -size_bytes)
+            prefer = partial(incoming.least_busy, fuller(roster)) if size_bytes else None
+            if (members := placement.with_replacements(roster, group, gone | draining, prefer)) != group.targets:
+                placed[group.id], self._joined[group.id] = members, {*members} - {*group.targets}
+                rosters.moved(group.targets, members)
+                incoming.add(self._joined[group.id], size_bytes)
+            return 1 + rosters.usable // _RANKED_PER_STEP
+
         moving, looks = len(index.moving), max(1, RANKED_MAX // max(1, rosters.usable))
-        for number in islice(chain(self._urgent.of(urgent), self._draining.of(usual)), looks):
-            group = index.groups[number]
-            is_urgent = not gone.isdisjoint(group.targets)
-            if not is_urgent:
+        due: list[PgId] = []
+        for turn in (self._urgent.of(urgent), self._draining.of(usual)):
+            due += sorted(islice(turn, looks - len(due)), key=view.bytes_of, reverse=True)
+        for group in map(index.groups.__getitem__, due):
+            if gone.isdisjoint(group.targets):
                 if moving >= max(GROUPS_MOVING_MAX, len(index.targets) // TARGETS_PER_MOVE):
                     break
                 if group.leaving:
                     continue
-            roster = rosters.of(group)
-            roster.receiving = receiving
-            members = placement.with_replacements(roster, group, gone | draining)
-            yield 1 + rosters.usable // _RANKED_PER_STEP
-            if members == group.targets:
-                continue
-            moving += not group.leaving
-            self._joined[number] = {*members} - {*group.targets}
-            receiving.update(self._joined[number])
-            rosters.moved(group.targets, members)
-            is_out = any(index.targets[target].state is TargetState.OUT for target in gone.intersection(group.targets))
-            found.append(Change.of_members(group, members, "is out" if is_out else "is draining"))
-            if len(found) == CHANGES_PER_ROUND_MAX:
+            yield place(group)
+            moving += group.id in placed and not group.leaving
+            if len(placed) == CHANGES_PER_ROUND_MAX:
                 break
-        return found
+        # A target that is a member of the last groups has got too little. That matters only among few targets.
+        for number in [*filter(view.bytes_of, placed)][: looks - len(due)]:
+            yield place(index.groups[number])
+        return [_replacement(index, index.groups[number], members) for number, members in placed.items()]
+
+    def _incoming(self, view: View) -> Incoming:
+        index, incoming = view.index, Incoming(view.index.targets)
+        self._joined = {group: new for group, new in self._joined.items() if group in index.moving}
+        for group, new in self._joined.items():
+            incoming.add(new.intersection(index.groups[group].targets), view.bytes_of(group))
+        return incoming
 
     def _resized(self, index: MapIndex) -> Planning:
         """Groups of a pool whose number of replicas was changed. Those that shrink count as moving."""
@@ -320,6 +341,11 @@ def _out(view: View) -> Iterator[Change]:
 
 
 # --- groups -----------------------------------------------------------------------------------------------------------
+
+
+def _replacement(index: MapIndex, group: m.PlacementGroup, members: tuple[TargetId, ...]) -> Change:
+    is_out = any(index.unusual[t].state is TargetState.OUT for t in group.targets if t in index.unusual)
+    return Change.of_members(group, members, "is out" if is_out else "is draining")
 
 
 def _grown(index: MapIndex) -> Iterator[Change]:

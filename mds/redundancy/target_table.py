@@ -104,6 +104,10 @@ class TargetTable:
     def usage(self, target: TargetId) -> Usage | None:
         return self._usage.get(target)
 
+    def used_bytes(self, target: TargetId) -> int:
+        """0 before its first report."""
+        return usage.used_bytes if (usage := self._usage.get(target)) else 0
+
     def has_filled(self, percent: int) -> bool:
         """Whether any target has reported to be so full."""
         return any(100 * usage.used_bytes >= percent * usage.capacity_bytes for usage in self._usage.values())
