@@ -1,7 +1,7 @@
 """How well draining a disk fills limited links, and what a copy costs the chunkservers' main threads.
 
 Needs root. The share of the links is that of the servers which stay, from the command to the last copy.
-The placement gives some of them more than others, so the one that receives most has a figure of its own.
+Groups move whole, so the server that receives most has a figure of its own.
 """
 
 import argparse
@@ -27,9 +27,11 @@ def main_threads_s(hosts: list[Host]) -> float:
     return sum(clocks[clock._replace(kind="python")] for clock in clocks if clock[:2] == ("chunkserver", "cpu"))
 
 
-def fill(system: Shoalfs, count: int, data: bytes) -> None:
+def fill(system: Shoalfs, count: int, data: bytes, chunk_mib: int) -> None:
     try:
         system.mount()
+        if chunk_mib:
+            os.setxattr(system.point, "trusted.shoal.chunk_bytes", b"%d" % (chunk_mib << 20))
         for number in range(count):
             (system.point / str(number)).write_bytes(data)
         system.unmount()
@@ -66,6 +68,7 @@ def main() -> None:
     parser.add_argument("--mbit", type=float, default=30, help="of each server's link; 0: no limit")
     parser.add_argument("--mib", type=int, default=1_200, help="of all files")
     parser.add_argument("--file-kib", type=int, default=110)
+    parser.add_argument("--chunk-mib", type=int, default=0, help="0: as the mount chooses")
     parser.add_argument("--shoal", type=Path, default=Path(sys.executable).with_name("shoal"), help="of any release")
     given = parser.parse_args()
     with TemporaryDirectory(dir="/var/tmp") as root, open_hosts(Path(root), given.servers + 2) as hosts:
@@ -73,7 +76,7 @@ def main() -> None:
         system = Shoalfs(given.shoal, Configuration(), "", Roles([client], servers, [leader], setup))
         system.start()
         system.prepare()
-        fill(system, (given.mib << 10) // given.file_kib, os.urandom(given.file_kib << 10))
+        fill(system, (given.mib << 10) // given.file_kib, os.urandom(given.file_kib << 10), given.chunk_mib)
         system.change_to(setup)
         drain(system, given.mbit)
 
