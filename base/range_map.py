@@ -9,7 +9,8 @@ or three lists of pointers, which takes some tens of microseconds at worst, and 
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import compress
 from typing import Generic, NamedTuple, TypeVar
 
 V = TypeVar("V")
@@ -55,6 +56,14 @@ class RangeMap(Generic[V]):
         """Remove all values in [start, end)."""
         if start < end and self._ends:
             self._replace(start, end, [])
+
+    def retain(self, start: int, end: int, is_kept: Callable[[V], bool]) -> None:
+        """Of the pieces that reach into [start, end), remove all others whole."""
+        among = slice(bisect_right(self._ends, start), bisect_left(self._starts, end))
+        kept = [*map(is_kept, self._values[among])]
+        self._starts[among] = compress(self._starts[among], kept)
+        self._ends[among] = compress(self._ends[among], kept)
+        self._values[among] = compress(self._values[among], kept)
 
     def covering(self, start: int, end: int) -> V | None:
         """The value of the one piece that covers all of [start, end), or None if there is no such piece."""

@@ -187,6 +187,7 @@ class Backlog:
 
     def drop(self, units: Iterable[Unit]) -> None:
         """Remove units that are committed or discarded: their bytes are no longer read from here."""
+        parts: list[Part] = []
         for unit in units:
             if unit not in self._units:
                 continue  # the file was lost meanwhile, and all its units with it
@@ -195,10 +196,10 @@ class Backlog:
             if not self._units:
                 self._visible = RangeMap()
                 return
-            for part in unit.parts:
-                for piece in list(self._visible.pieces(part.offset_bytes, part.end_bytes)):
-                    if piece.value[0] is unit:
-                        self._visible.clear(piece.start, piece.end)
+            parts += unit.parts
+        if parts:
+            start, end = min(map(attrgetter("offset_bytes"), parts)), max(map(attrgetter("end_bytes"), parts))
+            self._visible.retain(start, end, lambda value: value[0] in self._units)
 
     def clear(self) -> None:
         """Remove all units, whatever their state."""

@@ -28,7 +28,7 @@ from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.transport.rpc.reactor import event_bell
 from shoalfs.transport.runner import Parked, now, park, wake
 
-GATHERED_BYTES_MAX: Final = 64 * MIB
+GATHERED_BYTES_MAX: Final = 128 * MIB
 GATHERED_HANDLES_MAX: Final = 32
 GATHERING_S: Final = 0.25
 
