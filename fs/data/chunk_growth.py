@@ -15,7 +15,7 @@ from shoalfs.fs.data.dirty_throttle import DirtyThrottle
 from shoalfs.fs.data.reservation import Reservation
 from shoalfs.mds import messages as m
 
-FAST_BYTES_PER_S: Final = 80 * MIB  # a client that stores less gains nothing
+FAST_BYTES_PER_S: Final = 48 * MIB  # a client that stores less gains nothing
 
 _ROUND_S: Final = 1.0  # in which each server gets a chunk
 _CHUNKS_PER_RESERVE: Final = 8  # of the smallest target: what is too little for a chunk is lost to promised bytes
@@ -53,7 +53,7 @@ class ChunkGrowth:
             bytes_max,
             int(budget.rate * _ROUND_S) // servers,
             budget.bytes_max // 2 // PUTS_IN_FLIGHT_MIN,  # their fragments need memory besides
-            min(room_bytes, budget.limit_bytes, reserved_bytes) // 2 // (servers + self._streams()),
+            min(room_bytes, budget.limit_bytes, reserved_bytes) // 2 // max(servers, self._streams()),
         )
 
 

@@ -87,11 +87,12 @@ async def test_a_stream_goes_on_after_a_commit_with_large_chunks_at_whole_blocks
         assert world.service.read_back(file.ino) == DATA
 
 
+@pytest.mark.long
 async def test_many_streams_share_the_memory_without_cutting_their_chunks(autojump_clock):
     world = World()
     async with world.running(dirty_bytes=256 * CHUNK) as mount:
         world.clients[0].room = m.Room(grows_chunks=True)
-        files = [await new_file(world, mount, chunk_bytes=CHUNK) for _ in range(14)]
+        files = [await new_file(world, mount, chunk_bytes=CHUNK) for _ in range(17)]
         async with trio.open_nursery() as nursery:
             for file in files:
                 nursery.start_soon(write, file, 0, 144 * CHUNK)
