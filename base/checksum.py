@@ -1,8 +1,8 @@
 """Checksums of chunks: one for each block of 64 KiB, and a hash over these that stands for the whole chunk.
 
 A block's checksum is xxh3-64, so a reader of one byte fetches and verifies one block. A chunk's hash is xxh3-128 over
-its block checksums: 16 bytes in the metadata verify up to 64 MiB. The list of block checksums travels with the data,
-and the reader verifies it against the chunk's hash. xxh3 detects accidents, not the changes of an attacker.
+its block checksums: 16 bytes in the metadata verify up to 64 MiB. The list of block checksums comes with the first
+read, and the reader verifies it against the chunk's hash. xxh3 detects accidents, not the changes of an attacker.
 
 Pure: buffers in, bytes out. Buffers are neither joined nor copied; a block that spans several is hashed part by part.
 ``block_hashes`` and ``damaged_block`` release the interpreter lock while they hash, so large data is worth a thread.

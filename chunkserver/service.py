@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from shoalfs.base.buffers import Buffer, Payload
+from shoalfs.base.checksum import chunk_hash
 from shoalfs.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, ShoalError, TargetDown, wire_code
 from shoalfs.base.ids import ChunkId, TargetId
 from shoalfs.base.limits import (
@@ -220,6 +221,12 @@ class ChunkService:
         )
 
     async def _get(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, Payload]:
+        reply, blocks = await self._read(call, request)
+        if request.known_hash and not request.may_be_exact and request.known_hash == chunk_hash(reply.block_hashes):
+            reply = msgspec.structs.replace(reply, block_hashes=b"")
+        return reply, blocks
+
+    async def _read(self, call: Call, request: GetChunk) -> tuple[ChunkRead, Payload]:
         _check_ids(request.chunk)
         wanted = request.chunk, request.offset_bytes, request.length_bytes
         if (cached := self._target(request.target).get_now(*wanted)) is not None:

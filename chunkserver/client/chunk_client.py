@@ -4,6 +4,7 @@ One call concerns one target. The caller chooses the replicas, and what to do wh
 hashed in a thread, small data in place.
 """
 
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
@@ -87,6 +88,7 @@ HASH_INLINE_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT
 UNVERIFIED_BYTES_MIN: Final = GET_MANY_CHUNK_BYTES_MAX  # smaller reads of an object store do not wait for neighbours
 # Of one GET for a copy. A source holds that much for each fetch, and its disk and its connection are taken meanwhile.
 COPY_PART_BYTES: Final = 4 * MIB
+_HASH_LISTS_MAX: Final = 1_024  # of up to 8 KiB each
 
 
 class _CameWrong(Exception):
@@ -118,6 +120,7 @@ class ChunkClient:
         self._permits = permits or Permits()
         self._network = network
         self._put_bytes_max: dict[TargetId, int] = {}  # of a PUT_MANY, from the last reply
+        self._hash_lists: OrderedDict[bytes, bytes] = OrderedDict()  # of large chunks; the least recently used first
         self._batcher = PutBatcher(self._put_many)
 
     @property
@@ -281,12 +284,19 @@ class ChunkClient:
     ) -> memoryview:
         """The verified bytes [start, stop) of a chunk, which are whole blocks. Raises _CameWrong."""
         chunk, chunk_bytes, chunk_hash = wanted
+        if known := self._hash_lists.get(chunk_hash, b""):
+            request = msgspec.structs.replace(request, known_hash=chunk_hash)
         body, payload = await self.call(target.address, GET, request, timeout_ms=timeout_ms)
         if body.offset_bytes != start or len(payload) != stop - start:
             raise _CameWrong(f"target {target.id} answered with another range of chunk {chunk:#x}")
-        if not hashes_fit(body.block_hashes, chunk_bytes, chunk_hash):
+        if not hashes_fit(hashes := body.block_hashes or known, chunk_bytes, chunk_hash):
             raise _CameWrong(f"target {target.id} has another chunk {chunk:#x} than the file")
-        find = partial(damaged_block, payload, body.block_hashes, start // BLOCK_BYTES)
+        if chunk_bytes > CHUNK_BYTES_DEFAULT:
+            self._hash_lists[chunk_hash] = hashes
+            self._hash_lists.move_to_end(chunk_hash)
+            if len(self._hash_lists) > _HASH_LISTS_MAX:
+                self._hash_lists.popitem(last=False)
+        find = partial(damaged_block, payload, hashes, start // BLOCK_BYTES)
         damaged = find() if len(payload) <= HASH_INLINE_BYTES_MAX else await trio.to_thread.run_sync(find)
         if damaged is not None:
             raise _CameWrong(f"block {damaged} of chunk {chunk:#x} came damaged from target {target.id}")

@@ -89,11 +89,13 @@ class GetChunk(Message, frozen=True):
     chunk_hash: bytes = b""
     relay: str = ""  # between caches: the address of the one that asks, if it would fetch the chunk for the other
     may_be_exact: bool = False  # the answer may have only the range, with a ``range_hash``
+    # If this is the chunk's hash, the answer needs no ``block_hashes``. With ``may_be_exact``: only an exact answer.
+    known_hash: bytes = b""
 
 
 class ChunkRead(Message, frozen=True):
     """The payload has the blocks from ``offset_bytes`` on. ``block_hashes``: 8 bytes for each block of the whole chunk.
-    Their hash must be the chunk's, so the reader trusts no server.
+    Their hash must be the chunk's, so the reader trusts no server. Empty: the chunk has the ``known_hash``.
 
     With a ``range_hash`` the payload is exactly the requested range. The server has hashed it as it would a block, and
     has then verified the blocks around it, in the same memory."""

@@ -6,33 +6,40 @@
 #include "permits.h"
 #include "transport/native/msgpack.h"
 
-#define GET_FIELDS 10 /* the last is ``may_be_exact`` */
+#define EXACT_FIELDS 10 /* of a GET, up to ``may_be_exact``. The next is ``known_hash`` */
 
-static const unsigned char *unpack_permit(struct unpacker *from)
+/* NULL: they have another size. */
+static const unsigned char *unpack_sized(struct unpacker *from, size_t wanted)
 {
     size_t size;
-    const unsigned char *permit = unpack_bytes(from, &size);
+    const unsigned char *bytes = unpack_bytes(from, &size);
 
-    return size == PERMIT_BYTES ? permit : NULL;
+    return size == wanted ? bytes : NULL;
 }
 
 /* Both return how many fields they have read. */
 static size_t decode_get(struct request *request, struct unpacker *from, size_t fields)
 {
     struct range *range = &request->reads->range;
+    bool may_be_exact;
 
     request->count = 1;
     request->target = unpack_uint(from);
     range->chunk = unpack_uint(from);
     range->offset = unpack_uint(from);
     range->length = unpack_uint(from);
-    request->permits[0] = fields > 4 ? unpack_permit(from) : NULL;
+    request->permits[0] = fields > 4 ? unpack_sized(from, PERMIT_BYTES) : NULL;
     request->reads->is_exact = false;
-    if (fields < GET_FIELDS)
+    request->known_hash = NULL;
+    if (fields < EXACT_FIELDS)
         return 4 + (fields > 4);
-    unpack_skip(from, GET_FIELDS - 6);
-    request->reads->is_exact = unpack_is_true(from) && range->length <= BLOCK_BYTES;
-    return GET_FIELDS;
+    unpack_skip(from, EXACT_FIELDS - 6);
+    may_be_exact = unpack_is_true(from);
+    request->reads->is_exact = may_be_exact && range->length <= BLOCK_BYTES;
+    if (fields == EXACT_FIELDS || may_be_exact != request->reads->is_exact)
+        return EXACT_FIELDS;
+    request->known_hash = unpack_sized(from, CHUNK_HASH_BYTES);
+    return EXACT_FIELDS + 1;
 }
 
 static size_t decode_get_many(struct request *request, struct unpacker *from, size_t fields)
@@ -47,7 +54,7 @@ static size_t decode_get_many(struct request *request, struct unpacker *from, si
         request->reads[at].range.chunk = unpack_uint(from);
     permits = fields > 2 ? unpack_array(from) : 0;
     for (size_t at = 0; at < request->count; at++)
-        request->permits[at] = at < permits ? unpack_permit(from) : NULL;
+        request->permits[at] = at < permits ? unpack_sized(from, PERMIT_BYTES) : NULL;
     unpack_skip(from, permits > request->count ? permits - request->count : 0);
     return 2 + (fields > 2);
 }
@@ -66,12 +73,14 @@ enum code request_decode(struct request *request)
     return from.failed || from.left ? BAD_MESSAGE : OK;
 }
 
-static void pack_chunk_read(struct packer *to, const struct blocks *read)
+static void pack_chunk_read(struct packer *to, const struct blocks *read, const unsigned char *known_hash)
 {
+    bool is_known = known_hash && !memcmp(known_hash, read->row.chunk_hash, CHUNK_HASH_BYTES);
+
     pack_array(to, 5 + read->is_exact);
     pack_uint(to, read->is_exact ? read->range.offset : read->start);
     pack_uint(to, read->row.chunk_bytes);
-    pack_bytes(to, read->hashes, checksum_hashes_bytes(read->row.chunk_bytes));
+    pack_bytes(to, read->hashes, is_known ? 0 : checksum_hashes_bytes(read->row.chunk_bytes));
     pack_uint(to, read->ino);
     pack_uint(to, read->file_offset);
     if (read->is_exact)
@@ -117,7 +126,7 @@ void answer_reply(struct answer *answer, const struct request *request)
     struct packer to = {.at = control, .left = sizeof answer->head - FRAME_HEADER_BYTES};
 
     if (request->frame.method == METHOD_GET)
-        pack_chunk_read(&to, request->reads);
+        pack_chunk_read(&to, request->reads, request->known_hash);
     else
         pack_chunks_read(&to, request->reads, request->count);
     assert(!to.failed); /* HASHES_BYTES_MAX, and 11 bytes for each chunk */

@@ -15,6 +15,7 @@ struct request {
     size_t count;
     struct blocks reads[GET_MANY_CHUNKS_MAX];
     const unsigned char *permits[GET_MANY_CHUNKS_MAX]; /* in ``control``; NULL: it is missing, or of another size */
+    const unsigned char *known_hash; /* of a GET, likewise */
     const unsigned char *control;
 };
 

@@ -104,6 +104,9 @@ void engine_keep_neighbours(struct engine *engine, size_t bytes)
 void engine_clear(struct engine *engine)
 {
     resize(engine, 0, engine->shelves[FETCHED].bytes_max);
+    engine_lock(engine);
+    hash_lists_shrink(&engine->hash_lists, 0);
+    engine_unlock(engine);
     buffers_clear(&engine->buffers, engine->is_closed);
 }
 
@@ -204,6 +207,7 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
     engine->shelves[SPENT].bytes_max = spent_bytes_max;
     STAILQ_INIT(&engine->answerable);
     STAILQ_INIT(&engine->finished);
+    TAILQ_INIT(&engine->hash_lists.order);
     TAILQ_INIT(&engine->wanted);
     TAILQ_INIT(&engine->batches);
     STAILQ_INIT(&engine->to_dial);
@@ -275,8 +279,7 @@ void engine_leave(struct engine *engine)
     mutex_unlock(&process.lock);
     for (size_t i = 0; i < engine->servers_count; i++)
         free(engine->servers[i]);
-    for (size_t i = 0; i < LOCATIONS; i++)
-        free(engine->locations[i].hashes);
+    hash_lists_shrink(&engine->hash_lists, 0);
     free(engine->locations);
     free(engine->servers);
     map_free(&engine->map);

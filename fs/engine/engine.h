@@ -35,6 +35,14 @@ void cache_shrink(struct engine *engine, size_t bytes_max);
 void run_retain(struct engine *engine, struct run *run);
 void run_release(struct engine *engine, struct run *run);
 
+/* --- hash_lists.c --- */
+
+/* Copies the hashes of a run's blocks. False: they are not known. */
+bool hash_lists_get(struct engine *engine, const struct range *of, unsigned char *hashes);
+/* The range was read with these verified hashes of its whole chunk. */
+void hash_lists_add(struct engine *engine, const struct range *of, const unsigned char *hashes);
+void hash_lists_shrink(struct hash_lists *lists, size_t bytes_max);
+
 /* --- given.c --- */
 
 /* The kernel has asked for this. */

@@ -6,7 +6,6 @@
 #include "engine.h"
 
 #include <fcntl.h>
-#include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
 
@@ -59,38 +58,37 @@ static bool read_pages(int fd, void *buffer, size_t size, uint64_t position)
     return pread(fd, buffer, round_up(size, PAGE_BYTES), (off_t)position) >= (ssize_t)size;
 }
 
-/* Without the lock. Reads ``hashes`` too, unless ``place`` says that they are there. */
-static bool read_verified(int fd, const struct location *place, const struct range *at, unsigned char *hashes,
-                          char *buffer)
+/* Without the lock, as is the next. Gets those of the whole chunk. */
+static bool read_hashes(int fd, const struct location *place, const struct range *at, unsigned char *hashes)
 {
     size_t hashes_bytes = checksum_hashes_bytes(at->chunk_bytes);
+    _Alignas(PAGE_BYTES) unsigned char head[BLOCK_BYTES];
 
-    if (!place->hashes_bytes || place->hashes_bytes != hashes_bytes) {
-        _Alignas(PAGE_BYTES) unsigned char head[BLOCK_BYTES];
+    if (place->hashes_offset + hashes_bytes > place->data_offset ||
+        !read_pages(fd, head, place->data_offset, place->position))
+        return false;
+    memcpy(hashes, head + place->hashes_offset, hashes_bytes);
+    return checksum_hashes_fit(hashes, hashes_bytes, at->hash);
+}
 
-        if (place->hashes_offset + hashes_bytes > place->data_offset ||
-            !read_pages(fd, head, place->data_offset, place->position))
-            return false;
-        memcpy(hashes, head + place->hashes_offset, hashes_bytes);
-    }
-    return checksum_hashes_fit(hashes, hashes_bytes, at->hash) &&
-           read_pages(fd, buffer, at->length, place->position + place->data_offset + at->offset) &&
+static bool read_blocks(int fd, const struct location *place, const struct range *at, const unsigned char *hashes,
+                        char *buffer)
+{
+    return read_pages(fd, buffer, at->length, place->position + place->data_offset + at->offset) &&
            checksum_blocks_fit(buffer, at->length, hashes + checksum_hashes_bytes(at->offset));
 }
 
-static void end_read(struct engine *engine, struct run *run, char *data, const unsigned char *hashes)
+/* ``new_hashes``: NULL if they were known. */
+static void end_read(struct engine *engine, struct run *run, char *data, const unsigned char *new_hashes)
 {
     struct location *location = locations_find(engine, run);
-    size_t hashes_bytes = checksum_hashes_bytes(run->at.chunk_bytes);
 
     engine->counters[data ? COUNTER_LOCAL_READS : COUNTER_LOCAL_READS_MISSED]++;
     /* A chunk that was read whole is located again: by then its server may want it read through the page cache. */
-    if (location && (!data || run->at.length == run->at.chunk_bytes)) {
+    if (location && (!data || run->at.length == run->at.chunk_bytes))
         location->chunk = 0;
-    } else if (location && !location->hashes && (location->hashes = malloc(hashes_bytes))) {
-        memcpy(location->hashes, hashes, hashes_bytes);
-        location->hashes_bytes = (uint32_t)hashes_bytes;
-    }
+    if (data && new_hashes)
+        hash_lists_add(engine, &run->at, new_hashes);
     if (data) {
         engine->counters[COUNTER_FETCHED_BYTES] += run->at.length;
         cache_fill(engine, run, data, FETCHED);
@@ -108,6 +106,7 @@ void local_fetch(struct engine *engine, struct worker *worker)
     struct segment *segment = locations_segment(engine, location);
     char *buffer;
     unsigned char hashes[HASHES_BYTES_MAX];
+    bool has_hashes, is_read;
 
     queue_remove(run);
     if (!segment) {
@@ -115,17 +114,18 @@ void local_fetch(struct engine *engine, struct worker *worker)
         return;
     }
     place = *location;
-    if (place.hashes_bytes)
-        memcpy(hashes, place.hashes, place.hashes_bytes);
+    has_hashes = hash_lists_get(engine, &at, hashes + checksum_hashes_bytes(at.offset));
     segment->users++;
     worker_enter_disk(worker, run);
     buffer = buffer_take(&engine->buffers, at.length);
-    if (buffer && !read_verified(segment->fd, &place, &at, hashes, buffer)) {
+    is_read = buffer && (has_hashes || read_hashes(segment->fd, &place, &at, hashes)) &&
+              read_blocks(segment->fd, &place, &at, hashes, buffer);
+    if (!is_read) {
         buffer_return(&engine->buffers, buffer, at.length);
         buffer = NULL;
     }
     if (worker_leave_disk(worker, buffer, at.length))
-        end_read(engine, run, buffer, hashes);
+        end_read(engine, run, buffer, has_hashes ? NULL : hashes);
     segment_release(engine,
                     segment); /* the last close of a removed file waits for the disk, so the fetch ends before */
 }

@@ -1,8 +1,6 @@
 /* Where chunks lie on the disks of this machine, and the segments that their chunkservers have handed over. */
 #include "engine.h"
 
-#include <stdlib.h>
-
 #define POSITION_MAX ((uint64_t)1 << 62)
 
 /* Chunks of a file have consecutive numbers, so they do not displace each other. */
@@ -34,11 +32,6 @@ bool locations_have(struct engine *engine, const struct run *run)
 
 void locations_set(struct engine *engine, const struct location *location)
 {
-    struct location *slot;
-
-    if (location->position > POSITION_MAX || location->data_offset > BLOCK_BYTES)
-        return;
-    slot = slot_of(engine, location->chunk, location->target);
-    free(slot->hashes);
-    *slot = *location;
+    if (location->position <= POSITION_MAX && location->data_offset <= BLOCK_BYTES)
+        *slot_of(engine, location->chunk, location->target) = *location;
 }

@@ -76,7 +76,7 @@ static PyObject *method_set_location(PyObject *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "IKKKII", &target, &chunk, &segment, &position, &hashes_offset, &data_offset))
         return NULL;
     engine = locked(self);
-    locations_set(engine, &(struct location){chunk, segment, position, target, hashes_offset, data_offset, 0, NULL});
+    locations_set(engine, &(struct location){chunk, segment, position, target, hashes_offset, data_offset});
     return unlocked(engine);
 }
 

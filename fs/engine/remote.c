@@ -19,21 +19,22 @@
 static void pack_get(struct packer *to, const struct batch *batch)
 {
     const struct range *at = &batch->items[0].run->at;
-    bool is_exact = batch->items[0].run->is_exact;
+    bool is_exact = batch->items[0].run->is_exact, needs_hashes = !is_exact && !batch->has_hashes;
 
-    pack_array(to, is_exact ? 10 : 5);
+    pack_array(to, needs_hashes ? 5 : 11);
     pack_uint(to, batch->target);
     pack_uint(to, at->chunk);
     pack_uint(to, at->offset);
     pack_uint(to, at->length);
     pack_bytes(to, at->permit, at->permit_bytes);
-    if (!is_exact)
+    if (needs_hashes)
         return;
     pack_bool(to, false); /* the fields for object stores and caches */
     pack_uint(to, 0);
     pack_bytes(to, "", 0);
     pack_empty_text(to);
-    pack_bool(to, true);
+    pack_bool(to, is_exact);
+    pack_bytes(to, at->hash, CHUNK_HASH_BYTES);
 }
 
 static void pack_get_many(struct packer *to, const struct batch *batch)
@@ -174,6 +175,7 @@ static size_t begin_batch(struct engine *engine, struct link *link, struct run *
     batch->count = batch->bytes = 0;
     batch->got_block = false;
     take_batch(engine, batch, first);
+    batch->has_hashes = batch->count == 1 && !first->is_exact && hash_lists_get(engine, &first->at, batch->hashes);
     batch->sent_us = now_in_us();
     pace_begin(server, batch->bytes, batch->sent_us);
     batch->received_before = server->received_bytes;
@@ -325,6 +327,8 @@ void remote_continue(struct engine *engine, struct link *link)
     while (!outcome && !(outcome = reply_receive(engine, link))) {
         engine_lock(engine);
         count_reply(engine, link);
+        if (link->reply.hash_list)
+            hash_lists_add(engine, &link->reply.batch->items->run->at, link->reply.hash_list);
         end_batch(engine, link->reply.batch, 0);
         if (!link->unanswered)
             break;

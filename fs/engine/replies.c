@@ -50,9 +50,10 @@ static const unsigned char *hashes_from(const struct range *at, size_t offset, c
     return fit ? hashes + checksum_hashes_bytes(offset) : NULL;
 }
 
-/* A ChunkRead. For an exact range, an older server sends the block around it. */
-static int parse_one(struct batch *batch, struct unpacker *from, size_t payload_bytes)
+/* A ChunkRead. An older server sends the hashes in any case, and for an exact range perhaps the block around it. */
+static int parse_one(struct reply *reply, struct unpacker *from, size_t payload_bytes)
 {
+    struct batch *batch = reply->batch;
     struct item *item = batch->items;
     const struct range *at = &item->run->at;
     size_t fields = unpack_array(from), offset = unpack_uint(from), hashes_bytes = 0, range_hash_bytes = 0;
@@ -72,14 +73,19 @@ static int parse_one(struct batch *batch, struct unpacker *from, size_t payload_
     batch->got_block = item->run->is_exact && !range_hash_bytes;
     item->sent_bytes = batch->got_block ? smaller(BLOCK_BYTES, at->chunk_bytes - start) : at->length;
     item->hashes = hashes_from(at, start, hashes, hashes_bytes);
-    if (item->hashes && range_hash_bytes)
+    reply->hash_list = item->hashes ? hashes : NULL;
+    if (!hashes_bytes && batch->has_hashes)
+        item->hashes = batch->hashes;
+    if (range_hash_bytes && (item->hashes || !hashes_bytes))
         item->hashes = range_hash;
     return payload_bytes == item->sent_bytes ? 0 : EBADMSG;
 }
 
 /* A ChunksRead. */
-static int parse_many(struct batch *batch, struct unpacker *from, size_t payload_bytes)
+static int parse_many(struct reply *reply, struct unpacker *from, size_t payload_bytes)
 {
+    struct batch *batch = reply->batch;
+
     if (!unpack_array(from) || unpack_array(from) != batch->count)
         return EBADMSG;
     for (struct item *item = batch->items; item < batch->items + batch->count; item++) {
@@ -135,7 +141,7 @@ static int receive_control(const struct engine *engine, struct link *link)
     reply->item = reply->batch->items;
     if (frame->kind != FRAME_REPLY)
         return frame->kind == FRAME_ERROR && !frame->payload_bytes ? 0 : EBADMSG;
-    return (reply->batch->count > 1 ? parse_many : parse_one)(reply->batch, &from, frame->payload_bytes);
+    return (reply->batch->count > 1 ? parse_many : parse_one)(reply, &from, frame->payload_bytes);
 }
 
 static void end_item(struct engine *engine, struct reply *reply)

@@ -21,6 +21,7 @@
 #include "transport/native/constants.h"
 
 #define RUN_BYTES_MAX (4u << 20) /* no run crosses a multiple of this */
+#define RUN_HASHES_BYTES_MAX (RUN_BYTES_MAX / BLOCK_BYTES * BLOCK_HASH_BYTES)
 #define BATCH_RUNS_MAX 64
 #define BATCH_BYTES_MAX (1u << 20)
 #define PIPELINE_MAX 4
@@ -31,6 +32,7 @@
 #define WORKERS_MAX (2 * FETCHES_MAX + HANGING_MAX + ANSWERING_MAX) /* the fetches under way by then may hang, too */
 #define SEGMENTS_MAX 128
 #define LOCATIONS 16384
+#define HASH_BUCKETS 8192
 #define MISSED_BLOCKS 1024
 #define GIVEN 4096 /* of RUN_BYTES_MAX each */
 #define TROUBLES 1024
@@ -122,11 +124,13 @@ struct batch {
     uint32_t target;
     bool is_pipelined; /* behind another on its link */
     bool got_block; /* instead of an exact range */
+    bool has_hashes; /* of its only run, so the reply needs none */
+    unsigned char hashes[RUN_HASHES_BYTES_MAX];
     size_t count, bytes; /* by run_weight() */
     struct item {
         struct run *run; /* without the lock only its range, sink and place may be used */
         size_t sent_bytes; /* in the reply's payload */
-        const unsigned char *hashes; /* of those, in the reply's control; NULL: they are wrong in any case */
+        const unsigned char *hashes; /* of those; NULL: they are wrong in any case */
         char *buffer;
         bool is_in_place; /* its bytes go to the run's place, and it has no buffer */
         bool is_verified;
@@ -149,6 +153,7 @@ struct reply {
     struct batch *batch;
     struct item *item;
     char *buffer; /* for that */
+    const unsigned char *hash_list; /* verified, in the control of a reply to GET; or NULL */
     int64_t awaited_us, wait_us; /* since when, and for how long until it began */
     int64_t due_ms; /* of the next piece of it */
 };
@@ -245,8 +250,13 @@ struct segment {
 /* Where a chunk's record lies on a local disk, as its chunkserver says. */
 struct location {
     uint64_t chunk, segment, position;
-    uint32_t target, hashes_offset, data_offset, hashes_bytes;
-    unsigned char *hashes; /* owned; NULL: not read yet */
+    uint32_t target, hashes_offset, data_offset;
+};
+
+struct hash_lists {
+    LIST_HEAD(hash_bucket, hash_list) buckets[HASH_BUCKETS];
+    TAILQ_HEAD(, hash_list) order; /* the least recently used first */
+    size_t bytes;
 };
 
 struct worker {
@@ -315,6 +325,7 @@ struct engine {
     uint64_t uses;
     SLIST_HEAD(, run) unused; /* freed by the next engine_unlock() */
     struct buffers buffers;
+    struct hash_lists hash_lists;
     struct requests answerable, finished;
 
     struct map map;

@@ -7,8 +7,11 @@ from array import array
 from collections import Counter
 from itertools import pairwise
 
+import msgspec
+
 from harness.native.engine_checks import KIB, MIB, until
 from harness.native.engine_rig import RemoteRig, Rig, frame
+from shoalfs.chunkserver.client.messages import ChunkRead
 from shoalfs.fs.engine.interface import COUNTERS, RANGE
 
 _DATA = random.Random(1).randbytes(4 * MIB)
@@ -181,6 +184,24 @@ def check_window(module) -> None:
         assert windows == [8, 32, 64, 128]
 
 
+def check_hash_lists(module) -> None:
+    """The block hashes of a chunk come once, and verify all later reads."""
+    data = _DATA * 2 + _DATA[:99]
+    with RemoteRig(module, {1: data, 2: data[1:]}) as rig:
+        sizes, offsets = [], [*range(128 * BLOCK, 0, -9 * BLOCK)]
+        rig.answer = lambda _, *parts: sizes.append(len(parts[2])) or frame(*parts)
+        assert [rig.read((1, at, 99))[0] for at in offsets] == [data[at : at + 99] for at in offsets]
+        assert sizes[0] > len(rig.hashes[1]) > sum(sizes[1:])
+        rig.omits_hashes = False
+        assert rig.read((1, BLOCK, 99)) == [data[BLOCK : BLOCK + 99]]
+        rig.omits_hashes = True
+        rig.answer = lambda _, *parts: frame(*parts[:-1], data[:BLOCK])
+        assert rig.read((1, 3 * BLOCK, 99)) == [b""], "another block of the chunk"
+        bare = msgspec.msgpack.encode(ChunkRead(0, len(data) - 1, b""))
+        rig.answer = lambda _, kind, request_id, control, payload: frame(kind, request_id, bare, payload)
+        assert rig.read((2, 0, 99)) == [b""], "without hashes that the engine does not have"
+
+
 def fill(rig: Rig, ticket: int, one: tuple, buffer, *, bypasses_cache: bool = True):
     return rig.engine.fill(ticket, RANGE.pack(*rig.range(*one)), memoryview(buffer), bypasses_cache)
 
@@ -251,4 +272,5 @@ CHECKS = (
     check_small_chunk_behind_a_late_one,
     check_replies_in_pieces,
     check_window,
+    check_hash_lists,
 )

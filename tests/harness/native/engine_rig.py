@@ -34,6 +34,7 @@ class Rig:
 
     remote_ms = 0
     sends_exact = True  # False: as a chunkserver of 0.3.0
+    omits_hashes = True  # False: as one of 0.7.0
 
     def __init__(self, module, chunks: dict[int, bytes], cache_bytes=64 << 20, timeout_ms=60_000, threads=4) -> None:
         self.chunks, self.hashes = chunks, {chunk: block_hashes([data]) for chunk, data in chunks.items()}
@@ -116,6 +117,8 @@ class Rig:
         assert request.permit == PERMIT
         data, start, end = self.chunks[request.chunk], request.offset_bytes, request.offset_bytes + request.length_bytes
         hashes = self.hashes[request.chunk]
+        if self.omits_hashes and self.sends_exact and request.known_hash == chunk_hash(hashes):
+            hashes = b""
         if request.may_be_exact and self.sends_exact:
             return ChunkRead(start, len(data), hashes, range_hash=block_hashes([data[start:end]])), data[start:end]
         start -= start % BLOCK_BYTES

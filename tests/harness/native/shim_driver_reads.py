@@ -196,6 +196,7 @@ def check_exact(rig: Mount, rounds: int) -> None:
         fields = msgspec.msgpack.decode(control)
         at = rng.choice((0, 2, 5, 6))
         fields, payload = [*fields, payload], None
+        fields[2] = fields[2] or (rig.hashes[1] if at == 2 else b"")
         fields[at] = rng.choice((fields[at][:-1], bytes(len(fields[at])))) if at else fields[0] + 4096
         return frame(kind, request_id, msgspec.msgpack.encode(fields[:6]), fields[6])
 

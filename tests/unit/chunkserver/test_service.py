@@ -34,7 +34,7 @@ from shoalfs.base.limits import (
 )
 from shoalfs.chunkserver import server
 from shoalfs.chunkserver.client.chunk_client import ChunkClient, hash_chunk
-from shoalfs.chunkserver.client.messages import SYNC, ChunksRead, FoundChunk, SyncChunks, Wanted
+from shoalfs.chunkserver.client.messages import GET, SYNC, ChunksRead, FoundChunk, GetChunk, SyncChunks, Wanted
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.record import record_bytes
 from shoalfs.mds import messages as m
@@ -64,6 +64,27 @@ async def test_put_sync_get_from_both_targets(tmp_path):
             assert await cluster.get(target, 5, data) == data
             for offset, length in [(0, 1), (BLOCK_BYTES - 1, 2), (len(data) - 1, 1), (100_000, 1_000_000)]:
                 assert await cluster.get(target, 5, data, offset, length) == data[offset : offset + length]
+
+
+async def test_block_hashes_of_a_large_chunk_come_once_and_verify_later_reads(tmp_path, monkeypatch):
+    data, sizes = content(1, 5 * MIB), []
+    async with running(tmp_path) as cluster:
+        await cluster.put(1, 5, data)
+        call = cluster.client.call
+
+        async def damage_the_third(*arguments, **options):
+            body, payload = await call(*arguments, **options)
+            sizes.append(len(body.block_hashes))
+            return Reply(body, memoryview(bytes(len(payload))) if len(sizes) == 3 else payload)
+
+        monkeypatch.setattr(cluster.client, "call", damage_the_third)
+        for offset in (MIB, 4 * MIB):
+            assert await cluster.get(1, 5, data, offset, 9) == data[offset : offset + 9]
+        with refused(ChunkCorrupt):
+            await cluster.get(1, 5, data, 0, 9)
+        assert sizes == [640, 0, 0]
+        exact = GetChunk(1, 5, 9, 9, may_be_exact=True, known_hash=hash_of(data))
+        assert (await call(cluster.mds.target(1).address, GET, exact)).body.block_hashes, "it sends the whole block"
 
 
 async def test_a_chunk_is_written_from_where_it_was_received(tmp_path, monkeypatch):

@@ -18,7 +18,7 @@ from harness.in_process.gated_server import gated_server, receive, until
 from harness.in_process.verbs import be_patient
 from harness.native.engine_rig import ConnectedRig
 from shoalfs.base import errors, permit
-from shoalfs.base.checksum import block_hashes
+from shoalfs.base.checksum import block_hashes, chunk_hash
 from shoalfs.base.errors import (
     BadMessage,
     ChunkCorrupt,
@@ -175,6 +175,21 @@ async def test_exact_range_is_sent_only_from_intact_blocks(tmp_path):
         assert exchange(sock, GetChunks(1, (7,)), GET_MANY)[2] == data
         flip(tmp_path / "1/segments/00000001.open", 100_000)
         assert exchange(sock, GetChunk(1, 7, 70_000, 4096, may_be_exact=True))[0].status == ChunkCorrupt.code
+
+
+async def test_block_hashes_are_left_out_only_for_a_reader_that_names_the_chunks_hash(tmp_path):
+    async with gated_server(tmp_path) as server:
+        hashes, sock = block_hashes([server.put(7, 200_000)]), await server.socket()
+        for known, is_exact, length, expected in [
+            (chunk_hash(hashes), False, 9, b""),
+            (b"", False, 9, hashes),
+            (chunk_hash(hashes), True, 9, b""),
+            (chunk_hash(hashes), True, 70_000, hashes),
+            (bytes(16), True, 9, hashes),
+            (chunk_hash(hashes)[:-1], False, 9, hashes),
+        ]:
+            _, control, _ = exchange(sock, GetChunk(1, 7, 70_000, length, may_be_exact=is_exact, known_hash=known))
+            assert msgspec.msgpack.decode(control, type=GET.reply).block_hashes == expected
 
 
 async def test_damage_is_never_sent_and_is_logged(tmp_path, caplog):
