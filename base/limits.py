@@ -193,6 +193,7 @@ DIRTY_BYTES_USUAL_MAX: Final = 8192 * MIB  # up to here that follows the memory 
 IMAGE_MEMORY_SHARE: Final = 4  # of the available memory, for frozen data sets; the page cache may need as much again
 READ_CACHE_BYTES_DEFAULT: Final = 256 * MIB
 READAHEAD_BYTES_MAX: Final = 16 * MIB
+READAHEAD_STEP_BYTES: Final = 2 * MIB  # of a long stream: one request, and one huge page
 DIRTY_RUN_COST_BYTES: Final = 256  # what a range of dirty bytes takes besides the bytes, as counted in the budget
 UNITS_EXTENTS_MAX: Final = 512  # packed into one chunk; at least two such chunks fit one commit
 GET_MANY_BYTES_MAX: Final = 2 * MIB  # of one GET_MANY: a reader that needs one of its chunks waits some milliseconds

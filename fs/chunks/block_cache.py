@@ -47,8 +47,10 @@ class Cache(Protocol):
 
     def clear(self) -> None: ...
 
-    def whole(self, chunk: PieceId, length_bytes: int) -> bytes | None:
-        """All bytes, if all blocks are cached."""
-        views = [self.get(chunk, block) for block in range(-(-length_bytes // BLOCK_BYTES))]
+    def blocks(self, chunk: PieceId, start: int, end: int) -> memoryview | None:
+        """The whole blocks [start, end), if all are cached. This does not count as reading them."""
+        if (view := self.span(chunk, start, end, keep=True)) is not None:
+            return view
+        views = [self.get(chunk, at // BLOCK_BYTES) for at in range(start, end, BLOCK_BYTES)]
         found = [view for view in views if view is not None]
-        return b"".join(found) if len(found) == len(views) else None
+        return memoryview(b"".join(found)) if len(found) == len(views) else None

@@ -88,7 +88,7 @@ class ChunkReader:
         self._flights: dict[_Block, _Flight] = {}
         self._failed = FailedTargets()
         self._current = engine.placement
-        self._rebuilder = DegradedReads(metadata, self.cache, self._failed, self._current, self._ask_whole)
+        self._rebuilder = DegradedReads(metadata, self.cache, self._failed, self._current, self._ask_source)
 
     def limit_gets(self, count: int) -> None:
         """Fetch at most this many ranges at a time from disks, and as many from object stores."""
@@ -252,13 +252,17 @@ class ChunkReader:
                 for place, at, length in parts
             ]
         )
-        lost = [place for (place, _, _), found in zip(parts, results, strict=True) if isinstance(found, ShoalError)]
-        rebuilt = await self._rebuilder.rebuild(extent, pool, lost) if lost else {}
+        lost = {
+            place: (at, at + length)
+            for (place, at, length), found in zip(parts, results, strict=True)
+            if isinstance(found, ShoalError)
+        }
+        rebuilt = await self._rebuilder.rebuild(extent, pool, lost, is_ahead=is_ahead) if lost else {}
         if lost:
             self._counters["fragments_rebuilt"] += len(lost)
         pieces: list[memoryview] = []
-        for (place, at, length), found in zip(parts, results, strict=True):
-            pieces += [memoryview(rebuilt[place])[at : at + length]] if isinstance(found, ShoalError) else found
+        for (place, _, _), found in zip(parts, results, strict=True):
+            pieces += [rebuilt[place]] if isinstance(found, ShoalError) else found
         return pieces
 
     async def _read(self, piece: Piece, start: int, end: int, is_ahead: bool) -> list[memoryview]:
@@ -405,7 +409,7 @@ class ChunkReader:
         suspect = self._engine.trouble(piece)[0]
         return sorted(replicas, key=lambda target: target.id != suspect or placement.is_doubtful(target, avoid))
 
-    async def _ask_whole(self, target: Target, piece: Piece, offset: int, length: int) -> memoryview:
+    async def _ask_source(self, target: Target, piece: Piece, offset: int, length: int) -> memoryview:
         """As :meth:`_ask`, but through the engine if it can: its readahead may be fetching the same bytes."""
         if views := (await self._engine.read([(piece, offset, offset + length)]))[0]:
             return views[0] if len(views) == 1 else memoryview(b"".join(views))

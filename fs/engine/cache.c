@@ -4,6 +4,7 @@
  *
  * A run is *spent* when programs have got as many bytes of it as it has. Those are evicted first, and on a mount, where
  * the kernel has their bytes, only a few are kept: a stream goes through the same buffers, and pushes nothing else out.
+ * While reads are degraded, no fragment is spent: a later one of its chunk may have to be computed from it.
  */
 #include "engine.h"
 
@@ -193,6 +194,8 @@ void cache_use(struct engine *engine, struct run *run, size_t read_bytes)
 {
     assert_held(&engine->lock);
     if (run->state != READY || !run->is_indexed)
+        return;
+    if (read_bytes && run->at.fragment && stream_now_ms() < engine->degraded_until_ms)
         return;
     unshelve(engine, run);
     if (run->shelf == SPENT && !read_bytes) { /* it is about to be read again */

@@ -75,13 +75,12 @@ static void hedge_copy(struct engine *engine, const struct batch *batch, struct 
         hedge_at(engine, batch, run, other, now_us);
 }
 
-/* Computing it takes whole fragments, however little of this one is wanted. */
 static void hedge_fragment(struct engine *engine, const struct batch *batch, struct run *run, int64_t now_us)
 {
-    int64_t instead_us = (int64_t)(engine->typical_us_per_byte * (run->at.chunk_bytes - run->at.length));
+    int64_t instead_us = (int64_t)(engine->typical_us_per_byte * (double)(rebuilt_bytes(&run->at) - run->at.length));
 
     if (run->is_urgent && is_late(batch, engine->typical_us_per_byte, instead_us, now_us) &&
-        pay(engine, run->at.chunk_bytes, engine->typical_us_per_byte)) {
+        pay(engine, rebuilt_bytes(&run->at), engine->typical_us_per_byte)) {
         troubles_note(engine, run, batch->target, true);
         cache_fill(engine, run, NULL, FETCHED);
     }

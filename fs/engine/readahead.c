@@ -19,7 +19,6 @@
 #define GROWTH 2
 #define COLD_GROWTH 16
 #define WINDOW_SHARE 8 /* of the cache, so that several streams do not evict each other's bytes */
-#define STEP_BYTES (2u << 20) /* one request, and one huge page */
 #define COLD_CHUNKS_AT_ONCE 8ull
 #define LARGE_BYTES (128u << 10) /* the kernel's own readahead; its READs may skip pages that it has */
 #define PROVEN_BYTES (4 * LARGE_BYTES) /* less may be a header, or one small file of an image or archive */
@@ -86,7 +85,7 @@ static uint64_t window_max(const struct streams *streams, struct stream_of_reads
     /* A gateway has many certain streams, and their readers may be slow. */
     uint64_t assured = least(READAHEAD_BYTES_MAX >> read->is_certain, read->cache_bytes / WINDOW_SHARE);
 
-    if (own >= 2 * STEP_BYTES) {
+    if (own >= 2ull * READAHEAD_STEP_BYTES) {
         stream->share = own < all ? (double)own / (double)all : 1;
         stream->marked = stream->next;
         stream->marked_total = streams->read_bytes;
@@ -124,7 +123,8 @@ static uint64_t head_start(const struct streams *streams, const struct stream_of
 struct advice readahead_advise(struct streams *streams, const struct reading *read)
 {
     struct stream_of_reads *stream = stream_of(streams, read);
-    struct advice advice = {&stream->asked, 0, read->cold_bytes || read->is_certain ? CHUNK_BYTES_DEFAULT : STEP_BYTES};
+    struct advice advice = {&stream->asked, 0,
+                            read->cold_bytes || read->is_certain ? CHUNK_BYTES_DEFAULT : READAHEAD_STEP_BYTES};
     uint64_t unit = advice.step, window, bytes_max;
 
     streams->read_bytes += read->end - read->offset;

@@ -42,7 +42,7 @@ static bool is_slow_fragment(struct engine *engine, const struct range *range, c
     double pace = pace_us_per_byte(engine, target->server), typical = engine->typical_us_per_byte;
 
     return pace > SLOW_FRAGMENT_FACTOR * typical &&
-           (double)bytes * pace > SLOW_FRAGMENT_US + SLOW_FRAGMENT_FACTOR * typical * range->chunk_bytes;
+           (double)bytes * pace > SLOW_FRAGMENT_US + SLOW_FRAGMENT_FACTOR * typical * (double)rebuilt_bytes(range);
 }
 
 /* Of equal copies the first in the order of Placement.replicas() in fs/chunks/placement.py, which keeps the servers'

@@ -316,6 +316,7 @@ struct engine {
         size_t bytes, bytes_max;
     } shelves[SHELVES];
     size_t pending_bytes;
+    int64_t degraded_until_ms; /* Python has computed a fragment a short time before */
     uint32_t missed[MISSED_BLOCKS]; /* hashes of the last blocks of which only a part was fetched */
     struct given {
         uint64_t key, blocks;
@@ -384,6 +385,12 @@ static inline int64_t now_in_us(void)
 static inline size_t run_weight(const struct run *run)
 {
     return round_up(run->at.length, PAGE_BYTES);
+}
+
+/* About how much of each other fragment Python needs to compute this range of one (fs/chunks/degraded_read.py). */
+static inline size_t rebuilt_bytes(const struct range *range)
+{
+    return smaller(range->chunk_bytes, larger(2 * (size_t)range->length, RUN_BYTES_MAX / 4));
 }
 
 /* Such runs share a request. */

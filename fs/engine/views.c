@@ -1,6 +1,8 @@
 /* Gives Python the bytes of runs without a copy: a view keeps its run in memory, also after it was evicted. */
 #include "module.h"
 
+#define DEGRADED_MS 30000
+
 typedef struct {
     PyObject_HEAD
     PyObject *owner;
@@ -210,6 +212,8 @@ PyObject *method_put(PyObject *self, PyObject *args)
     if (range_is_valid(&of) && !(of.offset % BLOCK_BYTES)) {
         struct engine *engine = locked(self);
 
+        if (of.fragment && !is_written)
+            engine->degraded_until_ms = stream_now_ms() + DEGRADED_MS;
         put(engine, &of, data.buf, is_written ? WRITTEN : FETCHED);
         engine_unlock(engine);
     }

@@ -171,6 +171,55 @@ async def test_a_rebuilt_fragment_that_is_not_right_is_an_error(autojump_clock, 
         await file.read(0, 10)
 
 
+async def large_without(*places: int):
+    """A file of one chunk with fragments of 4 MiB and a byte."""
+    world = fragmented()
+    file, data = await stored(world, world.mount(), 8 * MIB + 1, chunk_bytes=16 * MIB)
+    (extent,) = extents(world, file)
+    for place in places:
+        world.servers.unreadable[holders(world, extent)[place], extent.chunk] = ChunkMissing()
+    return world, file, data
+
+
+def sent(world: World) -> list[int]:
+    return [get[3] for get in world.servers.gets if get[:2] not in world.servers.unreadable]
+
+
+async def test_small_read_of_a_large_lost_fragment_fetches_one_block_of_the_others(autojump_clock) -> None:
+    world, file, data = await large_without(0)
+    for at in (MIB + 5, MIB + 9_000):
+        assert bytes(await file.read(at, 4_096)) == data[at : at + 4_096]
+    assert sent(world) == [BLOCK_BYTES] * (DATA + 1)
+    for at, length in ((4 * MIB - 9, 99), (BLOCK_BYTES - 1, 2 * MIB - 1)):
+        assert bytes(await file.read(at, length)) == data[at : at + length]
+
+
+@pytest.mark.parametrize(("lost", "length"), [((0,), 4 * MIB), ((0, 1), 8 * MIB + 1), ((0, 2), 1)])
+async def test_whole_large_fragment_is_rebuilt_in_stripes_from_one_chunks_bytes(autojump_clock, lost, length) -> None:
+    world, file, data = await large_without(*lost)
+    assert bytes(await file.read(0, length)) == data[:length]
+    assert bytes(await file.read(0, len(data))) == data
+    assert len(data) <= sum(sent(world)) <= len(data) + 1 + DATA * BLOCK_BYTES * (length == 1)
+    assert max(sent(world)) == 2 * MIB
+
+
+@pytest.mark.parametrize("wrong", [1, 2, 3])
+async def test_fragment_that_was_wrong_before_it_was_hashed_never_becomes_data(autojump_clock, monkeypatch, wrong):
+    def encode_wrongly(*arguments):
+        fragments = encode(*arguments)
+        fragments[wrong] = memoryview(bytes([fragments[wrong][0] ^ 1]) + fragments[wrong][1:])
+        return fragments
+
+    encode = erasure.encode
+    monkeypatch.setattr(erasure, "encode", encode_wrongly)
+    _, file, data = await large_without(0)
+    if wrong == 3:  # the whole fragment is computed without it
+        assert bytes(await file.read(0, 9)) == data[:9]
+    else:
+        with pytest.raises(PosixError, match="does not match its hash"):
+            await file.read(0, 9)
+
+
 async def test_one_failing_target_is_made_up_for_and_two_are_not(autojump_clock) -> None:
     world = fragmented(targets=4)
     mount = world.mount()
