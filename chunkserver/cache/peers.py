@@ -4,14 +4,12 @@ from collections.abc import Mapping
 
 import xxhash
 
-from shoalfs.base.ids import ChunkId
-
 
 def seed_of(address: str) -> int:
     return xxhash.xxh3_64_intdigest(address.encode())
 
 
-def ranked(chunk: ChunkId, seeds: Mapping[str, int]) -> list[str]:
+def ranked(key: int, seeds: Mapping[str, int]) -> list[str]:
     """The addresses of the caches. The first one that answers is responsible."""
-    number = chunk.to_bytes(8, "little")
+    number = key.to_bytes(8, "little")
     return sorted(seeds, key=lambda address: xxhash.xxh3_64_intdigest(number, seeds[address]), reverse=True)

@@ -1,6 +1,6 @@
 """CacheService: answers GET and GET_MANY from the disk, from the responsible cache of the group, or from a chunkserver.
 
-A miss fetches the whole chunk, once however many wait for it.
+A miss fetches the whole chunk, or one part of a large one, once however many wait for it.
 
 A peer gets only what a chunkserver would send it. No cache uses its machine's rights for another: if it lacks what a
 peer wants, it has that peer fetch the chunk (RELAY). A restricted machine has no permit for that, and a full one no
@@ -33,6 +33,7 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import (
+    BLOCK_BYTES,
     CHUNK_BYTES_MAX,
     COLD_GET_TIMEOUT_MS,
     GET_MANY_BYTES_MAX,
@@ -60,9 +61,8 @@ from shoalfs.chunkserver.client.messages import (
     FoundChunk,
     GetChunk,
     GetChunks,
-    Wanted,
 )
-from shoalfs.chunkserver.client.node_cache import Blocks, blocks_around, cut_many
+from shoalfs.chunkserver.client.node_cache import Blocks, Part, blocks_around, cut_many
 from shoalfs.chunkserver.forwarder import Addresses
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
@@ -109,8 +109,8 @@ class CacheService:
         self._full_until = -math.inf
         self._seeds: dict[str, int] = {}
         self._avoided: dict[str, float] = {}
-        self._fills: dict[Wanted, _Fill] = {}
-        self._claims: OrderedDict[Wanted, str] = OrderedDict()
+        self._fills: dict[Part, _Fill] = {}
+        self._claims: OrderedDict[Part, str] = OrderedDict()
         self._asked: list[GetChunk] = []  # of peers, now
         self._fetches = 0  # from chunkservers, now
         self._peer_slots, self._origin_slots = trio.CapacityLimiter(_FILLS_MAX), trio.CapacityLimiter(_FILLS_MAX)
@@ -178,7 +178,7 @@ class CacheService:
         if whole is None:
             raise ChunkMissing(f"this cache did not ask for chunk {request.chunk:#x}, or did not get it")
         self._counts["to_peers"] += len(whole.data)
-        return ChunkRead(0, request.chunk_bytes, whole.hashes), whole.data
+        return ChunkRead(blocks_around(request)[0].start, request.chunk_bytes, whole.hashes), whole.data
 
     async def _status(self, call: Call, request: Nothing, payload: memoryview) -> CacheStatus:
         counts = (self._counts[name] for name in ("from_chunkservers", "from_peers", "to_peers"))
@@ -192,20 +192,20 @@ class CacheService:
 
     async def _get(self, request: GetChunk, peers: list[str]) -> Blocks:
         """Raises TargetFull if asking for other chunks is of no use either, else ChunkMissing."""
-        wanted, start, stop = blocks_around(request)
-        fill = self._fills.get(wanted)
+        part, start, stop = blocks_around(request)
+        fill = self._fills.get(part)
         if fill is None:
-            if blocks := await trio.to_thread.run_sync(self._store.read, wanted, start, stop):
+            if blocks := await trio.to_thread.run_sync(self._store.read, part, start, stop):
                 return blocks
-            if wanted not in self._fills:
-                self._fills[wanted] = _Fill()
+            if part not in self._fills:
+                self._fills[part] = _Fill()
                 self._background.start_soon(self._fill, _whole(request), peers)
-            fill = self._fills[wanted]
+            fill = self._fills[part]
         if not request.relay:
             fill.own = _whole(request)
         await fill.ended.wait()
         if fill.whole is not None:
-            return Blocks(fill.whole.data[start:stop], fill.whole.hashes)
+            return Blocks(fill.whole.data[start - part.start : stop - part.start], fill.whole.hashes)
         if fill.is_admitted and not fill.has_claimed and not request.relay:  # it joined a peer's fill that had failed
             return await self._get(request, peers)
         if not fill.is_admitted and (blocks := await self._from_peers(request, peers)):
@@ -215,12 +215,12 @@ class CacheService:
         raise TargetFull("the cache is full")
 
     async def _fill(self, request: GetChunk, peers: list[str]) -> None:
-        wanted = blocks_around(request)[0]
-        fill = self._fills[wanted]
+        part = blocks_around(request)[0]
+        fill = self._fills[part]
 
         def prepare() -> None:
             fill.whole = self._store.read(*blocks_around(request))  # another fill may have ended since the miss
-            fill.is_admitted = fill.whole is None and self._store.reserve(wanted, _OTHERS_SHARE if peers else 1)
+            fill.is_admitted = fill.whole is None and self._store.reserve(part, _OTHERS_SHARE if peers else 1)
 
         async with self._peer_slots if peers else self._origin_slots:
             await trio.to_thread.run_sync(prepare)
@@ -232,26 +232,26 @@ class CacheService:
                 if fill.whole is None and fill.own is not None:
                     fill.has_claimed = True
                     fill.whole = await self._from_claimant(fill.own, peers) or await self._from_chunkserver(fill.own)
-                await trio.to_thread.run_sync(self._store.settle, wanted, fill.whole)
-        del self._fills[wanted]
+                await trio.to_thread.run_sync(self._store.settle, part, fill.whole)
+        del self._fills[part]
         fill.ended.set()
 
     async def _get_claimed(self, request: GetChunk) -> Blocks:
         """It begins no fill. Raises ChunkMissing."""
-        wanted, start, stop = blocks_around(request)
-        if (fill := self._fills.get(wanted)) is not None and fill.has_claimed:
+        part, start, stop = blocks_around(request)
+        if (fill := self._fills.get(part)) is not None and fill.has_claimed:
             await fill.ended.wait()
-        if blocks := await trio.to_thread.run_sync(self._store.read, wanted, start, stop):
+        if blocks := await trio.to_thread.run_sync(self._store.read, part, start, stop):
             return blocks
         raise ChunkMissing(f"the cache does not have chunk {request.chunk:#x}")
 
     def _claim(self, claim: Claim) -> str:
-        wanted = blocks_around(claim.request)[0]
-        if self._claims.get(wanted, claim.failed) == claim.failed:
-            self._claims[wanted] = claim.request.relay
+        part = blocks_around(claim.request)[0]
+        if self._claims.get(part, claim.failed) == claim.failed:
+            self._claims[part] = claim.request.relay
             if len(self._claims) > _CLAIMS_MAX:
                 self._claims.popitem(last=False)
-        return self._claims[wanted]
+        return self._claims[part]
 
     async def _get_each(self, requests: list[GetChunk]) -> list[Blocks | None]:
         found: list[Blocks | None] = [None] * len(requests)
@@ -270,8 +270,8 @@ class CacheService:
         store, wanted = self._store, request.wanted
 
         def keep(found: list[Blocks | None]) -> bool:
-            for one, whole in zip(wanted, found, strict=True):
-                if whole is not None and store.read(one, 0, one.chunk_bytes) is None:
+            for one, whole in zip(map(Part.whole, wanted), found, strict=True):
+                if whole is not None and store.read(one, 0, one.stop) is None:
                     if not store.reserve(one, 1):
                         return False
                     store.settle(one, whole)
@@ -293,8 +293,9 @@ class CacheService:
     # --- fetching ----------------------------------------------------------------------------------------------------
 
     def _peers_for(self, request: GetChunk) -> list[str]:
-        """Those that rank before this cache."""
-        before = takewhile(lambda peer: peer != self._own, ranked(request.chunk, self._seeds))
+        """Those that rank before this cache. The parts of a chunk are spread as chunks are."""
+        key = request.chunk ^ blocks_around(request)[0].start
+        before = takewhile(lambda peer: peer != self._own, ranked(key, self._seeds))
         return list(islice(filterfalse(self._is_avoided, before), _PEERS_TRIED))
 
     def _is_avoided(self, peer: str) -> bool:
@@ -358,7 +359,7 @@ class CacheService:
 
     async def _from_chunkserver(self, request: GetChunk) -> Blocks | None:
         """None: the client asks the target itself, and reports what is wrong with it."""
-        plain = GetChunk(request.target, request.chunk, 0, request.chunk_bytes, request.permit)
+        plain = GetChunk(request.target, request.chunk, request.offset_bytes, request.length_bytes, request.permit)
         try:
             blocks = _verified(request, *await self._fetch(request.target, GET, plain, COLD_GET_TIMEOUT_MS))
         except (ShoalError, UserError) as error:
@@ -380,15 +381,21 @@ def _check(request: GetChunk) -> GetChunk:
         <= CHUNK_BYTES_MAX
     ):
         raise BadMessage("the range is not in the chunk")
+    if request.part_bytes < 0 or request.part_bytes % BLOCK_BYTES:
+        raise BadMessage("a part of a chunk must be whole blocks")
+    if request.offset_bytes + request.length_bytes > blocks_around(request)[0].stop:
+        raise BadMessage("the range is not in one part of the chunk")
     return request
 
 
 def _whole(request: GetChunk) -> GetChunk:
-    return replace(request, offset_bytes=0, length_bytes=request.chunk_bytes)
+    part = blocks_around(request)[0]
+    return replace(request, offset_bytes=part.start, length_bytes=part.stop - part.start)
 
 
 def _verified(request: GetChunk, reply: ChunkRead, payload: memoryview) -> Blocks:
     blocks = Blocks(payload, reply.block_hashes)
-    if not blocks.are_of(*blocks_around(request)):
+    part, start, stop = blocks_around(request)
+    if not blocks.are_of(part.of, start, stop):
         raise ChunkCorrupt(f"chunk {request.chunk:#x} came damaged")
     return blocks

@@ -14,8 +14,7 @@ from contextlib import suppress
 from typing import Final
 
 from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count
-from shoalfs.chunkserver.client.messages import Wanted
-from shoalfs.chunkserver.client.node_cache import Blocks, CachePaths, read_file
+from shoalfs.chunkserver.client.node_cache import Blocks, CachePaths, Part, read_file
 
 log: Final = logging.getLogger("shoal.cache.store")
 
@@ -30,8 +29,8 @@ def _on_disk(size_bytes: int) -> int:
     return -(-size_bytes // _PAGE_BYTES) * _PAGE_BYTES
 
 
-def _cost(wanted: Wanted) -> int:
-    return _on_disk(wanted.chunk_bytes + block_count(wanted.chunk_bytes) * BLOCK_HASH_BYTES)
+def _cost(part: Part) -> int:
+    return _on_disk(part.stop - part.start + block_count(part.of.chunk_bytes) * BLOCK_HASH_BYTES)
 
 
 class CacheStore:
@@ -69,26 +68,26 @@ class CacheStore:
             with self._lock:
                 self._sweep(folder, -math.inf)
 
-    def reserve(self, wanted: Wanted, share: float) -> bool:
-        """Whether the chunk fits into this share of the cache. If so, :meth:`settle` must follow."""
+    def reserve(self, part: Part, share: float) -> bool:
+        """Whether the part fits into this share of the cache. If so, :meth:`settle` must follow."""
         with self._lock:
             now_s = self._clock_s()
             if not self._is_counted or abs(now_s - self._failed_s) < _RECOUNT_S:
                 return False
-            while self.used_bytes + self._reserved_bytes + _cost(wanted) > share * self.limit_bytes:
+            while self.used_bytes + self._reserved_bytes + _cost(part) > share * self.limit_bytes:
                 if abs(now_s - self._searched_s[self._next]) < _RECOUNT_S or self._clock_s() > now_s + _SEARCH_S:
                     return False
                 self._search(now_s)
-            self._reserved_bytes += _cost(wanted)
+            self._reserved_bytes += _cost(part)
             return True
 
     def _search(self, now_s: float) -> None:
         self._sweep(self._next, self._idle_s)
         self._searched_s[self._next], self._next = now_s, (self._next + 1) % _FOLDERS
 
-    def settle(self, wanted: Wanted, whole: Blocks | None) -> None:
-        """Store the chunk for which room was reserved; None: it did not come."""
-        path = self.paths.file_of(wanted)
+    def settle(self, part: Part, whole: Blocks | None) -> None:
+        """Store the part for which room was reserved; None: it did not come."""
+        path = self.paths.file_of(part)
         new = f"{path}-{threading.get_ident()}{_NEW}"
         try:
             if whole is not None:
@@ -99,7 +98,7 @@ class CacheStore:
                     file.writelines(whole)
                 with self._lock:
                     os.rename(new, path)
-                    self._used[wanted.chunk_hash[0]] += _cost(wanted)
+                    self._used[part.of.chunk_hash[0]] += _cost(part)
         except OSError as error:
             log.warning("%s: %s: no chunks are added for %g s", self.paths.top, error.strerror, _RECOUNT_S)
             with self._lock, suppress(OSError):
@@ -108,18 +107,18 @@ class CacheStore:
                 os.unlink(new)
         finally:
             with self._lock:
-                self._reserved_bytes -= _cost(wanted)
+                self._reserved_bytes -= _cost(part)
 
-    def read(self, wanted: Wanted, start: int, stop: int) -> Blocks | None:
+    def read(self, part: Part, start: int, stop: int) -> Blocks | None:
         """A damaged file is removed."""
-        path = self.paths.file_of(wanted)
+        path = self.paths.file_of(part)
         if not os.path.exists(path):
             return None
-        blocks = read_file(self.paths, wanted, start, stop)
+        blocks = read_file(self.paths, part, start, stop)
         if blocks is None:
             with self._lock, suppress(OSError):
                 os.unlink(path)
-                self._used[wanted.chunk_hash[0]] = max(0, self._used[wanted.chunk_hash[0]] - _cost(wanted))
+                self._used[part.of.chunk_hash[0]] = max(0, self._used[part.of.chunk_hash[0]] - _cost(part))
                 log.warning("%s was damaged, and is fetched again", path)
         return blocks
 

@@ -91,6 +91,7 @@ class GetChunk(Message, frozen=True):
     may_be_exact: bool = False  # the answer may have only the range, with a ``range_hash``
     # If this is the chunk's hash, the answer needs no ``block_hashes``. With ``may_be_exact``: only an exact answer.
     known_hash: bytes = b""
+    part_bytes: int = 0  # for a cache: it keeps the chunk in parts of this size, and the range lies in one. 0: whole
 
 
 class ChunkRead(Message, frozen=True):

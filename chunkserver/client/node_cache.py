@@ -1,8 +1,8 @@
 """NodeCache: a client's side of the cache on its machine's disk.
 
-A chunk is one file: its bytes, then its block checksums. Clients read these files themselves, and ask the cache server
-for what is missing. Nothing is believed before it matches the hash in the extent, and no failure of the cache is an
-error: the caller asks the chunkserver instead.
+Each part of a chunk is one file: its bytes, then the block checksums of the chunk. Only large chunks have several.
+Clients read these files themselves, and ask the cache server for what is missing. Nothing is believed before it matches
+the hash in the extent, and no failure of the cache is an error: the caller asks the chunkserver instead.
 """
 
 import logging
@@ -16,11 +16,13 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count, damaged_block, hashes_fit
 from shoalfs.base.errors import ChunkMissing, DeadlineExceeded, ShoalError, TargetFull, UserError
+from shoalfs.base.fragments import cut
 from shoalfs.base.ids import TargetId
-from shoalfs.base.limits import BLOCK_BYTES
+from shoalfs.base.limits import BLOCK_BYTES, MIB
 from shoalfs.base.method import Nothing
 from shoalfs.chunkserver.client.cache_messages import CACHE_STATUS
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, ChunksRead, GetChunk, GetChunks, Wanted
@@ -30,9 +32,30 @@ from shoalfs.transport.rpc.client_pool import Network
 log: Final = logging.getLogger("shoal.node_cache")
 
 TOUCH_S: Final = 600  # a reader sets the time of a file that is older: the server evicts by it
+CACHE_PART_BYTES: Final = 4 * MIB
+CACHE_FRAGMENT_PARTS: Final = 8  # a miss in a chunk of 32 MiB then fetches as much as one in a chunk of 4 MiB
 _ANSWER_MS: Final = 15_000
 _PAUSE_S: Final = 1.0  # without requests, after the server was full or absent
 _HUNG_PAUSE_S: Final = 120.0  # after it or its disk did not answer
+
+
+class Part(NamedTuple):
+    """The bytes [start, stop) of a chunk or fragment, which a cache fetches and keeps together."""
+
+    of: Wanted
+    start: int
+    stop: int
+
+    @classmethod
+    def whole(cls, wanted: Wanted) -> "Part":
+        return cls(wanted, 0, wanted.chunk_bytes)
+
+
+def part_bytes(size_bytes: int, *, is_fragment: bool) -> int:
+    """Of a chunk or fragment of this size. fs/engine/node_cache.c has the same rule."""
+    if is_fragment and size_bytes > CACHE_PART_BYTES // 2:
+        return -(-block_count(size_bytes) // CACHE_FRAGMENT_PARTS) * BLOCK_BYTES
+    return CACHE_PART_BYTES
 
 
 class CachePaths:
@@ -46,9 +69,11 @@ class CachePaths:
         self.mounts_lock = f"{self.top}/mounts.lock"
         self.log = f"{self.top}/server.log"
 
-    def file_of(self, wanted: Wanted) -> str:
+    def file_of(self, part: Part) -> str:
         """The hash keeps the fragments of a chunk apart, and chunks of other clusters."""
-        return f"{self.chunks}/{wanted.chunk_hash[0]:02x}/{wanted.chunk:016x}-{wanted.chunk_hash.hex()}"
+        chunk, _, digest = part.of
+        which = "" if part == Part.whole(part.of) else f"-{part.start:x}-{part.stop:x}"
+        return f"{self.chunks}/{digest[0]:02x}/{chunk:016x}-{digest.hex()}{which}"
 
     def is_private(self) -> bool:
         """Checksums find accidents only, so the files and the socket of another user are not used."""
@@ -79,25 +104,30 @@ class Blocks(NamedTuple):
         )
 
 
-def blocks_around(request: GetChunk) -> tuple[Wanted, int, int]:
-    """The chunk of a request to a cache, and where its answer begins and ends."""
+def blocks_around(request: GetChunk) -> tuple[Part, int, int]:
+    """The part of a request to a cache, and where its answer begins and ends."""
     start, end = request.offset_bytes // BLOCK_BYTES * BLOCK_BYTES, request.offset_bytes + request.length_bytes
     wanted = Wanted(request.chunk, request.chunk_bytes, request.chunk_hash)
-    return wanted, start, min(block_count(end) * BLOCK_BYTES, request.chunk_bytes)
+    each_bytes = request.part_bytes or request.chunk_bytes
+    first = start - start % each_bytes
+    part = Part(wanted, first, min(first + each_bytes, request.chunk_bytes))
+    return part, start, min(block_count(end) * BLOCK_BYTES, request.chunk_bytes)
 
 
-def read_file(paths: CachePaths, wanted: Wanted, start: int, stop: int) -> Blocks | None:
+def read_file(paths: CachePaths, part: Part, start: int, stop: int) -> Blocks | None:
     """None: the file is missing, unreadable or damaged. Blocks the thread."""
     try:
-        with open(paths.file_of(wanted), "rb", buffering=0) as file:
-            hashes = os.pread(file.fileno(), block_count(wanted.chunk_bytes) * BLOCK_HASH_BYTES, wanted.chunk_bytes)
-            blocks = Blocks(memoryview(os.pread(file.fileno(), stop - start, start)), hashes)
+        with open(paths.file_of(part), "rb", buffering=0) as file:
+            hashes = os.pread(
+                file.fileno(), block_count(part.of.chunk_bytes) * BLOCK_HASH_BYTES, part.stop - part.start
+            )
+            blocks = Blocks(memoryview(os.pread(file.fileno(), stop - start, start - part.start)), hashes)
             with suppress(OSError):  # a disk that has become read-only still serves
                 if abs(time.time() - os.fstat(file.fileno()).st_mtime) > TOUCH_S:
                     os.utime(file.fileno())
     except OSError:
         return None
-    return blocks if blocks.are_of(wanted, start, stop) else None
+    return blocks if blocks.are_of(part.of, start, stop) else None
 
 
 def cut_many(wanted: Sequence[Wanted], reply: ChunksRead, payload: memoryview) -> list[Blocks | None]:
@@ -130,12 +160,29 @@ class NodeCache:
         """Whether the server is worth asking now."""
         return trio.current_time() >= self._asks_at
 
-    async def get(self, target: TargetId, wanted: Wanted, offset_bytes: int, length_bytes: int) -> memoryview | None:
-        """Exactly this range of a chunk that ``target`` has."""
-        permit = self._permits.of(wanted.chunk)
-        request = GetChunk(target, wanted.chunk, offset_bytes, length_bytes, permit, False, *wanted[1:])
-        _, start, stop = blocks_around(request)
-        (blocks,) = await self._read([(wanted, start, stop)])
+    def _requests(self, target: TargetId, wanted: Wanted, start: int, end: int, is_fragment: bool) -> list[GetChunk]:
+        """One for each part that has some of the bytes [start, end)."""
+        permit, each = self._permits.of(wanted.chunk), part_bytes(wanted.chunk_bytes, is_fragment=is_fragment)
+        return [
+            GetChunk(target, wanted.chunk, index * each + at, length, permit, False, *wanted[1:], part_bytes=each)
+            for index, at, length in cut(start, end, each)
+        ]
+
+    async def get(
+        self, target: TargetId, wanted: Wanted, start: int, end: int, *, is_fragment: bool
+    ) -> memoryview | None:
+        """Exactly the bytes [start, end) of a chunk that ``target`` has."""
+        found = []
+        for request in self._requests(target, wanted, start, end, is_fragment):
+            if (data := await self._get(request)) is None:
+                return None
+            found.append(data)
+        return found[0] if len(found) == 1 else memoryview(b"".join(found))
+
+    async def _get(self, request: GetChunk) -> memoryview | None:
+        offset_bytes, length_bytes = request.offset_bytes, request.length_bytes
+        part, start, stop = blocks_around(request)
+        (blocks,) = await self._read([(part, start, stop)])
         if blocks is None and self.takes_misses:
             try:
                 body, payload = await self._network.call(self.address, GET, request, timeout_ms=_ANSWER_MS)
@@ -143,13 +190,13 @@ class NodeCache:
                 self._failed(error)
             else:
                 came = Blocks(payload, body.block_hashes)
-                blocks = came if came.are_of(wanted, start, stop) else None
-                self.missed_bytes[target] += 0 if blocks is None else length_bytes
+                blocks = came if came.are_of(part.of, start, stop) else None
+                self.missed_bytes[request.target] += 0 if blocks is None else length_bytes
         return None if blocks is None else blocks.data[offset_bytes - start :][:length_bytes].toreadonly()
 
     async def get_many(self, target: TargetId, wanted: Sequence[Wanted]) -> list[memoryview | None]:
         """Whole chunks, within the limits of GET_MANY."""
-        found = await self._read([(one, 0, one.chunk_bytes) for one in wanted])
+        found = await self._read([(Part.whole(one), 0, one.chunk_bytes) for one in wanted])
         missing = tuple(one for one, blocks in zip(wanted, found, strict=True) if blocks is None)
         if missing and self.takes_misses:
             chunks = tuple(one.chunk for one in missing)
@@ -165,9 +212,14 @@ class NodeCache:
                 found = [blocks or next(came) for blocks in found]
         return [None if blocks is None else blocks.data for blocks in found]
 
-    async def keep(self, target: TargetId, wanted: Wanted) -> bool:
-        """Have the chunk fetched unless it is there. Returns whether the cache, or its group, has it then."""
-        request = GetChunk(target, wanted.chunk, 0, 1, self._permits.of(wanted.chunk), False, *wanted[1:])
+    async def keep(self, target: TargetId, wanted: Wanted, start: int, end: int, *, is_fragment: bool) -> bool:
+        """Have these bytes fetched unless they are there. Returns whether the cache, or its group, has them then."""
+        for request in self._requests(target, wanted, start, end, is_fragment):
+            if not await self._keep(replace(request, length_bytes=1)):
+                return False
+        return True
+
+    async def _keep(self, request: GetChunk) -> bool:
         if any(await self._read([blocks_around(request)])):
             return True
         # A server that was full a moment ago may have been cleared, so only one that hangs is left alone.
@@ -184,7 +236,7 @@ class NodeCache:
             self._failed(error)
             return False
 
-    async def _read(self, ranges: list[tuple[Wanted, int, int]]) -> list[Blocks | None]:
+    async def _read(self, ranges: list[tuple[Part, int, int]]) -> list[Blocks | None]:
         def read() -> list[Blocks | None]:
             return [read_file(self._paths, *one) for one in ranges] if self._paths.is_private() else []
 

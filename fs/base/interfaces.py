@@ -111,13 +111,15 @@ class DiskCache(Protocol):
 
     missed_bytes: Counter[TargetId]
 
-    async def get(self, target: TargetId, wanted: Wanted, offset_bytes: int, length_bytes: int) -> memoryview | None:
+    async def get(
+        self, target: TargetId, wanted: Wanted, start: int, end: int, *, is_fragment: bool
+    ) -> memoryview | None:
         """Exactly this range of a chunk that ``target`` has."""
 
     async def get_many(self, target: TargetId, wanted: Sequence[Wanted]) -> list[memoryview | None]:
         """Whole chunks, within the limits of GET_MANY."""
 
-    async def keep(self, target: TargetId, wanted: Wanted) -> bool:
+    async def keep(self, target: TargetId, wanted: Wanted, start: int, end: int, *, is_fragment: bool) -> bool:
         """Have the chunk fetched unless it is there. Returns whether the cache, or its group, has it then."""
 
 

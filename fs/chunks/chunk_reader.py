@@ -13,9 +13,11 @@ read is rebuilt from the others at once (`fs/chunks/degraded_read.py`), without 
 
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from itertools import repeat, takewhile
 from typing import Final, TypeAlias
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -47,10 +49,11 @@ from shoalfs.fs.chunks.block_cache import Cache, PieceId, Run
 from shoalfs.fs.chunks.cold_reads import ColdReads
 from shoalfs.fs.chunks.degraded_read import DegradedReads, Piece, fragment
 from shoalfs.fs.chunks.failed_targets import ANSWERS, FailedTargets
-from shoalfs.fs.chunks.read_engine import ReadEngine
+from shoalfs.fs.chunks.read_engine import ReadEngine, spans_of
 from shoalfs.mds.messages import OBJECT_STORE, Extent, Target
 
 GET_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT  # a request costs as much as moving a MiB; a mount reads less at a time
+_GETS_OF_COPY_MAX: Final = 4  # at a time, from one copy of a large chunk
 _BATCHES_IN_FLIGHT: Final = 3  # to one target: its disk reads one while it sends another, and a third is verified here
 
 _Block: TypeAlias = tuple[PieceId, int]
@@ -86,6 +89,7 @@ class ChunkReader:
         self._counters = counters
         self._slots = trio.CapacityLimiter(GETS_IN_FLIGHT_MAX)
         self._flights: dict[_Block, _Flight] = {}
+        self._shares: WeakValueDictionary[tuple[TargetId, ChunkId], trio.Semaphore] = WeakValueDictionary()
         self._failed = FailedTargets()
         self._current = engine.placement
         self._rebuilder = DegradedReads(metadata, self.cache, self._failed, self._current, self._ask_source)
@@ -156,24 +160,19 @@ class ChunkReader:
     async def keep_on_node(self, extent: Extent) -> bool:
         """Put the extent's bytes into the node's cache, even if they are in memory. Returns whether they are there."""
         assert self.node_cache is not None
-        pieces = [Piece(extent.chunk, None, extent.chunk_bytes, extent.chunk_hash)]
-        if extent.fragments:
-            if (pool := self._current().pool_of(extent.chunk)) is None:
-                return False
-            start, each_bytes = extent.chunk_offset_bytes, fragment(extent, 0, pool.data).piece_bytes
-            parts = cut(start, start + extent.length_bytes, each_bytes)
-            pieces = [fragment(extent, place, pool.data) for place, _, _ in parts]
-        for piece in pieces:
+        spans = list(spans_of(extent, self._current()))
+        for piece, start, end in spans:
             try:
-                holders = self._holders(piece)
+                holders = self._holders(piece, start)
             except TargetDown:
                 return False
             for target in holders:
-                if await self.node_cache.keep(target.id, Wanted(piece.chunk, *piece[2:])):
+                wanted = Wanted(piece.chunk, *piece[2:])
+                if await self.node_cache.keep(target.id, wanted, start, end, is_fragment=piece.place is not None):
                     break
             else:
                 return False
-        return True
+        return bool(spans)
 
     async def _fetch_from(
         self, target: TargetId, pieces: list[Piece], came: Callable[[ChunkId, memoryview], None]
@@ -381,19 +380,19 @@ class ChunkReader:
         offset = blocks[0] * BLOCK_BYTES
         length = min(len(blocks) * BLOCK_BYTES, piece.piece_bytes - offset)
         failures: dict[TargetId, ShoalError] = {}
-        for target in self._holders(piece):
+        for target in self._holders(piece, offset):
             try:
                 return await self._ask(target, piece, offset, length), failures
             except ShoalError as error:
                 failures[target.id] = error
         return None, failures
 
-    def _holders(self, piece: Piece) -> list[Target]:
+    def _holders(self, piece: Piece, offset: int) -> list[Target]:
         """The targets to ask, in order; for a fragment only those likely to respond. Raises TargetDown if none is."""
         placement = self._current()
         avoid = self._failed.now(placement.target)
         if piece.place is None:
-            return self._replicas(piece, avoid)
+            return self._replicas(piece, avoid, offset)
         holders = placement.fragments(piece.chunk, avoid).get(piece.place, [])
         likely = [target for target in holders if not placement.is_doubtful(target, avoid)]
         if not likely:
@@ -402,10 +401,11 @@ class ChunkReader:
             )
         return likely
 
-    def _replicas(self, piece: Piece, avoid: Collection[TargetId]) -> list[Target]:
-        """A copy that the engine could not read comes first, so that its damage is met here, and reported."""
+    def _replicas(self, piece: Piece, avoid: Collection[TargetId], offset: int = 0) -> list[Target]:
+        """A copy that the engine could not read comes first, so that its damage is met here, and reported. The
+        parts of a large chunk begin with different copies."""
         placement = self._current()
-        replicas = placement.replicas(piece.chunk, self._metadata.session, avoid)
+        replicas = placement.replicas(piece.chunk, self._metadata.session + offset // GET_BYTES_MAX, avoid)
         suspect = self._engine.trouble(piece)[0]
         return sorted(replicas, key=lambda target: target.id != suspect or placement.is_doubtful(target, avoid))
 
@@ -417,9 +417,10 @@ class ChunkReader:
 
     async def _ask(self, target: Target, piece: Piece, offset: int, length: int) -> memoryview:
         """Fetch a range of a piece from one target. Raises its error, which is recorded."""
-        async with self._slots_of(target):
+        async with self._share_of(target, piece), self._slots_of(target):
             if self.node_cache is not None:
-                cached = await self.node_cache.get(target.id, Wanted(piece.chunk, *piece[2:]), offset, length)
+                wanted, is_fragment = Wanted(piece.chunk, *piece[2:]), piece.place is not None
+                cached = await self.node_cache.get(target.id, wanted, offset, offset + length, is_fragment=is_fragment)
                 if cached is not None:
                     self._counters["node_cache_bytes"] += length
                     return cached
@@ -459,6 +460,12 @@ class ChunkReader:
 
     def _slots_of(self, target: Target) -> trio.CapacityLimiter:
         return self.cold.slots if target.media == OBJECT_STORE else self._slots
+
+    def _share_of(self, target: Target, piece: Piece) -> AbstractAsyncContextManager[None]:
+        """The readahead of one large chunk must leave slots for the next chunks, which are on other servers."""
+        if piece.piece_bytes <= GET_BYTES_MAX or target.media == OBJECT_STORE:
+            return nullcontext()
+        return self._shares.setdefault((target.id, piece.chunk), trio.Semaphore(_GETS_OF_COPY_MAX))
 
     def _note(self, error: ShoalError) -> None:
         self._counters["replicas_failed"] += 1

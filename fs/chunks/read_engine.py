@@ -121,7 +121,7 @@ class ReadEngine:
             return is_filled
 
         calls, at = [], 0
-        for piece, start, end in _spans(extent, self.placement()):
+        for piece, start, end in spans_of(extent, self.placement()):
             calls.append(partial(fill_one, (piece, start, end), buffer[at : at + end - start]))
             at += end - start
         return at == len(buffer) and all(await all_of(calls))
@@ -147,7 +147,7 @@ class ReadEngine:
         placement, packed = self.placement(), []
         for extent in extents:
             at = extent.offset_bytes
-            for piece, low, high in _spans(extent, placement):
+            for piece, low, high in spans_of(extent, placement):
                 if start < at:
                     packed.append(EXTENT.pack(start, at, *_NO_CHUNK))
                 packed.append(EXTENT.pack(at, at + high - low, *self._range(piece, low, high)))
@@ -296,7 +296,7 @@ class ReadEngine:
         self.native.located(number, remote_ms)
 
 
-def _spans(extent: Extent, placement: Placement) -> Iterator[Span]:
+def spans_of(extent: Extent, placement: Placement) -> Iterator[Span]:
     """None if its bytes are in the metadata, or in a pool that the map lacks."""
     start, end = extent.chunk_offset_bytes, extent.chunk_offset_bytes + extent.length_bytes
     if not extent.fragments:

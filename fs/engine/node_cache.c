@@ -1,6 +1,6 @@
 /*
  * Reads runs from the files of the node's cache (chunkserver/client/node_cache.py). A miss is left to Python, which has
- * the cache server fetch the whole chunk; while that server takes no misses, it goes to the chunkservers.
+ * the cache server fetch its part of the chunk; while that server takes no misses, it goes to the chunkservers.
  */
 #include "engine.h"
 
@@ -13,24 +13,42 @@
 
 #define CACHESTAT 451 /* the system call, since Linux 6.5 */
 
+/* Blocks of a chunk that are in one file. */
+struct place {
+    size_t start, stop; /* of the file's part, in the chunk */
+    size_t offset, length; /* of the blocks, in the file */
+};
+
+/* Of the range's bytes from ``offset`` on. The rule is that of part_bytes() in Python. */
+static struct place place_of(const struct range *of, size_t offset)
+{
+    bool is_large_fragment = of->fragment && of->chunk_bytes > CACHE_PART_BYTES / 2;
+    size_t share = round_up(of->chunk_bytes, CACHE_FRAGMENT_PARTS * BLOCK_BYTES) / CACHE_FRAGMENT_PARTS;
+    size_t each = is_large_fragment ? share : CACHE_PART_BYTES;
+    size_t start = offset / each * each, stop = smaller(start + each, of->chunk_bytes);
+
+    return (struct place){start, stop, offset - start, smaller(stop, of->offset + of->length) - offset};
+}
+
 /* False also if the page cache has the bytes, as after a fill, or the filesystem cannot read past it. */
-static bool read_directly(int fd, const struct range *at, char *buffer)
+static bool read_directly(int fd, const struct place *at, char *buffer)
 {
     uint64_t range[] = {at->offset, at->length / PAGE_BYTES * PAGE_BYTES}, pages[5];
     uint64_t page_bytes = (uint64_t)getpagesize(); /* it counts the kernel's pages, which may have 64 KiB */
 
     if ((!syscall(CACHESTAT, fd, range, pages, 0) && pages[0] * page_bytes >= range[1]) || fcntl(fd, F_SETFL, O_DIRECT))
         return false;
-    if (pread(fd, buffer, round_up(at->length, PAGE_BYTES), at->offset) >= (ssize_t)at->length)
+    if (pread(fd, buffer, round_up(at->length, PAGE_BYTES), (off_t)at->offset) >= (ssize_t)at->length)
         return true;
     fcntl(fd, F_SETFL, 0);
     return false;
 }
 
 /* Without the lock. A file of another user could be forged. */
-static bool read_verified(const char *path, const struct range *at, bool is_direct, char *buffer)
+static bool read_verified(const char *path, const struct range *of, const struct place *at, bool is_direct,
+                          char *buffer)
 {
-    size_t hashes_bytes = checksum_hashes_bytes(at->chunk_bytes);
+    size_t hashes_bytes = checksum_hashes_bytes(of->chunk_bytes);
     int fd = open(path, O_RDONLY | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK);
     unsigned char hashes[HASHES_BYTES_MAX];
     struct stat found;
@@ -39,11 +57,11 @@ static bool read_verified(const char *path, const struct range *at, bool is_dire
     if (fd < 0)
         return false;
     is_read = !fstat(fd, &found) && found.st_uid == geteuid() &&
-              pread(fd, hashes, hashes_bytes, at->chunk_bytes) == (ssize_t)hashes_bytes &&
-              checksum_hashes_fit(hashes, hashes_bytes, at->hash) &&
+              pread(fd, hashes, hashes_bytes, (off_t)(at->stop - at->start)) == (ssize_t)hashes_bytes &&
+              checksum_hashes_fit(hashes, hashes_bytes, of->hash) &&
               ((is_direct && read_directly(fd, at, buffer)) ||
-               pread(fd, buffer, at->length, at->offset) == (ssize_t)at->length) &&
-              checksum_blocks_fit(buffer, at->length, hashes + checksum_hashes_bytes(at->offset));
+               pread(fd, buffer, at->length, (off_t)at->offset) == (ssize_t)at->length) &&
+              checksum_blocks_fit(buffer, at->length, hashes + checksum_hashes_bytes(at->start + at->offset));
     if (is_read && llabs(time(NULL) - found.st_mtime) > TOUCH_S)
         futimens(fd, NULL);
     close(fd);
@@ -54,12 +72,21 @@ static bool read_verified(const char *path, const struct range *at, bool is_dire
 static char *read_run(struct engine *engine, const char *directory, const struct range *at, bool is_direct)
 {
     char *buffer = buffer_take(&engine->buffers, at->length);
-    char path[sizeof engine->node_cache.directory + 64];
+    char path[sizeof engine->node_cache.directory + 96];
+    bool is_read = buffer;
     char *end = path + sprintf(path, "%s/%02x/%016llx-", directory, at->hash[0], (unsigned long long)at->chunk);
 
     for (size_t i = 0; i < CHUNK_HASH_BYTES; i++)
         end += sprintf(end, "%02x", at->hash[i]);
-    if (buffer && read_verified(path, at, is_direct, buffer))
+    for (size_t done = 0; is_read && done < at->length;) {
+        struct place place = place_of(at, at->offset + done);
+
+        if (place.stop - place.start < at->chunk_bytes)
+            sprintf(end, "-%zx-%zx", place.start, place.stop);
+        is_read = read_verified(path, at, &place, is_direct, buffer + done);
+        done += place.length;
+    }
+    if (is_read)
         return buffer;
     buffer_return(&engine->buffers, buffer, at->length);
     return NULL;

@@ -138,11 +138,11 @@ class DerivedAttributes:
         while start < end:
             page = (await self._metadata.read(m.GET_EXTENTS, m.GetExtents(ino, start, end - start))).body
             for extent in page.extents:
-                length_bytes = min(end, extent.end_bytes) - max(start, extent.offset_bytes)
+                low, high = max(start, extent.offset_bytes), min(end, extent.end_bytes)
                 if extent.is_inline:
-                    inline_bytes += length_bytes
-                elif not await reader.keep_on_node(extent):
-                    missing_bytes += length_bytes
+                    inline_bytes += high - low
+                elif not await reader.keep_on_node(extent.part(low, high)):
+                    missing_bytes += high - low
             start = end if page.eof or not page.extents else page.extents[-1].end_bytes
         return Warmed(missing_bytes=missing_bytes, inline_bytes=inline_bytes)
 

@@ -100,6 +100,42 @@ def test_cache_outlasts_its_mount_and_heals_any_damage(site, monkeypatch):
     site.umount(point)
 
 
+@pytest.mark.parametrize(("pool", "part_bytes"), [("", 4 * MIB), ("2+1", MIB)])
+def test_large_chunks_are_fetched_and_shared_in_parts(site, monkeypatch, pool, part_bytes):
+    name, content = f"large{len(pool)}", MODEL[: 16 * MIB - 5]
+    group, places = site.root / name, [f"{own_host()}:{19_770 + len(pool) + number}" for number in range(2)]
+    assert shoal("cache", "group", group, *places).returncode == 0
+    caches = [site.root / f"{name}-{number}" for number in range(2)]
+    points = [mount(site, cache, f"cache_size=1GiB,cache_group={group}") for cache in caches]
+    (points[0] / name).mkdir()
+    os.setxattr(points[0] / name, "trusted.shoal.chunk_bytes", b"%d" % (16 * MIB))
+    if pool:
+        site.run("pool", "create", name, "--erasure", pool)
+        assert shoal("pool", "use", name, points[0] / name).returncode == 0
+    with site.connect("admin") as client:
+        client.write(f"/{name}/f", content)
+
+    def fetched_bytes():
+        return sum(status(cache)["from_chunkservers_bytes"] for cache in caches)
+
+    with open(points[0] / name / "f", "rb", buffering=0) as file:
+        assert os.pread(file.fileno(), 99, 5 * MIB) == content[5 * MIB :][:99]
+    assert fetched_bytes() == part_bytes
+    assert (points[1] / name / "f").read_bytes() == content
+    assert shoal("warmup", "--cache", points[0] / name).returncode == 0
+    assert [file.name.count("-") for file in chunks(caches[0])] == [3] * (16 * MIB // part_bytes)
+    assert fetched_bytes() <= 1.5 * len(content)
+    for point in points:
+        site.umount(point)
+    for file in chunks(caches[0]):
+        os.utime(file, (0, 0))
+    monkeypatch.setenv("SHOAL_CACHE", str(caches[0]))
+    monkeypatch.setattr(node_cache.NodeCache, "get", None)  # the read engine must find all parts
+    with site.connect("admin") as client:
+        assert client.read(f"/{name}/f") == content
+    assert all(file.stat().st_mtime for file in chunks(caches[0]))
+
+
 def test_full_cache_keeps_what_it_has_and_may_hang(site, monkeypatch):
     cache = site.root / "small"
     point = mount(site, cache, "cache_size=10MiB")

@@ -70,6 +70,8 @@
 
 /* chunkserver/client/node_cache.py */
 #define TOUCH_S 600
+#define CACHE_PART_BYTES 4194304
+#define CACHE_FRAGMENT_PARTS 8
 
 /* chunkserver/store/index.py */
 #define PACKED_ROW_BYTES 48

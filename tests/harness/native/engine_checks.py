@@ -152,9 +152,10 @@ def check_node_cache(module, gate, directory: Path) -> None:
     with Rig(module, CHUNKS, threads=1) as rig, chdir(directory):
         top = "c" * 127  # the longest that the engine takes
         paths = {chunk: Path(top, "{1:.2}/{0:016x}-{1}".format(chunk, rig.range(chunk)[6].hex())) for chunk in CHUNKS}
+        paths[0], paths[1] = (Path(f"{paths[1]}-{part}") for part in ("400000-500003", "0-400000"))
         for chunk, path in paths.items():
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(CHUNKS[chunk] + rig.hashes[chunk])
+            path.write_bytes((CHUNKS[chunk][: 4 * MIB] if chunk else CHUNKS[1][4 * MIB :]) + rig.hashes[chunk or 1])
             os.utime(path, (0, 0))
         rig.engine.set_node_cache(top.encode(), True, 0)
         assert rig.read((1, 70_000, 110_000), (3, 100_000)) == [CHUNKS[1][70_000:180_000], CHUNKS[3][100_000:]]

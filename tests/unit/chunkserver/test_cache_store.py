@@ -13,7 +13,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.chunkserver.cache.peers import ranked, seed_of
 from shoalfs.chunkserver.cache.store import CacheStore
 from shoalfs.chunkserver.client.messages import Wanted
-from shoalfs.chunkserver.client.node_cache import Blocks, CachePaths
+from shoalfs.chunkserver.client.node_cache import Blocks, CachePaths, Part
 
 
 def opened(path, chunks):
@@ -27,7 +27,7 @@ def hits(store, numbers):
     count = 0
     for number in numbers:
         data = b"%4d" % number
-        wanted = Wanted(number, 4, chunk_hash(block_hashes([data])))
+        wanted = Part.whole(Wanted(number, 4, chunk_hash(block_hashes([data]))))
         if found := store.read(wanted, 0, 4):
             count += found.data == data
         elif store.reserve(wanted, 1):
