@@ -112,7 +112,8 @@ class AsyncFile:
     async def _fill_committed(self, file: FileData, start: int, view: memoryview) -> int:
         end = start + len(view)
         with os_errors(self.path):
-            if not file.committed.fills_window(len(view)) or await file.committed.cold_window_bytes(start, end):
+            is_enough = file.committed.fills_window(len(view)) and len(view) >= file.committed.wide_bytes(start)
+            if not is_enough or await file.committed.cold_window_bytes(start, end):
                 await file.read_ahead(start, end)
             size_bytes = len(await file.committed.read(start, end, view))
         await self._meter.use(read_bytes=self._meter.unpaid(self.ino, size_bytes))
@@ -126,7 +127,7 @@ class AsyncFile:
 
     async def stream(self, start: int, end: int) -> AsyncGenerator[Buffer, None]:
         """The bytes [start, end) in pieces of at most 4 MiB; fewer if the file ends before. Faster than
-        :meth:`read_at`, which has to guess what follows: whole chunks are fetched ahead into the cache, and none beyond
+        :meth:`read_at`, which has to guess what follows: the bytes are fetched ahead into the cache, and none beyond
         ``end``."""
         while start < end:
             file = await self._current(start)

@@ -25,6 +25,7 @@ _PROGRAM_BYTES: Final = 80 * MIB  # the interpreter with its modules and threads
 # tables of the native extension 108.
 _TABLES_BYTES: Final = 640 * MIB
 _ROOMY_BYTES: Final = 2_048 * MIB  # the default bounds fit
+_EXTRA_CACHE_BYTES_MAX: Final = 4_096 * MIB
 _SCANS_BYTES: Final = 90 * MIB
 _LOADED_BYTES_MAX: Final = 6_144 * MIB  # after a failover the mount walks all in one step
 # A share of the memory that the program itself leaves free. The remaining quarter is for holes in the heap, replies on
@@ -60,6 +61,12 @@ class Budget:
             return min(2 * self.cache_bytes, int(_SCANS_BYTES * self.share))
         may_grow = self.cache_bytes >= READ_CACHE_BYTES_DEFAULT
         return max(2 * self.cache_bytes, min(room_bytes // 8, _LOADED_BYTES_MAX) if may_grow else 0)
+
+    def extra_cache_bytes(self, room_bytes: int) -> int:
+        """By which the read cache may grow while large chunks are read ahead. ``room_bytes``: the free memory."""
+        if self.ceiling_bytes or self.cache_bytes != READ_CACHE_BYTES_DEFAULT:
+            return 0
+        return min(room_bytes // 16, _EXTRA_CACHE_BYTES_MAX)
 
     def within(self, total_bytes: int, *, outside_bytes: int = 0) -> "Budget":
         """For a mount without a ceiling, in a container or on a machine with so much memory. A cache of another size

@@ -83,6 +83,7 @@ class ChunkReader:
         self.node_cache: Final = chunks.node_cache
         self.cold = ColdReads(self.cache.limit_bytes)
         self._engine = engine
+        self.wide_bytes = engine.wide_bytes
         self._bad = bad
         self._metadata = metadata
         self._chunks = chunks
@@ -444,7 +445,11 @@ class ChunkReader:
         self._counters["cold_bytes" if target.media == OBJECT_STORE else "fetched_bytes"] += size_bytes
 
     def _failed_at(self, target: Target, piece: Piece, error: ShoalError) -> None:
-        self._note(error)
+        self._counters["replicas_failed"] += 1
+        if isinstance(error, ChunkCorrupt):
+            self._counters["chunks_corrupt"] += 1
+        elif isinstance(error, ChunkMissing):
+            self._counters["chunks_missing"] += 1
         self._bad.note(target.id, piece.chunk, error)
         if not isinstance(error, ANSWERS):
             self._failed.add(target)
@@ -466,13 +471,6 @@ class ChunkReader:
         if piece.piece_bytes <= GET_BYTES_MAX or target.media == OBJECT_STORE:
             return nullcontext()
         return self._shares.setdefault((target.id, piece.chunk), trio.Semaphore(_GETS_OF_COPY_MAX))
-
-    def _note(self, error: ShoalError) -> None:
-        self._counters["replicas_failed"] += 1
-        if isinstance(error, ChunkCorrupt):
-            self._counters["chunks_corrupt"] += 1
-        elif isinstance(error, ChunkMissing):
-            self._counters["chunks_missing"] += 1
 
 
 def _batches(pieces: Iterable[Piece]) -> Iterator[list[Piece]]:

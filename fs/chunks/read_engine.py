@@ -23,6 +23,7 @@ from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.fragments import cut
 from shoalfs.base.ids import ChunkId, TargetId
 from shoalfs.base.limits import DISK_SHED_MS, MIB
+from shoalfs.base.machine_memory import room_bytes
 from shoalfs.base.machine_processors import processors
 from shoalfs.base.speeds import REQUEST_BYTES, Work
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
@@ -78,6 +79,8 @@ class ReadEngine:
         self.native = module.new_engine(
             budget.cache_bytes, spent_bytes, budget.gets, processors(), TIMEOUT_MS, self._wake
         )
+        self._budget = budget
+        self._limit_extra()
         self.cache = EngineCache(self.native, budget.cache_bytes)
         self._local = LocalReads(chunks.call, self.native, has_page_cache=has_page_cache)
         self._placement: Placement | None = None
@@ -133,6 +136,12 @@ class ReadEngine:
         finally:
             del self._waiters[ticket]
         return waiter.result
+
+    def wide_bytes(self, extent: Extent) -> int:
+        """The readahead window for chunks like this one, if they need more than the usual one; else 0."""
+        for piece, _, _ in spans_of(extent, self.placement()):
+            return self.native.wide_bytes(piece.piece_bytes, piece.place is not None)
+        return 0
 
     def trouble(self, piece: Piece) -> tuple[int, bool]:
         """The target because of which the engine has not read it, or 0; and whether that was merely slow."""
@@ -251,9 +260,14 @@ class ReadEngine:
             if self._placement is not None:
                 self.placement()
             self.count()
+            if self.native.wants_extra():
+                self._limit_extra()
             self._close_links()
             if self.native.give_up(DISK_SHED_MS):
                 log.warning("a local disk has not answered for %d ms: asking its chunkserver", DISK_SHED_MS)
+
+    def _limit_extra(self) -> None:
+        self.native.limit_extra(self._budget.extra_cache_bytes(room_bytes()))
 
     async def _review_while_busy(self) -> Never:
         while True:

@@ -11,6 +11,7 @@ import trio
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT
 from shoalfs.fs.base.backoff import NoLongerWanted, while_wanted
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.interfaces import Metadata
@@ -24,7 +25,7 @@ from shoalfs.mds.messages import Extent
 log = logging.getLogger("shoal.fs.committed_reads")
 
 REPLACED_S_MAX: Final = 120.0  # how long a read follows a range that keeps being replaced; a mount has no limit
-_FILLS_MAX: Final = 128  # extents of one read at a time, so that other reads do not wait behind a whole model
+_FILLS_MAX: Final = 128  # extents of one read at a time (fewer large ones), so that others do not wait behind a model
 
 _Failures = dict[ChunkId, ShoalError]
 
@@ -118,16 +119,22 @@ class CommittedReads:
         parts = [(one.offset_bytes, into[one.offset_bytes - start :][: one.length_bytes]) for one in extents]
         for low, high in gaps_in(parts, start, end):
             clear(into[low - start : high - start])
+        each_bytes = max([CHUNK_BYTES_DEFAULT, *(one.length_bytes for one in extents)])
         fill = partial(self._reader.read_into, bypasses_cache=self.fills_window(end - start))
         calls = [partial(fill, one, part) for one, (_, part) in zip(extents, parts, strict=True)]
         with while_wanted(partial(self._are_linked, start, end, extents)):
-            read = await settle_all(calls, _FILLS_MAX)
+            read = await settle_all(calls, _FILLS_MAX * CHUNK_BYTES_DEFAULT // each_bytes or 1)
         failures = {one.chunk: got for one, got in zip(extents, read, strict=True) if isinstance(got, ShoalError)}
         return failures or into[: end - start]
 
     def fills_window(self, size_bytes: int) -> bool:
         """As :meth:`ChunkReader.fills_window`. Such a read into a buffer bypasses the cache."""
         return self._reader.fills_window(size_bytes)
+
+    def wide_bytes(self, offset_bytes: int) -> int:
+        """As :meth:`ReadEngine.wide_bytes` for the chunk with this byte; 0 if that is not known."""
+        extent = self._contents.extents.covering(offset_bytes, offset_bytes + 1)
+        return 0 if extent is None or extent.chunk_bytes <= CHUNK_BYTES_DEFAULT else self._reader.wide_bytes(extent)
 
     async def _are_linked(self, start: int, end: int, extents: list[Extent]) -> bool:
         """Whether this range of the file still has their chunks. A merge replaces chunks without any recall."""

@@ -4,20 +4,22 @@ Readahead is a hint, and is dropped when the queue is full: a reader that is fas
 more requests. Ranges in an object store have a queue and a bound of their own: they may take long.
 """
 
+import math
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NoReturn, TypeAlias
 
 import trio
 
-from shoalfs.base.limits import CHUNK_BYTES_DEFAULT
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, READAHEAD_STEP_BYTES
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.cold_reads import COLD_READAHEAD_BYTES_MAX
 from shoalfs.fs.chunks.read_engine import ReadEngine, load_module
 from shoalfs.fs.data.file_data import FileData
 
 PREFETCHES_QUEUED_MAX: Final = 128
-PREFETCHES_IN_FLIGHT_MAX: Final = 64  # the engine lets other reads go first; fewer with a small cache
+PREFETCHES_IN_FLIGHT_MAX: Final = 64  # fewer with a small cache, more for large chunks
 _IN_FLIGHT_MIN: Final = 8
 _FOLLOWED_MAX: Final = 64  # files
 _COLD_IN_FLIGHT: Final = COLD_READAHEAD_BYTES_MAX // CHUNK_BYTES_DEFAULT
@@ -34,8 +36,10 @@ class Readahead:
         self._engine = engine
         self.native_end: _NativeEnd | None = None
         self._followed: dict[int, int] = {}  # by inode, how far
-        self._send, self._receive = trio.open_memory_channel[_Range](PREFETCHES_QUEUED_MAX)
-        self._send_cold, self._receive_cold = trio.open_memory_channel[_Range](PREFETCHES_QUEUED_MAX)
+        self._fitting = max(_IN_FLIGHT_MIN, min(PREFETCHES_IN_FLIGHT_MAX, cache_bytes // CHUNK_BYTES_DEFAULT))
+        self._slots = trio.CapacityLimiter(self._fitting)
+        self._send, self._receive = trio.open_memory_channel[_Range](math.inf)  # `note` bounds both
+        self._send_cold, self._receive_cold = trio.open_memory_channel[_Range](math.inf)
 
     def note(self, file: FileData, offset: int, end: int, certain_end: int, cold_bytes: int) -> None:
         """The bytes [offset, end) are being read, and all up to ``certain_end`` will be. ``cold_bytes``: the largest
@@ -43,17 +47,21 @@ class Readahead:
         limit = file.committed_inode.size_bytes
         limit = min(limit, certain_end or limit)
         shared_bytes = self._engine.native.ahead_bytes()
+        wide_bytes = max(file.committed.wide_bytes(offset), file.committed.wide_bytes(offset + shared_bytes))
         start, until, step = self._streams.advise(
-            file.ino, offset, end, limit, self._cache_bytes, shared_bytes, cold_bytes, bool(certain_end)
+            file.ino, offset, end, limit, self._cache_bytes, shared_bytes, cold_bytes, bool(certain_end), wide_bytes
         )
         if start >= until and not cold_bytes:
             start, until = self._follow(file.ino, offset, end)
-        try:
-            for at in range(start - start % step, until, step) if start < until else ():
-                (self._send_cold if cold_bytes else self._send).send_nowait(
-                    (file, max(start, at), min(until, at + step))
-                )
-        except trio.WouldBlock:
+        if start >= until:
+            return
+        queue, wide_steps = (self._send_cold, 0) if cold_bytes else (self._send, wide_bytes // READAHEAD_STEP_BYTES)
+        self._slots.total_tokens = max(self._fitting, wide_steps)
+        room = max(0, PREFETCHES_QUEUED_MAX + wide_steps - queue.statistics().current_buffer_used)
+        steps = range(start - start % step, until, step)
+        for at in steps[:room]:
+            queue.send_nowait((file, max(start, at), min(until, at + step)))
+        if len(steps) > room:
             self._counters["prefetches_dropped"] += 1
 
     def _follow(self, ino: int, offset: int, end: int) -> tuple[int, int]:
@@ -70,26 +78,24 @@ class Readahead:
 
     async def run(self) -> NoReturn:
         """Fetch queued ranges until cancelled."""
-        fitting = min(PREFETCHES_IN_FLIGHT_MAX, self._cache_bytes // CHUNK_BYTES_DEFAULT)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._dispatch, self._receive, max(_IN_FLIGHT_MIN, fitting), nursery)
-            await self._dispatch(self._receive_cold, _COLD_IN_FLIGHT, nursery)
+            nursery.start_soon(self._dispatch, self._receive, self._slots, nursery)
+            await self._dispatch(self._receive_cold, trio.CapacityLimiter(_COLD_IN_FLIGHT), nursery)
         raise AssertionError("the queues are never closed")
 
     async def _dispatch(
-        self, queue: "trio.MemoryReceiveChannel[_Range]", at_a_time: int, nursery: trio.Nursery
+        self, queue: "trio.MemoryReceiveChannel[_Range]", slots: trio.CapacityLimiter, nursery: trio.Nursery
     ) -> None:
         """One in each turn of the event loop, because the tasks of one turn run in any order, and servers send in the
         order in which they were asked."""
-        slots = trio.Semaphore(at_a_time)
         async for file, start, end in queue:
-            await slots.acquire()
-            nursery.start_soon(self._fetch, file, start, end, slots)
+            await slots.acquire_on_behalf_of(token := object())
+            nursery.start_soon(self._fetch, file, start, end, partial(slots.release_on_behalf_of, token))
 
-    async def _fetch(self, file: FileData, start: int, end: int, slots: trio.Semaphore) -> None:
+    async def _fetch(self, file: FileData, start: int, end: int, release: Callable[[], None]) -> None:
         try:
             await file.committed.prefetch(start, end)
         except Exception as error:
             errno_of("readahead", f"inode {file.ino}", error)  # logs the error; other files are still read ahead
         finally:
-            slots.release()
+            release()

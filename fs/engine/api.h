@@ -42,4 +42,19 @@ struct engine_api {
     struct advice (*advise)(struct streams *streams, const struct reading *read); /* readahead_advise() */
     size_t cache_bytes;
     _Atomic size_t ahead_bytes; /* the readahead, of all streams together, that keeps the servers busy */
+    _Atomic size_t servers;
+    _Atomic size_t extra_bytes_max; /* by which the cache may grow for the readahead of large chunks */
 };
+
+/* What ``ahead_bytes`` has to be for chunks like this one; 0 if they are small, or all on one server. It spans about
+ * one chunk for each server. A fragment has no other copy that would even out the load, so it takes several. */
+static inline size_t engine_wide_bytes(const struct engine_api *engine, const struct range *of)
+{
+    size_t usual = of->fragment ? CHUNK_BYTES_DEFAULT / 2 : CHUNK_BYTES_DEFAULT, servers = engine->servers;
+    size_t bytes, bytes_max = (engine->cache_bytes + engine->extra_bytes_max) / 2;
+
+    if (of->chunk_bytes <= usual || servers < 2)
+        return 0;
+    bytes = engine->ahead_bytes + (servers - 1) * of->chunk_bytes * (of->fragment ? 3 : 1);
+    return bytes < bytes_max ? bytes : bytes_max;
+}

@@ -10,6 +10,8 @@
 
 #include <stdlib.h>
 
+#define EXTRA_MS 30000
+
 static struct bucket *bucket_of(struct engine *engine, const struct range *of, size_t offset)
 {
     uint64_t key = (of->chunk ^ of->chunk >> CHUNK_SEQUENCE_BITS) * 1031 + of->fragment * 17 + offset / RUN_BYTES_MAX;
@@ -146,6 +148,26 @@ void cache_shrink(struct engine *engine, size_t bytes_max)
         evict(engine, next_victim(engine));
 }
 
+void cache_widen(struct engine *engine, const struct range *ahead)
+{
+    size_t bytes = 2 * engine_wide_bytes(&engine->api, ahead);
+
+    assert_held(&engine->lock);
+    if (!bytes)
+        return;
+    engine->extra_bytes = larger(engine->extra_bytes, bytes - smaller(bytes, engine->api.cache_bytes));
+    engine->extra_until_ms = stream_now_ms() + EXTRA_MS;
+}
+
+void cache_limit_extra(struct engine *engine, size_t bytes_max)
+{
+    if (stream_now_ms() >= engine->extra_until_ms)
+        engine->extra_until_ms = 0;
+    engine->api.extra_bytes_max = bytes_max;
+    engine->extra_bytes = engine->extra_until_ms ? smaller(engine->extra_bytes, bytes_max) : 0;
+    cache_shrink(engine, engine->shelves[FETCHED].bytes_max + engine->extra_bytes);
+}
+
 /* May evict the run itself. */
 static void shelve(struct engine *engine, struct run *run, enum shelf shelf)
 {
@@ -153,9 +175,9 @@ static void shelve(struct engine *engine, struct run *run, enum shelf shelf)
     run->used_at = ++engine->uses;
     TAILQ_INSERT_TAIL(&engine->shelves[shelf].runs, run, in_list);
     engine->shelves[shelf].bytes += buffer_capacity(run->at.length);
-    while (engine->shelves[shelf].bytes > engine->shelves[shelf].bytes_max)
+    while (shelf != FETCHED && engine->shelves[shelf].bytes > engine->shelves[shelf].bytes_max)
         evict(engine, oldest(engine, shelf));
-    cache_shrink(engine, engine->shelves[FETCHED].bytes_max);
+    cache_shrink(engine, engine->shelves[FETCHED].bytes_max + engine->extra_bytes);
 }
 
 static void request_part_ended(struct engine *engine, struct request *request)

@@ -32,6 +32,10 @@ void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf s
 void cache_use(struct engine *engine, struct run *run, size_t read_bytes);
 size_t cache_used_bytes(const struct engine *engine);
 void cache_shrink(struct engine *engine, size_t bytes_max);
+/* This range is read ahead: the cache grows for a while, if the window for such chunks needs that. */
+void cache_widen(struct engine *engine, const struct range *ahead);
+/* Bounds that growth, and ends it if its time is over. */
+void cache_limit_extra(struct engine *engine, size_t bytes_max);
 void run_retain(struct engine *engine, struct run *run);
 void run_release(struct engine *engine, struct run *run);
 

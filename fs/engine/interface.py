@@ -29,7 +29,23 @@ class Sink(Protocol):
         """Take the buffer back: no thread touches it afterwards. Returns whether it has all its bytes, verified."""
 
 
-class Engine(Protocol):
+class Windows(Protocol):
+    """How far an engine wants programs to be read ahead of, and the memory for that."""
+
+    def ahead_bytes(self) -> int:
+        """The readahead, of all streams together, that keeps the servers busy."""
+
+    def wide_bytes(self, piece_bytes: int, is_fragment: bool, /) -> int:
+        """The same for chunks or fragments of this size, if they need more; else 0."""
+
+    def wants_extra(self) -> bool:
+        """Whether such were read ahead recently. If so, call :meth:`limit_extra` now and then."""
+
+    def limit_extra(self, size_bytes: int, /) -> None:
+        """The cache may grow by so much for their readahead. It shrinks here when that has ended."""
+
+
+class Engine(Windows, Protocol):
     """No method waits for a disk or a server. ``fragment`` is a fragment's place plus one, or 0 for a whole chunk."""
 
     def submit(self, ticket: int, ranges: bytes, is_ahead: bool = False, /) -> Result | None:
@@ -88,9 +104,6 @@ class Engine(Protocol):
         """Since the last call: a target, its replies, their bytes, the microseconds until they began, and those in
         which its server owed any. The last comes with one target of each server."""
 
-    def ahead_bytes(self) -> int:
-        """The readahead, of all streams together, that keeps the servers busy."""
-
     def unlocated(self, target: int, /) -> list[tuple[int, int, int]]:
         """Target, number and size of chunks that may be on local disks, at most GET_MANY_CHUNKS_MAX. Unless ``target``
         is 0, they are those of one target, and :meth:`located` must follow."""
@@ -136,6 +149,7 @@ class Streams(Protocol):
         shared_bytes: int,
         cold_bytes: int,
         is_certain: bool,
+        wide_bytes: int,
         /,
     ) -> tuple[int, int, int]:
         """Record a read (struct reading of readahead.h). Returns start and end of what to fetch ahead, which may be

@@ -171,6 +171,27 @@ static PyObject *method_limit_threads(PyObject *self, PyObject *args)
     return unlocked(engine);
 }
 
+static PyObject *method_wants_extra(PyObject *self, PyObject *Py_UNUSED(args))
+{
+    struct engine *engine = locked(self);
+    bool wants = engine->extra_until_ms;
+
+    engine_unlock(engine);
+    return PyBool_FromLong(wants);
+}
+
+static PyObject *method_limit_extra(PyObject *self, PyObject *args)
+{
+    unsigned long long bytes;
+    struct engine *engine;
+
+    if (!PyArg_ParseTuple(args, "K", &bytes))
+        return NULL;
+    engine = locked(self);
+    cache_limit_extra(engine, bytes);
+    return unlocked(engine);
+}
+
 static PyObject *method_clear(PyObject *self, PyObject *Py_UNUSED(args))
 {
     engine_clear(engine_of(self));
@@ -236,6 +257,9 @@ static PyTypeObject engine_type = {
             METHOD(trouble, METH_VARARGS),
             METHOD(take_work, METH_NOARGS),
             METHOD(ahead_bytes, METH_NOARGS),
+            METHOD(wide_bytes, METH_VARARGS),
+            METHOD(wants_extra, METH_NOARGS),
+            METHOD(limit_extra, METH_VARARGS),
             METHOD(unlocated, METH_VARARGS),
             METHOD(set_location, METH_VARARGS),
             METHOD(located, METH_VARARGS),

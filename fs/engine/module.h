@@ -63,6 +63,7 @@ PyObject *method_review(PyObject *self, PyObject *args);
 PyObject *method_trouble(PyObject *self, PyObject *args);
 PyObject *method_work_of(PyObject *self, PyObject *args);
 PyObject *method_take_work(PyObject *self, PyObject *args);
+PyObject *method_wide_bytes(PyObject *self, PyObject *args);
 PyObject *method_ahead_bytes(PyObject *self, PyObject *args);
 
 /* streams.c */

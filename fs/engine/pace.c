@@ -136,5 +136,6 @@ void pace_survey(struct engine *engine, int64_t now_us)
     qsort(paces, measured, sizeof *paces, compare_paces);
     if (measured)
         engine->typical_us_per_byte = paces[(measured - 1) / 2];
+    engine->api.servers = engine->map.servers_count;
     engine->api.ahead_bytes = bytes < (double)bytes_max ? (size_t)bytes : bytes_max;
 }

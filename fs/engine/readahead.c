@@ -9,6 +9,9 @@
  * A program that loads a mapped model jumps from tensor to tensor, and reads each to its end. So where the last streams
  * of a file were all much longer than the read that begins a new one, as much as the shortest of them is fetched at
  * once, and no more until that is used up.
+ *
+ * Large chunks put neighbouring bytes on the same few servers, so they need a wider window. It is earned by a *sweep*,
+ * which reads nearly all that it passes: one stream, or the threads of a loader that take one tensor after another.
  */
 #include "readahead.h"
 
@@ -23,6 +26,9 @@
 #define LARGE_BYTES (128u << 10) /* the kernel's own readahead; its READs may skip pages that it has */
 #define PROVEN_BYTES (4 * LARGE_BYTES) /* less may be a header, or one small file of an image or archive */
 #define LEARNT_FROM 3 /* streams */
+#define SWEEP_REACH_BYTES (128u << 20) /* reads that are further from its front are not its own */
+#define SWEEP_PROVEN_BYTES (8u << 20)
+#define SWEEP_GROWTH 16 /* if it began with its file */
 
 static uint64_t least(uint64_t one, uint64_t other)
 {
@@ -120,6 +126,51 @@ static uint64_t head_start(const struct streams *streams, const struct stream_of
     return read->shared_bytes - least(taken, read->shared_bytes);
 }
 
+/* Records the read in the sweep that it is near, or in a new one in place of the oldest. */
+static struct sweep *sweep_of(struct streams *streams, const struct reading *read)
+{
+    struct sweep *bucket = streams->sweeps[read->node % STREAM_BUCKETS];
+    uint64_t size = read->end - read->offset;
+    struct sweep found = {.node = read->node, .first = read->offset, .marked_total = streams->read_bytes - size};
+    size_t at = 0;
+
+    while (at < STREAMS && (bucket[at].node != read->node || read->end + SWEEP_REACH_BYTES < bucket[at].front ||
+                            read->offset > bucket[at].front + SWEEP_REACH_BYTES))
+        at++;
+    if (at < STREAMS)
+        found = bucket[at];
+    found.first = least(found.first, read->offset);
+    found.front = most(found.front, read->end);
+    found.bytes += size;
+    if (found.bytes - found.marked >= SWEEP_PROVEN_BYTES) {
+        double share = (double)(found.bytes - found.marked) / (double)(streams->read_bytes - found.marked_total);
+
+        /* Readers take turns in bursts, and a window that was too wide for a moment cannot be taken back. */
+        found.share = found.marked && share > found.share ? (3 * found.share + share) / 4 : share;
+        found.marked = found.bytes;
+        found.marked_total = streams->read_bytes;
+    }
+    memmove(bucket + 1, bucket, least(at, STREAMS - 1) * sizeof *bucket);
+    *bucket = found;
+    return bucket;
+}
+
+/* The stream at the front of a sweep reads ahead for all of it. */
+static void widen(struct advice *advice, struct sweep *sweep, const struct reading *read)
+{
+    uint64_t length = sweep->front - sweep->first, window = (uint64_t)(sweep->share * (double)read->wide_bytes);
+
+    if (!window || read->cold_bytes || read->end < sweep->front || sweep->bytes < length - length / 4)
+        return;
+    if (!read->is_certain)
+        window = least(window, sweep->first < PROVEN_BYTES ? SWEEP_GROWTH * length : length);
+    if (window <= READAHEAD_BYTES_MAX)
+        return;
+    sweep->asked = *advice->asked = most(sweep->asked, *advice->asked);
+    advice->asked = &sweep->asked;
+    advice->until = most(advice->until, (read->end + window) / advice->step * advice->step);
+}
+
 struct advice readahead_advise(struct streams *streams, const struct reading *read)
 {
     struct stream_of_reads *stream = stream_of(streams, read);
@@ -145,6 +196,7 @@ struct advice readahead_advise(struct streams *streams, const struct reading *re
 
         advice.until = most(is_long ? advice.until : 0, least(stream->expected, read->end + bytes_max));
     }
+    widen(&advice, sweep_of(streams, read), read);
     advice.until = least(advice.until, read->limit);
     return advice;
 }

@@ -19,9 +19,19 @@ struct stream_of_reads {
     double share; /* of the recent bytes of all streams */
 };
 
+/* Reads of one file that move through it together, in any order. */
+struct sweep {
+    uint64_t node, first, front;
+    uint64_t bytes; /* that were read */
+    uint64_t asked;
+    uint64_t marked, marked_total; /* ``bytes`` and ``read_bytes`` when ``share`` was computed */
+    double share;
+};
+
 struct streams {
     uint64_t read_bytes;
     struct stream_of_reads buckets[STREAM_BUCKETS][STREAMS]; /* the most recent first */
+    struct sweep sweeps[STREAM_BUCKETS][STREAMS]; /* likewise */
 };
 
 /* A read of the bytes [offset, end). */
@@ -32,6 +42,7 @@ struct reading {
     uint64_t shared_bytes; /* the readahead of all streams together that keeps the servers busy */
     uint64_t cold_bytes; /* the largest window, if the bytes are in an object store; else 0 */
     bool is_certain; /* the program has asked for all up to ``limit`` */
+    uint64_t wide_bytes; /* what ``shared_bytes`` has to be for the large chunks that follow; 0 if they are small */
 };
 
 struct advice {

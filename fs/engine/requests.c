@@ -103,6 +103,8 @@ struct request *request_begin(struct engine *engine, const struct range *ranges,
         request->bytes += ranges[i].length;
         if (!range_is_valid(&ranges[i]))
             continue;
+        if (purpose == AHEAD)
+            cache_widen(engine, &ranges[i]);
         add_parts(engine, request, &ranges[i], (uint32_t)i);
         if (purpose == FOR_KERNEL)
             given_note(engine, &ranges[i]);
@@ -239,7 +241,8 @@ static void prefetch(struct engine *engine, const struct range *range)
 {
     size_t at = range->offset, end = at + range->length;
 
-    while (at < end && engine->pending_bytes < engine->api.cache_bytes / 2) {
+    cache_widen(engine, range);
+    while (at < end && engine->pending_bytes < engine->api.cache_bytes / 2 + engine->extra_bytes) {
         struct run *found = cache_find(engine, range, at);
         struct run *run = found ? found : cache_add(engine, range, at, BLOCK_BYTES);
 

@@ -70,3 +70,12 @@ PyObject *method_ahead_bytes(PyObject *self, PyObject *Py_UNUSED(args))
 {
     return PyLong_FromSize_t(engine_of(self)->api.ahead_bytes);
 }
+
+PyObject *method_wide_bytes(PyObject *self, PyObject *args)
+{
+    struct range of = {0};
+
+    if (!PyArg_ParseTuple(args, "Ib", &of.chunk_bytes, &of.fragment))
+        return NULL;
+    return PyLong_FromSize_t(engine_wide_bytes(&engine_of(self)->api, &of));
+}

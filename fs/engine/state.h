@@ -316,6 +316,8 @@ struct engine {
         size_t bytes, bytes_max;
     } shelves[SHELVES];
     size_t pending_bytes;
+    size_t extra_bytes; /* beyond the bound of FETCHED, while large chunks are read ahead */
+    int64_t extra_until_ms;
     int64_t degraded_until_ms; /* Python has computed a fragment a short time before */
     uint32_t missed[MISSED_BLOCKS]; /* hashes of the last blocks of which only a part was fetched */
     struct given {

@@ -8,16 +8,17 @@ typedef struct {
 
 static PyObject *method_advise(PyObject *self, PyObject *args)
 {
-    unsigned long long node, offset, end, limit, cache_bytes, shared_bytes, cold_bytes;
+    unsigned long long node, offset, end, limit, cache_bytes, shared_bytes, cold_bytes, wide_bytes;
     struct advice advice;
     uint64_t start;
     int is_certain;
 
-    if (!PyArg_ParseTuple(args, "KKKKKKKp", &node, &offset, &end, &limit, &cache_bytes, &shared_bytes, &cold_bytes,
-                          &is_certain))
+    if (!PyArg_ParseTuple(args, "KKKKKKKpK", &node, &offset, &end, &limit, &cache_bytes, &shared_bytes, &cold_bytes,
+                          &is_certain, &wide_bytes))
         return NULL;
-    advice = readahead_advise(&((Streams *)self)->streams, &(struct reading){node, offset, end, limit, cache_bytes,
-                                                                             shared_bytes, cold_bytes, is_certain});
+    advice = readahead_advise(
+        &((Streams *)self)->streams,
+        &(struct reading){node, offset, end, limit, cache_bytes, shared_bytes, cold_bytes, is_certain, wide_bytes});
     start = *advice.asked;
     *advice.asked = larger(start, advice.until);
     return Py_BuildValue("KKK", start, *advice.asked, advice.step);

@@ -63,10 +63,21 @@ enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint
     return IN_CHUNKS;
 }
 
+/* Chunks grow along a file, so those behind the usual window count too. */
+static uint64_t wide_bytes(const struct engine_api *engine, const struct contents *file, uint64_t offset)
+{
+    size_t here = contents_search(file, offset), later = contents_search(file, offset + engine->ahead_bytes);
+
+    if (later < file->count && file->extents[later].range.chunk_bytes > file->extents[here].range.chunk_bytes)
+        here = later;
+    return here < file->count ? engine_wide_bytes(engine, &file->extents[here].range) : 0;
+}
+
 void contents_read_ahead(struct streams *streams, const struct engine_api *engine, uint64_t node,
                          const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ahead)
 {
-    struct reading read = {node, offset, end, file->size, engine->cache_bytes, engine->ahead_bytes, 0, false};
+    uint64_t wide = wide_bytes(engine, file, offset);
+    struct reading read = {node, offset, end, file->size, engine->cache_bytes, engine->ahead_bytes, 0, false, wide};
     struct advice advice = engine->advise(streams, &read);
 
     while (*advice.asked < advice.until && has_room(ahead)) {

@@ -37,6 +37,9 @@ class NoEngine:
     async def fill(self, extent, buffer, *, bypasses_cache):
         return False
 
+    def wide_bytes(self, extent):
+        return 0
+
     def trouble(self, piece):
         return 0, False
 

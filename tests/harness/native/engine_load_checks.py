@@ -184,6 +184,20 @@ def check_window(module) -> None:
         assert windows == [8, 32, 64, 128]
 
 
+def check_extra_cache(module) -> None:
+    """It grows only for the readahead of large chunks, and only as far as Python allows."""
+    with RemoteRig(module, {1: _DATA, 2: _DATA + _DATA[:9]}, cache_bytes=MIB) as rig:
+        assert rig.engine.wide_bytes(32 * MIB, False) == MIB // 2
+        rig.engine.limit_extra(15 * MIB)
+        assert [rig.engine.wide_bytes(mib * MIB, False) for mib in (4, 32)] == [0, 8 * MIB]
+        for chunk, is_ahead, is_kept in ((1, True, False), (2, False, False), (2, True, True)):
+            rig.submit(0, (chunk, 0, 2 * MIB), is_ahead=is_ahead)
+            assert rig.result(0) == [_DATA[: 2 * MIB]]
+            assert bool(rig.engine.peek(chunk, 0, 0, 1)) == rig.engine.wants_extra() == is_kept
+        rig.engine.limit_extra(0)
+        assert rig.engine.peek(2, 0, 0, 1) is None
+
+
 def check_hash_lists(module) -> None:
     """The block hashes of a chunk come once, and verify all later reads."""
     data = _DATA * 2 + _DATA[:99]
@@ -272,5 +286,6 @@ CHECKS = (
     check_small_chunk_behind_a_late_one,
     check_replies_in_pieces,
     check_window,
+    check_extra_cache,
     check_hash_lists,
 )

@@ -1,5 +1,6 @@
 """The readahead policy, which mounts and the Python client share."""
 
+import random
 from collections import Counter
 from types import SimpleNamespace
 
@@ -16,11 +17,14 @@ SIZE = 1 << 40
 
 
 class Reader:
-    def __init__(self, shared_bytes: int = 0, cache_bytes: int = 256 * MIB) -> None:
+    def __init__(self, shared_bytes: int = 0, cache_bytes: int = 256 * MIB, wide_bytes: int = 0) -> None:
+        self._wide = wide_bytes
         self._streams, self._bounds = _read_engine.new_streams(), (cache_bytes, shared_bytes)
 
     def read(self, offset, size, *, node=1, limit=SIZE, is_certain=False) -> tuple[int, int] | None:
-        start, end, _ = self._streams.advise(node, offset, offset + size, limit, *self._bounds, 0, is_certain)
+        start, end, _ = self._streams.advise(
+            node, offset, offset + size, limit, *self._bounds, 0, is_certain, self._wide
+        )
         return (start, end) if start < end else None
 
     def windows(self, nodes, mib: int) -> dict[int, int]:
@@ -97,6 +101,33 @@ def test_a_known_range_is_fetched_at_once_and_nothing_beyond():
     assert sum(stop - start for start, stop in filter(None, asked)) == end - 24 * MIB
 
 
+def of_large_chunks() -> Reader:
+    return Reader(48 * MIB, wide_bytes=208 * MIB)
+
+
+def test_scans_of_large_chunks_earn_and_share_the_wide_window():
+    assert of_large_chunks().windows([1], 4) == {1: 48}
+    assert of_large_chunks().windows([1], 20) == {1: 208}
+    assert set(of_large_chunks().windows([1, 2, 3, 4], 200).values()) == {52}
+    reader = of_large_chunks()
+    asked = [*filter(None, (reader.read(at * MIB, MIB, limit=900 * MIB) for at in range(900)))]
+    assert [start for start, _ in asked[1:]] + [900 * MIB] == [end for _, end in asked]
+
+
+def test_threads_that_take_tensors_in_turn_get_the_wide_window():
+    reader = of_large_chunks()
+    offsets = [first + 8 * thread + at for first in (0, 64) for at in range(8) for thread in range(8)]
+    assert max((reader.read(at * MIB, MIB) or (0, 0))[1] for at in offsets) == (128 + 208) * MIB
+
+
+def test_scattered_reads_of_large_chunks_fetch_no_more_ahead():
+    starts = random.Random(1).sample(range(1, 8_000), 300)
+    every_other_tensor = [at for at in range(4, 2_000) if at % 8 >= 4]
+    for offsets in (starts, [first * 500 + at for first in starts[:20] for at in range(40)], every_other_tensor):
+        small, large = Reader(48 * MIB), of_large_chunks()
+        assert [large.read(at * MIB, MIB) for at in offsets] == [small.read(at * MIB, MIB) for at in offsets]
+
+
 async def test_python_fetches_in_the_order_of_the_file(nursery):
     starts = []
 
@@ -104,7 +135,7 @@ async def test_python_fetches_in_the_order_of_the_file(nursery):
         starts.append(start // MIB)
         await trio.sleep_forever()
 
-    inode, committed = SimpleNamespace(size_bytes=SIZE), SimpleNamespace(prefetch=prefetch)
+    inode, committed = SimpleNamespace(size_bytes=SIZE), SimpleNamespace(prefetch=prefetch, wide_bytes=lambda _: 0)
     engine = SimpleNamespace(native=SimpleNamespace(ahead_bytes=lambda: 96 * MIB))
     readahead = Readahead(Counter(), 256 * MIB, engine)
     nursery.start_soon(readahead.run)
@@ -121,7 +152,7 @@ async def test_python_goes_once_through_the_window_of_a_stream_whose_reads_it_ge
     async def prefetch(start, end):
         fetched.append((start // MIB, end // MIB))
 
-    inode, committed = SimpleNamespace(size_bytes=SIZE), SimpleNamespace(prefetch=prefetch)
+    inode, committed = SimpleNamespace(size_bytes=SIZE), SimpleNamespace(prefetch=prefetch, wide_bytes=lambda _: 0)
     readahead = Readahead(Counter(), 256 * MIB, SimpleNamespace(native=SimpleNamespace(ahead_bytes=lambda: 0)))
     readahead.native_end = lambda _, offset: ends[offset]
     nursery.start_soon(readahead.run)

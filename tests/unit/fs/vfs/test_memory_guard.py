@@ -97,3 +97,9 @@ def test_the_budget_for_writes_follows_free_memory():
     budgets = [Budget(dirty_bytes_for(room_gib << 30)) for room_gib in (1, 8, 24, 512)]
     found = [(budget.dirty_bytes // MIB, budget.puts) for budget in budgets]
     assert found == [(256, 16), (512, 32), (1_536, 64), (8_192, 64)]
+
+
+def test_readahead_follows_free_memory_unless_the_user_has_set_a_limit():
+    assert [Budget().extra_cache_bytes(gib << 30) // MIB for gib in (0, 16, 1_024)] == [0, 1_024, 4_096]
+    for limited in (Budget(cache_bytes=500 * MIB), Budget().under(4_000 * MIB), Budget().within(1_900 * MIB)):
+        assert limited.extra_cache_bytes(1 << 40) == 0
