@@ -65,6 +65,8 @@ def _may_grow(inode: m.Inode, stream: range) -> bool:
 
 
 def _described(map_: m.ClusterMap, pool: m.Pool) -> tuple[PoolId, _Pool]:
+    if pool.data > 1 and pool.parity < 2:  # a degraded read could not check a part of a chunk, and would fetch it all
+        return pool.id, _Pool(1, 0)
     targets = [one for one in map_.targets if pool.uses(one) and one.state is not m.TargetState.OUT]
     servers = max(1, min(len({one.node for one in targets}) // pool.data, PUTS_IN_FLIGHT_MIN))
     smallest_bytes = min((one.capacity_bytes for one in targets), default=0)

@@ -38,7 +38,7 @@ def sizes(world, file):
 
 @pytest.mark.parametrize("case", ["new", "with its size set first", "erasure coded"])
 async def test_the_chunks_of_a_stream_double_and_use_all_targets_equally(case, autojump_clock):
-    world = World(replicas=3, min_ack=3, data=2) if case == "erasure coded" else World()
+    world = World(targets=4, replicas=4, min_ack=3, data=2) if case == "erasure coded" else World()
     async with world.running() as mount:
         world.clients[0].room = m.Room(grows_chunks=True)
         file = await new_file(world, mount, chunk_bytes=CHUNK)
@@ -52,10 +52,11 @@ async def test_the_chunks_of_a_stream_double_and_use_all_targets_equally(case, a
 
 
 @pytest.mark.parametrize(
-    "why", ["old cluster", "slow", "memory", "small disks", "small share", "layout", "no name", "overwrite", "fsync"]
+    "why",
+    ["old cluster", "slow", "memory", "small disks", "small share", "layout", "no name", "overwrite", "fsync", "2+1"],
 )
 async def test_chunks_stay_small(why, monkeypatch, autojump_clock):
-    world = World()
+    world = World(replicas=3, min_ack=3, data=2) if why == "2+1" else World()
     async with world.running(dirty_bytes=48 * CHUNK if why == "memory" else 256 * MIB) as mount:
         world.clients[0].room = m.Room(sharers=10**6 * (why == "small share"), grows_chunks=why != "old cluster")
         if why == "small disks":
