@@ -42,6 +42,7 @@ class Candidate:
     served: int = 0  # the highest need for which it was looked at since it last changed
     was_resting: bool = False  # at that look
     looked_ms: int = 0
+    copied_ms: int = 0  # when its last order ended
     next_ms: int = 0
     failures: int = 0
 

@@ -76,7 +76,8 @@ class Compaction:
         if not newest or not self.candidates.due(Need.LAST, self._now_ms()) or (need := self._need()) is None:
             return
         self._settle_budgets()
-        due = iter(self.candidates.due(need, self._now_ms()))
+        # The reserves may suffice for one order at a time, so the files take turns.
+        due = iter(sorted(self.candidates.due(need, self._now_ms()), key=lambda file: file.copied_ms))
         async with trio.open_nursery() as nursery:
             for _ in range(FILES_AT_ONCE):
                 nursery.start_soon(self._work, due, need)
@@ -148,6 +149,7 @@ class Compaction:
                     return True
                 moved_bytes = await self._carry_out(file, order, yields=inode.extents < CROWDED_EXTENTS)
                 file.traffic.copied(max(moved_bytes, order.size_bytes), is_for_readers=is_for_readers)
+                file.copied_ms = self._now_ms()
                 has_moved |= moved_bytes > 0
             await self._pause(0 if orders else _PAGE_REST_S)
         file.failures = 0
@@ -185,7 +187,9 @@ class Compaction:
             file.busy_bytes = 0  # the layout is outdated, and its waste must not wait for a rest
             return
         room_bytes = max(space.available_bytes, reserve_bytes(space.capacity_bytes)) // (2 * FILES_AT_ONCE)
-        for batch in batches(self._wasteful(index, layout, need), min(max(MIB, room_bytes), ORDER_BYTES_MAX)):
+        if len(parts := self._wasteful(index, layout, need)) < len(layout.wasteful(need)):
+            file.served = min(file.served, Need.SHORT)  # the turn of its pool may come
+        for batch in batches(parts, min(max(MIB, room_bytes), ORDER_BYTES_MAX)):
             with self._store.read() as txn:
                 if self._is_limited(txn):
                     return

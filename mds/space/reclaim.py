@@ -1,8 +1,8 @@
 """What is given up for a writer that waits for space, and whether its wait can still succeed. Pure; leader memory.
 
-Each kind is touched only when those before it have nothing left: garbage, the trash, the last waste within files, and
-what silent sessions hold. Snapshots, open files of living clients, and all that a suspension or the mass-deletion limit
-keeps, are never touched.
+Each kind is touched only when those before it have nothing left: garbage, the trash, what silent sessions hold, and
+the last waste within files. Snapshots, open files of living clients, and all that a suspension or the mass-deletion
+limit keeps, are never touched.
 """
 
 from collections.abc import Callable
@@ -112,8 +112,10 @@ class Reclaim:
             since_ms = now_ms
         self._stuck_ms[pool.id] = since_ms, now_ms
         state.pressure.last_resort_until_ms = now_ms + _LAST_RESORT_MS
-        state.pressure.last_resort_pools.update(dict.fromkeys(sharing, now_ms + _LAST_RESORT_MS))
-        return self._end_silent(txn, request.session, sharing, is_due=now_ms - since_ms >= _LAST_RESORT_MS)
+        has_holders = self._end_silent(txn, request.session, sharing, is_due=now_ms - since_ms >= _LAST_RESORT_MS)
+        if not has_holders:  # the last waste comes in a trickle that never ends, so they would keep their space
+            state.pressure.last_resort_pools.update(dict.fromkeys(sharing, now_ms + _LAST_RESORT_MS))
+        return has_holders
 
     def has_garbage(self, txn: ReadTxn, pool: m.Pool) -> bool:
         """Whether some still takes space on its targets."""

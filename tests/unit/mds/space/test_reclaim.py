@@ -190,6 +190,7 @@ def test_silent_session_is_fenced_only_if_that_frees_space_in_the_pool(leader, h
     waiter = fall_silent(leader)
     assert {leader.is_freeing(session=waiter) for _ in range(30)} == {has == "uncommitted"}
     assert sessions.accepts(md.session) == (has != "uncommitted")
+    assert bool(leader.state.pressure.last_resort_pools) == (has != "uncommitted"), "the last waste comes after that"
 
 
 def test_no_session_is_fenced_while_other_space_is_freed(leader):
