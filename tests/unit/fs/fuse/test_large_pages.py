@@ -88,7 +88,7 @@ long cachestat_of_test(long number, ...)
 int main(void)
 {
     for (cached_pages = 15; cached_pages <= 16; cached_pages++)
-        printf("%d ", (int)cached_pages + read_directly(0, &(struct range){.length = 1 << 20}, NULL));
+        printf("%d ", (int)cached_pages + read_directly(0, &(struct place){.length = 1 << 20}, NULL));
 }
 """
 
