@@ -36,7 +36,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import islice, repeat, takewhile
+from itertools import compress, islice, repeat, starmap, takewhile
 from typing import Any, Final
 
 import lmdb
@@ -171,20 +171,17 @@ class LmdbTxn:
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
         txn, short = self._txn, {}
         try:
-            with txn.cursor() as cursor:
-                sizes = list(map(len, map(cursor.get, rows, repeat(b""))))
-            for (key, value), old_bytes in zip(rows.items(), sizes, strict=True):
-                was_long = old_bytes == PIECE_BYTES
+            for key, value in rows.items():
                 if value is None:
-                    (self.delete if was_long else txn.delete)(key)
-                elif (
-                    was_long or len(value) > _SHORT_BYTES_MAX or len(key) > _KEY_BYTES_MAX or key >= long_values.PIECES
-                ):
+                    (self.delete if len(txn.get(key) or b"") == PIECE_BYTES else txn.delete)(key)
+                elif len(value) > _SHORT_BYTES_MAX or len(key) > _KEY_BYTES_MAX or key >= long_values.PIECES:
                     self.put(key, value)
                 else:
                     short[key] = value
-            for key, sealed in seal_all(short):
-                txn.put(key, sealed)
+            before = list(starmap(txn.replace, seal_all(short)))  # one search for each
+            for key, first in zip(compress(short, before), filter(None, before), strict=True):
+                if len(first) == PIECE_BYTES:
+                    long_values.forget(txn, key, first)
         except lmdb.Error as error:
             raise _failed("write to", error) from error
 

@@ -44,7 +44,7 @@ def whole(rows: Readable, key: bytes, first: bytes) -> bytes:
 
 def put(rows: Rows, key: bytes, value: bytes) -> None:
     if (before := rows.get(key)) is not None:
-        _forget(rows, key, before)
+        forget(rows, key, before)
     if len(value) <= PIECE_BYTES:
         rows.put(key, value)
         return
@@ -55,11 +55,11 @@ def put(rows: Rows, key: bytes, value: bytes) -> None:
 
 def delete(rows: Rows, key: bytes) -> bool:
     if (before := rows.get(key)) is not None:
-        _forget(rows, key, before)
+        forget(rows, key, before)
     return rows.delete(key)
 
 
-def _forget(rows: Rows, key: bytes, first: bytes) -> None:
+def forget(rows: Rows, key: bytes, first: bytes) -> None:
     """Remove all pieces of a value except the first."""
     number = 1
     if len(first) == PIECE_BYTES:

@@ -43,6 +43,10 @@ class RecordingTxn:
         self.before.setdefault(key, self._txn.get(key))
         return self._txn.put(key, value)
 
+    def replace(self, key: bytes, value: bytes) -> bytes | None:
+        self.before.setdefault(key, before := self._txn.replace(key, value))
+        return before
+
     def delete(self, key: bytes) -> bool:
         self.before.setdefault(key, self._txn.get(key))
         return self._txn.delete(key)
