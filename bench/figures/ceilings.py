@@ -1,11 +1,14 @@
-"""Derives the ceilings of docs/reference/scale.md from the table of CPU times in performance.md."""
+"""Derives the ceilings of docs/reference/scale.md from the table of CPU times in performance.md.
+
+Not for the leader, nor for reading large files: those threads are nearly idle there, so timers make much of their time.
+"""
 
 import re
 from typing import NamedTuple
 
 from bench.figures.tables import FAILED, NOT_MEASURED, TIMED, marked, two_digits
 
-HEAD = "| Job | One mount | One chunkserver | The leader, for the cluster |\n|---|---|---|---|"
+HEAD = "| Job | One mount | One chunkserver |\n|---|---|---|"
 
 
 class Unit(NamedTuple):
@@ -17,7 +20,6 @@ class Unit(NamedTuple):
 GIB, FILES = Unit("GiB/s", 1024, 10 / 60), Unit("files/s", 1, 400 / 0.224)
 JOBS = {
     "save": ("writing a checkpoint", GIB),
-    "load": ("loading a model or checkpoint", GIB),
     "epoch": ("an epoch of 110 KiB files, on one mount", FILES),
     "write": ("writing 110 KiB files", FILES),
 }
@@ -42,7 +44,7 @@ def updated(scale: str, performance: str) -> str:
     lines = (line.strip("| ").split(" | ") for line in _block("times").search(performance)[0].splitlines())
     times = {title: cells for title, *cells in lines}
     rows = [
-        f"| {job} | {' | '.join(_ceiling(cell, unit) for cell in times[TIMED[key]])} |"
+        f"| {job} | {' | '.join(_ceiling(cell, unit) for cell in times[TIMED[key]][:2])} |"
         for key, (job, unit) in JOBS.items()
         if TIMED[key] in times
     ]

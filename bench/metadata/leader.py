@@ -45,15 +45,15 @@ CALLS = ("lookup", "commit", "mkdir")
 class Client:
     """On a blocking socket, so that it costs less than the leader, and the same whatever the transport does."""
 
-    def __init__(self, context: ssl.SSLContext, node: int, *, reads_only: bool = False) -> None:
+    def __init__(self, context: ssl.SSLContext, node: int, *, reads_only: bool = False, role: str = m.CLIENT) -> None:
         self.socket = context.wrap_socket(socket.create_connection((own_host(), PORT + node), START_S))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._stream = self.socket.makefile("rb")
         self._numbers = itertools.count(1)
         self.session = 0
-        self.send(HELLO, Hello(cluster_id=CLUSTER, newest=NEWEST_VERSION, reads_only=reads_only))
+        self.send(HELLO, Hello(cluster_id=CLUSTER, newest=NEWEST_VERSION, reads_only=reads_only, role=role))
         self.receive(HELLO)
-        if not reads_only:
+        if role == m.CLIENT and not reads_only:
             opening = m.OpenSession(os.urandom(16), "bench", wants_map=False)
             self.session = self.change(m.Op.OPEN_SESSION, opening, m.SessionOpened).session
 
@@ -83,9 +83,12 @@ class Client:
         self._propose(op, request)
         return decode(self._outcome().body, type=reply)
 
+    def call(self, method, request) -> bytes:
+        self.send(REQUEST, request, method.number)
+        return self.receive()
+
     def renew(self) -> None:
-        self.send(REQUEST, m.Renew(self.session), m.RENEW.number)
-        self.receive()
+        self.call(m.RENEW, m.Renew(self.session))
 
     def end_session(self) -> None:
         self.change(m.Op.END_SESSION, m.EndSession(self.session), object)
@@ -107,19 +110,23 @@ class Client:
 
 
 def certify(root: Path) -> ssl.SSLContext:
-    """Write the certificates of nodes and clients. Returns the context of the clients."""
+    """Write the certificates of all roles. Returns the context of the clients."""
     secret, now_s = signing.new_key(), int(time.time())
     authority = signing.new_authority(secret, "shoal", CLUSTER.hex(), now_s)
     (root / "ca.pem").write_bytes(authority)
-    for role in ("metadata", "client"):
+    for role in ("metadata", "storage", "operator", "client"):
         key = signing.new_key()
         holder = signing.Holder(role, role, own_host(), signing.public_of(key))
         (root / f"{role}.pem").write_bytes(signing.issue(authority, secret, holder, now_s, 90 * 86_400))
         (root / f"{role}.key").touch(0o600)
         (root / f"{role}.key").write_bytes(key)
+    return context_of(root, "client")
+
+
+def context_of(root: Path, role: str) -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=root / "ca.pem")
     context.check_hostname = False
-    context.load_cert_chain(root / "client.pem", root / "client.key")
+    context.load_cert_chain(root / f"{role}.pem", root / f"{role}.key")
     return context
 
 

@@ -7,8 +7,8 @@ from harness.programs import ROOT
 
 
 def test_ceiling_is_the_inverse_of_the_time_in_brackets():
-    times = marked("times", "| MiB of a checkpoint, read | 3,275 (1,953) | failed (failed) | 9 (0.00) |")
-    assert "checkpoint | 0.50 GiB/s (3.0) | failed | none |" in ceilings.updated(marked("ceilings", "old"), times)
+    times = marked("times", "| MiB of a checkpoint, written | 3,275 (1,953) | failed (failed) | 9 (8) |")
+    assert "checkpoint | 0.50 GiB/s (3.0) | failed |\n" in ceilings.updated(marked("ceilings", "old"), times)
 
 
 def test_page_has_the_ceilings_of_the_published_times():
