@@ -11,7 +11,9 @@ KEPT_BYTES: Final = 64 * MIB
 _TRIM_THRESHOLD: Final = -1  # of mallopt(3): so much free memory is kept at the end of the heap
 _SETTINGS: Final = {
     -3: 16 * MIB,  # M_MMAP_THRESHOLD: smaller buffers are in the heap
-    -8: 1,  # M_ARENA_MAX: one heap for all threads, which allocate under the interpreter lock anyway
+    # M_ARENA_MAX: each further heap would keep as much free memory again. Threads hardly wait for this one: native ones
+    # reuse their large buffers, and glibc has a cache of small ones for each thread.
+    -8: 1,
 }
 
 
