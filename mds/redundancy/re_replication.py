@@ -21,7 +21,7 @@ A group that no file uses needs no sweep. If this leader dies, nothing is lost f
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import filterfalse, groupby
+from itertools import chain, filterfalse, groupby
 from math import inf
 from typing import Final, NamedTuple
 
@@ -444,29 +444,29 @@ class ReReplication:
         return all(self.has_all(index.groups[group], target) for group in index.member_of(target))
 
     def status(self, index: MapIndex, now_ms: int, answers: Answers) -> RepairStatus:
-        known = [
-            (target, chunk, lack)
-            for target, view in self._views.items()
-            if target in index.targets
-            for chunk, lack in view.lacks.items()
-            # A chunk that it lacked when other targets replaced it is now missing on those.
-            if index.is_member(target, chunk_pg(chunk)) and lack.is_certain(now_ms)
-        ]
+        known = {
+            t: view.certain_lacks(index, t, now_ms)
+            for t, view in self._views.items()
+            if view.lacks and t in index.targets
+        }
         # A copy missing on a target that does not respond waits for that target, or for others to replace it.
-        lacks = {(target, chunk): lack for target, chunk, lack in known if answers(target)}
-        found = self._copies_of(index, (chunk for _, chunk, _ in known), answers)
-        spare = {chunk: alike.spare for alike in found for chunk in alike.chunks}
-        copies = Counter(spare.values())
+        lacks = {target: there for target, there in known.items() if answers(target)}
+        copies: Counter[int] = Counter()  # chunks, by their ``spare``
+        only_moving: set[ChunkId] = set()
+        for alike in self._copies_of(index, dict.fromkeys(chain.from_iterable(known.values())), answers):
+            copies[alike.spare] += len(alike.chunks)
+            if alike.spare > index.pool_of(chunk_pg(alike.chunks[0])).parity:
+                only_moving.update(alike.chunks)
         self._forget_old_copies(now_ms)
         since_ms = now_ms - self._recent[0][0] if self._recent else 0
         bytes_per_s = sum(size for _, size in self._recent) * 1000 // max(1_000, since_ms)
-        missing_bytes = sum(lack.chunk_bytes for lack in lacks.values())
+        missing_bytes = sum([lack.chunk_bytes for there in lacks.values() for lack in there.values()])
         uncompared_bytes = sum(map(self._uncompared_bytes, index.moving.values())) + self._waiting_bytes(index)
         left_bytes = missing_bytes + uncompared_bytes
         checked = [self._checked(index, target) for target in index.targets if index.member_of(target)]
-        full = {target for (target, _), lack in lacks.items() if lack.no_room}
+        full = {target for target, there in lacks.items() for lack in there.values() if lack.no_room}
         return RepairStatus(
-            missing_chunks=len(lacks),
+            missing_chunks=sum(map(len, lacks.values())),
             missing_bytes=missing_bytes,
             last_copies=copies[1],
             lost_chunks=copies[0],
@@ -475,10 +475,10 @@ class ReReplication:
             copied_chunks=self.copied_chunks,
             copied_bytes=self.copied_bytes,
             bytes_per_s=bytes_per_s,
-            eta_s=0 if not lacks and not left_bytes else left_bytes // bytes_per_s + 1 if bytes_per_s else None,
+            eta_s=0 if not left_bytes else left_bytes // bytes_per_s + 1 if bytes_per_s else None,
             checked_percent=int(100 * sum(checked) / len(checked)) if checked else 100,
             full_targets=tuple(sorted(full)),
-            moving_chunks=sum(spare[chunk] > index.pool_of(chunk_pg(chunk)).parity for _, chunk in lacks),
+            moving_chunks=sum(len(only_moving.intersection(there)) for there in lacks.values()),
             uncompared_bytes=uncompared_bytes,
         )
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from itertools import filterfalse
 from typing import Final
 
-from shoalfs.base.ids import ChunkId, PgId, TargetId, chunk_pg
+from shoalfs.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, TargetId, chunk_pg
 from shoalfs.base.limits import ORDERS_PER_HEARTBEAT_MAX
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import PlacementGroup
@@ -100,6 +100,14 @@ class TargetView:
             lack.ordered, lack.sources = True, sources
             count, size_bytes = count + 1, size_bytes + lack.chunk_bytes
         return count, size_bytes
+
+    def certain_lacks(self, index: MapIndex, target: TargetId, now_ms: int) -> dict[ChunkId, Lack]:
+        """A chunk that it lacked when other targets replaced it is now missing on those."""
+        groups = {group for group in self.lacking if index.is_member(target, group)}
+        lacks = self.lacks.items()
+        return {
+            chunk: lack for chunk, lack in lacks if chunk >> CHUNK_SEQUENCE_BITS in groups and lack.is_certain(now_ms)
+        }
 
     def count_failed(self) -> int:
         return len([lack for lack in self.lacks.values() if lack.failures])
