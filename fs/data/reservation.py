@@ -1,4 +1,4 @@
-"""Reservation: how many bytes this client may accept before their commit, because no limit can refuse them then.
+"""Reservation: how many bytes this client may accept before their commit, because no limit can refuse them then. Pure.
 
 A write that it does not cover waits for its own commit, and returns the error.
 
@@ -9,14 +9,14 @@ A write that it does not cover waits for its own commit, and returns the error.
 * **The metadata store.** Nothing is covered while the leader reports it as full. It takes what was accepted before.
 * **A quota.** A file gets a **credit** from the leader: the room in its accounts, up to QUOTA_CREDIT_BYTES. The bytes
   of all files count against it, so one client never exceeds a quota in this way. Several may, by an overdraft that the
-  leader accepts (`mds/model/quota.py`). With ample room it is larger for a while (`mds/leader/large_credits.py`).
+  leader accepts (`mds/model/quota.py`).
 * **The number of extents**, of a file that is near its limit.
 
 A leader of 0.5.0 reserves nothing. Then all is covered, and bytes that are refused wait until there is room.
 """
 
 from collections.abc import Callable, Collection
-from typing import Final, NamedTuple
+from typing import Final
 
 from shoalfs.base.ids import InodeId, PoolId
 from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, EXTENTS_PER_FILE_MAX, QUOTA_CREDIT_BYTES, reserve_bytes
@@ -24,19 +24,8 @@ from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle
 from shoalfs.fs.data.pool_share import PoolShare
 from shoalfs.mds import messages as m
-from shoalfs.transport.runner import now
 
 _ALL: Final = 1 << 62
-_LARGE_CREDIT_S: Final = 5.0  # the leader checks the room when it is asked, and not only writers use that up
-
-
-class _Credit(NamedTuple):
-    """It counts from ``start_bytes`` of all accepted bytes."""
-
-    start_bytes: int = 0
-    size_bytes: int = 0
-    large_bytes: int = 0
-    large_until_s: float = 0.0
 
 
 class Reservation:
@@ -52,7 +41,7 @@ class Reservation:
         self._refused: set[PoolId] = set()
         self._reserves: dict[PoolId, int] = {}  # in bytes of files, for the map of ``_epoch``
         self._epoch = -1
-        self._credits: dict[InodeId, _Credit] = {}  # of open files
+        self._credits: dict[InodeId, int] = {}  # of open files: up to which count of all accepted bytes each lasts
 
     def covers(self, inode: m.Inode, end_bytes: int, size_bytes: int, *, is_new: bool) -> bool:
         """Whether a write of this size may be accepted, after which the file has ``end_bytes``. ``is_new``: the lease
@@ -80,8 +69,7 @@ class Reservation:
 
     def limit_bytes(self, inode: m.Inode) -> int:
         """With so many uncommitted bytes of all files, writes to this one wait for their commits."""
-        credit = self._credits.get(inode.ino) if self._metadata.room.has_quotas else None
-        return min(self._share_bytes(inode.pool), _ALL if credit is None else credit.large_bytes)
+        return min(self._share_bytes(inode.pool), QUOTA_CREDIT_BYTES if self._metadata.room.has_quotas else _ALL)
 
     def spare_bytes(self, pools: Collection[PoolId]) -> int:
         """How many more bytes of new files all these pools have room for."""
@@ -118,17 +106,15 @@ class Reservation:
         """What is left of the file's credit."""
         if not self._metadata.room.has_quotas:
             return _ALL
-        credit = self._credits.get(ino) or _Credit()
-        end_bytes = credit.start_bytes + (credit.large_bytes if now() < credit.large_until_s else credit.size_bytes)
-        return end_bytes - self._budget.drained_bytes - self._budget.used_bytes
+        return self._credits.get(ino, 0) - self._budget.drained_bytes - self._budget.used_bytes
 
-    def grant(self, ino: InodeId, room_bytes: int | None, drained_bytes: int, large_bytes: int) -> None:
+    def grant(self, ino: InodeId, room_bytes: int | None, drained_bytes: int) -> None:
         """The file's accounts had this room (None: no limit) when the budget had drained so many bytes, or more."""
         limit_bytes = QUOTA_CREDIT_BYTES if room_bytes is None else min(room_bytes, QUOTA_CREDIT_BYTES)
-        self._credits[ino] = _Credit(drained_bytes, limit_bytes, max(limit_bytes, large_bytes), now() + _LARGE_CREDIT_S)
+        self._credits[ino] = drained_bytes + limit_bytes
 
     def end_credits(self, ino: InodeId | None = None) -> None:
-        """Of a file that is closed; None: of all, because the leader has recalled them."""
+        """Of a file that is closed; None: of all, because a quota was set."""
         if ino is None:
             self._credits.clear()
         else:

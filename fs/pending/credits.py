@@ -3,7 +3,7 @@
 
 from msgspec.structs import replace
 
-from shoalfs.base.limits import CLOSED_BYTES_MAX, QUOTA_CREDIT_BYTES
+from shoalfs.base.limits import CLOSED_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.change_queue import ChangeQueue
@@ -14,19 +14,17 @@ class Credits:
     def __init__(self, core: Core, queue: ChangeQueue) -> None:
         self._core = core
         self._queue = queue
-        self._recalls = 0
 
     async def reserve(self, file: FileData, end_bytes: int, size_bytes: int) -> None:
         """A write under a lease follows. Request a credit for it, if that is missing."""
         core, reservation = self._core, self._core.files.reservation
         if reservation.credit_bytes(file.ino) >= size_bytes or self._is_new(file, end_bytes):
             return
-        drained_bytes, recalls = core.files.budget.drained_bytes, self._recalls
+        drained_bytes = core.files.budget.drained_bytes
         request = m.LeaseWrite(core.session.session, file.ino, only_credit=True)
         reply = (await core.metadata.read_in_session(m.LEASE_WRITE, request)).body
         core.handles.registered.add(file.ino)
-        large_bytes = reply.large_credit_bytes if recalls == self._recalls else 0
-        reservation.grant(file.ino, reply.room_bytes, drained_bytes, large_bytes)
+        reservation.grant(file.ino, reply.room_bytes, drained_bytes)
 
     def is_reserved(self, file: FileData, end_bytes: int, size_bytes: int) -> bool:
         """Whether a write that ends there may return before its commit, as far as room is concerned."""
@@ -37,12 +35,9 @@ class Credits:
     def _is_new(self, file: FileData, end_bytes: int) -> bool:
         return file.ino in self._queue.files and max(end_bytes, file.size_bytes) <= CLOSED_BYTES_MAX
 
-    async def recalled(self) -> None:
-        """A quota is being set, or its room has shrunk. Commit what an ordinary credit would not have covered."""
-        session, files = self._core.session, self._core.files
-        self._recalls += 1
+    def quota_set(self) -> None:
+        """The leader reports that; the next renewal would, too."""
+        session = self._core.session
         self._core.handles.end_gathering()
         session.room = replace(session.room, has_quotas=True)
-        files.reservation.end_credits()
-        if files.dirty_bytes > QUOTA_CREDIT_BYTES:
-            await files.commit_kept()  # a file that fails reports that to its programs
+        self._core.files.reservation.end_credits()

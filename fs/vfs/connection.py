@@ -91,8 +91,7 @@ class Dispatcher:
     async def _invalidate(self, call: Call, request: m.Invalidate, payload: memoryview) -> m.Invalidated:
         await self._ledger.wait_restored()
         if request.credits and self.parts:
-            call.wait_while(lambda: True)  # the leader bounds its wait
-            await self.parts.pending.credits.recalled()
+            self.parts.pending.credits.quota_set()
         return await self.parts.core.metadata.handle_invalidate(request) if self.parts else m.Invalidated()
 
     async def _write_back(self, call: Call, request: m.WriteBack, payload: memoryview) -> m.WrittenBack:

@@ -9,15 +9,15 @@ again before it has to refuse one. An account is **tight** if it has less room t
 * Leases that were granted before are recalled when a quota is set, and with the first thing that is made under them.
 * A file in an account with less than FULL_BYTES of room is not leased for writing either. So each write is committed,
   and one that does not fit fails itself.
-* The credits of files (`fs/data/reservation.py`) end when a quota is set; large ones before it (`large_credits.py`).
+* The credits of files (`fs/data/reservation.py`) end when a quota is set.
 
 What arrives until then is accepted (`mds/model/quota.py`). A new leader finds all of this out again in the same way.
 """
 
 import errno
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from operator import attrgetter
 from typing import Final
 
@@ -29,7 +29,6 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import MIB
 from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
-from shoalfs.mds.leader.large_credits import LargeCredits
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.model import quota, usage
@@ -45,8 +44,6 @@ FULL_BYTES: Final = 4 * MIB  # a writer that was refused leaves less room than o
 FULL_THROUGH_MS: Final = 1_000  # then the mount asks again for the lease of a file in a full account
 
 _RECALLS_S: Final = 2.0  # how long SET_QUOTA waits for them: a dead mount must not make it fail
-_COMMITS_S: Final = 6.0  # likewise for mounts that are committing; they keep what they can store in 4 s
-_GRACE_AHEAD_NS: Final = 60 * 10**9  # far longer than a large credit lasts
 _MAKING: Final = frozenset({m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.MKNOD})
 _MAY_MAKE: Final = _MAKING | {m.Op.STEPS}
 _op_of: Final = attrgetter("op")
@@ -98,12 +95,6 @@ class QuotaLeases:
         self._now_ms = now_ms
         # For each session the tight users and groups for which it has created something, and when it last did.
         self._barred: dict[SessionId, dict[bytes, int]] = {}
-        self._large = LargeCredits(lambda session: state.sessions.knows(session))
-
-    @property
-    def needs_credits(self) -> bool:
-        """Whether a quota is set, or is about to be."""
-        return bool(self._large.pauses) or may_have_quotas(self._txn)
 
     @property
     def _coherence(self) -> Coherence:
@@ -120,29 +111,20 @@ class QuotaLeases:
         room = _Room(txn)
         return directories if self._is_barred(room, session) else set(filter(room.is_tight_in, directories))
 
-    async def credit(self, session: SessionId, file: m.Inode) -> m.WriteLeased:
-        """Large credits count on the room that is left after a grace period, if that ends soon."""
-        if excess := self._large.take_excess(self._rooms(self._txn, file, _GRACE_AHEAD_NS)):
-            await self._recall_credits(excess)
-        sessions = max(1, self._state.sessions.count)
-        large_bytes = self._large.grant(session, self._rooms(self._txn, file, _GRACE_AHEAD_NS), sessions)
-        room_bytes = min(self._rooms(self._txn, file).values(), default=None)
-        return m.WriteLeased(False, has_quotas=True, room_bytes=room_bytes, large_credit_bytes=large_bytes)
-
-    def _rooms(self, txn: ReadTxn, file: m.Inode, ahead_ns: int = 0) -> dict[bytes, int]:
-        """By how much the file's accounts let it grow, of those that have a limit."""
+    def room_bytes(self, txn: ReadTxn, file: m.Inode) -> int | None:
+        """By how much the file's accounts let it grow. None: none has a limit."""
         if not usage.has_quotas(txn):
-            return {}
-        grown, now_ns = msgspec.structs.replace(file, used_bytes=file.used_bytes + 1), time.time_ns() + ahead_ns
+            return None
+        grown, now_ns = msgspec.structs.replace(file, used_bytes=file.used_bytes + 1), time.time_ns()
         with suppress(DamagedRecord):  # then the write waits for its commit, which reports it
             quotas = {key: usage.quota_of(txn, key) for key in usage.limited_shifts(txn, file, grown)}
-            rooms = {key: quota.room(txn, key, limited, now_ns)[0] for key, limited in quotas.items() if limited}
-            return {key: max(0, room) for key, room in rooms.items() if room is not None}
-        return {b"": 0}
+            rooms = [quota.room(txn, key, limited, now_ns)[0] for key, limited in quotas.items() if limited]
+            return min((max(0, room) for room in rooms if room is not None), default=None)
+        return 0
 
     def is_full(self, txn: ReadTxn, file: m.Inode) -> bool:
         """Whether the file counts in an account that has room for less than FULL_BYTES."""
-        return min(self._rooms(txn, file).values(), default=FULL_BYTES) < FULL_BYTES
+        return (room_bytes := self.room_bytes(txn, file)) is not None and room_bytes < FULL_BYTES
 
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         """As :meth:`Coherence.lease_free`, without what is :meth:`refused`."""
@@ -196,20 +178,6 @@ class QuotaLeases:
     def _written_directories(self, txn: ReadTxn, session: SessionId) -> set[InodeId]:
         """Also those whose names are not leased yet: one lookup would let the session create files there."""
         return _directories(txn, self._coherence.table.written(session))
-
-    async def _recall_credits(self, sessions: Iterable[SessionId]) -> None:
-        """What a mount has not committed by the end is bounded by the overdraft, and waits in that mount beyond it."""
-        with trio.move_on_after(_COMMITS_S):
-            async with trio.open_nursery() as nursery:
-                for session in sessions:
-                    nursery.start_soon(self._coherence.recalls.end_credits, session)
-
-    @asynccontextmanager
-    async def setting(self) -> AsyncIterator[None]:
-        """Encloses a SET_QUOTA. Mounts first commit what no overdraft would cover; without quotas any may have that."""
-        with self._large.paused() as holders:
-            await self._recall_credits(holders if may_have_quotas(self._txn) else self._state.sessions.live())
-            yield
 
     async def quotas_set(self, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
         """Recall the leases that the quotas which these commands have set would not have allowed. With the first quota

@@ -32,7 +32,7 @@ from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
 from shoalfs.mds.leader.job_service import JobService
 from shoalfs.mds.leader.locked_files import LockedFiles
-from shoalfs.mds.leader.quota_leases import QuotaLeases
+from shoalfs.mds.leader.quota_leases import QuotaLeases, may_have_quotas
 from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState
@@ -464,7 +464,7 @@ class MdsService:
             self._reservations.in_pools(sessions, request, index, self._state.targets, self._now_ms()),
             is_store_full=self._batcher.is_full(),
             makes_room=True,
-            has_quotas=self._quotas.needs_credits,
+            has_quotas=may_have_quotas(txn),
             takes_promises=self._state.setting(txn, reads.takes_promises),
             takes_sizes=self._state.setting(txn, reads.takes_sizes),
             takes_tree_steps=self._state.setting(txn, reads.takes_tree_steps),
@@ -516,10 +516,6 @@ class MdsService:
         self._check_owner(call, request)
         if REGISTRY.is_timing:  # for `shoal top`: small files travel in commands, and the transport counts payloads
             call.connection.served.received_bytes += sum(len(command.body) for command in request.commands)
-        if not request.session and any(command.op == m.Op.SET_QUOTA for command in request.commands):
-            async with self._quotas.setting():
-                await self.leading()
-                return await self._apply(request)
         return await self._apply(request)
 
     async def _apply(self, request: m.Mutate) -> StoredMutated:

@@ -199,8 +199,8 @@ class WriteLeases:
         self._hear(call, request.session)
         session, ino, coherence = request.session, request.ino, self._coherence
         inode, wanted, refusal = self._begin(self._txn, request)
-        if refusal is not None or request.only_credit:
-            return refusal or await self._quotas.credit(session, inode)
+        if refusal is not None:
+            return refusal
         if inode.is_file and coherence.may_write_at_once(session, ino):
             return m.WriteLeased(granted=True, has_quotas=has_quotas(self._txn))
         shared = None if wanted is None else await self._shared_file(coherence, session, ino)
@@ -233,7 +233,7 @@ class WriteLeases:
             raise PosixError(errno.ENFILE, "the session has too many files open")
         inode = inodes.load(self._state.shown(txn), ino)
         if request.only_credit:
-            return inode, None, None
+            return inode, None, m.WriteLeased(False, has_quotas=True, room_bytes=self._quotas.room_bytes(txn, inode))
         if inode.is_file and self._quotas.is_full(txn, inode):
             return inode, None, m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
         if inode.is_dir and self._quotas.refused(txn, session, (ino,)):

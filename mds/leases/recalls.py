@@ -331,14 +331,14 @@ class Recalls:
         return seen
 
     async def end_credits(self, session: SessionId) -> None:
-        """Have the session ask for its credits again, and commit what exceeds an ordinary one. One attempt."""
+        """Notify the session that a quota was set, with one attempt. If that fails, its credits are bounded."""
         if (link := self._links.get(session)) is None:
             return
         self.sent += 1
         try:
             await link.call(INVALIDATE, Invalidate(session, credits=True), timeout_ms=RECALL_ATTEMPT_MS)
         except ShoalError as error:
-            log.debug("session %d has not confirmed the end of its credits: %s", session, error)
+            log.debug("session %d has not heard of a new quota: %s", session, error)
 
     def _begin(self, asked: _Asked[Q, A], ended: Callable[[A | None], None]) -> None:
         """As :meth:`_call`. ``ended`` gets the result later."""

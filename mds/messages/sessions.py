@@ -277,7 +277,6 @@ class WriteLeased(Message, frozen=True):
     repeats: int = 0
     room_bytes: int | None = None
     rights_leased: bool = False  # as in Stat, of ``inode``
-    large_credit_bytes: int = 0  # see `mds/leader/large_credits.py`
 
 
 class Claim(Message, frozen=True):

@@ -65,8 +65,8 @@ def test_a_log_with_a_tail_is_a_log_whatever_breaks(seed: int):
 
 
 def a_merge_joins_the_pieces_backwards(patch: pytest.MonkeyPatch) -> None:
-    def backwards(self, pieces, payload, real=Merger._replace):
-        return real(self, pieces, [memoryview(piece.data) for piece in pieces[::-1]])
+    async def backwards(self, pieces, payload, real=Merger._replace):
+        return await real(self, pieces, [memoryview(piece.data) for piece in pieces[::-1]])
 
     patch.setattr(Merger, "_replace", backwards)
 

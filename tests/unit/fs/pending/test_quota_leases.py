@@ -164,33 +164,6 @@ async def test_rename_and_chown_under_leases_are_refused_at_the_call(cluster):
                 await one.vfs.rename(ROOT, source, b"large", target, b"large", 0)
 
 
-@pytest.mark.parametrize("event", ["first quota", "new quota", "lowered", "filled by another"])
-async def test_bytes_beyond_an_ordinary_credit_are_committed_while_they_fit(cluster, event, monkeypatch):
-    for module in ("fs.data.reservation", "fs.pending.credits", "mds.leader.large_credits"):
-        monkeypatch.setattr(f"shoalfs.{module}.QUOTA_CREDIT_BYTES", MIB // 4)
-    monkeypatch.setattr("shoalfs.mds.model.quota.OVERDRAFT_WITH_CREDIT_BYTES", MIB // 4)
-    monkeypatch.setattr("shoalfs.fs.data.writeback._PERIOD_S", 600)
-    if event != "first quota":
-        await cluster.quotas.set(OF_ALICE if event == "new quota" else b"/", m.Limits(size_bytes=18 * MIB))
-    async with cluster.client() as one, cluster.client() as other:
-        await leased(one, other)
-        await one.write_file(b"f", b"")
-        await one.commits.commit_queue()
-        _, filler = await other.make(b"filler")
-        handle, _ = await one.open(b"f", os.O_RDWR)
-        await one.vfs.files.write(handle, 0, data := os.urandom(MIB))
-        assert one.data_path.dirty_bytes >= MIB
-        if event == "filled by another":
-            for at in range(17):
-                await other.vfs.files.write(filler, at * MIB, bytes(MIB))
-            with pytest.raises(PosixError, match="quota on the size"):
-                await other.vfs.files.write(filler, 17 * MIB, bytes(MIB))
-        else:
-            await cluster.quotas.set(b"/", m.Limits(size_bytes=1))
-        await one.close(handle)
-        assert await other.read_file(b"f") == data
-
-
 @pytest.mark.parametrize("flags", [0, os.O_APPEND], ids=["in place", "appended"])
 async def test_a_write_beyond_the_credit_waits_and_fails_itself(cluster, flags):
     async with cluster.client() as one:
