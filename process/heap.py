@@ -9,6 +9,7 @@ from shoalfs.base.limits import MIB
 KEPT_BYTES: Final = 64 * MIB
 
 _TRIM_THRESHOLD: Final = -1  # of mallopt(3): so much free memory is kept at the end of the heap
+_INT_MAX: Final = 2**31 - 1
 _SETTINGS: Final = {
     -3: 16 * MIB,  # M_MMAP_THRESHOLD: smaller buffers are in the heap
     # M_ARENA_MAX: each further heap would keep as much free memory again. Threads hardly wait for this one: native ones
@@ -23,7 +24,7 @@ def reuse_large_buffers(kept_bytes: int = KEPT_BYTES) -> None:
     huge_pages.keep_at_most(kept_bytes)
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
-        for parameter, value in {**_SETTINGS, _TRIM_THRESHOLD: kept_bytes}.items():
+        for parameter, value in {**_SETTINGS, _TRIM_THRESHOLD: min(kept_bytes, _INT_MAX)}.items():
             mallopt(parameter, value)
 
 

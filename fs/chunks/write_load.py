@@ -15,7 +15,7 @@ from typing import Final, Self
 import trio
 
 from shoalfs.base.ids import TargetId
-from shoalfs.base.limits import MIB
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, MIB
 from shoalfs.base.speeds import Gauge, Work, is_slow, typical_rate
 from shoalfs.fs.chunks.slowness import Done
 from shoalfs.mds.messages import Target
@@ -70,10 +70,13 @@ class WriteLoad:
 
     def has_room(self, target: Target, size_bytes: int) -> bool:
         """A disk that was idle gets one request until it answers, and a server two. What a slow disk owes does not
-        hold up the other disks of its server."""
+        hold up the other disks of its server. An ordinary chunk has the window of the grown ones before it, which
+        would otherwise never leave room for it."""
         disk, server = self._disks[target.id], self._servers[target.address]
         if not (server.owed or disk.owed):
             return True
+        if (largest_bytes := max(server.owed, default=0)) >= 2 * CHUNK_BYTES_DEFAULT:
+            size_bytes = max(size_bytes, largest_bytes)
         stuck = [one for one in self._slow_disks if self._targets[one].address == target.address]
         owed_bytes = sum(server.owed) - sum([sum(self._disks[one].owed) for one in stuck])
         return sum(disk.owed) < disk.window_bytes(size_bytes, 1) and owed_bytes < server.window_bytes(size_bytes, 2)

@@ -133,7 +133,8 @@ class EntryLeases:
             self._closed.update(self._until_s.keys() - self._cache.writes)
             self._closed.difference_update(needed)
             self._keep(needed)
-            wanted = self._worth(chain(self._entries_from(needed, directory), listed, self._entries_ahead()), count)
+            entries = dict.fromkeys(chain(self._entries_from(needed, directory), listed))
+            wanted = self._worth(chain(entries, self._entries_ahead()), count)
             self._sweeps.recalled(len(needed) + len(wanted))
             await self._request(needed, wanted, recalls=True, is_sweep=True)
 

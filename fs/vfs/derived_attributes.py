@@ -117,7 +117,7 @@ class DerivedAttributes:
         if (await self._metadata.read(m.FIND_WRITTEN, m.InodeList((ino,)))).body.inos:
             return True
         if (inode := await self._metadata.getattr(ino)).extents:
-            (self._file_table.find(ino) or self._file_table.file(inode)).foreign_writes.are_checked = True
+            self._file_table.file(inode).foreign_writes.are_checked = True
         return False
 
     async def _log_page(self, method: AnyMethod, request: ReadChangeLog | ReadArrivals) -> bytes:

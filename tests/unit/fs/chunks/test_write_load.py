@@ -12,7 +12,7 @@ from shoalfs.base.limits import KIB, MIB
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Write
 from shoalfs.fs.chunks.slowness import Comparison
-from shoalfs.fs.chunks.write_load import Turns
+from shoalfs.fs.chunks.write_load import Turns, WriteLoad
 from shoalfs.mds import messages as m
 from unit.fs.world import Client, World
 
@@ -180,3 +180,13 @@ async def test_a_small_chunk_waits_only_for_what_is_under_way(autojump_clock, nu
     await trio.sleep(1)
     await links.writer.store(INODE, 0, [CHUNK[: 110 * KIB]], durable=False)
     assert links.stored[1] == 3
+
+
+async def test_ordinary_chunk_has_room_wherever_a_grown_one_has(autojump_clock):
+    load, target = WriteLoad(), m.Target(1, bytes(16), "a", "unix:/a", 1, m.TargetState.UP, 1 << 40)
+    load.begin(target, 32 << 20)
+    await trio.sleep(1)
+    load.end(target, 32 << 20, is_stored=True)
+    for has_room in True, False:
+        load.begin(target, 32 << 20)
+        assert load.has_room(target, 4 << 20) == load.has_room(target, 32 << 20) == has_room
