@@ -88,6 +88,7 @@ class DegradedReads:
         self._ask = ask
         self._busy: dict[ChunkId, trio.Event] = {}
         self._slots = trio.CapacityLimiter(REBUILDS_AT_ONCE_MAX)
+        self._part_slots = trio.CapacityLimiter(REBUILDS_AT_ONCE_MAX)  # a small read does not queue behind readahead
 
     async def rebuild(self, extent: Extent, pool: Pool, wanted: Mapping[int, _Span], *, is_ahead: bool) -> _Found:
         """These bytes of the fragments at these places. Waits if another task already rebuilds whole ones of the chunk.
@@ -111,7 +112,7 @@ class DegradedReads:
     async def _rebuild_part(self, chunk: _Chunk, place: int, start: int, end: int) -> memoryview | None:
         """None: no further fragment confirms the bytes, so only the hash of the whole one can."""
         first, parts = start - start % BLOCK_BYTES, []
-        async with self._slots:
+        async with self._part_slots:
             for stripe in chunk.stripes(first, min(block_count(end) * BLOCK_BYTES, chunk.whole[1])):
                 if not (found := self._cached(chunk, [place], stripe)):
                     found, _ = await self._fetch(chunk, stripe, with_spare=True)

@@ -37,6 +37,7 @@ class Readahead:
         self.native_end: _NativeEnd | None = None
         self._followed: dict[int, int] = {}  # by inode, how far
         self._fitting = max(_IN_FLIGHT_MIN, min(PREFETCHES_IN_FLIGHT_MAX, cache_bytes // CHUNK_BYTES_DEFAULT))
+        self._wide_steps = 0  # of the widest window that is queued
         self._slots = trio.CapacityLimiter(self._fitting)
         self._send, self._receive = trio.open_memory_channel[_Range](math.inf)  # `note` bounds both
         self._send_cold, self._receive_cold = trio.open_memory_channel[_Range](math.inf)
@@ -55,8 +56,11 @@ class Readahead:
             start, until = self._follow(file.ino, offset, end)
         if start >= until:
             return
-        queue, wide_steps = (self._send_cold, 0) if cold_bytes else (self._send, wide_bytes // READAHEAD_STEP_BYTES)
-        self._slots.total_tokens = max(self._fitting, wide_steps)
+        if not cold_bytes:
+            queued = self._wide_steps if self._send.statistics().current_buffer_used else 0
+            self._wide_steps = max(queued, wide_bytes // READAHEAD_STEP_BYTES)
+            self._slots.total_tokens = max(self._fitting, self._wide_steps)
+        queue, wide_steps = (self._send_cold, 0) if cold_bytes else (self._send, self._wide_steps)
         room = max(0, PREFETCHES_QUEUED_MAX + wide_steps - queue.statistics().current_buffer_used)
         steps = range(start - start % step, until, step)
         for at in steps[:room]:

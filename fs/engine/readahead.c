@@ -137,7 +137,7 @@ static struct sweep *sweep_of(struct streams *streams, const struct reading *rea
     while (at < STREAMS && (bucket[at].node != read->node || read->end + SWEEP_REACH_BYTES < bucket[at].front ||
                             read->offset > bucket[at].front + SWEEP_REACH_BYTES))
         at++;
-    if (at < STREAMS)
+    if (at < STREAMS && read->offset != bucket[at].first) /* what an earlier pass asked for may be gone */
         found = bucket[at];
     found.first = least(found.first, read->offset);
     found.front = most(found.front, read->end);
