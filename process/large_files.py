@@ -6,6 +6,7 @@ metadata node whose log or store is on that disk would be taken for dead.
 
 import fcntl
 import os
+import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -29,6 +30,15 @@ def remove(path: Path) -> None:
         path.unlink(missing_ok=True)
     finally:
         threading.Thread(target=_shrink_and_close, args=(descriptor,), name="shrink", daemon=True).start()
+
+
+def remove_scratch(directory: Path) -> None:
+    """Remove a directory with its files, as far as possible."""
+    with suppress(OSError):
+        for path in directory.iterdir():
+            if path.stat().st_size > STEP_BYTES:
+                remove(path)
+    shutil.rmtree(directory, ignore_errors=True)
 
 
 def _shrink_and_close(descriptor: int) -> None:

@@ -7,14 +7,12 @@ its output. As for a check, an undo log keeps the state that it reads, so the st
 import os
 import secrets
 import select
-import shutil
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, TypeVar
 
@@ -27,6 +25,7 @@ from shoalfs.base.limits import DUMP_PIECE_BYTES, MIB
 from shoalfs.mds.backup.dump_format import Header
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.undo_log import UndoLog
+from shoalfs.process import large_files
 
 _DATE: Final = "%Y%m%dT%H%M%SZ"
 _LOOK_MS: Final = 200
@@ -102,7 +101,7 @@ async def in_thread(store: LmdbStore, scratch: Path, work: Callable[[Source], T]
         undo_log.close()
         store.forget_dead_readers()
         with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(partial(shutil.rmtree, undo_log.directory, ignore_errors=True))
+            await trio.to_thread.run_sync(large_files.remove_scratch, undo_log.directory)
 
 
 async def _empty_after_failure(undo_log: UndoLog) -> None:

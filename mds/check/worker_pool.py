@@ -16,7 +16,6 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -45,6 +44,7 @@ from shoalfs.mds.messages import (
 from shoalfs.mds.store.keys import U64_MAX
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.undo_log import FILE_BYTES, UndoLog
+from shoalfs.process import large_files
 from shoalfs.transport.rpc.service import Call, Service
 
 log: Final = logging.getLogger("shoal.mds.worker_pool")
@@ -254,8 +254,7 @@ class CheckWorkers:
         self._store.undo_logs.remove(undo_log)
         undo_log.close()
         with trio.move_on_after(_KILLED_SECONDS, shield=True):
-            remove = partial(shutil.rmtree, undo_log.directory, ignore_errors=True)
-            await trio.to_thread.run_sync(remove, abandon_on_cancel=True)
+            await trio.to_thread.run_sync(large_files.remove_scratch, undo_log.directory, abandon_on_cancel=True)
 
 
 def _lease() -> float:

@@ -54,6 +54,7 @@ _ITEMS_PER_TASK: Final = 4_096  # in one pass (`mds/ops/work.py`), so that dead 
 _RELIEVED_PER_ROUND: Final = 4  # sessions, of each a sixteenth of its share of leases
 _TRIMMED_PER_ROUND: Final = 16  # files, in turns
 _CHUNKS_PER_COMMAND: Final = ENTRY_ITEMS_MAX
+_PURGED_FREE_MS: Final = 60_000  # by then the targets have reported the space of purged files
 _TALLY_REST_MS: Final = 60_000  # because removed files that are still open can grow
 # After the last close of a removed file, no client can begin to read it. Reads that are under way end, or get an error.
 _REMOVED_GRACE_MS: Final = 5_000
@@ -140,6 +141,7 @@ class BackgroundPlan:
         self._share_at_ms = 0
         self._rebalance_at_ms = 0
         self._yield_at_ms = 0
+        self._purged: list[tuple[int, int]] = []  # when the trash has yielded, and how many bytes
         self._yield_after: dict[tuple[PoolId, ...], tuple[int, int]] = {}  # by the pools that need space
 
     def one(self) -> Steps:
@@ -285,6 +287,7 @@ class BackgroundPlan:
                 self._yield_after.clear()
                 return
             pools = pools or tuple(full.pool for full in state.nearly_full)
+            self._purged = [(at_ms, size) for at_ms, size in self._purged if now_ms - at_ms < _PURGED_FREE_MS]
             step = trash_reclaim.next_step(
                 txn,
                 index,
@@ -294,11 +297,13 @@ class BackgroundPlan:
                 is_store_full=is_full,
                 wanted_bytes=wanted_bytes,
                 freed_chunks=state.garbage.freed,
+                purged_bytes=sum(size for _, size in self._purged),
             )
         if wanted_bytes:
             state.pressure.spent_trash[pools[0]] = 0 if step.inos or step.after != (0, 0) else trashed
         self._yield_after[pools] = step.after
         if step.inos:
+            self._purged.append((now_ms, step.freed_bytes))
             which = f"the {len(step.inos)} oldest removed files"
             why = f"targets are {state.nearly_full[0].percent} % full" if state.nearly_full else "a writer needs space"
             text = (

@@ -69,6 +69,8 @@ class MisplacedReplicas:
                 del seen[chunk]  # it is needed there after all
             elif _GOES[known] or is_whole(chunk_pg(chunk)):
                 goes.append(chunk)
+            else:
+                seen[chunk] = seen.pop(chunk)  # those of other groups need not wait for it
         return tuple(goes)
 
     def end_grace(self, target: TargetId, now_ms: int) -> None:

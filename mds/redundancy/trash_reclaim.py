@@ -67,18 +67,22 @@ def next_step(
     is_store_full: bool = False,
     wanted_bytes: int = 0,
     freed_chunks: Collection[ChunkId] = (),
+    purged_bytes: int = 0,
 ) -> Step:
     """The oldest removed files with chunks after ``after``, as many as it takes to bring the targets to
     TRASH_YIELDED_PERCENT; if the metadata store is full, as many entries of all kinds as may go at a time. Call this
     only in one of these cases. Empty while deletion is suspended. ``wanted_bytes``: at least so much, for a writer
     that waits. ``freed_chunks``: garbage that takes no space any more. Only the targets of ``pools`` count, and the
-    files with chunks on them."""
+    files with chunks on them. ``purged_bytes``: by recent steps."""
     if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):
         return Step((), 0, (0, 0))
     short = pool_overlap.targets_of(index, pools)
     sharing, own = pool_overlap.pools_on(index, short), {t: u for t, u in _usages(index, targets) if t in short}
     wanted = sum(max(0, u.used_bytes - u.capacity_bytes * TRASH_YIELDED_PERCENT // 100) for u in own.values())
-    wanted = max(wanted - _garbage_bytes(txn, index, own, freed_chunks), wanted_bytes)
+    coming_bytes = _garbage_bytes(txn, index, own, freed_chunks)
+    if scans.counts(txn).garbage_chunks > _GARBAGE_SAMPLE:  # newer garbage of other pools may fill the sample
+        coming_bytes = max(coming_bytes, purged_bytes)
+    wanted = max(wanted - coming_bytes, wanted_bytes)
     inos: list[InodeId] = []
     freed = looked_at = 0
     for looked_at, (place, inode) in enumerate(_from(txn, after), start=1):

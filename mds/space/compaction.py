@@ -203,7 +203,8 @@ class Compaction:
         is_crowded = inode.extents >= CROWDED_EXTENTS and file.traffic.written_bytes > 0
         windows = (layout.ragged_windows() if is_resting or is_crowded else layout.dense_windows())[::-1]
         while windows and (is_crowded or not is_resting or file.rests(self._now_ms())):
-            if self._state.pressure.is_on(self._now_ms()) or self._state.nearly_full:
+            is_short = any(full.pool == inode.pool for full in self._state.nearly_full)
+            if not is_crowded and (is_short or self._state.pressure.is_on(self._now_ms())):
                 file.was_resting = False  # it stays due
                 return
             with self._store.read() as txn:

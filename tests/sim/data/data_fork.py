@@ -17,6 +17,7 @@ from xxhash import xxh3_128
 
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.write_batch import KnownMap
 from sim.data.data_clock import Timed
 from sim.data.data_server import Server
 from sim.data.data_world import DataWorld
@@ -76,6 +77,7 @@ def _of_metadata(md: Timed) -> Timed:
     twin.store.rows = SortedDict(md.store.rows)
     twin.machine = copy.copy(md.machine)
     twin.machine._store = twin.store
+    twin.machine._map = KnownMap()
     return twin
 
 

@@ -225,3 +225,16 @@ def test_surplus_copies_of_a_large_group_share_one_grace_period(large, monkeypat
     if changes_again:
         large.move_last_group()
     assert sum(sweep(1_000) for _ in range(20)) == count
+
+
+def test_surplus_copies_do_not_wait_behind_those_of_a_damaged_group(large, monkeypatch):
+    monkeypatch.setattr(misplaced_replicas, "ORDERS_PER_HEARTBEAT_MAX", PER_GROUP)
+    surplus, groups = misplaced_replicas.MisplacedReplicas(0), large.cluster.map().groups
+    former = max(large.disks)
+    damaged, whole, *_ = (group.id for group in groups if former not in group.targets)
+    chunks = {one: tuple(files.chunks_of(one, len(groups), PER_GROUP * len(groups))) for one in (damaged, whole)}
+    for some in chunks.values():
+        surplus.consider(large.cluster.index(), former, dict.fromkeys(some, m.ChunkClass.LINKED), 0)
+    with large.cluster.store.read() as txn:
+        orders = [surplus.orders(txn, large.cluster.index(), former, 0, whole.__eq__) for _ in range(2)]
+    assert orders == [(), chunks[whole]]

@@ -258,3 +258,16 @@ def test_garbage_on_other_targets_does_not_save_the_trash(leader):
         md.do(m.DiscardChunks((md.chunk(number),)))
         with md.store.read() as txn:
             assert next_step(txn, leader.state.map_index(txn), leader.state.targets, (0, 0), [1]).inos == purged
+
+
+def test_trash_is_not_purged_again_when_other_garbage_hides_its_own(leader, monkeypatch):
+    monkeypatch.setattr("shoalfs.mds.redundancy.trash_reclaim._GARBAGE_SAMPLE", 1)
+    md, group = leader.md, other_pool(leader)
+    md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
+    ino = leader.file(b"f", 1)
+    md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
+    for number in 1, group.id:
+        md.do(m.DiscardChunks((md.chunk(number),)))
+    with md.store.read() as txn:
+        asked = txn, leader.state.map_index(txn), leader.state.targets, (0, 0), [1]
+        assert [next_step(*asked, purged_bytes=size).inos for size in (0, 1 << 50)] == [(ino,), ()]
