@@ -22,7 +22,7 @@ GAIN_BYTES_MIN: Final = 64 * KIB  # less is not worth an order
 PIECE_BYTES: Final = 512 * KIB  # extents of this mean length are read nearly as fast as whole chunks
 DENSE_EXTENTS: Final = 128  # a window with so many is rewritten even while the file is being written
 
-_FILE_BREAKS: Final = 8  # so many more are allowed in a file
+_FILE_BREAKS: Final = 2  # so many more are allowed in a file
 _WINDOW_BREAKS: Final = 2  # and in a window: rewriting leaves these
 _ROW_BYTES: Final = 32  # counts as live for each extent, or a chunk of tiny ones would never be full enough
 
