@@ -109,6 +109,7 @@ def test_silent_mount_keeps_what_no_other_needs_and_misses_no_change(kind):
 
 @pytest.mark.parametrize("need", NEEDS)
 @pytest.mark.parametrize(("after_s", "has_new_leader"), [(0, False), (2 * TTL_S, False), (0, True), (2 * TTL_S, True)])
+@pytest.mark.long
 def test_other_mount_waits_until_the_ttl_is_over_and_no_longer(need, after_s, has_new_leader):
     async def script(world):
         holder = await Holder().begin(world, world.mounts[0])

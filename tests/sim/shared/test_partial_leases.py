@@ -101,6 +101,7 @@ def test_a_wrong_clock_does_not_set_times_back(wrong_s):
 
 @pytest.mark.parametrize("end", ["pause", "failover", "cut"])
 @pytest.mark.parametrize("change", ["close", "create", "rename", "mkdir", "unlink"])
+@pytest.mark.long
 def test_mtime_ends_as_that_of_the_last_change(change, end):
     async def script(job):
         ino, (one, other) = await contend(job), job.ranks

@@ -129,6 +129,7 @@ def test_messages_for_each_rank(row, ranks, pause_s):
 
 @pytest.mark.parametrize("row", [checkpoints, compile_cache, outputs, log])
 @pytest.mark.parametrize("pause_s", [0, 4])
+@pytest.mark.long
 def test_ranks_leave_the_other_names_of_their_kernels_alone(row, pause_s):
     async def script(job):
         recent, old = job.ranks

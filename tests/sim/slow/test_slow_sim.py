@@ -28,6 +28,7 @@ def test_session_that_ends_during_a_commit_neither_confirms_nor_overwrites(commi
     play(partial(lose_the_session_at_each_wait, commit, is_overwritten))
 
 
+@pytest.mark.long
 def test_hundreds_of_calls_that_wait_for_a_dead_mount_delay_no_other():
     play(wait_in_a_crowd)
 

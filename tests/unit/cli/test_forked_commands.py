@@ -24,6 +24,7 @@ from harness.cluster import shoal
     ],
     ids=" ".join,
 )
+@pytest.mark.long
 def test_the_same_answer_as_from_an_interpreter_of_its_own(arguments):
     alone = subprocess.run(
         [sys.executable, "-m", "shoalfs", *arguments], cwd="/", capture_output=True, text=True, check=False

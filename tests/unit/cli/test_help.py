@@ -23,6 +23,7 @@ def test_every_command_is_in_one_section():
 
 
 @pytest.mark.parametrize("command", [(), ("mount",), ("gc", "brake"), ("up",), ("target", "add")])
+@pytest.mark.long
 def test_help_is_the_same_by_both_names_and_names_no_types(command):
     text = shoal(*command, "-h")
     assert text == shoal(*command, "--help")

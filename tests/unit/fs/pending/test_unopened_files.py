@@ -113,6 +113,7 @@ async def test_missing_names_wait_once_for_a_batch_that_hangs(cluster, mount, mo
 
 
 @pytest.mark.parametrize(("moment", "is_inline"), cases(["stored ahead", "storing"], ["waiting", "sent", "committed"]))
+@pytest.mark.long
 async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch, moment):
     one, top = mount
     vfs, table, reached, gate = one.vfs, one.data_path, trio.Event(), trio.Event()

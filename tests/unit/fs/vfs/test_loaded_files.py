@@ -237,6 +237,7 @@ async def by_more_bytes(client, number):
     [by_a_rename, by_another_in_its_place, by_removal, by_another_mode, by_more_bytes],
     ids=lambda change: change.__name__,
 )
+@pytest.mark.long
 async def test_a_name_is_taken_back_when_it_says_something_else(cluster, change, here, has_chunk):
     async with cluster.client() as one, cluster.client() as two:
         number, _ = await scanned(one, two, has_chunk)
@@ -248,6 +249,7 @@ async def test_a_name_is_taken_back_when_it_says_something_else(cluster, change,
 @pytest.mark.parametrize("here", [True, False], ids=["here", "elsewhere"])
 @pytest.mark.parametrize("late", ["mds.readdir", "mds.fetch_files"])
 @pytest.mark.parametrize("change", [by_a_rename, by_removal, by_another_mode, by_more_bytes], ids=lambda f: f.__name__)
+@pytest.mark.long
 async def test_a_late_reply_loads_nothing_stale(cluster, change, late, here):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)

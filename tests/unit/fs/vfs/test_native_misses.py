@@ -70,6 +70,7 @@ async def test_a_file_comes_without_the_leader(cluster, read):
     ("read", "late"),
     [(miss, "lookup"), (prefetch, "fetch"), (fetch_together, "lookup_many"), (fetch_together, "fetch")],
 )
+@pytest.mark.long
 async def test_a_late_reply_leaves_nothing_stale(cluster, read, late, change, here):
     async with cluster.client() as one, cluster.client() as two:
         await begin(two)
@@ -92,6 +93,7 @@ async def test_a_late_reply_leaves_nothing_stale(cluster, read, late, change, he
 
 
 @pytest.mark.parametrize("read", [miss, prefetch, look_up])
+@pytest.mark.long
 async def test_a_reply_for_an_evicted_session_does_not_count_in_the_next(cluster, read):
     """Readers know no sessions, and the leader recalls nothing from one that has ended."""
     async with cluster.client() as one, cluster.client() as two:

@@ -128,6 +128,7 @@ def some_request(md, chance, names):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.long
 async def test_answers_are_those_of_python_and_errors_are_declined(md, seed):
     names = grow(md, chance := random.Random(seed), 250)
     async with serving(md) as node:

@@ -129,6 +129,7 @@ def test_time_left_counts_what_is_not_listed_yet_and_groups_that_wait(large, mon
 
 
 @pytest.mark.parametrize("end", ["down", "out", "registers again"])
+@pytest.mark.long
 def test_targets_that_cannot_copy_leave_their_share_to_others(end, monkeypatch):
     monkeypatch.setattr(re_replication, "LACKS_SHARED", 500)
     large = Large(12)
@@ -182,6 +183,7 @@ def test_idle_disk_gets_as_many_orders_as_it_carries_out():
 
 
 @pytest.mark.parametrize(("setting", "busy", "mib"), [(None, {1}, 64), (8 * MIB, (), 8)])
+@pytest.mark.long
 def test_clients_or_the_setting_limit_the_rate(setting, busy, mib):
     assert len(orders_of_seconds(3, bytes_per_s=setting, busy=busy)) * files.CHUNK_BYTES == mib * MIB
 

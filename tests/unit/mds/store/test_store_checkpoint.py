@@ -50,6 +50,7 @@ def after_power_cut(path, states, checkpoint, rng, tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.long
 def test_a_power_cut_leaves_exactly_the_checkpoint(tmp_path, seed):
     rng = random.Random(seed)
     store = LmdbStore.open(str(tmp_path / "store"), boot_id="first")
