@@ -161,10 +161,15 @@ void cache_widen(struct engine *engine, const struct range *ahead)
 
 void cache_limit_extra(struct engine *engine, size_t bytes_max)
 {
-    if (stream_now_ms() >= engine->extra_until_ms)
-        engine->extra_until_ms = 0;
+    const size_t step_bytes = (size_t)128 << 20; /* reads wait while memory is given back */
+
     engine->api.extra_bytes_max = bytes_max;
-    engine->extra_bytes = engine->extra_until_ms ? smaller(engine->extra_bytes, bytes_max) : 0;
+    engine->extra_bytes = smaller(engine->extra_bytes, bytes_max);
+    if (stream_now_ms() >= engine->extra_until_ms) {
+        engine->extra_bytes -= smaller(engine->extra_bytes, step_bytes);
+        if (!engine->extra_bytes)
+            engine->extra_until_ms = 0;
+    }
     cache_shrink(engine, engine->shelves[FETCHED].bytes_max + engine->extra_bytes);
 }
 
