@@ -20,7 +20,7 @@ from weakref import ref
 import msgspec
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import PosixError, SessionGone, ShoalError
+from shoalfs.base.errors import LayoutConflict, PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import NO_SESSION, ChunkId, SessionId
 from shoalfs.base.limits import CLOSED_BYTES_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
@@ -63,6 +63,8 @@ from shoalfs.transport.waiting import Lock
 
 log = logging.getLogger("shoal.fs.file_data")
 
+_CLONE_COMMANDS_MAX = 16  # of one call, which no signal interrupts
+_NO_ROOM = (errno.EDQUOT, errno.ENOSPC, errno.EFBIG)
 _LATE_NS = 100_000_000  # bytes written longer ago keep their own time, not that of the commit
 
 
@@ -594,17 +596,31 @@ class FileData(FileView):
 
     async def clone(self, request: CloneRange) -> int:
         """Let a range of this file share the bytes of a range of another, which must be committed. Returns how many
-        bytes. Raises LayoutConflict if they have to be copied."""
-        session = self._services.metadata.session
+        bytes. Raises LayoutConflict if they have to be copied. A refusal after the first command shortens the result,
+        and the next call gets it."""
+        session, done_bytes = self._services.metadata.session, 0
         with self.kept.paused():
             await self.flush(durable=False)
             async with self._exclusive(session):
-                with self.foreign_writes.cloning():
-                    reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned, session)
-                    while reply.again:
-                        reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned, session)
-                if reply.length_bytes:
-                    self._contents.reshaped(reply.inode)
+                for _ in range(_CLONE_COMMANDS_MAX):
+                    try:
+                        size_bytes = await self._clone_part(request.after(done_bytes), session)
+                    except ShoalError as error:
+                        if done_bytes and (isinstance(error, LayoutConflict) or error.errno in _NO_ROOM):
+                            break
+                        raise
+                    done_bytes += size_bytes
+                    if not size_bytes or done_bytes == request.length_bytes:
+                        break
+        return done_bytes
+
+    async def _clone_part(self, request: CloneRange, session: SessionId) -> int:
+        with self.foreign_writes.cloning():
+            reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned, session)
+            while reply.again:
+                reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned, session)
+        if reply.length_bytes:
+            self._contents.reshaped(reply.inode)
         return reply.length_bytes
 
     async def seek(self, offset_bytes: int, *, hole: bool) -> int:

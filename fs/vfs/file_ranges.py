@@ -88,6 +88,7 @@ class FileRanges:
         if source.file.is_dirty:
             await source.file.flush(durable=False)
         target.check_locks()
+        length = min(length, max(0, max(inode.size_bytes, source.file.size_bytes) - offset_bytes))
         request = CloneRange(
             source.file.ino, target.file.ino, offset_bytes, target_bytes, length, target.file.opener.uid
         )

@@ -3,6 +3,8 @@
 import enum
 from typing import Final
 
+import msgspec
+
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.records import ClusterMap, Credentials, Extent, Inode, Receipt
@@ -396,6 +398,15 @@ class CloneRange(Message, frozen=True):
     offset_bytes: int
     length_bytes: int
     writer: int | None = None  # as in CommitInline
+
+    def after(self, done_bytes: int) -> "CloneRange":
+        """The request for the rest of the range."""
+        return msgspec.structs.replace(
+            self,
+            source_offset_bytes=self.source_offset_bytes + done_bytes,
+            offset_bytes=self.offset_bytes + done_bytes,
+            length_bytes=self.length_bytes - done_bytes,
+        )
 
 
 class Cloned(Message, frozen=True):

@@ -78,6 +78,15 @@ def test_file_of_many_extents_truncates_at_once_and_frees_space(mnt: Path):
     assert (mnt / "f").read_bytes() == shadow
 
 
+def test_one_call_copies_more_pieces_than_one_command_shares(mnt: Path):
+    source, shadow = scattered(mnt / "f")
+    target, size = opened(mnt / "g"), 1_024 * PITCH
+    assert os.copy_file_range(source, target, size, 0, 0) == size
+    assert os.pread(target, size + 1, 0) == shadow[:size]
+    os.close(source)
+    os.close(target)
+
+
 def test_many_pieces_are_written_over_and_punched_out(mnt: Path):
     fd, shadow = scattered(mnt / "f")
     whole = data(len(shadow))

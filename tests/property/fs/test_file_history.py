@@ -375,9 +375,7 @@ class History:
         async def clone_all() -> None:
             rest = request
             while done := await self.file.clone(rest):
-                offsets = {"source_offset_bytes": rest.source_offset_bytes + done}
-                offsets |= {"offset_bytes": rest.offset_bytes + done, "length_bytes": rest.length_bytes - done}
-                rest = msgspec.structs.replace(rest, **offsets)
+                rest = rest.after(done)
 
         behind = self.behind
         try:
