@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final, TypeVar
 
+import msgspec
 import trio
 
 from shoalfs.base.errors import SessionGone, ShoalError, UnknownMethod
@@ -16,6 +17,7 @@ from shoalfs.mds.messages.space import MAKE_ROOM, MakeRoom, RoomOutlook
 
 SETTLE_S: Final = 3.0  # until the leader has heard of full targets, of closed files, and of a client that has died
 STARVED_S: Final = 120.0  # other writers may take all that is freed, for ever
+URGENT_S: Final = 40.0  # longer than a client that has died can delay the deletion of garbage
 
 _POLL_S: Final = 0.1
 _RESERVES_RETRY_S: Final = 1.0
@@ -59,24 +61,29 @@ class RoomWaits:
 
     async def retry(self, pool: PoolId, size_bytes: int, refusal: ShoalError, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat an attempt that has ended with ``refusal``, if that is ENOSPC, whenever there may be room for so many
-        bytes. Raises its last error, or SessionGone."""
+        bytes. Raises its last error, or SessionGone.
+
+        The reported room is a sum, which may fit on no group. A failed attempt leaves copies on the targets that had
+        room, and the leader frees nothing else while there is such garbage. So the same room is tried only once."""
         if refusal.errno != errno.ENOSPC or not self._metadata.room.makes_room:
             raise refusal
         shortage, request = self._shortages[pool], MakeRoom(self._metadata.session, pool, size_bytes)
-        tried_s = trio.current_time()
+        tried_s, tried_bytes = trio.current_time(), -1
         with self._metadata.outages.waiting(f"space to be freed in pool {pool}"):
             while True:
                 is_last = not await self._has_hope(shortage, request)
                 if self._metadata.session != request.session:
                     raise SessionGone
-                if shortage.outlook.available_bytes >= size_bytes or trio.current_time() >= tried_s + self._retry_s:
+                room_bytes = shortage.outlook.available_bytes
+                may_fit = room_bytes >= size_bytes and (is_last or room_bytes != tried_bytes)
+                if may_fit or trio.current_time() >= tried_s + self._retry_s:
                     self.forget_full()
                     try:
                         result = await attempt()
                     except ShoalError as error:
                         if error.errno != errno.ENOSPC:
                             raise
-                        tried_s = trio.current_time()
+                        tried_s, tried_bytes = trio.current_time(), room_bytes
                     else:
                         shortage.idle = shortage.starved = 0
                         return result
@@ -90,6 +97,9 @@ class RoomWaits:
             if shortage.asked_s == seen_s:
                 if shortage.has_hope:
                     await trio.sleep_until(shortage.asked_s + _POLL_S)
+                is_recent = trio.current_time() <= shortage.asked_s + _FORGOTTEN_S
+                if is_recent and shortage.starved * _POLL_S >= URGENT_S:
+                    request = msgspec.structs.replace(request, is_starved=True)
                 try:
                     shortage.outlook = (await self._metadata.read(MAKE_ROOM, request)).body
                 except UnknownMethod:  # a node of the release before has become the leader

@@ -10,11 +10,13 @@ from shoalfs.mds.messages.tiers import InodeList
 
 
 class MakeRoom(Message, frozen=True):
-    """The sender has found no room for so many bytes. It repeats the request for as long as it waits."""
+    """The sender has found no room for so many bytes. It repeats the request for as long as it waits.
+    ``is_starved``: it has long been told that space is being freed, and has got none."""
 
     session: SessionId
     pool: PoolId
     size_bytes: int
+    is_starved: bool = False
 
 
 class RoomOutlook(Message, frozen=True):

@@ -3,6 +3,9 @@
 Each kind is touched only when those before it have nothing left: garbage, the trash, what silent sessions hold, and
 the last waste within files. Snapshots, open files of living clients, and all that a suspension or the mass-deletion
 limit keeps, are never touched.
+
+Failed attempts and other writers can make new garbage for ever. So for a writer that is starved, garbage counts as
+spent.
 """
 
 from collections.abc import Callable
@@ -24,6 +27,7 @@ from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 SHORT_GRACE_MS: Final = 2 * SESSION_TTL_MS  # while a target is filling up, and no writer waits yet
 _LOOK_MS: Final = 100  # all writers of a pool get the same answer for so long
 _LAST_RESORT_MS: Final = 2_000  # compaction has begun by then, if it finds anything
+_STARVED_MS: Final = 1_000  # a writer that is still starved has asked again by then
 _NEW_LEADER_MS: Final = 5_000  # until it has begun its census, and found chunks that no file uses
 _ORPHANS_MAX: Final = 1_000
 
@@ -35,9 +39,9 @@ class Reclaim:
         self._state = state
         self._now_ms = now_ms
         self.early = EarlyDeletion(state.garbage, lambda target: state.targets.answers(target, now_ms()))
-        self._stuck_ms: dict[
-            PoolId, tuple[int, int]
-        ] = {}  # the first and last look in a row that found nothing to free
+        # The first and the last look in a row that found nothing to free.
+        self._stuck_ms: dict[PoolId, tuple[int, int]] = {}
+        self._starved_until_ms: dict[PoolId, int] = {}
         self._looked: dict[PoolId, tuple[int, bool]] = {}  # until when, and whether space is being freed
 
     def may_delete(self, txn: ReadTxn) -> bool:
@@ -81,6 +85,8 @@ class Reclaim:
         if not is_short or not 0 < request.size_bytes <= space.capacity_bytes:
             return RoomOutlook(space.available_bytes, is_freeing=False)
         state.pressure.until_ms = now_ms + PRESSED_MS
+        if request.is_starved and request.size_bytes <= CHUNK_BYTES_MAX:
+            self._starved_until_ms[pool.id] = now_ms + _STARVED_MS
         until_ms, is_freeing = self._looked.get(pool.id, (0, False))
         if now_ms >= until_ms:
             is_freeing = self.may_delete(txn) and self._free(txn, pool, request, space.available_bytes)
@@ -95,9 +101,18 @@ class Reclaim:
         """Begin with the next kind if necessary. Returns whether anything is being freed."""
         state, index, now_ms = self._state, self._state.map_index(txn), self._now_ms()
         sharing = pool_overlap.pools_on(index, pool_overlap.targets_of(index, [pool.id]))
-        since_ms, last_ms = self._stuck_ms.pop(pool.id, (now_ms, now_ms))
-        if any(state.pressure.compacting[one] for one in sharing) or self._expects_garbage(txn, pool):
+        is_freeing = any(state.pressure.compacting[one] for one in sharing) or self._expects_garbage(txn, pool)
+        if is_freeing and now_ms >= self._starved_until_ms.get(pool.id, 0):
+            self._stuck_ms.pop(pool.id, None)
             return True
+        return self._give_up(txn, pool, sharing, request, available_bytes) or is_freeing
+
+    def _give_up(
+        self, txn: BulkTxn, pool: m.Pool, sharing: set[PoolId], request: MakeRoom, available_bytes: int
+    ) -> bool:
+        """As :meth:`_free`, for the kinds after garbage. ``sharing``: the pools on the same targets."""
+        state, now_ms = self._state, self._now_ms()
+        since_ms, last_ms = self._stuck_ms.pop(pool.id, (now_ms, now_ms))
         if available_bytes >= 2 * request.size_bytes and not self._is_nearly_full(pool):
             return False  # the writer has yet to try what was freed last
         lacking_bytes = request.size_bytes - available_bytes

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from shoalfs.base.errors import PosixError
-from shoalfs.fs.chunks.room_waits import SETTLE_S, STARVED_S, RoomWaits
+from shoalfs.fs.chunks.room_waits import SETTLE_S, STARVED_S, URGENT_S, RoomWaits
 from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.messages import Room
 from shoalfs.mds.messages.space import RoomOutlook
@@ -17,16 +17,19 @@ from shoalfs.mds.messages.space import RoomOutlook
 class FullPool:
     session, room = 1, Room(makes_room=True)
 
-    def __init__(self, *, is_freeing=False):
+    def __init__(self, *, is_freeing=False, room_bytes=0):
+        self.room_bytes, self.attempts, self.urgent = room_bytes, 0, 0
         self.outages, self.waits = Outages(trio.current_time), RoomWaits(self, lambda: None)
         self.is_freeing, self.delays_s, self.asked = is_freeing, {}, 0
 
     async def read(self, method, request):
         self.asked += 1
+        self.urgent += request.is_starved
         await trio.sleep(self.delays_s.get(self.asked, 0))
-        return SimpleNamespace(body=RoomOutlook(0, self.is_freeing))
+        return SimpleNamespace(body=RoomOutlook(self.room_bytes, self.is_freeing))
 
     async def store(self):
+        self.attempts += 1
         raise PosixError(errno.ENOSPC)
 
     async def waited_s(self):
@@ -42,7 +45,15 @@ async def test_only_the_first_write_waits_in_a_pool_that_stays_full(autojump_clo
 
 
 async def test_wait_ends_if_others_take_all_that_is_freed(autojump_clock):
-    assert await FullPool(is_freeing=True).waited_s() == STARVED_S
+    pool = FullPool(is_freeing=True)
+    assert await pool.waited_s() == STARVED_S
+    assert pool.urgent / pool.asked == pytest.approx(1 - URGENT_S / STARVED_S, abs=0.01)
+
+
+async def test_room_that_fits_no_group_is_tried_once_and_at_the_end(autojump_clock):
+    pool = FullPool(room_bytes=150)
+    assert await pool.waited_s() == SETTLE_S
+    assert pool.attempts == 3
 
 
 async def test_election_uses_up_no_patience(autojump_clock):

@@ -37,10 +37,10 @@ class Leader(Desk):
                 report = m.TargetReport(target.id, target.epoch, 1000 * MIB, 10 * percent * MIB, 0)
                 self.state.targets.report(report, self.now_ms)
 
-    def is_freeing(self, size_bytes=MIB, session=None):
+    def is_freeing(self, size_bytes=MIB, session=None, is_starved=False):
         self.now_ms += 100
         self.state.sessions.renew(session := session or self.md.session, (), self.now_ms, 0)
-        return self.md.read(self.reclaim.make_room, MakeRoom(session, 1, size_bytes)).is_freeing
+        return self.md.read(self.reclaim.make_room, MakeRoom(session, 1, size_bytes, is_starved)).is_freeing
 
     def grace_ms(self):
         with self.md.store.read() as txn:
@@ -200,6 +200,24 @@ def test_no_session_is_fenced_while_other_space_is_freed(leader):
         leader.state.pressure.compacting[1] = look % 10 == 0
         assert leader.is_freeing(session=waiter)
     assert leader.state.sessions.accepts(leader.md.session)
+
+
+def test_garbage_that_never_ends_saves_neither_trash_nor_silent_session_from_a_starved_writer(leader):
+    md = leader.md
+    md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
+    leader.overwritten()
+    md.do(m.Unlink(ROOT, ROOT_INODE, b"file"))
+    listed_chunk(leader)
+    waiter = fall_silent(leader)
+    for is_starved in False, True:
+        leader.fill(98)
+        assert all(leader.is_freeing(session=waiter, is_starved=is_starved) for _ in range(30))
+        assert bool(leader.state.pressure.trash_wanted_bytes) == is_starved
+        assert leader.state.sessions.accepts(md.session)
+    leader.state.pressure.spent_trash[1] = 1
+    leader.fill(98)
+    assert all(leader.is_freeing(session=waiter, is_starved=look % 2 == 0) for look in range(30))
+    assert not leader.state.sessions.accepts(md.session)
 
 
 def test_trash_and_compaction_on_other_targets_keep_no_writer_waiting(leader):
