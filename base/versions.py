@@ -34,7 +34,6 @@ SNAPSHOTS: Final = Feature("snapshots", 10)
 SHARED_WRITES: Final = Feature("shared-writes", 10)
 DIRECTORY_TIMES: Final = Feature("directory-times", 10)
 COMMIT_TIMES: Final = Feature("commit-times", 11)
-MAPPED_LEASES: Final = Feature("mapped-leases", 11)  # of a connection alone: see `mds/grants/reach.py`
 PROMISES: Final = Feature("promises", 12)
 SILENT_SESSIONS: Final = Feature("silent-sessions", 12)
 PARTIAL_LEASES: Final = Feature("partial-leases", 12)
@@ -84,6 +83,6 @@ FEATURES: Final[tuple[Feature, ...]] = (
     GROWN_CHUNKS,
 )
 
-OLDEST_VERSION: Final = 9  # a peer that speaks only older versions is refused
-OLDEST_RELEASE: Final = "0.3.0"  # the first that speaks it
+OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused
+OLDEST_RELEASE: Final = "0.6.0"  # the first that speaks it
 NEWEST_VERSION: Final = max(feature.version for feature in FEATURES)

@@ -485,7 +485,7 @@ class ChunkWriter:
     async def sync_foreign(self, chunks: Collection[ChunkId]) -> set[ChunkId]:
         """Sync chunks that other clients stored, on all targets that are not down. Returns those that cannot be read
         from disks afterwards. Fewer copies than ``min_ack`` are no error: the chunks may be years old, and one failed
-        disk must not fail the fsync of every file that it has a part of."""
+        disk must not fail the check of every file that it has a part of."""
         if any(self._current().pool_of(chunk) is None for chunk in chunks):
             await self._metadata.refresh_map()
         placement = self._current()

@@ -40,7 +40,6 @@ from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle, Share
 from shoalfs.fs.data.extent_fetcher import GONE, ExtentFetcher
 from shoalfs.fs.data.file_view import FileView
-from shoalfs.fs.data.foreign_writes import ForeignWrites
 from shoalfs.fs.data.kept_writes import KeptWrites
 from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import Backlog, ClosedBytes, Unit, patches_of
@@ -132,7 +131,6 @@ class FileData(FileView):
         self.opener = self._committer.opener
         self.room = services.writer.room
         self.wait_streamed = committer.wait_streamed
-        self.foreign_writes = ForeignWrites(services.metadata, services.writer, contents, self._fetcher)
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
         self._lock = Lock()
@@ -161,11 +159,6 @@ class FileData(FileView):
         if self._appends:
             return not (self._dirty or self.backlog) and len(self._appends) <= CLOSED_BYTES_MAX
         return self.size_bytes <= CLOSED_BYTES_MAX and (inode.size_bytes > 0 or inode.data_version == 1)
-
-    @property
-    def needs_fsync(self) -> bool:
-        """Whether something that this mount wrote may not be on disk yet."""
-        return self.is_dirty or self.foreign_writes.are_adopted
 
     # --- reading --------------------------------------------------------------------------------------------
 
@@ -340,9 +333,9 @@ class FileData(FileView):
 
     async def flush(self, *, durable: bool) -> None:
         """Commit everything written before this call through any handle of this mount. It is on the disks of
-        ``min_ack`` targets and of a quorum of the metadata service when this returns. ``durable``: for an fsync, which
-        covers cloned chunks too."""
-        if not (self.needs_fsync if durable else self.is_dirty):
+        ``min_ack`` targets and of a quorum of the metadata service when this returns. ``durable``: for an fsync, after
+        which more small commits are likely."""
+        if not self.is_dirty:
             # No commit is in progress either: bytes stay in the backlog until its reply. Closing a file that was only
             # read comes here, and must not cost a task switch.
             self._raise_if_lost()
@@ -361,8 +354,12 @@ class FileData(FileView):
             await self._commit_hole(hole_bytes)
             self.kept.ended(kept)
             self._look_at_pieces()
-            if durable:
-                await self.foreign_writes.sync_adopted()
+
+    async def check_stored(self) -> None:
+        """Have the targets confirm each committed chunk. Raises PosixError(EIO) if one is lost."""
+        lacking = await self._services.writer.sync_foreign(await self._fetcher.linked_chunks())
+        if lacking and (lacking := lacking & await self._fetcher.linked_chunks()):
+            raise PosixError(errno.EIO, f"{len(lacking)} chunks of the file are on no disk that answers")
 
     def _take_hole(self) -> int | None:
         """The size that a commit of the backlog has to add, if any."""
@@ -615,10 +612,9 @@ class FileData(FileView):
         return done_bytes
 
     async def _clone_part(self, request: CloneRange, session: SessionId) -> int:
-        with self.foreign_writes.cloning():
+        reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned, session)
+        while reply.again:
             reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned, session)
-            while reply.again:
-                reply = await self._services.metadata.mutate(Op.CLONE_RANGE, request, Cloned, session)
         if reply.length_bytes:
             self._contents.reshaped(reply.inode)
         return reply.length_bytes
@@ -633,7 +629,6 @@ class FileData(FileView):
     def discard(self) -> None:
         """Drop uncommitted bytes that no program can read again, as when the file is unlinked and closed."""
         self.merger.tail.clear()
-        self.foreign_writes.are_adopted = False
         self._drop_uncommitted()
 
     def _drop_uncommitted(self, *, is_stepped: bool = False) -> None:
@@ -683,7 +678,6 @@ class FileData(FileView):
         self._committer.truncation = None
         self._appends.clear()
         self._hole.clear()
-        self.foreign_writes.are_adopted = False
         self._contents.forget()
         self.recharge()
         return lost

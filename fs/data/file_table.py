@@ -206,7 +206,7 @@ class FileTable:
     async def sync(self, inode: Inode) -> None:
         """Make durable what this mount wrote to the file, open or closed. Raises ShoalError."""
         file = self.find(inode.ino)
-        if file is not None and file.needs_fsync:
+        if file is not None and file.is_dirty:
             await file.flush(durable=True)
 
     def removed(self, ino: InodeId) -> None:
@@ -252,15 +252,12 @@ class FileTable:
     async def flush_all(self, *, durable: bool) -> list[ShoalError]:
         """Commit all dirty bytes, once (syncfs, unmount); ``durable``: as in :meth:`FileData.flush`. Returns the
         errors of the files that failed."""
-        return await _flush_each(
-            [file for file in self._all() if (file.needs_fsync if durable else file.is_dirty)],
-            durable=durable,
-        )
+        return await _flush_each([file for file in self._all() if file.is_dirty], durable=durable)
 
     @property
     def unsynced_files(self) -> int:
         """The number of files with writes that may not be on disk."""
-        return len(self.unopened) + sum(file.needs_fsync for file in self._files.values())
+        return len(self.unopened) + sum(file.is_dirty for file in self._files.values())
 
     def is_dirty(self, ino: InodeId) -> bool:
         """Whether this mount has uncommitted bytes of the file."""
@@ -329,11 +326,11 @@ class FileTable:
                 oldest = list(islice(self._files.values(), FLUSHES_IN_FLIGHT_MAX))
                 left -= len(oldest)
                 closed = [file for file in oldest if not self._is_open(file.ino)]
-                failures = await _flush_each([file for file in closed if file.needs_fsync], durable=True)
+                failures = await _flush_each([file for file in closed if file.is_dirty], durable=True)
                 for file in oldest:
                     if not self._has_too_many():
                         break
-                    if file.needs_fsync or self._is_open(file.ino):
+                    if file.is_dirty or self._is_open(file.ino):
                         self._files.move_to_end(file.ino)
                     elif self._files.pop(file.ino, None) is not None:
                         file.forget()

@@ -11,8 +11,6 @@ A write that it does not cover waits for its own commit, and returns the error.
   of all files count against it, so one client never exceeds a quota in this way. Several may, by an overdraft that the
   leader accepts (`mds/model/quota.py`).
 * **The number of extents**, of a file that is near its limit.
-
-A leader of 0.5.0 reserves nothing. Then all is covered, and bytes that are refused wait until there is room.
 """
 
 from collections.abc import Callable, Collection

@@ -1,7 +1,7 @@
 """KeptFiles: the files of a mount with all that a successor must know of their bytes.
 
-It records the written bytes (`fs/handover/journal.py`); whether committed bytes may not be on disk yet, so that the
-next fsync has to sync them; and whether bytes were lost, which has to be reported to the file's programs.
+It records the written bytes (`fs/handover/journal.py`), and whether bytes were lost, which has to be reported to the
+file's programs.
 
 Appended bytes are recorded with the offset that they have under the write lease. A successor writes them there, so it
 need not know whether their commit has landed; and so does this process if that commit gets no reply.
@@ -78,7 +78,6 @@ class KeptFile(FileData):
 
     def restore(self) -> None:
         self._is_recorded = True
-        self._doubt_durability()
         self._write_again()
 
     def _doubt_appends(self) -> None:
@@ -117,10 +116,6 @@ class KeptFile(FileData):
             self._kept.journal.record(Entry(self.ino, DATED, 0, inode.mtime_ns))
         return super().attributes_set(inode, mtime=mtime)
 
-    def _doubt_durability(self) -> None:
-        """A predecessor before 0.6.0 may have committed chunks without a sync: the next fsync syncs all."""
-        self.foreign_writes.are_adopted = True
-
     async def read(self, offset_bytes: int, size_bytes: int) -> Buffer:
         if self.is_outdated:
             self.refresh(await self._core.metadata.getattr(self.ino))
@@ -157,8 +152,6 @@ class KeptFile(FileData):
     async def append(self, data: Buffer) -> int:
         """Returns -1 if a predecessor has appended the bytes."""
         if self._kept.ledger.applied_before(requests.APPEND) is not None:
-            self._doubt_durability()
-            self.recharge()
             return -1
         await self._flush_first()
         requests.current().is_appending = lambda: self._committer.is_landing
@@ -212,11 +205,11 @@ class KeptFile(FileData):
         self.update_records()
 
     def update_records(self) -> None:
-        """Follows every change of what is uncommitted or unsynced."""
+        """Follows every change of what is uncommitted."""
         kept = self._kept
         if not self.is_dirty:
             kept.journal.remove(self.ino)
-        if (self.needs_fsync or self in kept.expected) == self._is_recorded:
+        if (self.is_dirty or self in kept.expected) == self._is_recorded:
             return
         self._is_recorded = not self._is_recorded
         if not self._is_recorded:

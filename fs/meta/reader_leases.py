@@ -36,7 +36,7 @@ _MISSED_MAX: Final = 16_384  # directories whose misses are counted
 _MISSES_BETWEEN_MAX: Final = 1_024  # two requests for one lease
 _FETCHED: Final = msgspec.msgpack.Decoder(m.Fetched)
 _READERS_S: Final = 30.0
-_REFUSED_S: Final = 300.0  # after which a restricted client, or one with a leader of 0.5.0, asks again
+_REFUSED_S: Final = 300.0  # after which a restricted client asks again
 _NOT_STORED: Final = frozenset({b".", b"..", SNAPSHOTS_NAME})
 _NO_PAYLOAD: Final = memoryview(b"")
 

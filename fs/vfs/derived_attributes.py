@@ -112,12 +112,12 @@ class DerivedAttributes:
         return None
 
     async def _is_written(self, ino: InodeId) -> bool:
-        """Publishers of all releases ask this, and then rely on an fsync to fail if a part of the file is lost."""
+        """Publishers of all releases ask this before they remove older checkpoints, so it fails if a chunk is lost."""
         await self._files.commit(ino)
         if (await self._metadata.read(m.FIND_WRITTEN, m.InodeList((ino,)))).body.inos:
             return True
-        if (inode := await self._metadata.getattr(ino)).extents:
-            self._file_table.file(inode).foreign_writes.are_checked = True
+        if (inode := await self._committed(ino)).extents:
+            await self._file_table.file(inode).check_stored()
         return False
 
     async def _log_page(self, method: AnyMethod, request: ReadChangeLog | ReadArrivals) -> bytes:

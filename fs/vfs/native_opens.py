@@ -13,7 +13,7 @@ _WRITTEN_PER_MISS: Final = 256
 
 
 class NativeOpens:
-    def __init__(self, core: Core, pending: PendingChanges, repeats: RepeatedAnswers, *, durable_close: bool) -> None:
+    def __init__(self, core: Core, pending: PendingChanges, repeats: RepeatedAnswers) -> None:
         self._repeats = repeats
         self._ids = core.session.ids
         self._metadata = core.metadata
@@ -22,7 +22,6 @@ class NativeOpens:
         self._releases = core.releases
         self._pages = core.pages
         self._pending = pending
-        self._durable_close = durable_close
 
     def offer(self, ino: InodeId) -> None:
         """Let the native extension open and close a file that is closed now, if an open needs no request to the leader.
@@ -46,9 +45,7 @@ class NativeOpens:
         if file is None:
             if (data := self._file_table.written.share(inode, self._handles.invalidator.opens)) is not None:
                 self._handles.offer(ino, data=data)
-        elif file.is_dirty or file.is_mixed or not file.is_complete(inode):
-            return
-        elif not (self._durable_close and file.needs_fsync):
+        elif not (file.is_dirty or file.is_mixed) and file.is_complete(inode):
             self._handles.offer(ino, data=file.inline)
 
     def missed(self, ino: InodeId) -> None:

@@ -355,7 +355,6 @@ class OpenFiles:
         await self._pending.sync(handle, handle.file.ino)
         if not was_dirty:  # otherwise the commit has shown what other clients have written
             await self._attributes.getattr(handle.file.ino)
-        await handle.file.foreign_writes.sync()
         handle.check_locks()
 
     async def release(self, number: int, ino: InodeId | None = None) -> None:

@@ -131,7 +131,7 @@ class Parts:
         self._access_times = None if notes is None else AccessTimes(core, self.pending, notes=notes)
         attributes = Attributes(core, self.pending, self._access_times)
         repeats = RepeatedAnswers(handles, attributes)
-        self._opens = NativeOpens(core, self.pending, repeats, durable_close=options.durable_close)
+        self._opens = NativeOpens(core, self.pending, repeats)
         self._scans: DirectoryLoader = DirectoryLoader(
             core,
             self._make_loaded(attributes, native, options),

@@ -102,7 +102,7 @@ class Guard:
             applied = self._applied.get(session)
             if method is m.RENEW and self._state.setting(txn, reads.takes_commit_times):
                 applied = request.grants  # in an older cluster the next leader might refuse the session's steps
-            reach_in = partial(Reach, restricted=restricted, version=call.peer.version, applied=applied)
+            reach_in = partial(Reach, restricted=restricted, applied=applied)
             reach = reach_in(txn)
             if method is m.MUTATE:
                 admitted, finish = self._admit_commands(reach, reach_in, request)

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.versions import MAPPED_LEASES, NEWEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import NOBODY, Grant, Grants
 from shoalfs.mds.model import inode as inodes
@@ -38,23 +37,17 @@ class RestrictedClient:
 
 
 class Reach:
-    """``used``: the serials of the grants that have covered an inode so far. ``version``: of the connection.
+    """``used``: the serials of the grants that have covered an inode so far.
     ``applied``: the serials of the grants that the session applies, if it does (`mds/client/id_mapping.py`).
 
     A session ``predicts`` what the leader decides if those are the present grants. Only then does it get the leases
     under which it makes changes that depend on the caller.
     """
 
-    def __init__(
-        self,
-        txn: ReadTxn,
-        restricted: RestrictedClient,
-        version: int = NEWEST_VERSION,
-        applied: tuple[int, ...] | None = None,
-    ) -> None:
+    def __init__(self, txn: ReadTxn, restricted: RestrictedClient, applied: tuple[int, ...] | None = None) -> None:
         self.applies_grants = applied is not None
         self.predicts = applied == restricted.serials
-        self._checks_opens = self.predicts or (applied is None and MAPPED_LEASES.is_in(version))
+        self._checks_opens = self.predicts or applied is None
         self.txn = txn
         self.restricted = restricted
         self.used: set[int] = set()

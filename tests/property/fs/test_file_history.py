@@ -294,7 +294,7 @@ class History:
         self.commit_pending()
         self.pending.clear()
         self.behind &= not had_pending
-        assert not (durable and self.file.needs_fsync)
+        assert not (durable and self.file.is_dirty)
         self.check_durable()
 
     def check_durable(self) -> None:

@@ -348,7 +348,7 @@ async def test_names_and_attributes_of_many_files(cluster, client):
 async def test_a_write_leaves_nothing_for_the_sync(cluster, syncs_early):
     async with connected(cluster, syncs_early=syncs_early) as client:
         await client.write("/f", LARGE)
-        assert not client.shared.files.find((await client.stat("/f")).ino).needs_fsync
+        assert not client.shared.files.find((await client.stat("/f")).ino).is_dirty
         assert await client.read("/f") == LARGE
 
 

@@ -25,7 +25,7 @@ async def test_small_file_is_one_inline_commit_and_no_chunk() -> None:
     assert world.service.calls == {Op.COMMIT_INLINE: 1}
     assert world.servers.puts == []
     assert world.service.read_back(file.ino) == b"hello world"
-    assert not file.needs_fsync
+    assert not file.is_dirty
     assert bytes(await file.read(6, 5)) == b"world"
 
 

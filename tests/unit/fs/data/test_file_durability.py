@@ -6,9 +6,9 @@ import pytest
 import trio
 import trio.testing
 
-from shoalfs.base.errors import PeerUnreachable, PosixError, TargetFull
+from shoalfs.base.errors import PosixError, TargetFull
 from shoalfs.mds import messages as m
-from unit.fs.world import CHUNK, World, durable_copies, new_file, noise
+from unit.fs.world import CHUNK, World, new_file, noise
 
 
 def checking_commits(**options) -> World:
@@ -55,7 +55,7 @@ async def test_every_commit_survives_a_power_cut(how: str, autojump_clock) -> No
         else:
             await file.append(data[:CHUNK])
             data += data[:CHUNK]
-    assert not file.needs_fsync
+    assert not file.is_dirty
     assert len(world.servers.syncs) <= len(world.servers.chunks), "one request to each target"
     cut_power(world)
     assert world.service.read_back(file.ino) == data
@@ -97,25 +97,3 @@ async def test_new_file_is_created_with_durable_receipts_of_streamed_chunks(is_c
     assert len(held.extents) == 2
     assert sorted(one.chunk for one in held.receipts) == sorted(2 * [one.chunk for one in held.extents])
     assert all(one.chunk in world.servers.durable[one.target] for one in held.receipts)
-
-
-@pytest.mark.parametrize("answered", [True, False])
-async def test_fsync_of_a_clone_syncs_what_an_older_client_has_not(answered: bool) -> None:
-    """Also if nobody was told that it was made."""
-    world = World()
-    mount = world.mount()
-    source, clone = [await new_file(world, mount, inline_bytes_max=0) for _ in range(2)]
-    await source.write(0, b"both have this")
-    await source.flush(durable=False)
-    for synced in world.servers.durable.values():
-        synced.clear()
-    if not answered:
-        world.service.after = lambda op, request: PeerUnreachable() if op is m.Op.CLONE_RANGE else None
-    try:
-        await clone.clone(m.CloneRange(source.ino, clone.ino, 0, 0, 14))
-    except PeerUnreachable:
-        assert not answered
-    assert clone.needs_fsync
-    await clone.flush(durable=True)
-    assert durable_copies(world, clone.ino) == [2]
-    assert not clone.needs_fsync

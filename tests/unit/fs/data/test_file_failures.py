@@ -134,7 +134,7 @@ async def test_write_and_fsync_stall_while_targets_restart(autojump_clock) -> No
     await file.flush(durable=False)
     world.servers.on_sync = silent_until(trio.current_time() + 3)
     await file.flush(durable=True)
-    assert not file.needs_fsync
+    assert not file.is_dirty
     assert world.service.read_back(file.ino) == b"1" * CHUNK
 
 

@@ -98,7 +98,7 @@ async def test_discard_gives_the_memory_back() -> None:
     assert mount.dirty_bytes > CHUNK
     file.discard()
     assert mount.dirty_bytes == 0
-    assert not file.needs_fsync
+    assert not file.is_dirty
 
 
 @pytest.mark.long
@@ -132,7 +132,7 @@ async def test_flush_all_and_stale_error() -> None:
     world.service.before = lambda op, request: StaleReceipt() if request.ino == files[2].ino else None
     failures = await mount.flush_all(durable=True)
     assert [type(failure) for failure in failures] == [StaleReceipt]
-    assert [file.needs_fsync for file in files] == [False, False, True, False, False]
+    assert [file.is_dirty for file in files] == [False, False, True, False, False]
 
 
 async def test_files_are_forgotten_only_when_they_are_committed(monkeypatch, autojump_clock) -> None:

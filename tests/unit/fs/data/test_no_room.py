@@ -77,7 +77,7 @@ async def test_a_file_is_as_long_as_there_was_room(autojump_clock) -> None:
     assert file.size_bytes == len(stored)
     assert bytes(await file.read(0, len(data))) == stored
     await file.flush(durable=True)
-    assert not file.needs_fsync
+    assert not file.is_dirty
 
 
 async def test_while_there_is_no_room_one_chunk_is_tried_at_a_time(autojump_clock) -> None:

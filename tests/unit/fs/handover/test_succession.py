@@ -22,6 +22,7 @@ from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
 from shoalfs.fs.pending import closed_files, queue_sender
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import PartOptions, Parts
+from shoalfs.host.mount_attributes import WRITTEN
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -67,16 +68,15 @@ async def process(tmp_path, monkeypatch):
         os.close(fd)
 
 
-async def test_what_was_committed_and_not_synced_is_synced_by_the_successors_fsync(process):
-    async with process() as (_, vfs, _):
-        inode, number, _ = await vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_WRONLY)
-        await vfs.files.write(number, 0, bytes(100_000))
-        await vfs.files.flush(number)
-    for is_unsynced in (True, False):
-        async with process() as (held, vfs, files):
-            assert files.find(inode.ino).needs_fsync is is_unsynced
-            await vfs.files.fsync(number)
-            held.files.unsynced.commit()
+async def test_a_publisher_learns_of_a_lost_chunk_from_whichever_process_it_asks(process, monkeypatch):
+    async with process.cluster.client() as rank:
+        ino = await rank.write_file(b"f", bytes(100_000))
+        monkeypatch.setattr("shoalfs.chunkserver.target.target.Target.sync", AsyncMock(return_value=()))
+        for _ in range(2):
+            async with process() as (_, vfs, _):
+                await vfs.lookup(ROOT, ROOT_INODE, b"f")
+                with pytest.raises(PosixError, match="on no disk"):
+                    await vfs.xattrs.get(ROOT, ino, WRITTEN)
 
 
 @pytest.mark.parametrize("is_shared", [True, False])

@@ -280,7 +280,7 @@ async def test_chunks_are_on_disk_before_a_rename_replaces_a_file(cluster):
         new = await at_rest(one, b"new", top, b"x" * 100_000)
         await one.vfs.rename(ROOT, top, b"new", top, b"old", 0)
         assert one.queue.steps == 1
-        assert not one.data_path.find(new).needs_fsync
+        assert not one.data_path.find(new).is_dirty
 
 
 async def test_a_full_list_makes_calls_wait(cluster, monkeypatch):

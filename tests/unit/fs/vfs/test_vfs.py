@@ -204,7 +204,7 @@ async def test_a_rename_makes_what_was_written_durable_first(cluster):
         file = one.data_path.find((await one.vfs.lookup(ROOT, ROOT_INODE, b"tmp")).ino)
         await file.write(len(LARGE), b"dirty")
         await one.vfs.rename(ROOT, ROOT_INODE, b"tmp", ROOT_INODE, b"checkpoint", 0)
-        assert not file.needs_fsync
+        assert not file.is_dirty
         assert await one.read_file(b"checkpoint") == LARGE + b"dirty"
 
 

@@ -47,13 +47,13 @@ def fs():
     return fs
 
 
-@pytest.mark.parametrize(("mode", "version", "is_leased"), [(0o644, 11, True), (0o640, 11, False), (0o644, 10, False)])
-def test_mapped_ids_lease_only_what_all_may_read_to_a_client_that_asks_to_write(fs, mode, version, is_leased):
+@pytest.mark.parametrize(("mode", "is_leased"), [(0o644, True), (0o640, False)])
+def test_mapped_ids_lease_only_what_all_may_read_to_a_client_that_asks_to_write(fs, mode, is_leased):
     ino = fs.create(b"f", parent=fs.team).ino
     fs.do(m.SetAttr(ROOT, ino, mode=mode, uid=1000, gid=1000))
     squashed = RestrictedClient("gpu", Grants((Grant(b"/team", fs.team, serial=1, squashes_root=True),)))
     with fs.store.read() as txn:
-        reach = Reach(txn, squashed, version)
+        reach = Reach(txn, squashed)
         inode = reach.find(ino)
         assert requests.RULES[m.FETCH_FILES](reach, m.FetchFiles(fs.session, (ino,))).inos == (ino * is_leased,)
         assert replies.adjusted(reach, m.OPEN, None, m.Opened(inode, True, True)) == m.Opened(
