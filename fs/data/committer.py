@@ -215,7 +215,7 @@ class Committer:
         if self._contents.inline != b"" or inode.data_version != 1 or inode.size_bytes:
             return closed
         if closed.hole_end_bytes and not self._metadata.room.takes_sizes:
-            return closed
+            return closed  # the mount's previous process has accepted this close in a cluster of an old version
         if not self._fits_inline(self._backlog.end_bytes):
             fits = all(unit.parts for unit in units) and fit_in_create([part for unit in units for part in unit.parts])
             return msgspec.structs.replace(closed, is_whole=fits)

@@ -106,7 +106,7 @@ class Batches:
         self._handles.registered.add(ino)
         if self._cache.inode(ino) is None:
             self._cache.drop_write(ino)  # the leader has not leased the inode, so there is no write lease either
-        elif not file.has_claim and self._session.takes_commit_times:  # older leaders recall nothing for a lock
+        elif not file.has_claim and self._session.is_current:
             self._session.locks.delegate(ino)
 
     def refused(self, request: m.Create, error: ShoalError) -> None:

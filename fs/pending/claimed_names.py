@@ -132,11 +132,7 @@ class ClaimedNames:
         return self._creates.renamed(ino, directory)
 
     def is_shared(self, directory: InodeId) -> bool:
-        return (
-            directory in self._cache.shared.claimable
-            and self._session.takes_shared_writes
-            and self._session.takes_steps
-        )
+        return directory in self._cache.shared.claimable and self._session.takes_steps
 
     async def _claim(self, request: m.Claim) -> tuple[m.Claimed, bool]:
         """The leader's reply, and whether it :meth:`_is_valid`."""

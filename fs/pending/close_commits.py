@@ -137,7 +137,7 @@ class CloseCommits:
         """Only if one request has all its bytes. A full metadata store takes it only as a command. So does a grant, if
         no user of this machine may write to the file any more."""
         session, file, content = self._session, self._files.peek(record.ino), record.closed
-        if file is None or not session.room.takes_promises or session.room.is_store_full or record.needs_command:
+        if file is None or not session.is_current or session.room.is_store_full or record.needs_command:
             return False
         inode, is_one_request = file.committed_inode, len(content.units) <= 1 and content.hole_end_bytes is None
         return is_one_request and session.ids.may_open(m.Credentials(inode.uid, inode.gid), inode, False, True)

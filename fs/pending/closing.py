@@ -93,7 +93,7 @@ class Closing:
     async def closed_attributes(self, file: FileData) -> m.Inode | None:
         """The times that a program gets of a closed file must not change with its commit. Returns attributes that the
         commit will contain. None: no commit is due any more, or it keeps whatever times are shown."""
-        if file.ino in self._closes.inodes and (file.ino in self._queue.files or not self._files.rewrites_later):
+        if file.ino in self._closes.inodes and (file.ino in self._queue.files or not self._modes.is_eager):
             file.refresh(self._queue.shown(file.committed_inode))  # it may have got a link while it had no FileData
             now = file.inode
             dated = replace(now, size_bytes=file.committed_inode.size_bytes, used_bytes=now.size_bytes)

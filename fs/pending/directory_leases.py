@@ -71,6 +71,7 @@ class DirectoryLeases:
         self.is_eager = is_eager
         self._records = core.records
         self.on_page = on_page
+        self._session = core.session
         self._cache = core.cache
         self._metadata = core.metadata
         self._releases = core.releases
@@ -105,7 +106,7 @@ class DirectoryLeases:
         if (candidate := self._candidates.get(directory)) is not None and now() < candidate.not_before:
             return False
         if await self._entries(directory) > RECALLED_ENTRIES_MAX:
-            return True
+            return self._session.is_current
         if directory in self._own and directory not in self._asking and directory not in self._cache.writes:
             self._give_back(directory)  # it was recalled
         self._keep_at_most(DIRECTORIES_WRITTEN_MAX - 1)
@@ -264,6 +265,8 @@ class DirectoryLeases:
 
     async def _ask(self, directory: InodeId) -> None:
         if self.owns(directory) or directory in self._cache.shared.leased or self._cache.is_stuck():
+            return
+        if not self._session.is_current:
             return
         self._new.pop(directory, None)
         self._asking[directory] = trio.Event()

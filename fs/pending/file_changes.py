@@ -137,16 +137,11 @@ class FileChanges:
 
     # --- a place in the queue ----------------------------------------------------------------------------------------
 
-    @property
-    def rewrites_later(self) -> bool:
-        """Whether the close of an older file need not wait. Not in a cluster whose commits would change the ctime."""
-        return self._modes.is_eager and self._session.takes_commit_times
-
     def may_close(self, file: FileData) -> bool:
         """Whether its close may return early. All that it has is reserved: other writes have waited for their
         commits."""
         new, writes, modes = self._queue.files.get(file.ino), self._cache.writes, self._modes
-        if file.ino not in writes or modes.committed_close or modes.durable_close:
+        if file.ino not in writes or modes.committed_close or modes.durable_close or not self._session.is_current:
             return False
         if file.is_lost or file.is_refused or self._closes.is_held_up():
             return False
@@ -154,7 +149,7 @@ class FileChanges:
             return False
         if new is not None:
             return new.request.parent in writes or new.is_claimed
-        return file.may_commit_later and self.rewrites_later
+        return file.may_commit_later and modes.is_eager
 
     def close(self, file: FileData) -> bool:
         """Give what was written a place in the queue. False: the caller has to commit it, and wait."""
@@ -217,7 +212,7 @@ class FileChanges:
         cache, session, given = self._cache, self._session, request.attributes
         if not (self._modes.takes_steps and session.takes_steps and self._entries.has_room):
             return None
-        if (cache.has_quotas and not session.room.takes_promises) or not self._queue.has_room_for_files:
+        if not self._queue.has_room_for_files:
             return None
         parent = self._view.writable(request.parent)
         if parent is None or given is None or len(request.data) > min(parent.inline_bytes_max, INLINE_BYTES_MAX):
@@ -252,12 +247,11 @@ class FileChanges:
         session, known = self._session, file.committed_inode
         if not self._modes.is_eager or known.storage is not m.Storage.INLINE or file.ino in self._queue.files:
             return None
-        is_taken = session.takes_data_steps or (session.room.takes_promises and not session.room.is_store_full)
-        if not (file.kept and is_taken and self._queue.has_room_for_files) or file.ino in self._closes.inodes:
+        if not (file.kept and self._queue.has_room_for_files) or file.ino in self._closes.inodes:
             return None
         if session.has_doubtful:  # such a command might land on the step's bytes
             return None
-        if self._cache.has_quotas and not session.room.takes_promises:
+        if session.room.is_store_full:
             return None
         inode = self._view.to_change(file.ino)
         if inode is None or inode.data_version != known.data_version or inode.version < known.version:

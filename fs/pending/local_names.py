@@ -110,7 +110,7 @@ class LocalNames:
         """The inode with its new name. Only such links can be steps as even a full metadata store takes
         (`mds/ops/namespace/steps.py`)."""
         ino, name = request.ino, (request.new_parent, request.new_name)
-        if not (self._takes(request.who) and self._session.takes_links and effects.is_name(request.new_name)):
+        if not (self._takes(request.who) and effects.is_name(request.new_name)):
             return None
         await self._directories.before_change(request.new_parent)
         if request.new_parent in self._cache.writes and self._links_older(ino):
@@ -189,7 +189,7 @@ class LocalNames:
         """Whether the name is that of a pending file that is open or empty, and that a step may remove. It is then in
         the queue, and the leader counts it as open from its creation."""
         ino = self._queue.files.named.get(name)
-        if ino is None or ino in self._queue or self._cache.has_quotas or not self._session.takes_commit_times:
+        if ino is None or ino in self._queue or self._cache.has_quotas:
             return False
         file = self._queue.files[ino]
         if file.state is not OPEN or file.was_sent:
@@ -306,7 +306,7 @@ class LocalNames:
 
     async def set_xattr(self, request: m.SetXattr, *, is_whole: bool) -> m.Inode | None:
         """The file with the attribute. ``is_whole``: as in :meth:`rename`."""
-        if not (self._takes(request.who) and self._session.takes_xattrs and request.is_plain):
+        if not (self._takes(request.who) and request.is_plain) or self._session.room.is_store_full:
             return None
         if self._core.records.was_applied(m.Op.SETXATTR):
             return None

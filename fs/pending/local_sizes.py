@@ -63,7 +63,7 @@ class LocalSizes:
         """Whether this mount alone changes the file, knows its size, and is certain that the leader will take the
         commit. Only the leader takes privileges away."""
         session = self._core.session
-        if not (self._is_enabled and session.room.takes_promises) or session.room.is_store_full or session.has_doubtful:
+        if not self._is_enabled or session.room.is_store_full or session.has_doubtful:
             return False
         known = self._view.to_change(file.ino) or self._view.under_lease(file.ino)  # it needs no step, and no name
         if known is None or known.data_version != file.committed_inode.data_version:

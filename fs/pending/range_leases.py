@@ -85,7 +85,7 @@ class RangeLeases:
         asked = m.WantedRange(start, end, ahead_bytes, stride_bytes=stride_bytes, repeats=repeats)
 
         def wanted() -> m.WantedRange | None:
-            if not self._is_enabled or not self._session.takes_shared_writes:
+            if not self._is_enabled or not self._session.is_current:
                 return None
             is_first = ino not in self._held and ino not in self._owed
             return replace(asked, is_first=is_first, serial=next(self._serials))

@@ -180,7 +180,7 @@ class OpenFiles:
         is_small = inode.storage is m.Storage.INLINE or (
             self._pending.is_eager and inode.size_bytes <= CLOSED_BYTES_MAX
         )
-        may_wait = session.takes_shared_writes and session.takes_steps and is_small
+        may_wait = session.takes_steps and is_small
         may_wait = may_wait and flags & os.O_ACCMODE != os.O_RDONLY and not flags & (os.O_APPEND | os.O_DSYNC)
         may_wait = may_wait and not session.room.is_store_full  # it refuses to change what a snapshot has
         if may_wait:

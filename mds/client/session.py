@@ -206,12 +206,11 @@ class MdsClient:
         self.leased_until = 0.0  # see the module's description; on boot_time()
         self.is_fenced = False  # the leader is known to end this session, whatever the lease clock says
         self._awaiting_lease.unpark_all()
-        self.takes_steps = False  # whether the leader accepts STEPS of this client
-        self.takes_links = False  # whether a step may be a LINK
+        # Whether the cluster has the version of the previous release, or a later one. If not, each create, close and
+        # change of a name waits for the leader.
+        self.is_current = False
+        self.takes_steps = False  # the cluster is current, and its leader accepts STEPS of this client
         self.takes_whole_files = False
-        self.takes_shared_writes = False
-        self.takes_commit_times = False
-        self.takes_xattrs = self.takes_data_steps = False
         self.steps_max = 0  # as in Mutated
         self.voters, self.room = 0, Room()  # as in Renewed
         self.map = opened.map  # the newest that was seen
@@ -525,10 +524,9 @@ class MdsClient:
                 report = next(parts)
                 continue
             report = nothing
-            self.ttl_ms, self.takes_steps, self.voters = reply.ttl_ms, reply.takes_steps, reply.voters
-            self.takes_links, self.takes_whole_files = reply.takes_links, reply.takes_whole_files
-            self.takes_shared_writes, self.takes_commit_times = reply.takes_shared_writes, reply.takes_commit_times
-            self.takes_xattrs, self.takes_data_steps, self.room = reply.takes_xattrs, reply.takes_data_steps, reply.room
+            self.ttl_ms, self.voters, self.room = reply.ttl_ms, reply.voters, reply.room
+            self.is_current, self.takes_whole_files = reply.room.takes_sizes, reply.takes_whole_files
+            self.takes_steps = reply.takes_steps and self.is_current
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             self._awaiting_lease.unpark_all()
             if reply.map_update is not None:

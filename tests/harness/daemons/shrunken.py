@@ -111,7 +111,7 @@ def install(directory: Path, seed: int, extensions: Path) -> list[str]:
     if seed % 4 == 0:
         chosen += _shrink(package, GROWTH_LIMITS, definition, seed, share=1)
     chosen += _shrink(package, C_LIMITS, r"^(#define {} )(.*)", group := seed // SEEDS_PER_EXTENSION)
-    version = NEWEST_VERSION - (0, 1, 2, 0)[seed % 4]  # an older one: as before `upgrade finish`
+    version = NEWEST_VERSION - (0, 1, 2, 0, 0, 1, 1, 0)[seed % 8]  # an older one: as before `upgrade finish`
     _replace(package / "mds/model/store_format.py", r"(Format\(cluster_id, FORMAT_VERSION, )NEWEST_VERSION", version)
     if not (compiled := extensions / str(group)).exists():
         compiled.mkdir()

@@ -98,15 +98,12 @@ async def test_further_calls_on_it_are_steps_and_its_lease_is_given_back(cluster
     await opens_are(cluster, one, 0)
 
 
-@pytest.mark.parametrize("why", ["too long", "quotas of 0.5.0", "an older leader", "many files", "many bytes"])
+@pytest.mark.parametrize("why", ["too long", "no steps", "many files", "many bytes"])
 async def test_others_become_pending_files(cluster, mount, why, monkeypatch):  # noqa: F811
     one, top = mount
     assert taken(one, top, b"first") in one.queue
     data = bytes(INLINE_BYTES_DEFAULT + (why == "too long"))
-    if why == "quotas of 0.5.0":
-        one.cache.has_quotas = True
-        one.session.room = m.Room()
-    one.session.takes_steps = why != "an older leader"
+    one.session.takes_steps = why != "no steps"
     if why.startswith("many"):
         monkeypatch.setattr(change_queue, "FILE_STEPS_MAX" if why == "many files" else "FILE_STEPS_BYTES_MAX", 1)
     assert taken(one, top, b"f", data) in one.new_files
@@ -175,7 +172,7 @@ async def test_it_gets_its_name_by_link_and_unlink_without_a_request(cluster, mo
     assert msgspec.structs.replace(here, version=there.version) == there
 
 
-@pytest.mark.parametrize("why", ["a third name", "an older number", "quotas", "an older cluster"])
+@pytest.mark.parametrize("why", ["a third name", "an older number", "quotas"])
 async def test_other_links_go_to_the_leader(mount, why):
     one, top = mount
     ino = taken(one, top, b"f")
@@ -188,7 +185,6 @@ async def test_other_links_go_to_the_leader(mount, why):
         top = (await one.vfs.mkdir(ROOT, top, b"another account", 0o755)).ino
     await sync(one)
     one.cache.has_quotas = why == "quotas"
-    one.session.takes_links = why != "an older cluster"
     one.session.room = msgspec.structs.replace(one.session.room, takes_tree_steps=why == "quotas")
     sent = counted(one)
     await one.vfs.link(ROOT, ino, top, b"g")

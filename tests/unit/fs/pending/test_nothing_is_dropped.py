@@ -9,11 +9,9 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import CREATE_EXTENTS_MAX, INODE_RANGE_MAX
-from shoalfs.base.versions import CREATE_SIZES
 from shoalfs.fs.pending import closed_files, native_creates
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import SEAL_XATTR
-from shoalfs.mds.model import store_format
 from unit.fs.pending import test_ordered_close
 from unit.fs.pending.test_native_creates import granted, make
 from unit.fs.pending.test_ordered_close import APPEND, LARGE, write
@@ -35,9 +33,8 @@ async def test_the_extension_keeps_nothing_of_an_ended_range(mounts, monkeypatch
         assert await two.read_file(b"f") == b"data"
 
 
-@pytest.mark.parametrize("slots", [1, CREATE_EXTENTS_MAX + 1])
-async def test_a_renamed_file_has_the_bytes_that_follow_its_create(mounts, monkeypatch, slots):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", CREATE_SIZES.version - (slots == 1))
+async def test_a_renamed_file_has_the_bytes_that_follow_its_create(mounts):
+    slots = CREATE_EXTENTS_MAX + 1
     async with mounts() as (one, two):
         await one.write_file(b"table", b"old")
         ino, number = await one.make(b"new")

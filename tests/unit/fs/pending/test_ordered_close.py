@@ -14,7 +14,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import CREATE_SIZES
+from shoalfs.base.versions import CREATE_SIZES, FIRST_VERSION
 from shoalfs.fs.pending import closed_files, directory_leases, queue_sender
 from shoalfs.fs.pending.file_record import TRANSITIONS
 from shoalfs.fs.vfs.file_locks import FileLocks
@@ -154,7 +154,7 @@ async def test_a_close_waits_if(mounts, why):
         await two.write_file(b"f", LARGE if "empty" in why else b"old")
         number, _ = await one.open(b"f", OVERWRITE)
         await one.vfs.files.write(number, 0, b"new")
-        one.session.takes_commit_times = "empty" in why
+        one.session.is_current = "empty" in why
         await one.close(number)
         assert not one.data_path.dirty_bytes
 
@@ -333,18 +333,33 @@ async def test_a_truncation_is_sent_only_if_old_chunks_would_be_left(mounts, off
 
 
 @pytest.mark.parametrize("data", [b"", b"small", LARGE], ids=len)
-@pytest.mark.parametrize("takes_sizes", [False, True])
-async def test_a_new_file_that_ends_with_a_hole_is_created_whole(mounts, monkeypatch, data, takes_sizes):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", CREATE_SIZES.version - (not takes_sizes))
+@pytest.mark.parametrize("version", [FIRST_VERSION, CREATE_SIZES.version - 1])
+async def test_each_change_waits_in_a_cluster_of_an_old_version(mounts, monkeypatch, data, version):
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", version)
+    async with mounts() as (one, two):
+        sent = counted(one)
+        for _ in range(5):
+            await one.write_file(b"new", data)
+            await one.vfs.rename(ROOT, ROOT_INODE, b"new", ROOT_INODE, b"f", 0)
+            await write(one, b"f", OVERWRITE, data + b"!")
+            assert one.queue.last == one.data_path.dirty_bytes == 0
+        assert changes(sent).count(m.Op.CREATE) == changes(sent).count(m.Op.RENAME) == 5
+        assert ROOT_INODE not in one.cache.writes
+        assert await two.read_file(b"f") == data + b"!"
+
+
+@pytest.mark.parametrize("data", [b"", b"small", LARGE], ids=len)
+async def test_a_new_file_that_ends_with_a_hole_is_created_whole(mounts, monkeypatch, data):
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", CREATE_SIZES.version)
     async with mounts() as (one, two):
         ino, number = await one.make(b"f")
         sent = counted(one)
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, size_bytes=90_000, by_handle=True), number)
         await one.vfs.files.write(number, 0, data)
         await one.close(number)
-        assert (changes(sent) == []) == takes_sizes
+        assert changes(sent) == []
         assert await two.read_file(b"f") == await one.read_file(b"f") == data.ljust(90_000, b"\0")
-        assert (changes(sent) == [m.Op.STEPS]) == takes_sizes
+        assert changes(sent) == [m.Op.STEPS]
         assert (await two.vfs.attributes.getattr(ino)).used_bytes == len(data)
 
 
