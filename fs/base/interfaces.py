@@ -105,6 +105,12 @@ class Metadata(Protocol):
     def keep_times(self, inode: Inode) -> None:
         """These times of a file that is empty or has uncommitted bytes must not change with its next commit."""
 
+    def limit_buffers(self) -> None:
+        """The reservation has shrunk, so the native extension must accept fewer bytes."""
+
+    def renew_soon(self) -> None:
+        """Renew the session at once, for a new :attr:`room`."""
+
 
 class DiskCache(Protocol):
     """The cache on this machine's disk (`chunkserver/client/node_cache.py`). It returns None instead of any error."""

@@ -136,6 +136,7 @@ class FileData(FileView):
         self._lock = Lock()
         self._closes = 0  # that have the lock together, until their commits
         self.kept = KeptWrites()
+        self.is_gathered = False  # the native extension accepts writes to this file, and may have some
         self.dropped: PosixError | None = None  # a new one whenever bytes that were not kept are dropped
         self._written_in = NO_SESSION  # the session under which the file became dirty
         self._appends_waiting = 0  # calls of :meth:`append` in progress

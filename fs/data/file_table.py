@@ -260,9 +260,9 @@ class FileTable:
         return len(self.unopened) + sum(file.is_dirty for file in self._files.values())
 
     def is_dirty(self, ino: InodeId) -> bool:
-        """Whether this mount has uncommitted bytes of the file."""
+        """Whether this mount has uncommitted bytes of the file, or the native extension may have."""
         file = self._files.get(ino)
-        return ino in self.unopened if file is None else file.is_dirty
+        return ino in self.unopened if file is None else file.is_dirty or file.is_gathered
 
     async def commit_kept(self) -> list[tuple[FileData, ShoalError]]:
         """Commit all bytes whose writes have returned, once. Returns the files that still have some, with the error."""

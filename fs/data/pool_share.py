@@ -3,22 +3,19 @@
 `mds/leader/extra_shares.py` has the leader's side. Extra shares are counted in RESERVE_PARTS of half the reserves.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from shoalfs.base.ids import PoolId
 from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, RESERVE_PARTS
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle
 from shoalfs.mds import messages as m
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 class PoolShare:
     """``on_need`` has the session renewed at once."""
 
-    def __init__(self, budget: DirtyThrottle) -> None:
-        self.on_need: Callable[[], None] = lambda: None
+    def __init__(self, budget: DirtyThrottle, on_need: Callable[[], None]) -> None:
+        self._on_need = on_need
         self._budget = budget
         self._needed = 0  # since the last renewal
         self._wanted = 0  # in the last renewal
@@ -31,7 +28,7 @@ class PoolShare:
         is_short = 2 * (budget.used_bytes + CHUNK_BYTES_DEFAULT) > equal_bytes
         if is_short and equal_bytes < min(half_bytes, budget.bytes_max):
             if not (self._needed or self._wanted):
-                self.on_need()
+                self._on_need()
             self._needed = max(self._needed, min(_parts(budget.bytes_max, half_bytes), RESERVE_PARTS))
         if not (half_bytes and pool in room.roomy_pools and (extra := room.extra)):
             return equal_bytes

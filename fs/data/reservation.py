@@ -27,15 +27,14 @@ _ALL: Final = 1 << 62
 
 
 class Reservation:
-    """``aside_bytes``: the part that the native extension may use. ``on_shortage`` has to lower that."""
+    """``aside_bytes``: the part that the native extension may use."""
 
     def __init__(self, metadata: Metadata, budget: DirtyThrottle, has_servers: Callable[[PoolId], bool]) -> None:
         self._has_servers = has_servers
         self.aside_bytes = 0
-        self.on_shortage: Callable[[], None] = lambda: None
         self._metadata = metadata
         self._budget = budget
-        self.share: Final = PoolShare(budget)
+        self.share: Final = PoolShare(budget, metadata.renew_soon)
         self._refused: set[PoolId] = set()
         self._reserves: dict[PoolId, int] = {}  # in bytes of files, for the map of ``_epoch``
         self._epoch = -1
@@ -92,7 +91,7 @@ class Reservation:
     def refused(self, pool: PoolId) -> None:
         """A chunk has found no room outside of the reserves."""
         self._refused.add(pool)
-        self.on_shortage()
+        self._metadata.limit_buffers()
 
     def stored(self, pool: PoolId) -> None:
         """One has found room there."""

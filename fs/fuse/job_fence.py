@@ -89,7 +89,7 @@ class JobFence(LossFence):
             self.losses += 1
             self._set(self._fenced | new)
             self._pending.hold_back_native_creates()
-            trio.lowlevel.current_trio_token().run_sync_soon(self._core.handles.end_gathering)  # it may be the caller
+            trio.lowlevel.current_trio_token().run_sync_soon(self._core.drain, None)  # the loss may be within a drain
             log.error("%s lost changes, so further ones get EIO: %s", ", ".join(_names(new)), self._remedy)
 
     async def admit(self, thread: int, uid: int) -> None:

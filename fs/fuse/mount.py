@@ -66,7 +66,6 @@ from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.page_records import PageRecords
 from shoalfs.fs.vfs.parts import PartOptions, Parts
-from shoalfs.fs.vfs.write_gathering import WriteGathering
 from shoalfs.host import kernel_limits, mountinfo, nfs_exports, shutdown_order, unmounting, wait_settings
 from shoalfs.host.mountpoint import IN_CONTAINER
 from shoalfs.host.previous_session import session_file
@@ -349,7 +348,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 operations, native = _handlers(mount, parts, root, locks, known, written, nursery)
                 kept = None if held is None else held.files
-                nursery.start_soon(WriteGathering(loader.shim, core, parts.pending, vfs.files, kept).run)
+                nursery.start_soon(parts.gathering.run, loader.shim, kept)
                 nursery.start_soon(NativeMisses(loader.shim, core, parts.missed_natively).run, root.ino)
                 profiler = Profiler(operations, native.handlers, root, core, connection.meters)
                 profiler.offer(connection.calls)

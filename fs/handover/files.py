@@ -85,7 +85,7 @@ class KeptFile(FileData):
         self._write_again()
 
     def _write_again(self) -> None:
-        self._core.handles.end_gathering()
+        self._core.drain(self.ino)
         entries = list(self._kept.journal.read(self.ino))
         for entry, data in entries:
             if entry.offset_bytes == TRUNCATED:
@@ -102,8 +102,8 @@ class KeptFile(FileData):
     def _put(
         self, offset_bytes: int, data: Buffer, written_ns: int, *, is_given: bool = False, is_kept: bool = True
     ) -> None:
-        if not is_given:
-            self._core.handles.end_gathering()  # its writes come first in the journal, so they must here too
+        if self.is_gathered and not is_given:
+            self._core.drain(self.ino)  # the gathered writes come first in the journal, so they must here too
         super()._put(offset_bytes, data, written_ns, is_given=is_given, is_kept=is_kept)
 
     def _wrote(self, written_ns: int, *, is_kept: bool = True) -> None:

@@ -92,12 +92,18 @@ class ChangingFiles:
     """An open file is in ``inodes`` from the end of its lease until it has a new one and the kernel is up to date."""
 
     def __init__(
-        self, kernel: Kernel, handles: OpenHandles, replies: RepliesInFlight, find: Callable[[InodeId], FileData | None]
+        self,
+        kernel: Kernel,
+        handles: OpenHandles,
+        replies: RepliesInFlight,
+        find: Callable[[InodeId], FileData | None],
+        drain: Callable[[InodeId], None],
     ) -> None:
         self.kernel = kernel
         self.replies = replies
         self._handles = handles
         self.find = find
+        self._drain = drain
         self._files: dict[InodeId, _KernelState] = {}
         self.inodes = self._files.keys()
         self.unleased: set[InodeId] = set()  # files of which the kernel has pages that no recall may end
@@ -199,7 +205,8 @@ class ChangingFiles:
         """A READ takes these bytes."""
         self._pageless.discard(ino)
         if (ranges := self._read_ranges.get(ino)) is not None:
-            self._handles.end_gathering()  # one may have begun while the READ waited
+            if (file := self.find(ino)) is not None and file.is_gathered:
+                self._drain(ino)  # the gathering has begun while the READ waited
             ranges.append((start, end))
             if len(ranges) > _RANGES_MAX:
                 ranges[:] = [_span(ranges)]

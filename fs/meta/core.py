@@ -1,7 +1,9 @@
 """Core: the objects of one mount that all its upper parts work on."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.changing_files import ChangingFiles
@@ -30,3 +32,4 @@ class Core:
     fetched: FetchedFiles
     changing: ChangingFiles
     records: StepRecords
+    drain: Callable[[InodeId | None], None]  # :meth:`PendingChanges.drain`

@@ -96,6 +96,7 @@ class LeaseCache:
         on_trimmed: Callable[[InodeId], object] = lambda ino: None,
         share: float = 1.0,
         shared: SharedInodes | None = None,
+        is_stuck: Callable[[], bool] = bool,
     ) -> None:
         self.share = share
         self.has_quotas = False  # as the leader has reported with the last write lease
@@ -119,7 +120,7 @@ class LeaseCache:
         # leader and the end of the session remove them. Bounded by the open files.
         self.writes: Final[set[InodeId]] = set()
         # Whether this mount cannot commit. It takes no write lease or claim then, or others would wait for those, too.
-        self.is_stuck: Callable[[], bool] = lambda: False
+        self.is_stuck = is_stuck
         # Directories under a write lease of this mount. All their names are needed (`fs/pending/directory_leases.py`),
         # so they have a bound of their own.
         self.filled: set[InodeId] = set()

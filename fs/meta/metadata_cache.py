@@ -95,6 +95,9 @@ class Listener(Protocol):
     def keep_times(self, inode: m.Inode, /) -> None:
         """See :class:`~shoalfs.fs.base.interfaces.Metadata`."""
 
+    def limit_buffers(self) -> None:
+        """See :class:`~shoalfs.fs.base.interfaces.Metadata`."""
+
     def revoke(self, directory: InodeId | None, /) -> None:
         """Leases on the directory (None: on all) are about to end."""
 
@@ -111,6 +114,7 @@ class MetadataCache:
     room: m.Room = forwarded("_session.room")
     wait_closed: Callable[[InodeId], Coroutine[Any, Any, None]] = forwarded("_listener.wait_closed")
     keep_times: Callable[[m.Inode], None] = forwarded("_listener.keep_times")
+    limit_buffers: Callable[[], None] = forwarded("_listener.limit_buffers")
     view: Callable[[m.Inode], m.Inode] = forwarded("_listener.view")
     shown: Callable[[m.Inode], m.Inode] = forwarded("_listener.shown")
 
@@ -125,7 +129,7 @@ class MetadataCache:
         applied_before: Callable[[int], bytes | None],
         clock: Callable[[], float],
     ) -> None:
-        self.outages = session.outages
+        self.outages, self.renew_soon = session.outages, session.renew_soon
         self.refresh_map, self.chunk_sequence = session.refresh_map, session.chunk_sequence
         self._views = SnapshotViews()
         self.hits = 0  # requests answered from the cache

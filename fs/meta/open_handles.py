@@ -67,7 +67,6 @@ class OpenHandles:
     node_of: Callable[[InodeId], int] = int  # the kernel's number of an inode
     mappings: Mappings = field(default_factory=Mappings)
     inode_of: Callable[[int], InodeId] = InodeId
-    end_gathering: Callable[[], object] = lambda: None  # see `fs/vfs/write_gathering.py`
     on_watched: Callable[[InodeId], None] = lambda ino: None  # see :meth:`ChangingFiles.watch`
     reported_max: int | None = None  # see `fs/fuse/no_open.py`
     invalidator: Invalidator = field(init=False)
@@ -201,7 +200,6 @@ class OpenHandles:
     def lose(self, inos: Iterable[InodeId], *, fences_writers: bool = True) -> None:
         """Locks on these files were lost: all handles that are open on them become unusable. So do all handles for
         writing, because a lock may protect any file, and any process may work for its owner."""
-        self.end_gathering()
         gone = set(inos)
         self._lost.update(ino for ino in gone if self.holders(ino))
         for number, handle in self._files.items():

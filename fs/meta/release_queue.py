@@ -31,6 +31,7 @@ class ReleaseQueue:
         metadata: Metadata,
         on_added: Callable[[InodeId], None] = lambda ino: None,
         on_sent: Callable[[InodeId], None] = lambda ino: None,
+        changed: Callable[[], Collection[InodeId]] = tuple,
     ) -> None:
         self._on_added = on_added
         self._on_sent = on_sent
@@ -40,7 +41,7 @@ class ReleaseQueue:
         self._sending: set[InodeId] = set()
         self.tables = (self._pending.keys(), self._sending)  # see `Known` in fs/native/miss_interface.py
         # Inodes with uncommitted steps. Their release waits for those, and would hold up all others in its batch.
-        self.changed: Collection[InodeId] = ()
+        self._changed = changed
         self._sent = Signal()
         self._work = Signal()
         self._hurry = Signal()
@@ -86,7 +87,7 @@ class ReleaseQueue:
             await self._work.wait()
             await self._hurry.wait_until(now() + _DELAY_S)
             self._hurry = Signal()
-            await self.send_all(besides=self.changed)
+            await self.send_all(besides=self._changed())
             self._work = Signal()
             if self._pending:
                 self._work.set()

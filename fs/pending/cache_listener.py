@@ -39,6 +39,7 @@ class CacheListener:
         self.peek = view.with_own_changes  # as ``view``, without taking over the native extension's files
         self.may_exist = native.may_exist
         self.revoke = native.revoke
+        self.limit_buffers = native.limit
         self.shown = queue.shown
         self.settle = commits.settle
         self.wait_closed = closes.wait_for

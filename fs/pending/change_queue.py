@@ -7,7 +7,7 @@ calls. An entry whose call has returned is **promised**: nothing passes it, and 
 all behind it, as if the mount had died there.
 
 The queue goes on in the native extension, with the files that were closed there. Whatever needs its true end gets it
-from :meth:`ChangeQueue.end`, :meth:`ChangeQueue.behind` or :meth:`LeasedView.to_change`, which drain the extension.
+from :meth:`ChangeQueue.end`, :meth:`ChangeQueue.behind` or :meth:`LeasedView.to_change`, which take those over.
 
 **Invariant**: for each inode that an entry changes, and each directory of a pending file, the leader counts this
 session as the holder of the write lease, or will with the step that makes the inode, or the file's name is claimed;
@@ -69,13 +69,14 @@ def _step_for(file: FileRecord, content: Held | m.CommitExtents) -> m.Step:
 
 
 class ChangeQueue:
-    """``added`` is called when there is something to send, with True if it fills a batch. Bounds: STEPS_MAX complete
-    steps, and NEW_FILES_MAX pending files; `closed_files.py` bounds the closes."""
+    """``added`` is called when there is something to send, with True if it fills a batch. ``take_closed`` appends
+    the files that were closed in the native extension. Bounds: STEPS_MAX complete steps, and NEW_FILES_MAX pending
+    files; `closed_files.py` bounds the closes."""
 
-    def __init__(self, records: StepRecords, added: Callable[[bool], None]) -> None:
+    def __init__(self, records: StepRecords, added: Callable[[bool], None], take_closed: Callable[[], None]) -> None:
         self._records = records if records.are_kept else None
         self._added = added
-        self.drain: Callable[[InodeId | None], None] = lambda ino: None  # :meth:`NativeCreates.drain`
+        self._take_closed = take_closed
         self.steps_made = 0  # since the start, without new files
         self._entries: OrderedDict[int, Entry] = OrderedDict()  # by numbers that rise
         self.entries: Collection[Entry] = self._entries.values()
@@ -111,12 +112,12 @@ class ChangeQueue:
 
     def end(self) -> int:
         """The number up to which the entries are those of all calls so far."""
-        self.drain(None)
+        self._take_closed()
         return self.last
 
     def behind(self, entry: Entry) -> Iterator[Entry]:
         """From the last one on."""
-        self.drain(None)
+        self._take_closed()
         for other in reversed(self._entries.values()):
             if other.number <= entry.number:
                 return
@@ -242,7 +243,7 @@ class ChangeQueue:
 
     def place(self, file: FileRecord, requested: Held | None = None) -> None:
         """Append a file that is closed; or an open one whose creation is ``requested``, with that content."""
-        self.drain(None)
+        self._take_closed()
         if requested is None:
             file.move(CLOSED)
         else:

@@ -39,7 +39,6 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.step_records import Inherited, RecordedFile, RecordedStep
-from shoalfs.fs.native.interface import Creates
 from shoalfs.fs.pending.cache_listener import CacheListener
 from shoalfs.fs.pending.claimed_names import ClaimedNames
 from shoalfs.fs.pending.closed_files import ClosedFiles
@@ -56,14 +55,14 @@ from shoalfs.fs.pending.local_names import LocalNames
 from shoalfs.fs.pending.local_sizes import LocalSizes
 from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.modes import Modes
-from shoalfs.fs.pending.native_creates import NativeCreates, Staged
-from shoalfs.fs.pending.queue_sender import QueueSender
+from shoalfs.fs.pending.native_creates import Extension, NativeCreates, Staged
+from shoalfs.fs.pending.queue_sender import QueueSender, SenderCalls
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.acl import ACL_BYTES_MAX
 
-__all__ = ["Counts", "LateCloses", "LocalSizes", "Modes", "PendingChanges", "Staged"]
+__all__ = ["Counts", "Extension", "LateCloses", "LocalSizes", "Modes", "PendingChanges", "Staged"]
 
 
 class Counts(NamedTuple):
@@ -88,7 +87,7 @@ _OPS: Final = {
 
 class PendingChanges:
     """:meth:`run` must be running. ``released`` is called once for each handle that was given to :meth:`release`, when
-    it no longer counts as open. ``native``: the extension, if it may create files.
+    it no longer counts as open.
 
     Methods that wait raise ShoalError. Those that return None for a request leave it to the leader."""
 
@@ -97,33 +96,43 @@ class PendingChanges:
         core: Core,
         released: Callable[[InodeId, FileData | None], None],
         on_page: OnPage,
-        native: Creates | None,
+        extension: Extension,
         modes: Modes,
     ) -> None:
         self._core = core
         self._records = core.records
         self._modes = modes
         self.is_eager = modes.is_eager
-        self._sender = sender = QueueSender(core, self.end_native_creates)
+        self._take_gathered = extension.take_gathered
+        above = SenderCalls(
+            take_closed=lambda: self._native.take_over(None),
+            take_all=self.end_native_creates,
+            hurry_closes=lambda: self._closes.hurry(),
+            begin_closes=lambda: self._closes.begin(),
+            each_round=lambda: self._recalls.release_if_stuck(),
+        )
+        self._sender = sender = QueueSender(core, above)
         self._times = sender.times
         self.commit = sender.commit
         self.written = sender.times.written
         self._queue = queue = self._sender.queue
         self.stepped = queue.inodes  # those that steps have changed
         self.tables = (queue.inodes, queue.files.keys(), queue.files.directories)  # see `fs/native/miss_interface.py`
-        self.late = late = LateCloses(core, sender, released)
-        self._closes = closes = ClosedFiles(core, sender, late)
+        self.late = late = LateCloses(core, sender, released, lambda: self._native.hold_back())
+        closes = ClosedFiles(core, sender, late)
+        self._closes: ClosedFiles = closes
+        self.is_stuck = closes.is_held_up
         self._commits = commits = Commits(core, sender, closes, lambda first: self._native.retire_numbers(first))
         view = LeasedView(core, queue)
         self.lacks_xattr = view.xattrs.lacks
         self._directories = leases = DirectoryLeases(
-            core, queue, commits, on_page, takes_steps=modes.takes_steps, is_eager=modes.is_eager
+            core, queue, commits, on_page, lambda directory, is_new: self._native.grant(directory, is_new), modes
         )
         self._entries = EntryLeases(core, queue, leases)
         self.listed = self._entries.listed
         self._files = files = FileChanges(core, modes, sender, view, closes, self._entries)
         self.make_step = files.rewrite
-        native = native if modes.returns_early else None
+        native = extension if modes.returns_early else extension._replace(creates=None)
         self._native: NativeCreates = NativeCreates(native, core, closes, sender, view, commits, leases, files)
         self.make_room, self.hold_back_native_creates = self._native.make_room, self._native.hold_back
         below = (core, queue, view, self._native, commits)
@@ -137,18 +146,12 @@ class PendingChanges:
         self.remove_now = self._names.remove_now
         self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
         self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
-        self._recalls = WriteRecalls(*below, self._directories, self._entries, self.ranges)
+        self._recalls: WriteRecalls = WriteRecalls(*below, self._directories, self._entries, self.ranges)
         directories = self._directories if modes.creates_locally else None
         self.listener = CacheListener(core, below[1:], self._closes, directories, self._names, self.claims)
 
     async def run(self) -> None:
         """Commit in the background until cancelled."""
-        files, locks, metadata = self._queue.files, self._core.session.locks, self._core.metadata
-        locks.is_pending = lambda ino: ino in files and files[ino].is_private
-        locks.is_leased = lambda ino: metadata.has_write_lease(ino) and metadata.left_s() > 0
-        self._sender.on_round = self._recalls.release_if_stuck
-        self._core.cache.is_stuck = self._closes.is_held_up
-        self._core.releases.changed = self._queue.inodes
         async with trio.open_nursery() as nursery:
             for part in (self._sender, self._closes, self.late, self._native):
                 nursery.start_soon(part.run)
@@ -158,6 +161,19 @@ class PendingChanges:
     def __contains__(self, ino: InodeId) -> bool:
         """Whether the file was created locally, and the leader does not know it yet."""
         return ino in self._queue.files
+
+    def is_private(self, ino: InodeId) -> bool:
+        """Whether the file is pending, and this mount decides its locks."""
+        return ino in self._queue.files and self._queue.files[ino].is_private
+
+    def is_leased(self, ino: InodeId) -> bool:
+        return ino in self._core.cache.writes and self._core.metadata.left_s() > 0
+
+    def drain(self, ino: InodeId | None) -> None:
+        """Take over what the native extension has accepted: the gathered writes, the closed files, and the open files
+        in ``ino`` if that is a directory. The extension has to ask again before it gathers more."""
+        self._take_gathered()
+        self._native.take_over(ino)
 
     def has_changed(self, directory: InodeId) -> bool:
         """Whether the directory has changes that the leader does not know yet."""
@@ -297,7 +313,7 @@ class PendingChanges:
     async def wait_accepted(self, pause: Callable[[], Awaitable[None]]) -> None:
         """Return when all that was accepted so far is committed or lost, without hurrying it. Writes and pending files
         come first, because they may become steps."""
-        self._core.handles.end_gathering()
+        self.drain(None)
         self._native.hold_back()
         self._records.commit()
         pending, files = set(self._queue.files), filter(None, map(self._core.files.peek, self._core.handles.held))

@@ -73,10 +73,8 @@ class ClosedFiles:
         self._work = Signal()
         self._hurry = Signal()
         self._due_s = math.inf  # of those that wait; a close that replaces another does not postpone it
-        sender.on_hurry = self._hurry_up
-        sender.on_needed = self._begin
 
-    def _hurry_up(self) -> None:
+    def hurry(self) -> None:
         if self._waiting:
             self._hurry.set()
 
@@ -245,10 +243,10 @@ class ClosedFiles:
             self._nursery, self._has_ended = None, True
 
     def _begin_and_send(self) -> None:
-        if self._begin():
+        if self.begin():
             self._sender.send_soon()
 
-    def _begin(self) -> bool:
+    def begin(self) -> bool:
         """Begin all that wait. New files that need no chunk are ready at once; returns whether there were any."""
         if not self._waiting or self._nursery is None:
             return False

@@ -36,8 +36,8 @@ class Credits:
         return file.ino in self._queue.files and max(end_bytes, file.size_bytes) <= CLOSED_BYTES_MAX
 
     def quota_set(self) -> None:
-        """The leader reports that; the next renewal would, too."""
+        """The leader reports a new quota, before the next renewal would."""
         session = self._core.session
-        self._core.handles.end_gathering()
+        self._core.drain(None)
         session.room = replace(session.room, has_quotas=True)
         self._core.files.reservation.end_credits()

@@ -26,6 +26,7 @@ from shoalfs.base.limits import LEASED_ENTRIES_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.modes import Modes
 from shoalfs.mds import messages as m
 from shoalfs.transport.runner import now
 
@@ -63,12 +64,11 @@ class DirectoryLeases:
         queue: ChangeQueue,
         commits: Commits,
         on_page: OnPage,
-        *,
-        takes_steps: bool,
-        is_eager: bool,
+        on_leased: Callable[[InodeId, bool], None],
+        modes: Modes,
     ) -> None:
-        self.takes_steps = takes_steps  # other changes of names than creates may return before their commit
-        self.is_eager = is_eager
+        self.takes_steps = modes.takes_steps  # other changes of names than creates may return before their commit
+        self.is_eager = modes.is_eager
         self._records = core.records
         self.on_page = on_page
         self._session = core.session
@@ -76,7 +76,7 @@ class DirectoryLeases:
         self._metadata = core.metadata
         self._releases = core.releases
         self._queue = queue
-        self.on_leased: Callable[[InodeId, bool], None] = lambda directory, is_new: None  # :meth:`NativeCreates.grant`
+        self._on_leased = on_leased  # :meth:`NativeCreates.grant`
         self._commits = commits
         self._candidates: OrderedDict[InodeId, _Candidate] = OrderedDict()
         # The time of the last create in each leased directory, the longest ago first.
@@ -119,7 +119,7 @@ class DirectoryLeases:
             await self.before_change(directory)
         if directory in self._ungranted:
             self._ungranted.remove(directory)
-            self.on_leased(directory, True)
+            self._on_leased(directory, True)
         if directory not in self._new or len(self._own) + len(self._asking) >= DIRECTORIES_WRITTEN_MAX:
             return
         if self.changes_per_s():
@@ -189,7 +189,7 @@ class DirectoryLeases:
         """A step has made the directory, with its write lease."""
         self.made_directory(directory)  # it may be filled only after the lease is released
         self._adopt(directory)
-        self.on_leased(directory, True)
+        self._on_leased(directory, True)
 
     def stepped_in(self, directory: InodeId, count: int = 1) -> None:
         """So many steps have changed names in the directory, so this mount has its write lease."""
@@ -291,7 +291,7 @@ class DirectoryLeases:
             if not self._cache.is_complete(directory):
                 await self._list(directory)
             await self._metadata.getattr(directory)  # its attributes had no lease while another mount wrote there
-            self.on_leased(directory, True)
+            self._on_leased(directory, True)
         except ShoalError as error:
             log.debug("directory %d is not leased for writing: %s", directory, error)
         finally:
@@ -323,7 +323,7 @@ class DirectoryLeases:
         if not is_of_use or not self._metadata.has_write_lease(directory):
             self._give_back(directory)
         elif directory not in self._ungranted:
-            self.on_leased(directory, False)
+            self._on_leased(directory, False)
 
     def _give_back(self, directory: InodeId) -> None:
         """Stop creating files locally in the directory, and release the lease unless it has pending files: then a later

@@ -37,11 +37,17 @@ _QUIET_POLLS: Final = 3  # the loop reads the kernel's requests between them
 
 
 class LateCloses:
-    """While there are ``files``, no change may be accepted without :meth:`wait`. :attr:`on_first` has to stop the
+    """While there are ``files``, no change may be accepted without :meth:`wait`. ``on_first`` has to stop the
     native extension from creating files. ``released`` is called once for each handle that no longer counts as open.
     :meth:`run` must be running. Bound: each file here counts as open."""
 
-    def __init__(self, core: Core, sender: QueueSender, released: Callable[[InodeId, FileData | None], None]) -> None:
+    def __init__(
+        self,
+        core: Core,
+        sender: QueueSender,
+        released: Callable[[InodeId, FileData | None], None],
+        on_first: Callable[[], None],
+    ) -> None:
         self._kernel = core.kernel
         self._handles = core.handles
         self._mappings = core.handles.mappings
@@ -51,13 +57,13 @@ class LateCloses:
         self._work = trio.Event()
         self._writes: dict[FileData, int] = {}  # how many of the kept writes of each file are meant
         self.files = self._writes.keys()
-        self.on_first: Callable[[], None] = lambda: None
+        self._on_first = on_first
 
     def add(self, file: FileData) -> None:
         """Later changes follow the file's creation, and all writes to it that have returned."""
         is_first, self._writes[file] = not self._writes, file.kept.count
         if is_first:
-            self.on_first()
+            self._on_first()
 
     def add_abandoned(self, number: int) -> None:
         """A program goes on, or ends, although its close of this handle is still waiting."""

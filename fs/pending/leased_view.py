@@ -26,7 +26,7 @@ class LeasedView:
         self._cache = core.cache
         self._metadata = core.metadata
         self._queue = queue
-        self._handles = core.handles
+        self._drain = core.drain
         self._files = core.files
         self.at_leader = Tally[InodeId]()  # that requests of this mount are changing
         self.xattrs = KnownXattrs()
@@ -54,8 +54,7 @@ class LeasedView:
     def to_change(self, ino: InodeId) -> m.Inode | None:
         """As :meth:`writable`, with all that the native extension has accepted. Each step of a call begins here, and
         no task may wait between this and the step."""
-        self._handles.end_gathering()
-        self._queue.drain(ino)
+        self._drain(ino)
         return self.writable(ino)
 
     def writable(self, ino: InodeId) -> m.Inode | None:

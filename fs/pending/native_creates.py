@@ -5,8 +5,8 @@ In a directory under a write lease of this mount, programs create, write and clo
 mount takes over such files CLOSE_MS after their close, many at a time. It hands them over in one sequence: the closed
 ones in the order of their closes, then open ones.
 
-:meth:`NativeCreates.drain` takes that sequence. The extension calls it before a request that concerns one of its files,
-the queue before it grows (`fs/pending/change_queue.py`), and :meth:`NativeCreates.revoke` before a lease ends.
+:meth:`NativeCreates.take_over` takes that sequence. The extension calls it before a request that concerns one of its
+files, the queue before it grows (`fs/pending/change_queue.py`), and :meth:`NativeCreates.revoke` before a lease ends.
 
 In a shared directory Python decides each create, because it needs a claim. It then **stages** the empty file in the
 extension, which takes its writes and its close, and hands it over like its own.
@@ -21,7 +21,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 import trio
@@ -69,6 +69,13 @@ class Staged(Struct, frozen=True):
     handle: int
     directory: m.Inode
     request: m.Create
+
+
+class Extension(NamedTuple):
+    """The two ways in which the native extension accepts changes."""
+
+    creates: Creates | None  # None: it creates no files
+    take_gathered: Callable[[], None]  # gives the files their gathered writes, and ends all permits
 
 
 def _inherited(directory: m.Inode) -> tuple[int, int]:
@@ -129,12 +136,11 @@ class _MappedCreators:
 
 
 class NativeCreates:
-    """:meth:`run` must be running. The native extension bounds the number of directories and files. ``native`` None:
-    it creates none."""
+    """:meth:`run` must be running. The native extension bounds the number of directories and files."""
 
     def __init__(
         self,
-        native: Creates | None,
+        extension: Extension,
         core: Core,
         closes: ClosedFiles,
         sender: QueueSender,
@@ -143,6 +149,7 @@ class NativeCreates:
         directories: DirectoryLeases,
         changes: FileChanges,
     ) -> None:
+        native, self._take_gathered = extension
         self._is_enabled = native is not None
         self._native = cast("Creates", native)  # otherwise no directory is granted, and it is never called
         self._session = core.session
@@ -167,7 +174,7 @@ class NativeCreates:
         self._granted: dict[int, m.Inode] = {}
         self._shared: set[int] = set()  # those of them in which it has only staged files
         self.staged: dict[Name, Staged] = {}
-        self._creators = _MappedCreators(self._native, core, self._granted, self.drain)
+        self._creators = _MappedCreators(self._native, core, self._granted, self.take_over)
         self.admit = self._creators.admit
         self._rest = trio.CancelScope()  # is cancelled when ticks may have work again
         self._range = 0  # the end of the range of reserved numbers from which it last got some
@@ -175,10 +182,6 @@ class NativeCreates:
         self._work = trio.Event()
         if native is not None:
             native.on_made(self._taken)
-            closes.late.on_first = self.hold_back
-            sender.queue.drain = self.drain
-            directories.on_leased = self.grant
-            self._reservation.on_shortage = self._limit
 
     async def run(self) -> None:
         """Take over new files until cancelled."""
@@ -208,7 +211,7 @@ class NativeCreates:
             self.revoke(None)
         else:
             self._take_due()
-            self._limit()
+            self.limit()
         self._commit_records()
         try:
             if self._makes_files and not self._rest.cancel_called and self._native.wake_at_close(wake):
@@ -233,9 +236,9 @@ class NativeCreates:
         if self._granted:
             if not self._is_adopting:
                 self._adopt(self._native.take_made(0))
-            self._limit()
+            self.limit()
 
-    def _limit(self) -> None:
+    def limit(self) -> None:
         """Set aside a part of the reservation for the bytes that the extension accepts."""
         pools = {directory.pool for directory in self._granted.values()}
         bytes_max = 0 if self._late or self._files.fence.is_up else self._reservation.spare_bytes(pools) // 2
@@ -261,7 +264,7 @@ class NativeCreates:
             self.revoke(None)
         elif self._granted and not self._closes.is_held_up():
             self._take_due()
-            self._limit()
+            self.limit()
             self._commit_records()
         return waits
 
@@ -275,7 +278,7 @@ class NativeCreates:
         if node in self._shared:
             self.revoke(directory)
         is_full = len(self._granted) == _GRANTS_MAX
-        if node in self._granted or (is_full and not is_new) or self._must_pause:
+        if not self._is_enabled or node in self._granted or (is_full and not is_new) or self._must_pause:
             return
         inode = self._view.may_make_in(directory)
         if inode is None or inode.size_bytes > _ENTRIES_MAX or not can_be_made(inode, 0, self._session.map):
@@ -291,7 +294,7 @@ class NativeCreates:
             self._granted[node] = inode
             self._records.granted(node, inode)
             self._creators.restrict(node)
-            self._limit()
+            self.limit()
             self.describe(inode)
             self._work.set()
             self._rest.cancel()
@@ -306,7 +309,7 @@ class NativeCreates:
         if node not in self._granted and self._native.stage_in(node):
             self._granted[node] = directory
             self._shared.add(node)
-            self._limit()
+            self.limit()
             self._work.set()
         if node not in self._shared or self._granted[node].pool != directory.pool:
             return None
@@ -339,13 +342,13 @@ class NativeCreates:
     def revoke(self, directory: InodeId | None) -> None:
         """Stop the native extension from creating files in the directory (None: anywhere), and take over those that it
         has created there. In any case it hands over the writes that it has accepted."""
-        self._handles.end_gathering()
+        self._take_gathered()
         if not self._granted:
             return
         nodes = list(self._granted) if directory is None else [self._handles.node_of(directory)]
         for node in nodes:
             if node in self._granted:
-                self.drain(self._granted[node].ino)
+                self.take_over(self._granted[node].ino)
                 self._native.make_no_more(node)
                 del self._granted[node]
                 self._shared.discard(node)
@@ -353,7 +356,7 @@ class NativeCreates:
                 self._creators.forget(node)
         if not self._granted:
             self._native.give_numbers(0, 0)
-            self._limit()
+            self.limit()
             self._range = 0
 
     def retire_numbers(self, first: int) -> None:
@@ -383,7 +386,7 @@ class NativeCreates:
 
     # --- taking over -------------------------------------------------------------------------------------------------
 
-    def drain(self, directory: InodeId | None) -> None:
+    def take_over(self, directory: InodeId | None) -> None:
         """Take over all closed files, and the open ones in this directory."""
         if not self._granted or self._is_adopting:
             return
@@ -404,13 +407,13 @@ class NativeCreates:
     def describe_again(self, directory: InodeId) -> None:
         """As :meth:`describe`, with its present attributes."""
         if self._handles.node_of(directory) in self._granted:
-            self.drain(directory)
+            self.take_over(directory)
             if (leased := self._view.under_lease(directory)) is not None:
                 self.describe(leased)
 
     def describe(self, directory: m.Inode) -> None:
-        """The directory is leased with these attributes, and :meth:`drain` was called. The native extension uses them,
-        with the pending files, until the inode is invalidated."""
+        """The directory is leased with these attributes, and its files were taken over. The native extension uses
+        them, with the pending files, until the inode is invalidated."""
         node = self._handles.node_of(directory.ino)
         if node in self._granted:
             self._native.describe(node, wire.attributes(self._view.with_own_changes(directory)))

@@ -13,7 +13,7 @@ import errno
 import logging
 from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
@@ -47,17 +47,22 @@ _created: Final = msgspec.msgpack.Decoder(m.Created).decode
 _committed: Final = msgspec.msgpack.Decoder(m.Committed).decode
 
 
-class QueueSender:
-    """:meth:`run` must be running while anything is in the queue. :attr:`on_hurry` is called when closed files are
-    needed soon, :attr:`on_needed` when a task is about to send them, and
-    :attr:`on_round` regularly while the queue is not empty. ``take_buffered`` takes over all files of the extension."""
+class SenderCalls(NamedTuple):
+    """What the sender needs of the parts above it."""
 
-    def __init__(self, core: Core, take_buffered: Callable[[], None]) -> None:
-        self.queue = ChangeQueue(core.records, self._added)
+    take_closed: Callable[[], None]  # takes over the closed files of the native extension
+    take_all: Callable[[], None]  # takes over all its files, and stops it from creating more
+    hurry_closes: Callable[[], None]  # the closed files are needed soon
+    begin_closes: Callable[[], object]  # a task is about to send the closed files
+    each_round: Callable[[], None]  # is called regularly while the queue is not empty
+
+
+class QueueSender:
+    """:meth:`run` must be running while anything is in the queue."""
+
+    def __init__(self, core: Core, above: SenderCalls) -> None:
+        self.queue = ChangeQueue(core.records, self._added, above.take_closed)
         self.losses = LostSteps(core.records)
-        self.on_hurry: Callable[[], None] = lambda: None
-        self.on_needed: Callable[[], object] = lambda: None
-        self.on_round: Callable[[], None] = lambda: None
         self.times = KeptTimes(core, self.queue)
         self.batches = 0
         self.has_ended = False
@@ -66,7 +71,7 @@ class QueueSender:
         self._plain = PlainCommits(core)
         self._records = core.records
         self._files = core.files
-        self._take_buffered = take_buffered
+        self._above = above
         self._batch: Batch | None = None  # that was sent and has no reply yet
         self._is_sending = False  # a task is in :meth:`_attempt`
         self._must_pause = False  # the last attempt has failed
@@ -81,7 +86,7 @@ class QueueSender:
         self._work.set()
         if is_urgent:
             self._hurry.set()
-            self.on_hurry()
+            self._above.hurry_closes()
 
     def send_soon(self) -> None:
         """Entries have become ready."""
@@ -166,7 +171,7 @@ class QueueSender:
 
     async def _send_own(self, last: int) -> None:
         """One attempt, if a batch has all entries up to this number. Failed or cancelled: :meth:`run` repeats it."""
-        self.on_needed()
+        self._above.begin_closes()
         batch, has_more = self.queue.next_batch(self._batches.steps_max)
         if not batch or (batch[-1][-1].number < last and sum(map(len, batch)) < len(self.queue.entries)):
             return
@@ -232,7 +237,7 @@ class QueueSender:
                 await self._work.wait()
                 while queue.entries or queue.files or self._must_pause:
                     await self._hurry.wait_until(now() + _PAUSE_S)
-                    self.on_round()
+                    self._above.each_round()
                     now_s = now()
                     for file in [one for one in queue.files.values() if one.state is OPEN and one.due_s <= now_s]:
                         self._request(file, NOTHING)
@@ -384,7 +389,7 @@ class QueueSender:
         """No entry can be applied any more; a batch without a reply may have been. Open files are lost with the
         session, with a change of their directory, or with an earlier change of their user: one may be its marker."""
         queue, self._batch, self._rejected = self.queue, None, None
-        self._take_buffered()  # the last files must not outlive earlier ones
+        self._above.take_all()  # the last files must not outlive earlier ones
         entries, is_all = list(queue.entries), isinstance(error, SessionGone)
         users = self._batches.users_of(entries)
 

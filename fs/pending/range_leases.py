@@ -34,7 +34,7 @@ class RangeLeases:
         self._cache = core.cache
         self._metadata = core.metadata
         self._files = core.files
-        self._handles = core.handles
+        self._drain = core.drain
         self._serials = count(1)
         self._held: dict[InodeId, RangeMap[bool]] = {}
         self.files = self._held.keys()
@@ -112,7 +112,8 @@ class RangeLeases:
                 self.committed(ino)
 
     def recalled(self, ino: InodeId) -> None:
-        self._handles.end_gathering()
+        if ino in self._held:
+            self._drain(ino)
         if (held := self._held.pop(ino, None)) is not None:
             self._owed.setdefault(ino, []).extend((start, end) for start, end, _ in held.pieces(0, _END))
 
@@ -132,13 +133,11 @@ class RangeLeases:
 
     def meet_new_leader(self) -> None:
         """Keep only the ranges that are reported."""
-        self._handles.end_gathering()
         for ino in [ino for ino in self._held if not self._files.is_dirty(ino)]:
             del self._held[ino]
 
     def reported(self) -> list[m.LeasedRange]:
         """For a new leader."""
-        self._handles.end_gathering()
         held = [(ino, start, end) for ino, one in self._held.items() for start, end, _ in one.pieces(0, _END)]
         owed = [(ino, *one) for ino, ranges in self._owed.items() if self._files.is_dirty(ino) for one in ranges]
         return [m.LeasedRange(*one) for one in (*held, *owed)]

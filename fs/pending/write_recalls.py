@@ -195,12 +195,10 @@ class WriteRecalls:
         if session.has_doubtful or session.locks.has_unsent:
             return []
         closed = [ino for ino in files if ino in self._releases and not self._handles.is_held(ino)]
-        if wanted is not None and wanted in files and wanted not in closed:
-            self._handles.end_gathering()
-            if self._keeps_nothing(wanted):
-                self._end_leases(wanted)
-                self._owed.discard(wanted)
-                closed.append(wanted)
+        if wanted is not None and wanted in files and wanted not in closed and self._keeps_nothing(wanted):
+            self._end_leases(wanted)
+            self._owed.discard(wanted)
+            closed.append(wanted)
         return [ino for ino in closed if ino not in self._cache.writes and self._keeps_nothing(ino)]
 
     def _progress(self) -> int:
@@ -289,7 +287,7 @@ class WriteRecalls:
 
     async def _look(self, ino: InodeId, name: bytes | None) -> _Result:
         """Another client reads the directory. Without the directory in the reply, a recall follows."""
-        self._native.drain(ino)
+        self._native.take_over(ino)
         directory = self._view.under_lease(ino)
         if directory is None or not self._directories.is_busy(ino):
             return m.WrittenBack(done=False), []

@@ -4,13 +4,14 @@ Mounts and the Python client use it. The order at the end: the caller commits wh
 closed, then the connections.
 """
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 import trio
 
 from shoalfs.base.errors import Overloaded
+from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Nothing
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import PUT, PUT_CHAIN, PUT_MANY
@@ -75,7 +76,9 @@ class Dispatcher:
             take_used=lambda: self.parts.core.metadata.take_used() if self.parts else (),
             on_new_leader=self._meet_new_leader,
             on_lost=lambda: self.parts.session_lost() if self.parts else None,
-            on_locks_lost=handles.lose,
+            on_locks_lost=self._lose_locks,
+            is_pending=lambda ino: self.parts.pending.is_private(ino) if self.parts else False,
+            is_leased=lambda ino: self.parts.pending.is_leased(ino) if self.parts else False,
             read_bytes=lambda: Sources.counted(self.parts.core.files.counters).chunk_bytes if self.parts else 0,
             slow=lambda: self.parts.core.files.slow_targets.report() if self.parts else (),
             reserves=lambda: self.parts.reserves if self.parts else False,
@@ -83,6 +86,11 @@ class Dispatcher:
             fenced=lambda: self.parts.core.files.fence.names() if self.parts else (),
             lost=lambda: self.parts.pending.counts.lost if self.parts else 0,
         )
+
+    def _lose_locks(self, inos: Iterable[InodeId]) -> None:
+        if self.parts:
+            self.parts.pending.drain(None)
+        self._handles.lose(inos)
 
     async def _meet_new_leader(self) -> None:
         if self.parts:
@@ -156,5 +164,4 @@ async def connect(
         cache = NodeCache(CachePaths(cluster.cache), network, session.permits) if cluster.cache else None
         chunks = ChunkClient(network, session.permits, cache)
         calls.parts = parts = make_parts(session, chunks)
-        parts.core.files.reservation.share.on_need = session.renew_soon
         yield Connection(parts, calls, Meters(session, name))

@@ -35,7 +35,7 @@ from shoalfs.fs.meta.shared_copies import SharedCopies
 from shoalfs.fs.meta.shared_inodes import SharedInodes
 from shoalfs.fs.meta.step_records import StepRecords
 from shoalfs.fs.native.interface import Active
-from shoalfs.fs.pending.changes import Modes, PendingChanges
+from shoalfs.fs.pending.changes import Extension, Modes, PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.cache_check import SWITCH, CacheCheck
@@ -47,6 +47,7 @@ from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.prefetched_files import SCAN_BYTES_MAX, PrefetchedFiles
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.vfs import Vfs
+from shoalfs.fs.vfs.write_gathering import WriteGathering
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import Inode
 
@@ -117,7 +118,7 @@ class Parts:
             core,
             lambda ino, file: self._files.unhold(ino, file),
             lambda directory, entries: self.vfs.offer_listed(directory, entries),
-            native if options.reports_opens else None,
+            Extension(native if options.reports_opens else None, lambda: self.gathering.end()),
             Modes(
                 creates_locally=options.creates_locally,
                 takes_ranges=options.creates_locally and handover is None,
@@ -139,6 +140,7 @@ class Parts:
         )
         self.missed_natively = self._scans.missed_natively
         self._files: OpenFiles = OpenFiles(core, self.pending, attributes, self._scans, self._opens)
+        self.gathering: WriteGathering = WriteGathering(core, self.pending, self._files)  # only a real mount runs it
         self._listings = DirectoryStreams(core, self.pending, self._handover.last_directory_handle)
         self.vfs: Vfs = Vfs(core, self.pending, attributes, self._files, self._listings, self._scans)
 
@@ -172,9 +174,10 @@ class Parts:
             kernel.forget_attributes,
             share,
             SharedInodes(SharedCopies(handles)),
+            lambda: self.pending.is_stuck(),
         )
         replies = RepliesInFlight(kernel, handles.native, clock)
-        changing = ChangingFiles(kernel, handles, replies, lambda ino: self.core.files.find(ino))
+        changing = ChangingFiles(kernel, handles, replies, lambda ino: self.core.files.find(ino), self._drain)
         metadata = MetadataCache(
             session,
             cache,
@@ -195,14 +198,20 @@ class Parts:
             make=lambda services, inode: self._handover.make_file(self.core, services, inode),
             has_page_cache=options.has_page_cache,
         )
-        releases = ReleaseQueue(metadata, self._handover.release_queued, self._release_sent)
+        releases = ReleaseQueue(
+            metadata, self._handover.release_queued, self._release_sent, lambda: self.pending.stepped
+        )
         # Without opens, the recorded version alone decides whether the pages of a file may be used.
         without_opens = PageVersions(kernel.forget_pages, handles.invalidator.contents)
         pages = PageVersions(share=share) if options.reports_opens else without_opens
         fetched = FetchedFiles(max(options.budget.cache_bytes, int(SCAN_BYTES_MAX * share)))
+        records = self._handover.steps
         return Core(
-            session, cache, metadata, files, handles, releases, pages, kernel, fetched, changing, self._handover.steps
+            session, cache, metadata, files, handles, releases, pages, kernel, fetched, changing, records, self._drain
         )
+
+    def _drain(self, ino: InodeId | None) -> None:
+        self.pending.drain(ino)
 
     def _release_sent(self, ino: InodeId) -> None:
         self._opens.released(ino)

@@ -5,8 +5,9 @@ Under a write lease Python decides once for a handle, and the extension's thread
 before a request that may see them reaches Python. The **gathering** ends, and with it all permits, at a request for one
 of its files or one that changes anything, when a permit no longer holds, and after GATHERING_S or twice that.
 
-**Code that ends a lease, reports what is uncommitted, or fills pages must first call** ``OpenHandles.end_gathering``.
-Whatever else runs during a gathering began before its writes did, and so need not see them.
+A file with a permit counts as dirty in the file table, and the end of a lease or a drain
+(:meth:`PendingChanges.drain`) ends the gathering. Whatever else runs meanwhile began before the gathered writes did,
+and so need not see them.
 """
 
 import mmap
@@ -53,14 +54,9 @@ class SecondCopy(Protocol):
 
 
 class WriteGathering:
-    """Does what :meth:`OpenFiles.write` does where that waits for nothing, while :meth:`run` is running. ``copy`` None:
-    there is no holder."""
+    """Does what :meth:`OpenFiles.write` does where that waits for nothing, while :meth:`run` is running."""
 
-    def __init__(
-        self, native: Gathering, core: Core, pending: PendingChanges, files: OpenFiles, copy: SecondCopy | None
-    ) -> None:
-        self._native = native
-        self._copy = copy
+    def __init__(self, core: Core, pending: PendingChanges, files: OpenFiles) -> None:
         self._handles = core.handles
         self._changing = core.changing
         self._files = core.files
@@ -70,11 +66,14 @@ class WriteGathering:
         self._pending = pending
         self._fresh = files.fresh
         self._permitted: dict[int, int] = {}  # handles, each with the offset at which it is writing
-        self._taken = 0  # how often
+        self._taken = 0  # how often the files have got their bytes
         self._idle: Parked = {}
-        core.handles.end_gathering = self.end
+        self._gathered: set[FileData] = set()  # the files of the permitted handles
 
-    async def run(self) -> Never:
+    async def run(self, native: Gathering, copy: SecondCopy | None) -> Never:
+        """``copy`` None: there is no holder."""
+        self._native: Gathering = native
+        self._copy: SecondCopy | None = copy
         with event_bell() as (fd, due):
             try:
                 self._native.on_writes(self._ask, self._take, fd)
@@ -101,6 +100,8 @@ class WriteGathering:
         runs, position = self._native.take_writes(ends)
         permitted, self._permitted = self._permitted, {} if ends else self._permitted
         self._taken += 1
+        while ends and self._gathered:
+            self._gathered.pop().is_gathered = False
         if self._copy is not None:
             self._copy.gathered(position)
         for run in runs:
@@ -141,6 +142,8 @@ class WriteGathering:
         if (reserved_bytes := self._reservation.room_bytes(inode)) < size_bytes + _REQUEST_BYTES_MAX:
             return False
         is_first, permitted[number] = not permitted, offset_bytes
+        handle.file.is_gathered = True
+        self._gathered.add(handle.file)
         if is_first:
             wake(self._idle)
         if self._copy is not None:

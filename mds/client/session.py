@@ -139,6 +139,8 @@ class SessionOwner:
     on_new_leader: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint  # invalidates what is cached under leases
     on_lost: Callable[[], None] = lambda: None  # the service has ended the session
     on_locks_lost: Callable[[Iterable[InodeId]], None] = lambda inos: None
+    is_pending: Callable[[InodeId], bool] = lambda ino: False  # see LockClient
+    is_leased: Callable[[InodeId], bool] = lambda ino: False  # likewise
     read_bytes: Callable[[], int] = int  # see Renew
     slow: Callable[[], tuple[SlowTarget, ...]] = tuple  # likewise
     reserves: Callable[[], bool] = bool  # likewise
@@ -195,7 +197,7 @@ class MdsClient:
         self.permits = Permits()
         self.readers = Readers(cast("Network", leader.network), lambda: leader.address)
         self.ids = IdMapping()
-        self.locks = LockClient(self, self._lose_locks)
+        self.locks = LockClient(self, self._lose_locks, owner.is_pending, owner.is_leased)
         self._lost_locks = LostLocks(self._ask)
         self._awaiting_lease = trio.lowlevel.ParkingLot()
         self._adopt(opened)

@@ -71,9 +71,16 @@ class MetadataSession(Protocol):
 
 class LockClient:
     """The locks of one session. ``on_lost`` is called with locks that were lost, and the reason: all, when the leader
-    has ended the session."""
+    has ended the session. ``is_pending``: whether the leader cannot know a file yet. ``is_leased``: whether the session
+    has its write lease."""
 
-    def __init__(self, client: MetadataSession, on_lost: Callable[[Sequence[Lock], str], None]) -> None:
+    def __init__(
+        self,
+        client: MetadataSession,
+        on_lost: Callable[[Sequence[Lock], str], None],
+        is_pending: Callable[[InodeId], bool] = lambda ino: False,
+        is_leased: Callable[[InodeId], bool] = lambda ino: False,
+    ) -> None:
         self._client = client
         self._on_lost = on_lost
         self._table = LockTable()
@@ -88,8 +95,8 @@ class LockClient:
         # Owners that may hold a lock that this client does not know of: a wait was interrupted, and its outcome is
         # unknown.
         self._doubtful: set[tuple[InodeId, int, bool]] = set()
-        self.is_pending: Callable[[InodeId], bool] = lambda ino: False
-        self.is_leased: Callable[[InodeId], bool] = lambda ino: False  # for writing
+        self._is_pending = is_pending
+        self._is_leased = is_leased
         # Leased files: True if they are private, False while a reply may say so.
         self._delegated: dict[InodeId, bool] = {}
         # Files with locks that the leader lacks. Those of the first set are decided here; no request for one of the
@@ -241,11 +248,11 @@ class LockClient:
         return self._table.count(_ME) < _LOCAL_MAX and not self._table.is_locked(ino)
 
     def _is_private(self, ino: InodeId) -> bool:
-        return self.is_pending(ino) or (self._delegated.get(ino, False) and self.is_leased(ino))
+        return self._is_pending(ino) or (self._delegated.get(ino, False) and self._is_leased(ino))
 
     def delegate(self, ino: InodeId) -> None:
         """No other session has a lock on the file, and the leader recalls its write lease before one gets any."""
-        if self.is_leased(ino):
+        if self._is_leased(ino):
             self._delegated[ino] = True
 
     def lease_ended(self, ino: InodeId) -> None:
@@ -259,7 +266,7 @@ class LockClient:
 
     def _requesting(self, ino: InodeId) -> Counting:
         self.lease_ended(ino)
-        if self.is_leased(ino):
+        if self._is_leased(ino):
             self._delegated[ino] = False
         return self._requests.during((ino,))
 

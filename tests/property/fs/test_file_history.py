@@ -175,6 +175,12 @@ class Session:
     def keep_times(self, inode: m.Inode) -> None:
         """Times are not tested here."""
 
+    def limit_buffers(self) -> None:
+        """There is no native extension here."""
+
+    def renew_soon(self) -> None:
+        """The room does not depend on renewals here."""
+
 
 def put(data: bytearray, offset: int, piece: bytes) -> None:
     data.extend(bytes(max(0, offset - len(data))))

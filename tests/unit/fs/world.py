@@ -466,6 +466,12 @@ class Client:
     def keep_times(self, inode: m.Inode) -> None:
         """Times are not tested here."""
 
+    def limit_buffers(self) -> None:
+        """There is no native extension here."""
+
+    def renew_soon(self) -> None:
+        """The room does not depend on renewals here."""
+
 
 class World:
     """A service, its chunkservers, and as many mounts as a test wants."""
