@@ -32,7 +32,18 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import Message
 from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.meta.step_records import RecordedClose, RecordedFile, RecordedStep, StepRecords
-from shoalfs.fs.pending.file_record import CLOSED, DONE, OPEN, READY, REQUESTED, STORING, Entry, FileRecord, with_steps
+from shoalfs.fs.pending.file_record import (
+    CLOSED,
+    DONE,
+    OPEN,
+    READY,
+    REQUESTED,
+    STORING,
+    Creation,
+    Entry,
+    FileRecord,
+    with_steps,
+)
 from shoalfs.fs.pending.pending_files import PendingFiles
 from shoalfs.mds import messages as m
 
@@ -208,7 +219,7 @@ class ChangeQueue:
         """Add a pending file that is open. ``request`` has its inode number. ``directory_ns``: the time that it gives
         its directory; None: it was created under a claim, and the leader dates the directory."""
         self.last += 1
-        file = FileRecord(request.ino, number=self.last, is_pending=True, request=request, due_s=due_s)
+        file = FileRecord(request.ino, number=self.last, creation=Creation.LOCAL, request=request, due_s=due_s)
         file.has_claim, file.acl_bytes = directory_ns is None, acl_bytes
         self.files.add(file)
         self._name(file, directory_ns)
@@ -260,10 +271,9 @@ class ChangeQueue:
                 self._records.put(file.number, RecordedClose(file.ino))
             self._added(False)
 
-    def offer(self, file: FileRecord, content: Held | m.CommitExtents, *, has_more: bool = False) -> None:
+    def offer(self, file: FileRecord, content: Held | m.CommitExtents) -> None:
         """Make a closed file ready: a pending one with its content, an older one with its commit."""
         file.move(READY, _step_for(file, content))
-        file.has_more = has_more
 
     def remove(self, entry: Entry) -> None:
         """The entry is committed, lost, or replaced by a later one. A file that is still pending is open again."""
@@ -292,7 +302,7 @@ class ChangeQueue:
         self.files.remove(file)
         if self._records:
             self._records.remove(file.number)
-        file.is_pending = False
+        file.advance(Creation.OVER)
         if file.state is OPEN:
             file.move(DONE)
 
@@ -328,10 +338,11 @@ class ChangeQueue:
         """The leader has created the pending file. Returns it as later steps leave it."""
         if inode.ino in self._shown:
             inode = self._shown[inode.ino] = self.shown(inode)
+        has_more = file.has_more
         self.remove_file(file)
         if (parent := self._shown.get(file.request.parent)) is not None:  # later steps build on a size with the file
             self._shown[parent.ino] = replace(parent, size_bytes=parent.size_bytes + 1)
-        if file.has_more:
+        if has_more:
             file.move(STORING)
             if self._records:
                 self._records.put(file.number, RecordedClose(file.ino))

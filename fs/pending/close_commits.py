@@ -84,7 +84,7 @@ class CloseCommits:
             await self._sender.progress.wait()
             await trio.lowlevel.checkpoint_if_cancelled()
         if record.is_pending:
-            self._sender.offer_empty(record, has_more=True)
+            self._sender.offer_empty(record)
             file.created_empty((await self._reply(record)).inode)
         try:
             await file.commit_closed(content)
@@ -137,7 +137,7 @@ class CloseCommits:
         """Only if one request has all its bytes. A full metadata store takes it only as a command. So does a grant, if
         no user of this machine may write to the file any more."""
         session, file, content = self._session, self._files.peek(record.ino), record.closed
-        if file is None or not session.is_current or session.room.is_store_full or record.needs_command:
+        if file is None or not session.is_current or session.room.is_store_full or record.refusals:
             return False
         inode, is_one_request = file.committed_inode, len(content.units) <= 1 and content.hole_end_bytes is None
         return is_one_request and session.ids.may_open(m.Credentials(inode.uid, inode.gid), inode, False, True)
@@ -148,7 +148,7 @@ class CloseCommits:
         self._sender.send_soon()
         while (reply := self.replies.pop(record, None)) is None:
             await self._sender.progress.wait()
-        record.needs_command |= isinstance(reply, PosixError)
+        record.refusals += isinstance(reply, PosixError)
         if isinstance(reply, ShoalError):
             raise reply
         return reply

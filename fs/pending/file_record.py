@@ -58,6 +58,15 @@ TRANSITIONS: Final = {
 }
 
 
+class Creation(enum.IntEnum):
+    """How far the CREATE of a file has come. Unlike the state, this never goes back."""
+
+    LOCAL = enum.auto()  # the mount holds the claim on its name, or the lease of its directory
+    RECALLED = enum.auto()  # the leader has recalled the claim or the lease
+    SENT = enum.auto()  # the leader may have the file
+    OVER = enum.auto()  # the file is not pending: it is committed, lost or a complete step
+
+
 class Entry(msgspec.Struct, eq=False, gc=False):
     """A place in the queue. By itself it is a **complete step**, whose outcome the mount has shown to its programs."""
 
@@ -67,22 +76,24 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     number: int = 0  # also in a holder's records
     state: State = READY
     has_receipts: bool = False  # which the leader may refuse
-    has_more: bool = False  # another step follows in the same place
     acl_bytes: int = 0  # of the file that it creates, at most
+
+    @property
+    def has_more(self) -> bool:
+        """Whether another step follows in the same place."""
+        return False
 
 
 class FileRecord(Entry, eq=False, gc=True):
     state: State = OPEN
     listener: Callable[["FileRecord", Result], None] | None = None  # gets each outcome, and the error of a loss
+    creation: Creation = Creation.OVER
 
-    # While it is pending:
-    is_pending: bool = False
+    # While the file is pending:
     request: m.Create = _NO_REQUEST  # with its name and attributes as they are now, but without content
     due_s: float = 0.0  # if it is still open then, it is created without content
     directory_ns: int | None = None  # the time that its name has given the directory
-    has_claim: bool = False  # it was created under one (`fs/pending/claimed_names.py`)
-    is_recalled: bool = False  # that claim, or the lease of its directory
-    was_sent: bool = False
+    has_claim: bool = False  # the file was created under a claim (`fs/pending/claimed_names.py`)
     has_setattr: bool = False  # a step behind it sets attributes
 
     # From its close on:
@@ -90,8 +101,7 @@ class FileRecord(Entry, eq=False, gc=True):
     handles: int = 0  # released handles, which count as open until then
     begun_s: float | None = None
     faults: int = 0
-    refusals: int = 0  # by the leader, in a row
-    needs_command: bool = False  # the leader has refused it as a step
+    refusals: int = 0  # how often in a row the leader has refused its step
 
     def move(self, state: State, step: m.Step | None = None) -> None:
         """The only way in which its state and its step change."""
@@ -106,6 +116,21 @@ class FileRecord(Entry, eq=False, gc=True):
             assert self.content is not None or (self.is_pending and state is not STORING), (self.ino, state)
         self.state, self.step = state, step
 
+    def advance(self, creation: Creation) -> None:
+        self.creation = max(self.creation, creation)
+
+    @property
+    def is_pending(self) -> bool:
+        return self.creation is not Creation.OVER
+
+    @property
+    def was_sent(self) -> bool:
+        return self.creation is Creation.SENT
+
+    @property
+    def has_more(self) -> bool:
+        return self.content is not None and not self.content.is_whole and self.is_pending
+
     @property
     def closed(self) -> ClosedBytes:
         assert self.content is not None, self.ino
@@ -119,7 +144,7 @@ class FileRecord(Entry, eq=False, gc=True):
     @property
     def takes_steps(self) -> bool:
         """Whether a step may change the pending file: it has a place, and its CREATE is all that is sent there."""
-        return self.is_promised and (self.content is None or self.content.is_whole)
+        return self.is_promised and not self.has_more
 
     @property
     def is_ready(self) -> bool:
@@ -129,7 +154,7 @@ class FileRecord(Entry, eq=False, gc=True):
     @property
     def is_claimed(self) -> bool:
         """Whether the leader certainly has a claim on its name."""
-        return self.has_claim and not self.was_sent and not self.is_recalled
+        return self.has_claim and self.creation is Creation.LOCAL
 
     @property
     def is_private(self) -> bool:
@@ -139,7 +164,8 @@ class FileRecord(Entry, eq=False, gc=True):
 
     def sent_with(self, held: Held) -> m.Create:
         """The request, with this content."""
-        self.was_sent, given = True, self.request.attributes
+        self.advance(Creation.SENT)
+        given = self.request.attributes
         if self.directory_ns is not None or held.size_bytes:
             given = given or NO_ATTRIBUTES
             given = msgspec.structs.replace(given, directory_ns=self.directory_ns, size_bytes=held.size_bytes)

@@ -9,11 +9,11 @@ class Modes:
     """Which calls return before their commit."""
 
     creates_locally: bool  # False: the leader creates all files
-    takes_ranges: bool  # of files that other mounts write to; a successor would not know them
-    ordered_names: bool  # other changes of names do, too
-    ordered_close: bool  # with these: so does the close of any small change, however seldom programs make one
-    durable_close: bool  # none does: a close is an fsync of the file
-    committed_close: bool  # no close does, but creates may
+    takes_ranges: bool  # the mount leases byte ranges of shared files; a successor would not know them
+    ordered_names: bool  # other changes of names than creates return early, too
+    ordered_close: bool  # with ``ordered_names``: the close of any small change returns early, however rare it is
+    durable_close: bool  # no call returns early, and a close is an fsync of the file
+    committed_close: bool  # no close returns early, but creates may
 
     @cached_property
     def returns_early(self) -> bool:

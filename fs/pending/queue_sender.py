@@ -98,10 +98,10 @@ class QueueSender:
         """As :meth:`ChangeQueue.add_file`."""
         self.queue.add_file(request, directory_ns, now() + _OPEN_S - age_s, acl_bytes)
 
-    def offer_empty(self, file: FileRecord, *, has_more: bool = False) -> None:
+    def offer_empty(self, file: FileRecord) -> None:
         """Let a file that has a place be created without content."""
         self.times.keep_date(file.ino)  # or the leader would date it now, and an mtime never goes back
-        self.queue.offer(file, NOTHING, has_more=has_more)
+        self.queue.offer(file, NOTHING)
 
     async def commit(self, file: FileData, *, durable: bool) -> None:
         """Commit what was written to the file, and its creation: for a small new file that is one command."""

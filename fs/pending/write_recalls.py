@@ -30,6 +30,7 @@ from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.entry_leases import EntryLeases
+from shoalfs.fs.pending.file_record import Creation
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.queue_sender import AGAIN_S
@@ -216,7 +217,7 @@ class WriteRecalls:
             self._changing.watch(ino)  # no recall of its attributes will follow
         self._ranges.recalled(ino)
         for file in self._queue.files.within(ino).values():
-            file.is_recalled = True
+            file.advance(Creation.RECALLED)
 
     async def _start(self, key: tuple[InodeId, int], commit: Callable[[], Awaitable[m.WrittenBack]]) -> _Work:
         work = self._work[key] = _Work()
