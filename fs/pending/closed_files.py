@@ -149,7 +149,7 @@ class ClosedFiles:
         return record.state is CLOSED
 
     def add_released(self, inode: m.Inode, data: bytes) -> None:
-        """As :meth:`add` and :meth:`take_over`, for a pending file without a FileData, which has at most one chunk."""
+        """As :meth:`add` and :meth:`keep_handle`, for a pending file without a FileData, of at most one chunk."""
         record = self._queue.files[inode.ino]
         record.handles = 1
         self._append(record, self._files.add_unopened(inode, data))
@@ -184,7 +184,7 @@ class ClosedFiles:
         self._waiting_bytes += content.size_bytes
         self._work.set()
 
-    def take_over(self, ino: InodeId) -> bool:
+    def keep_handle(self, ino: InodeId) -> bool:
         """A handle on the file is released. True: it counts as open until the file's close is committed."""
         if (closes := self._of.get(ino)) is not None:
             closes[-1].handles += 1

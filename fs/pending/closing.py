@@ -1,4 +1,4 @@
-"""Closing: decides whether a close returns early or waits for its commit, and what becomes of a released handle."""
+"""Closing: does the waiting of a close that :meth:`FileChanges.close` asks for, and ends released handles."""
 
 import logging
 
@@ -8,7 +8,7 @@ from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.closed_files import ClosedFiles
-from shoalfs.fs.pending.file_changes import FileChanges
+from shoalfs.fs.pending.file_changes import Close, FileChanges
 from shoalfs.fs.pending.modes import Modes
 from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.mds import messages as m
@@ -39,9 +39,9 @@ class Closing:
         try:
             if self._late.files:
                 await self._late.wait(besides=file)
-            if not (self._closes.room or file.ino in self._closes.inodes) and self._files.may_close(file):
+            while (decided := self._files.close(file)) is Close.NO_ROOM:
                 await self._closes.wait_room()
-            if self._files.close(file):
+            if decided is Close.QUEUED:
                 self._late.discard(file)
             else:
                 await self._commit(file, durable=self._modes.durable_close)

@@ -7,6 +7,7 @@ rename it over another. Any other file keeps its record until the leader has tak
 (`fs/pending/closed_files.py`).
 """
 
+import enum
 import mmap
 import os
 import stat
@@ -35,6 +36,14 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.messages.new_files import blank_file, new_file
 
 _CREATE: Final = int(m.Op.CREATE)
+
+
+class Close(enum.Enum):
+    """What :meth:`FileChanges.close` has decided."""
+
+    QUEUED = enum.auto()  # the file's changes are in the queue, as a complete step or a record
+    NO_ROOM = enum.auto()  # they may enter it when earlier closes are committed
+    WAITS = enum.auto()  # the caller has to commit them
 
 
 class FileChanges:
@@ -112,7 +121,7 @@ class FileChanges:
         if made.is_flushed and not made.is_flushed_empty:
             self._closes.add(file, has_returned=True)
         if made.is_closed or made.keeps_place:
-            self._closes.take_over(file.ino)
+            self._closes.keep_handle(file.ino)
 
     def _open(self, file: FileData, made: Made) -> None:
         handle = FileHandle.opened(file, made.flags, self._sender.losses.count)
@@ -137,29 +146,28 @@ class FileChanges:
 
     # --- a place in the queue ----------------------------------------------------------------------------------------
 
-    def may_close(self, file: FileData) -> bool:
-        """Whether its close may return early. All that it has is reserved: other writes have waited for their
-        commits."""
-        new, writes, modes = self._queue.files.get(file.ino), self._cache.writes, self._modes
-        if file.ino not in writes or modes.committed_close or modes.durable_close or not self._session.is_current:
-            return False
-        if file.is_lost or file.is_refused or self._closes.is_held_up():
-            return False
+    def close(self, file: FileData) -> Close:
+        """Decide whether a close returns early, and if so give the file's changes their place in the queue. They are
+        all reserved, because other writes have waited for their commits."""
+        ino, writes, modes, closes = file.ino, self._cache.writes, self._modes, self._closes
+        if modes.committed_close or modes.durable_close or not self._session.is_current:
+            return Close.WAITS
+        if ino not in writes or file.is_lost or file.is_refused or closes.is_held_up():
+            return Close.WAITS
         if not self._core.files.reservation.can_store(file.committed_inode, file.size_bytes):
-            return False
-        if new is not None:
-            return new.request.parent in writes or new.is_claimed
-        return file.may_commit_later and modes.is_eager
-
-    def close(self, file: FileData) -> bool:
-        """Give what was written a place in the queue. False: the caller has to commit it, and wait."""
-        if not self.may_close(file):
-            return False
-        if file.ino not in self._queue.files:
+            return Close.WAITS
+        if (new := self._queue.files.get(ino)) is None:
+            if not (modes.is_eager and file.may_commit_later):
+                return Close.WAITS
+        elif not (new.request.parent in writes or new.is_claimed):
+            return Close.WAITS
+        if not (closes.room or ino in closes.inodes):
+            return Close.NO_ROOM
+        if new is None:
             if self.rewrite(file):
-                return True
+                return Close.QUEUED
             file.shown()  # programs may get these times while the commit is on its way
-        return self._closes.add(file)
+        return Close.QUEUED if closes.add(file) else Close.WAITS
 
     def place(self, ino: InodeId) -> bool:
         """A step is to change this file. What was written to it enters the queue first, as if a duplicate of its
@@ -173,14 +181,12 @@ class FileChanges:
             if file.size_bytes and not self._late.files:  # a truncation waits for the new bytes
                 self.rewrite(file)
             return False
-        is_whole = self._closes.has_all_of(file) or (
-            self._closes.room > 0 and not self._late.files and self.close(file)
-        )
+        is_whole = self._closes.has_all_of(file) or (not self._late.files and self.close(file) is Close.QUEUED)
         return is_whole and new.takes_steps and not self._complete(new, file)
 
     def release(self, file: FileData) -> bool:
         """A handle is released. True: it counts as open until the close before it is committed."""
-        if not self._closes.take_over(file.ino):
+        if not self._closes.keep_handle(file.ino):
             return False
         if (new := self._queue.files.get(file.ino)) is not None and self._handles.holders(file.ino) == new.handles:
             self._complete(new, file)

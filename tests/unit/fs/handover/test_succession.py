@@ -191,7 +191,7 @@ async def test_a_successor_commits_each_change_once(process, no_timer, batch, su
         if batch == "waits for locks":
             session.locks.publish = never_answered
         if batch != "not sent":
-            program.inside.closes._hurry_up()
+            program.inside.closes.hurry()
             program.inside.sender.send_soon()
             await sent.wait()
     for _ in range(2):

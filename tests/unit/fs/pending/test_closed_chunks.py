@@ -276,11 +276,11 @@ async def test_a_file_closed_during_a_commit_is_stored_meanwhile(cluster, mount,
 
     intercept_files(one, monkeypatch, held)
     await one.write_file(b"f0", LARGE, directory)
-    one.closes._hurry_up()
+    one.closes.hurry()
     await is_sending.wait()
     file = one.data_path.find(await one.write_file(b"f1", LARGE, directory))
     seen = await one.vfs.attributes.getattr(file.ino)
-    one.closes._hurry_up()
+    one.closes.hurry()
     await wait_until(lambda: any(unit.stored for unit in file.backlog.units))
     if more:
         number, _ = await one.vfs.files.open(ROOT, file.ino, os.O_WRONLY)

@@ -109,14 +109,14 @@ async def test_the_bytes_of_a_lost_step_are_never_read_again(mounts, is_open, th
         assert await one.vfs.files.read(number, 0, 9) == (theirs or b"old")
 
 
-@pytest.mark.parametrize("why", ["quota in an old cluster", "command without a reply", "chunks"])
+@pytest.mark.parametrize("why", ["full store", "command without a reply", "chunks"])
 async def test_what_may_be_refused_or_overtaken_is_no_step(mounts, why):
     async with mounts() as (one, two):
         await two.write_file(b"f", old := LARGE if why == "chunks" else b"old")
         number, _ = await one.open(b"f", APPEND)
         await one.vfs.files.write(number, len(old), b"new")
-        if "quota" in why:
-            one.cache.has_quotas, one.session.room = True, m.Room()
+        if "full" in why:
+            one.session.room = m.Room(is_store_full=True)
         if "reply" in why:
             slot, seq = await one.session._slots.take()
             one.session._slots.doubtful[slot] = seq

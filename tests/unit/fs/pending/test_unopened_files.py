@@ -101,7 +101,7 @@ async def test_missing_names_wait_once_for_a_batch_that_hangs(cluster, mount, mo
 
     intercept_files(one, monkeypatch, hang)
     taken(one, top, b"before", LARGE)
-    one.closes._hurry_up()
+    one.closes.hurry()
     await reached.wait()
     assert not await make_room(top)
     files, _ = several(one, top)
@@ -138,7 +138,7 @@ async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch,
     if moment == "stored ahead":
         monkeypatch.setattr("shoalfs.fs.pending.closed_files.PUT_MANY_BYTES_MAX", len(LARGE))
         taken(one, top, b"before", LARGE)
-        one.closes._hurry_up()
+        one.closes.hurry()
         await reached.wait()
     files, inos = several(one, top, 6)
     if moment == "stored ahead":
@@ -147,7 +147,7 @@ async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch,
     elif moment == "committed":
         await one.commits.commit_queue()
     elif moment != "waiting":
-        one.closes._hurry_up()
+        one.closes.hurry()
         await reached.wait()
     if not (inline and moment == "sent"):  # then the open waits for the reply
         assert await one.read_file(b"f5", top) == files[b"f5"]
