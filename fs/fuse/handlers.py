@@ -339,13 +339,7 @@ class Operations(pyfuse3.Operations):
         self, parent: int, name: bytes, mode: int, flags: int, ctx: pyfuse3.RequestContext
     ) -> tuple[pyfuse3.FileInfo, pyfuse3.EntryAttributes]:
         inode, number, caching = await self._vfs.create(
-            await self._who(ctx),
-            self._ino(parent),
-            name,
-            mode & 0o7777,
-            flags | self._always,
-            umask=ctx.umask,
-            may_stage=True,
+            await self._who(ctx), self._ino(parent), name, mode & 0o7777, flags | self._always, umask=ctx.umask
         )
         return _file_info(number, caching), self._pack_new_entry(ctx, parent, name, inode)
 

@@ -16,7 +16,7 @@ from shoalfs.fs.handover.files import KeptFiles
 from shoalfs.fs.handover.handles import OPENS_BYTES, OpenFile
 from shoalfs.fs.handover.journal import DATED, RESIZED, Entry
 from shoalfs.fs.handover.records import Records, Table
-from shoalfs.fs.handover.requests import APPEND, current
+from shoalfs.fs.handover.requests import APPEND
 from shoalfs.fs.handover.steps import KeptSteps
 from shoalfs.fs.meta.new_inodes import empty_file
 from shoalfs.fs.meta.step_records import MadeRecords, RecordedFile, RecordedStep
@@ -36,6 +36,7 @@ class KeptMade(MadeRecords):
         self._native = native
         self._granted = Table[int, m.Inode](records, "granted", int, m.Inode)
         self._creators = Table[int, m.Credentials](records, "creator", int, m.Credentials)
+        # Only 0.7.0 writes this table: its extension also had files that were created under claims.
         self._staged = Table[InodeId, tuple[m.Inode, m.Create]](records, "staged", InodeId, tuple[m.Inode, m.Create])
         # The files of the last commit that had any. Their copies are left if the process was killed just after it.
         self._last_taken = Table[int, list[InodeId]](records, "taken", int, list[InodeId])
@@ -53,14 +54,6 @@ class KeptMade(MadeRecords):
     def creator(self, node: int, mapped: m.Credentials) -> None:
         self._creators.put(node, mapped)
         self._records.after_commit = self._committed
-
-    def staging(self, directory: m.Inode, request: m.Create) -> int:
-        self._staged.put(request.ino, (directory, request))
-        self._records.after_commit = self._committed
-        return current().unique
-
-    def returned(self, ino: InodeId) -> None:
-        self._staged.remove(ino)
 
     def revoked(self, node: int) -> None:
         self._creators.remove(node)
@@ -115,7 +108,10 @@ class KeptMade(MadeRecords):
                     continue
                 directory, claimed = staged.get(made.ino) or (granted[made.parent_node], None)
                 number += 1
-                request = made._replace(mapped=creators.get(made.parent_node), claimed=claimed).request(directory.ino)
+                request = made._replace(mapped=creators.get(made.parent_node)).request(directory.ino)
+                if claimed is not None and claimed.attributes is not None:
+                    given = m.NewAttributes(*made.attributes, None, made.is_closed, claimed.attributes.claimed_ns)
+                    request = msgspec.structs.replace(claimed, attributes=given)
                 inode = empty_file(directory, request, made.made_ns)
                 steps.put(number, RecordedFile(request, None if claimed else made.directory_ns, made.is_flushed))
                 steps.leasing((made.ino,))
@@ -127,7 +123,7 @@ class KeptMade(MadeRecords):
             for node in granted:
                 self.revoked(node)
             for ino in staged:
-                self.returned(ino)
+                self._staged.remove(ino)
         self._left = []
         self._records.commit()
 

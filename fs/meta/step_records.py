@@ -61,13 +61,6 @@ class MadeRecords:
     def creator(self, node: int, mapped: m.Credentials) -> None:
         """Likewise: ids are mapped there, and its files are committed with these credentials."""
 
-    def staging(self, directory: m.Inode, request: m.Create) -> int:
-        """Likewise: it may keep this claimed file. Returns the number of the kernel's request, for its copy."""
-        return 0
-
-    def returned(self, ino: InodeId) -> None:
-        """It has refused that file, or hands it over."""
-
     def revoked(self, node: int) -> None:
         """It has no files in this directory any more."""
 

@@ -83,13 +83,9 @@ class Made(NamedTuple):
     origin_node: int  # the directory from which it was moved; 0: none
     origin_ns: int
     mapped: m.Credentials | None = None  # added by Python: see :meth:`Creates.make_only_for`
-    claimed: m.Create | None = None  # likewise: the request with which it was staged
 
     def request(self, parent: InodeId, data: bytes = b"") -> m.Create:
         """What the file has become. The kernel has allowed it, so the leader need not know the user's groups."""
-        if self.claimed is not None and self.claimed.attributes is not None:
-            given = m.NewAttributes(*self.attributes, None, self.is_closed, self.claimed.attributes.claimed_ns)
-            return msgspec.structs.replace(self.claimed, data=data, attributes=given)
         given = m.NewAttributes(*self.attributes, self.directory_ns, self.is_closed)
         who = self.mapped or m.Credentials(self.uid, self.gid, (), self.uid != 0)
         return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, data, attributes=given)
@@ -282,22 +278,6 @@ class Creates(Protocol):
     def make_only_for(self, node: int, uid: int, gid: int, owner: int, group: int, /) -> None:
         """In this directory, create files only for the caller with this uid (or NO_USER) and gid. They are shown with
         this owner and group, which only Python changes."""
-
-    def stage_in(self, node: int, /) -> bool:
-        """As :meth:`make_in`, but only for :meth:`stage_file`: nothing is answered for the directory or its names."""
-
-    def stage_file(
-        self,
-        parent: int,
-        name: bytes,
-        node: int,
-        creator: tuple[int, int, int],
-        asked: tuple[int, int, int],
-        inherited: tuple[int, int],
-        /,
-    ) -> tuple[int, int] | None:
-        """Keep a file whose CREATE Python answers, like one that was made here. ``creator``: uid, gid and the number
-        of that request. ``asked``: mode, umask and flags. Returns its handle and its time; None: it is not taken."""
 
     def may_exist(self, node: int, name: bytes, /) -> None:
         """Record that the name may exist in this directory, if that is granted."""

@@ -55,14 +55,14 @@ from shoalfs.fs.pending.local_names import LocalNames
 from shoalfs.fs.pending.local_sizes import LocalSizes
 from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.modes import Modes
-from shoalfs.fs.pending.native_creates import Extension, NativeCreates, Staged
+from shoalfs.fs.pending.native_creates import Extension, NativeCreates
 from shoalfs.fs.pending.queue_sender import QueueSender, SenderCalls
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.acl import ACL_BYTES_MAX
 
-__all__ = ["Counts", "Extension", "LateCloses", "LocalSizes", "Modes", "PendingChanges", "Staged"]
+__all__ = ["Counts", "Extension", "LateCloses", "LocalSizes", "Modes", "PendingChanges"]
 
 
 class Counts(NamedTuple):
@@ -191,11 +191,10 @@ class PendingChanges:
 
     # --- names and attributes ----------------------------------------------------------------------------------------
 
-    async def create(self, request: m.Create, flags: int | None = None) -> m.Inode | Staged | None:
-        """``flags``: see :meth:`ClaimedNames.create`."""
+    async def create(self, request: m.Create) -> m.Inode | None:
         if not self._modes.creates_locally or self._records.was_applied(m.Op.CREATE):
             return None
-        return await self._creates.make(request) or await self.claims.create(request, flags)
+        return await self._creates.make(request) or await self.claims.create(request)
 
     async def change_name(self, request: m.Mkdir | m.Symlink | m.Link | m.Unlink | m.Rmdir) -> m.Inode | None:
         """The inode after it has got or lost the name."""

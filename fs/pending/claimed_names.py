@@ -24,7 +24,7 @@ from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.file_record import can_be_made
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
-from shoalfs.fs.pending.native_creates import NativeCreates, Staged
+from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.mds import messages as m
 
 
@@ -51,8 +51,8 @@ class ClaimedNames:
         self._creates = creates
         self._asked: set[Name] = set()  # in the claims that have no reply yet
 
-    async def create(self, request: m.Create, flags: int | None) -> m.Inode | Staged | None:
-        """None: the leader has to create the file. ``flags``: of its handle, if it may be staged."""
+    async def create(self, request: m.Create) -> m.Inode | None:
+        """None: the leader has to create the file."""
         if not self.is_shared(request.parent) or len(self._queue.files) >= NEW_FILES_MAX:
             return None
         if not await self._commits.prepare():
@@ -60,9 +60,7 @@ class ClaimedNames:
         wanted = m.ClaimedName(request.parent, request.name, self._commits.number())
         if (early := self._early.take(request.who, request.parent, request.name)) is not None:
             is_valid = self._is_valid(early.asking, (request.parent, request.name), is_early=True)
-            made = (
-                self._make(request, wanted.ino, early.directory, early.directory.ctime_ns, flags) if is_valid else None
-            )
+            made = self._make(request, wanted.ino, early.directory, early.directory.ctime_ns) if is_valid else None
             self._early.spend(early, None if made is None else wanted.ino)
             if made is not None:
                 self._metadata.shared.grown(early.asking, early.directory, early.sent_s)
@@ -71,7 +69,7 @@ class ClaimedNames:
         reply, is_valid = await self._claim(claim)
         if reply.directory is None:
             return None
-        if is_valid and (made := self._make(request, wanted.ino, reply.directory, reply.claimed_ns, flags)) is not None:
+        if is_valid and (made := self._make(request, wanted.ino, reply.directory, reply.claimed_ns)) is not None:
             return made
         await self._metadata.read_in_session(m.CLAIM, replace(claim, unused=wanted.ino))
         # Cached attributes of the directory count the claim, as may those in replies that are still to be processed.
@@ -79,18 +77,13 @@ class ClaimedNames:
         self._cache.shared.resized(request.parent, -1, -math.inf)
         return None
 
-    def _make(
-        self, request: m.Create, ino: InodeId, directory: m.Inode, claimed_ns: int | None, flags: int | None
-    ) -> m.Inode | Staged | None:
+    def _make(self, request: m.Create, ino: InodeId, directory: m.Inode, claimed_ns: int | None) -> m.Inode | None:
         has_room = self._commits.is_usable(ino) and len(self._queue.files) < NEW_FILES_MAX
         allowed = self._view.allowed_in(directory, request) if has_room else None
         if allowed is None or not can_be_made(directory, request.mode, self._session.map):
             return None
         dated = replace(allowed.attributes or m.NewAttributes(), claimed_ns=claimed_ns)
         numbered = replace(allowed, ino=ino, attributes=dated)
-        if flags is not None and (staged := self._native.stage(directory, numbered, flags)) is not None:
-            self._cache.own_name(request.parent, request.name, ino)
-            return staged
         self._native.may_exist(request.parent, request.name)
         made = self._creates.add_asked(directory, numbered, time.time_ns(), None)
         self._metadata.offer_bare(made.ino)  # the kernel asks before the first write
@@ -158,7 +151,6 @@ class ClaimedNames:
         return reply, reply.directory is not None and self._is_valid(asking, name)
 
     def _is_taken(self, name: Name) -> bool:
-        self._native.take_back(name)
         return name in self._queue.files.named or name in self._asked
 
     def _is_valid(self, asking: Asking, name: Name, *, is_early: bool = False) -> bool:
@@ -171,12 +163,10 @@ class ClaimedNames:
 
     def name(self, directory: InodeId, name: bytes) -> InodeId | Unknown:
         """The claimed file of that name, while no other client can have changed the name."""
-        self._native.take_back((directory, name))
         ino = self._queue.files.named.get((directory, name)) if directory in self._queue.files.claimed else None
         return ino if ino is not None and self._queue.files[ino].is_claimed and self._metadata.left_s() else UNKNOWN
 
     def reported(self) -> list[m.ClaimedName]:
         """For a new leader."""
-        self._native.revoke(None)
         requests = (file.request for file in self._queue.files.values() if file.has_claim)
         return [m.ClaimedName(request.parent, request.name, request.ino) for request in requests]

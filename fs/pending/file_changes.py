@@ -86,7 +86,7 @@ class FileChanges:
         core, data, is_solid = self._core, made.data, not (made.offset_bytes or made.hole_end_bytes)
         may_be_step = is_solid and (made.is_closed or made.is_synced) and len(data) <= directory.inline_bytes_max
         try:
-            inode = self._create_step(made.request(directory.ino, data)) if may_be_step and not made.claimed else None
+            inode = self._create_step(made.request(directory.ino, data)) if may_be_step else None
         except Exception as fault:
             if made.ino in self._queue:
                 raise
@@ -96,9 +96,7 @@ class FileChanges:
             core.files.written.add(inode, data)
             core.pages.valid_at(inode.ino, inode.data_version)
         else:
-            inode = self.add(
-                directory, made.request(directory.ino), made.made_ns, None if made.claimed else made.directory_ns
-            )
+            inode = self.add(directory, made.request(directory.ino), made.made_ns, made.directory_ns)
             if made.is_closed or made.keeps_place:
                 self._handles.hold(inode.ino)  # for the handle that is released
             if made.is_closed and is_solid and 0 < len(data) <= directory.chunk_bytes:

@@ -7,9 +7,6 @@ ones in the order of their closes, then open ones.
 
 :meth:`NativeCreates.take_over` takes that sequence. The extension calls it before a request that concerns one of its
 files, the queue before it grows (`fs/pending/change_queue.py`), and :meth:`NativeCreates.revoke` before a lease ends.
-
-In a shared directory Python decides each create, because it needs a claim. It then **stages** the empty file in the
-extension, which takes its writes and its close, and hands it over like its own.
 """
 
 import errno
@@ -26,7 +23,6 @@ from typing import Any, Final, NamedTuple, cast
 import msgspec
 import trio
 import xxhash
-from msgspec import Struct
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, ShoalError
@@ -34,8 +30,6 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS, NEW_FILES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.lease_table import Name
-from shoalfs.fs.meta.new_inodes import empty_file
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import NO_USER, NOT_INHERITED, Creates, Made, Part
 from shoalfs.fs.pending.closed_files import ClosedFiles
@@ -54,7 +48,6 @@ from shoalfs.transport.waiting import sleep
 log = logging.getLogger("shoal.fs.native_creates")
 
 _TICK_S: Final = CLOSE_MS / 1000
-_STAGED_TICK_S: Final = 3 * _TICK_S  # such files come no faster than the leader replies
 _REST_S: Final = 0.25  # between two ticks while no file is closed
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
 _ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they must not depend on chunkservers
@@ -62,13 +55,6 @@ _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
 _GRANTS_MAX: Final = 320  # as in `fs/native/create/granted.c`
 _ENTRIES_MAX: Final = 262_144  # of a directory, when the native extension begins to create files in it
-
-
-class Staged(Struct, frozen=True):
-    inode: m.Inode
-    handle: int
-    directory: m.Inode
-    request: m.Create
 
 
 class Extension(NamedTuple):
@@ -172,8 +158,6 @@ class NativeCreates:
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
-        self._shared: set[int] = set()  # those of them in which it has only staged files
-        self.staged: dict[Name, Staged] = {}
         self._creators = _MappedCreators(self._native, core, self._granted, self.take_over)
         self.admit = self._creators.admit
         self._rest = trio.CancelScope()  # is cancelled when ticks may have work again
@@ -197,13 +181,11 @@ class NativeCreates:
 
     async def _tick(self, wake: int) -> None:
         self._rest = trio.CancelScope()
-        await sleep(_TICK_S if self._makes_files else _STAGED_TICK_S)
+        await sleep(_TICK_S)
         if self._has_lost:
             self._drop_caches()
             self._has_lost = False
-        for node in self._shared - {self._handles.node_of(parent) for parent, _ in self.staged}:
-            self.revoke(self._granted[node].ino)
-        if self._makes_files:
+        if self._granted:
             await self._give_numbers()
         for directory in [one for one in self._granted.values() if not self._files.writer.can_store(one.pool)]:
             self.revoke(directory.ino)
@@ -214,16 +196,12 @@ class NativeCreates:
             self.limit()
         self._commit_records()
         try:
-            if self._makes_files and not self._rest.cancel_called and self._native.wake_at_close(wake):
+            if self._granted and not self._rest.cancel_called and self._native.wake_at_close(wake):
                 with self._rest, trio.move_on_after(_REST_S):
                     await trio.lowlevel.wait_readable(wake)
                     os.eventfd_read(wake)
         finally:
             self._native.wake_at_close(-1)
-
-    @property
-    def _makes_files(self) -> bool:
-        return len(self._granted) > len(self._shared)
 
     @property
     def _must_pause(self) -> bool:
@@ -253,7 +231,7 @@ class NativeCreates:
         """A program has not found a name, which it may create next. The native extension leaves that to Python when it
         is nearly full: waiting here costs far less than a file that it has no room for. Returns whether this waited."""
         node = self._handles.node_of(directory)
-        if node not in self._granted or node in self._shared or self._closes.is_held_up():
+        if node not in self._granted or self._closes.is_held_up():
             return False
         waits = not self._closes.room and self._awaited_s != self._sender.progressed_s
         if waits:
@@ -275,8 +253,6 @@ class NativeCreates:
         except for the name. If there is no room, a directory whose lease ``is_new`` takes the place of the one that was
         not used for longest."""
         node = self._handles.node_of(directory)
-        if node in self._shared:
-            self.revoke(directory)
         is_full = len(self._granted) == _GRANTS_MAX
         if not self._is_enabled or node in self._granted or (is_full and not is_new) or self._must_pause:
             return
@@ -299,39 +275,6 @@ class NativeCreates:
             self._work.set()
             self._rest.cancel()
 
-    def stage(self, directory: m.Inode, request: m.Create, flags: int) -> Staged | None:
-        """``request`` has a number and a valid claim. None: Python has to keep the file."""
-        if not self._is_enabled or self._session.ids.maps_ids or self._must_pause:
-            return None
-        if self._closes.room <= len(self.staged) or not self._files.writer.can_store(directory.pool):
-            return None
-        node, who = self._handles.node_of(directory.ino), request.who
-        if node not in self._granted and self._native.stage_in(node):
-            self._granted[node] = directory
-            self._shared.add(node)
-            self.limit()
-            self._work.set()
-        if node not in self._shared or self._granted[node].pool != directory.pool:
-            return None
-        creator, asked = (
-            (who.uid, who.gid, self._records.staging(directory, request)),
-            (request.mode, request.umask, flags),
-        )
-        self._commit_records()  # this call has no others yet
-        kept = self._native.stage_file(node, request.name, request.ino, creator, asked, _inherited(directory))
-        if kept is None:
-            self._records.returned(request.ino)
-            return None
-        handle, made_ns = kept
-        staged = Staged(empty_file(directory, request, made_ns), handle, directory, request)
-        self.staged[directory.ino, request.name] = staged
-        return staged
-
-    def take_back(self, name: Name) -> None:
-        """Take over the staged file of this name, if there is one."""
-        if name in self.staged:
-            self._adopt(self._native.take_made(self.staged[name].inode.ino))
-
     def may_exist(self, directory: InodeId, name: bytes) -> None:
         """Python is about to make this name. The native extension notes names in the requests that it passes on, but
         the directory may have been granted since."""
@@ -351,7 +294,6 @@ class NativeCreates:
                 self.take_over(self._granted[node].ino)
                 self._native.make_no_more(node)
                 del self._granted[node]
-                self._shared.discard(node)
                 self._records.revoked(node)
                 self._creators.forget(node)
         if not self._granted:
@@ -443,20 +385,15 @@ class NativeCreates:
         if not fields:
             return
         granted, mapped, adopted = self._granted, self._creators.mapped, 0
-        files = [Made._make((*one, mapped.get(one[0]), None)) for one in fields]
-        counts = Counter([made.parent_node for made in files if made.parent_node not in self._shared])
-        if counts and (not files[0].is_synced or self._native.numbers_left() < _NUMBERS_LEFT):
+        files = [Made._make((*one, mapped.get(one[0]))) for one in fields]
+        counts = Counter([made.parent_node for made in files])
+        if not files[0].is_synced or self._native.numbers_left() < _NUMBERS_LEFT:
             self._rest.cancel()
         with self._records.taking([made.ino for made in files]):
             self._is_adopting = True
             try:
                 for made in files:
-                    directory = granted[made.parent_node]
-                    if (staged := self.staged.pop((directory.ino, made.name), None)) is None:
-                        self._changes.adopt(directory, made)
-                    else:
-                        self._records.returned(made.ino)
-                        self._changes.adopt(staged.directory, made._replace(claimed=staged.request))
+                    self._changes.adopt(granted[made.parent_node], made)
                     adopted += 1
                 for node, last in {made.origin_node: made for made in files if made.origin_node}.items():
                     self._changes.moved_out(granted[node].ino, last)
@@ -475,7 +412,6 @@ class NativeCreates:
         error, inodes = PosixError(errno.EIO, "a bug in shoalfs: see the mount's log"), set[InodeId]()
         for made in (*files, *later):
             inodes.update((made.ino, directory := self._granted[made.parent_node].ino))
-            self.staged.pop((directory, made.name), None)
             log.error("inode %d, created in directory %d, is lost: the next fsync fails with EIO", made.ino, directory)
             if (pending := self._queue.files.get(made.ino)) is not None and pending.state is OPEN:
                 self._queue.remove_file(pending)

@@ -175,7 +175,6 @@ class WriteRecalls:
                 self._owed.discard(ino)
 
     def _claimed(self, directory: InodeId, name: bytes | None) -> InodeId | None:
-        self._native.take_back((directory, name or b""))
         ino = self._queue.files.named.get((directory, name or b""))
         return ino if ino is not None and self._queue.files[ino].has_claim else None
 

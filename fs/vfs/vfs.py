@@ -20,7 +20,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import HEARTBEAT_MS, STATFS_ABOVE_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Shown
-from shoalfs.fs.pending.changes import PendingChanges, Staged
+from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
@@ -315,22 +315,11 @@ class Vfs:
     # --- files -------------------------------------------------------------------------------------------------------
 
     async def create(
-        self,
-        who: m.Credentials,
-        parent: InodeId,
-        name: bytes,
-        mode: int,
-        flags: int,
-        *,
-        umask: int = 0,
-        may_stage: bool = False,
+        self, who: m.Credentials, parent: InodeId, name: bytes, mode: int, flags: int, *, umask: int = 0
     ) -> tuple[m.Inode, int, Caching]:
-        """open(2) with O_CREAT. Returns the inode, the handle, and what the kernel may cache. ``may_stage``: requests
-        pass the native extension, which may keep the file."""
+        """open(2) with O_CREAT. Returns the inode, the handle, and what the kernel may cache."""
         request = m.Create(who, parent, name, mode, exclusive=bool(flags & os.O_EXCL), umask=umask)
-        made = await self._pending.create(request, flags if may_stage else None)
-        if isinstance(made, Staged):
-            return made.inode, made.handle, Caching(keep=False, direct=bool(flags & os.O_APPEND))
+        made = await self._pending.create(request)
         if made is not None:
             return self.files.made(made, flags)
         created = await self._metadata.mutate(m.Op.CREATE, request, m.Created)

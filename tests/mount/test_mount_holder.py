@@ -282,7 +282,7 @@ def test_claimed_files_survive(held: Held, mnt: Path):
     assert {path.name: path.read_text() for path in mnt.iterdir()} == {name: name for name in names}
 
 
-def test_staged_files_survive_open_and_closed(held: Held, mnt: Path, opened):
+def test_claimed_files_survive_open_and_closed(held: Held, mnt: Path, opened):
     for number in range(40):
         ((held.point, mnt)[number % 2] / str(number)).write_bytes(b"shared")
     fd = opened(held.point / "open")

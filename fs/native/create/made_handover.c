@@ -76,8 +76,6 @@ static bool hand_over(struct makes *makes, PyObject *list, struct made_file *fil
         return false;
     if (grant)
         grant->small_files = file->closed ? grant->small_files + 1 : 0;
-    if (file->entry && grant && grant->over)
-        granted_forget(grant, file->entry);
     if (file->entry)
         file->entry->file = NULL; /* the name stays, and Python answers for it */
     makes->kept.is_behind = true;

@@ -195,50 +195,6 @@ static PyObject *make_in(PyObject *module, PyObject *args)
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_False);
 }
 
-static PyObject *stage_file(PyObject *module, PyObject *args)
-{
-    struct session *session = session_of(module);
-    unsigned long long parent, node, unique;
-    struct fuse_in_header header = {0};
-    struct fuse_create_in asked = {0};
-    struct made_file *file;
-    struct grant *grant;
-    const char *name;
-    long long gid;
-    int permitted;
-
-    if (!PyArg_ParseTuple(args, "KyK(IIK)(III)(Li)", &parent, &name, &node, &header.uid, &header.gid, &unique,
-                          &asked.mode, &asked.umask, &asked.flags, &gid, &permitted))
-        return NULL;
-    grant = granted_find(&session->makes.grants, parent);
-    if (!grant || !grant->over || strlen(name) > NAME_BYTES_MAX)
-        Py_RETURN_NONE;
-    header.nodeid = parent;
-    header.unique = unique;
-    grant->gid = gid;
-    grant->permitted = permitted;
-    grant->small_files = 0; /* Python's reply lets the writes use the page cache */
-    file = add_file(session, grant, &header, &asked, name, node);
-    if (!file)
-        Py_RETURN_NONE;
-    return Py_BuildValue("KL", (unsigned long long)file->handle, (long long)file->made_ns);
-}
-
-/* Such a grant is over from the start: it only says which requests concern the files. */
-static PyObject *stage_in(PyObject *module, PyObject *args)
-{
-    struct session *session = session_of(module);
-    unsigned long long node;
-    struct grant *grant;
-
-    if (!PyArg_ParseTuple(args, "K", &node))
-        return NULL;
-    grant = session->makes.taker ? granted_add(session, node) : NULL;
-    if (grant)
-        grant->over = true;
-    return PyBool_FromLong(grant != NULL);
-}
-
 static PyObject *may_exist(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
@@ -357,8 +313,6 @@ static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))
 
 PyMethodDef makes_methods[] = {
     {"make_in", make_in, METH_VARARGS, NULL},
-    {"stage_in", stage_in, METH_VARARGS, NULL},
-    {"stage_file", stage_file, METH_VARARGS, NULL},
     {"may_exist", may_exist, METH_VARARGS, NULL},
     {"make_only_for", make_only_for, METH_VARARGS, NULL},
     {"make_no_more", make_no_more, METH_VARARGS, NULL},

@@ -417,19 +417,6 @@ class CompiledPart:
         self.granted[node] = Grant(set(names))
         return True
 
-    def stage_in(self, node: int, /) -> bool:
-        self.attributes.pop(node, None)
-        self.granted[node] = Grant(set(), is_over=True)
-        return True
-
-    def stage_file(self, parent, name, node, creator, asked, inherited, /) -> tuple[int, int] | None:
-        if len(self.made) >= MADE_FILES_MAX or self._made_bytes() >= self.limit_bytes:
-            return None
-        self.number += 1
-        handle, now_ns = self.number - OPENED_NATIVELY | MADE_NATIVELY, time.time_ns()
-        self.made[node] = MadeFile(parent, name, node, handle, *asked, *creator[:2], False, now_ns, 0, b"")
-        return handle, now_ns
-
     def may_exist(self, node: int, name: bytes, /) -> None:
         if node in self.granted:
             self.granted[node].names.add(name)
@@ -558,11 +545,7 @@ class Programs:
         if made is not None:
             self._nodes[made.handle] = InodeId(made.node)
             return InodeId(made.node), made.handle
-        inode, number, _ = await self._vfs.create(
-            ROOT_CREDENTIALS, parent, name, 0o644, flags | os.O_CREAT, may_stage=True
-        )
-        if inode.ino in self._compiled.made:
-            self._nodes[number] = inode.ino
+        inode, number, _ = await self._vfs.create(ROOT_CREDENTIALS, parent, name, 0o644, flags | os.O_CREAT)
         return inode.ino, number
 
     async def write(self, number: int, data: bytes) -> None:

@@ -75,7 +75,6 @@ class Device:
         self.operations = handlers.Operations(
             vfs, locks, credentials, self.cache, Root(), _TIMEOUTS, mapped, SimpleNamespace(keep=keep), None
         )
-        self._creates = vfs._pending._native
         self.cache.attach(0, int)
         self.cache.allow_names()
         if self.inodes.machine.names_expire_s:
@@ -127,8 +126,6 @@ class Device:
         except pyfuse3.FUSEError as error:
             await self.running()
             raise error.__context__ from None
-        for name in [*self._creates.staged]:  # no request passes the extension, which would hand these over
-            self._creates.take_back(name)
 
         def write() -> None:
             on_written(reply)

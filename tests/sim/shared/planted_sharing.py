@@ -6,7 +6,6 @@ import trio
 
 from shoalfs.fs.meta.lease_table import Asking
 from shoalfs.fs.pending.claimed_names import ClaimedNames
-from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
@@ -124,20 +123,6 @@ async def _create_between_lookup_and_create(world):
     await two.make("b", may_close=False)
     with mock.patch.object(one.mount.programs._vfs, "lookup_or_none", mock.AsyncMock(return_value=None)):
         await one.make("b", may_close=False)
-
-
-async def _list_a_staged_file(world):
-    one, two = await _claimed(world)
-    await one.make("b", may_close=False)
-    assert one.mount.pending._native.staged
-    await trio.sleep(0.001)
-    await two.count(by_listing=True)
-
-
-@mistake(SharedNameWorld, _list_a_staged_file)
-def a_recall_leaves_staged_files_in_the_extension(patch):
-    real = NativeCreates.revoke
-    patch.setattr(NativeCreates, "revoke", lambda self, directory: self.staged or real(self, directory))
 
 
 @mistake(SharedNameWorld, _look_at_an_early_claim)

@@ -65,7 +65,7 @@ class SharingProgram(NameProgram):
 
     @property
     def has_claims(self) -> bool:
-        return bool(self.mount.queue.files.claimed or self.mount.pending._native.staged)
+        return bool(self.mount.queue.files.claimed)
 
     async def _step(self) -> None:
         for _ in range(3):

@@ -5,7 +5,7 @@ import os
 import socket
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -17,8 +17,9 @@ from shoalfs.base.errors import PosixError, SessionGone
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
 from shoalfs.fs.fuse.takeover import can_resend
-from shoalfs.fs.handover.records import Records
+from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
+from shoalfs.fs.native.interface import Made
 from shoalfs.fs.pending import closed_files, queue_sender
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import PartOptions, Parts
@@ -38,8 +39,10 @@ async def process(tmp_path, monkeypatch):
     monkeypatch.setattr(MdsClient, "close", AsyncMock())
 
     @asynccontextmanager
-    async def start(options=COMMIT, *, restores=True):
-        held = Succession(Inheritance(memory, None, theirs, 0, NoPreviousSession(), len(started)), CompiledPart())
+    async def start(options=COMMIT, *, restores=True, copies=None):
+        held = Succession(
+            Inheritance(memory, None, theirs, 0, NoPreviousSession(), len(started)), CompiledPart(), copies
+        )
         started.append(held)
 
         def make_parts(session, chunks):
@@ -66,6 +69,22 @@ async def process(tmp_path, monkeypatch):
             yield start
     for fd in memory:
         os.close(fd)
+
+
+async def test_a_claimed_file_that_0_7_0_has_left_in_its_extension_is_committed(process):
+    async with process(ORDERED) as (held, vfs, _):
+        commits, directory = Inside(held._parts).commits, await vfs.attributes.getattr(ROOT_INODE)
+        await commits.prepare()
+        ino, given = commits.number(), m.NewAttributes(claimed_ns=directory.ctime_ns)
+        request = m.Create(ROOT, ROOT_INODE, b"f", 0o640, True, 0, ino, attributes=given)
+        Table(held._records, "staged", int, tuple).put_now({ino: (directory, request)})
+    left = Made(*[0] * (len(Made._fields) - 1))._replace(
+        ino=ino, data=b"closed", is_closed=True, is_flushed=True, attributes=(None, None, None, 5, 7, None)
+    )
+    async with process(ORDERED, copies=Mock(keep_made=lambda *_: [(0, 0, left)])), process.cluster.client() as other:
+        assert await other.read_file(b"f") == b"closed"
+        found = await other.vfs.attributes.getattr(ino)
+        assert (found.mode & 0o777, found.mtime_ns) == (0o640, 7)
 
 
 async def test_a_publisher_learns_of_a_lost_chunk_from_whichever_process_it_asks(process, monkeypatch):
