@@ -14,7 +14,7 @@ from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, MIB
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.committer import Committer
 
-APPENDED_BYTES_MAX: Final = 4 * MIB  # of one file; one commit links them all, so that no record is torn
+APPENDED_BYTES_MAX: Final = 4 * MIB  # per file; one commit links all these bytes, so that no record is torn
 
 
 class Appends:
@@ -27,8 +27,8 @@ class Appends:
         self._committer = committer
         self._data = bytearray()
         self.cost_bytes = 0
-        self.added_bytes = 0  # since the start
-        # Their offset during a commit: another reply may show the new size before that of the commit comes.
+        self.added_bytes = 0  # all bytes that were ever appended here
+        # The offset of the bytes during their commit: another reply may show the new size before the commit's does.
         self._sent_at_bytes: int | None = None
 
     def __len__(self) -> int:
@@ -56,7 +56,7 @@ class Appends:
         return data
 
     def clear(self) -> None:
-        self._data = bytearray()  # a commit in progress keeps the old one
+        self._data = bytearray()  # a commit in progress keeps the old buffer
         self.cost_bytes = 0
 
     def _count(self) -> None:

@@ -69,7 +69,7 @@ class CommittedReads:
         read = self._read if into is None else partial(self._read_into, into)
         located = await self._locate(start, end)
         data = await read(start, end, located)
-        deadline_s = None  # until the first repetition
+        deadline_s = None  # there is no deadline until the first repetition
         while isinstance(data, dict):
             self._contents.forget()
             before, located = located, await self._locate(start, end)

@@ -39,10 +39,10 @@ class DirtyRanges:
         self._offsets: list[int] = []
         self._window_bytes: dict[int, int] = {}
         self.cost_bytes = 0  # the memory that is used: the bytes, and a fixed cost for each run
-        self.end_bytes = 0  # of the last dirty byte; 0 if there is none
+        self.end_bytes = 0  # the end of the last dirty byte; 0 if there is none
         self.full: set[int] = set()
         self._stream_start = self._stream_end = self._untaken = 0
-        self._limit_bytes = 0  # of the stream's chunks
+        self._limit_bytes = 0  # the largest size of the stream's chunks
 
     @property
     def stream(self) -> range:
@@ -123,7 +123,7 @@ class DirtyRanges:
     def take_all(self) -> list[Unit]:
         """Return everything: complete chunks as one unit each, the rest packed into as few units as possible."""
         units = self.take_full(self._limit_bytes) if self.full else []
-        if self.full:  # they were waiting for more of the stream
+        if self.full:  # the full windows were waiting for more of the stream
             units.append(self._take(self._untaken, self._stream_end))
         self._untaken = self._stream_end
         packing: list[tuple[int, Buffer]] = []

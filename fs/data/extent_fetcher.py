@@ -17,7 +17,7 @@ STALE_PAGES_MAX: Final = 16  # pages of extents that may become stale during one
 
 GONE: Final = frozenset({errno.ENOENT, errno.ESTALE})  # the inode no longer exists
 _PAGE_EXTENTS = 1_000
-_SEEK_WINDOW_BYTES = 1 << 30  # searched at a time; it doubles, so a hole of 16 TiB takes 14 steps
+_SEEK_WINDOW_BYTES = 1 << 30  # the range that is searched at a time; it doubles, so a hole of 16 TiB takes 14 steps
 _PAGES_MAX = STALE_PAGES_MAX + EXTENTS_CACHED_MAX // _PAGE_EXTENTS
 
 

@@ -44,7 +44,7 @@ from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.mds.messages import GET_EXTENTS, Committed, Extent, ExtentMap, GetExtents, Inode, MergeExtents, Op, Storage
 from shoalfs.mds.messages.space import Compact
 
-BATCH_BYTES: Final = 64 * MIB  # synced together: an object store makes one object of them
+BATCH_BYTES: Final = 64 * MIB  # the bytes that are synced together: an object store makes one object of them
 
 OUTAGES: Final = (
     TargetDown,
@@ -59,14 +59,14 @@ OUTAGES: Final = (
 """Errors that say nothing about a file: servers were away, and a later attempt may succeed."""
 
 _PACKED_BATCH_BYTES: Final = 8 * MIB  # the memory that compaction takes from a mount, for each file
-_PACKED_PIECES_MAX: Final = 4_096  # in one chunk
+_PACKED_PIECES_MAX: Final = 4_096  # the most pieces in one chunk
 _ALONE_BYTES_MIN: Final = 256 * KIB  # a header and padding add at most 3 % to such a chunk
 _PIECES_AT_A_TIME: Final = 8
 _RUNS_AT_A_TIME: Final = 32
 _NEIGHBOURS: Final = 16  # runs that are fetched together, ahead of their pace
 _PAGE_EXTENTS: Final = 1_000
-_FILES_ASKED: Final = 64  # whose extents are requested at one time
-_PASSES_MAX: Final = 6  # over a file that programs are writing; the pauses double
+_FILES_ASKED: Final = 64  # the files whose extents are requested at one time
+_PASSES_MAX: Final = 6  # passes over a file that programs are writing; the pauses double
 _PAUSE_S: Final = 0.5
 
 
@@ -240,7 +240,7 @@ class ExtentMover:
                 for outcome in outcomes:
                     if isinstance(outcome, int):
                         moved_bytes += outcome
-                    elif not isinstance(outcome, LayoutConflict):  # which says that programs have overwritten it
+                    elif not isinstance(outcome, LayoutConflict):  # a conflict: programs have overwritten the range
                         raise outcome
         return moved_bytes
 

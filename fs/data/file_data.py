@@ -62,7 +62,7 @@ from shoalfs.transport.waiting import Lock
 
 log = logging.getLogger("shoal.fs.file_data")
 
-_CLONE_COMMANDS_MAX = 16  # of one call, which no signal interrupts
+_CLONE_COMMANDS_MAX = 16  # the commands of one call, which no signal interrupts
 _NO_ROOM = (errno.EDQUOT, errno.ENOSPC, errno.EFBIG)
 _LATE_NS = 100_000_000  # bytes written longer ago keep their own time, not that of the commit
 
@@ -89,7 +89,7 @@ class Services:
     merge: Callable[["FileData", int, int], None]
     watch_tail: Callable[["FileData"], bool]
     discard: Callable[[Iterable[ChunkId]], None]
-    lost: Callable[["FileData"], None]  # writes that have returned
+    lost: Callable[["FileData"], None]  # is called when writes that have returned are lost
 
 
 def _watch_tail(services: Services, weak: "ref[FileData]") -> bool:
@@ -134,14 +134,14 @@ class FileData(FileView):
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
         self._lock = Lock()
-        self._closes = 0  # that have the lock together, until their commits
+        self._closes = 0  # the closes that have the lock together, until their commits
         self.kept = KeptWrites()
         self.is_gathered = False  # the native extension accepts writes to this file, and may have some
-        self.dropped: PosixError | None = None  # a new one whenever bytes that were not kept are dropped
+        self.dropped: PosixError | None = None  # a new error whenever bytes that were not kept are dropped
         self._written_in = NO_SESSION  # the session under which the file became dirty
         self._appends_waiting = 0  # calls of :meth:`append` in progress
         self._share = Share(services.budget)  # Invariant: it has ``_cost_bytes`` when a method here returns
-        self._room_bytes = services.budget.bytes_max  # for the uncommitted bytes of all files
+        self._room_bytes = services.budget.bytes_max  # the room for the uncommitted bytes of all files
         self._lost: ShoalError | None = None  # once set, all calls fail with EIO or ESTALE, until the file is closed
         self._refused: ShoalError | None = None  # Invariant: None if nothing is dirty
         self._is_refusal_reported = False  # a close has returned the error, so the bytes may be dropped
@@ -166,7 +166,7 @@ class FileData(FileView):
     async def read(self, offset_bytes: int, size_bytes: int) -> Buffer:
         """The bytes at this offset: at most ``size_bytes``, fewer only at the end of the file. Raises PosixError(EIO)
         if no replica returns some of them."""
-        if self._lost is not None and not is_lack_of_room(self._lost):  # else it is just shorter
+        if self._lost is not None and not is_lack_of_room(self._lost):  # else the file is just shorter
             self._raise_if_lost()
         if self._committer.truncation:
             await self.flush(durable=False)
@@ -393,7 +393,7 @@ class FileData(FileView):
         self._drop_uncommitted(is_stepped=True)
 
     def lose_steps(self, error: ShoalError, *, is_open: bool) -> None:
-        """They will not be committed after all. As :meth:`lose`."""
+        """The file's steps will not be committed after all. As :meth:`lose`."""
         self.lose(error)
         self._contents.stepped_version, self._contents.mixed = 0, True
         self._lost = error if is_open else None
@@ -464,7 +464,7 @@ class FileData(FileView):
             self.break_off(error)
 
     def created_empty(self, inode: Inode) -> None:
-        """It was created without its content, perhaps in another pool than that of its chunks."""
+        """The file was created without its content, perhaps in another pool than that of its chunks."""
         self._contents.learn(inode, b"")
         self._services.writer.discards.add_units(self.backlog.units)
         for unit in self.backlog.units:
@@ -546,7 +546,7 @@ class FileData(FileView):
             raise PosixError(errno.EFBIG)
         async with self._exclusive(session):
             while self._appends and (request.size_bytes or 0) > self._contents.inode.size_bytes:
-                await self._commit_appends()  # they would land behind the new end
+                await self._commit_appends()  # the appends would land behind the new end
             entry = await self._services.metadata.mutate(Op.SETATTR, request, Entry, session)
             if request.size_bytes is None:
                 self._contents.learn(entry.inode)
@@ -688,7 +688,7 @@ class FileData(FileView):
         dropped, and all further calls on this file fail, because a reader would not get what was written."""
         if self.is_dirty:
             log.error("inode %d: uncommitted writes are lost: %s", self.ino, error)
-            if self.kept and not self._closes:  # the queue reports those
+            if self.kept and not self._closes:  # the queue reports the loss of closed bytes
                 self._services.lost(self)
             self._lost = error
             self._drop_uncommitted()
@@ -749,7 +749,7 @@ class FileData(FileView):
 
     def _turn_failed(self, session: SessionId, error: ShoalError, *, of_all: bool) -> None:
         if isinstance(error, SessionGone) and self._written_in > session:
-            return  # the bytes that are here now are of a later one
+            return  # the bytes that are here now are of a later session
         if of_all:
             self._note_failure(error)
             if isinstance(error, PosixError) and error.errno in GONE:  # its bytes can never be committed

@@ -41,7 +41,7 @@ from shoalfs.mds.messages import Extent, Inode
 
 FILES_KEPT_MAX: Final = 16_384  # closed files whose extents are remembered
 
-INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # of small files, open or closed; beyond, closed files are dropped
+INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # the bytes of small files, open or closed; beyond, closed files are dropped
 
 
 class FileTable:
@@ -72,7 +72,7 @@ class FileTable:
         self._bad_replicas = BadReplicaReports(metadata)
         self._files: OrderedDict[InodeId, FileData] = OrderedDict()  # least recently used first
         self._is_open = is_open
-        self._inline_bytes = 0  # of all files here
+        self._inline_bytes = 0  # the inline bytes of all files here
         self._crowded = trio.Event()
         files_max, bytes_max = int(FILES_KEPT_MAX * budget.share), int(INLINE_KEPT_BYTES_MAX * budget.share)
         self.written = WrittenFiles(files_max, bytes_max // 2, self._inline_kept)  # none of them has a FileData
@@ -200,7 +200,7 @@ class FileTable:
                 unit.stored = result
 
     def kept_among(self, inos: Sequence[InodeId]) -> set[InodeId]:
-        """Those that :meth:`find` finds."""
+        """The inodes that :meth:`find` finds."""
         return self._files.keys() & inos | self.unopened.keys() & inos
 
     async def sync(self, inode: Inode) -> None:
@@ -215,7 +215,7 @@ class FileTable:
         file = self._files.pop(ino, None)
         if file is not None:
             for extent in file.known_extents:
-                self.cached(extent)  # so it is the first to be evicted; clones may have the same chunks
+                self.cached(extent)  # so the chunk is the first to be evicted; clones may have the same chunks
             file.discard()
             file.forget()
 
@@ -321,7 +321,7 @@ class FileTable:
         while True:
             await self._crowded.wait()
             self._crowded = trio.Event()
-            left = len(self._files)  # each is checked once
+            left = len(self._files)  # each file is checked once
             while self._has_too_many() and left > 0:
                 oldest = list(islice(self._files.values(), FLUSHES_IN_FLIGHT_MAX))
                 left -= len(oldest)

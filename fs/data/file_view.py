@@ -115,7 +115,7 @@ class FileView:
         return self._contents.is_own and not self._contents.mixed and not self.is_dirty
 
     def compacted(self) -> None:
-        """Its extents were replaced by others with the same bytes, so the kernel's pages stay valid."""
+        """The file's extents were replaced by others with the same bytes, so the kernel's pages stay valid."""
         if not self._contents.is_inline:
             self._contents.forget()
 

@@ -38,7 +38,7 @@ class Held(Struct, frozen=True):
     data: bytes = b""
     extents: tuple[Extent, ...] = ()
     receipts: tuple[Receipt, ...] = ()
-    size_bytes: int | None = None  # if it ends with a hole
+    size_bytes: int | None = None  # the size of the file, if it ends with a hole
 
 
 NOTHING: Final = Held()
@@ -113,7 +113,7 @@ class ClosedBytes(Struct, frozen=True):
     size_bytes: int
     hole_end_bytes: int | None = None  # the size of the file, if these bytes do not reach it
     is_whole: bool = False  # the file is new, and the request that creates it can carry all of this
-    data: bytes | None = None  # then its bytes, if they fit into the inode
+    data: bytes | None = None  # the bytes of such a file, if they fit into the inode
 
     @property
     def is_stored(self) -> bool:
@@ -128,7 +128,7 @@ class ClosedBytes(Struct, frozen=True):
 
 
 def receipts_of(units: Iterable[Unit]) -> tuple[Receipt, ...]:
-    """Only durable ones: the leader counts any receipt of a CREATE."""
+    """Only durable receipts: the leader counts any receipt of a CREATE."""
     return tuple([receipt for unit in units if unit.stored for receipt in unit.stored.receipts if receipt.durable])
 
 
@@ -147,10 +147,10 @@ class Backlog:
     """The units of one file that are taken and not committed, in order, and their bytes as a reader sees them."""
 
     def __init__(self) -> None:
-        self._units: dict[Unit, int] = {}  # with their parts of ``streamed_bytes``
+        self._units: dict[Unit, int] = {}  # each unit with its part of ``streamed_bytes``
         self._visible: RangeMap[tuple[Unit, Part]] = RangeMap()
         self.cost_bytes = 0  # Invariant: the sum of the units' costs
-        self.streamed_bytes = 0  # of those that were stored ahead of their commit
+        self.streamed_bytes = 0  # the bytes of the units that were stored ahead of their commit
 
     def __bool__(self) -> bool:
         return bool(self._units)

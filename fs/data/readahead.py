@@ -21,7 +21,7 @@ from shoalfs.fs.data.file_data import FileData
 PREFETCHES_QUEUED_MAX: Final = 128
 PREFETCHES_IN_FLIGHT_MAX: Final = 64  # fewer with a small cache, more for large chunks
 _IN_FLIGHT_MIN: Final = 8
-_FOLLOWED_MAX: Final = 64  # files
+_FOLLOWED_MAX: Final = 64  # the files that are followed at a time
 _COLD_IN_FLIGHT: Final = COLD_READAHEAD_BYTES_MAX // CHUNK_BYTES_DEFAULT
 
 _Range: TypeAlias = tuple[FileData, int, int]
@@ -35,9 +35,9 @@ class Readahead:
         self._cache_bytes = cache_bytes
         self._engine = engine
         self.native_end: _NativeEnd | None = None
-        self._followed: dict[int, int] = {}  # by inode, how far
+        self._followed: dict[int, int] = {}  # how far each inode was followed
         self._fitting = max(_IN_FLIGHT_MIN, min(PREFETCHES_IN_FLIGHT_MAX, cache_bytes // CHUNK_BYTES_DEFAULT))
-        self._wide_steps = 0  # of the widest window that is queued
+        self._wide_steps = 0  # the steps of the widest window that is queued
         self._slots = trio.CapacityLimiter(self._fitting)
         self._send, self._receive = trio.open_memory_channel[_Range](math.inf)  # `note` bounds both
         self._send_cold, self._receive_cold = trio.open_memory_channel[_Range](math.inf)

@@ -19,12 +19,12 @@ class WrittenFiles:
         self._files_max = files_max
         self._bytes_max = bytes_max
         self._kept = kept
-        self._files: OrderedDict[InodeId, tuple[int, bytes]] = OrderedDict()  # with their data versions
-        self.chunks: OrderedDict[InodeId, tuple[Inode, Stored]] = OrderedDict()  # of new files; they outlast the bytes
+        self._files: OrderedDict[InodeId, tuple[int, bytes]] = OrderedDict()  # data version and bytes
+        self.chunks: OrderedDict[InodeId, tuple[Inode, Stored]] = OrderedDict()  # the chunks outlast the bytes
         self._bytes = 0
         self.inodes = self._files.keys()
-        self._unshared: set[InodeId] = set()  # of those, for :meth:`take_unshared`
-        self._shared: dict[InodeId, Callable[[InodeId], None]] = {}  # of those
+        self._unshared: set[InodeId] = set()  # the files that :meth:`take_unshared` has not returned
+        self._shared: dict[InodeId, Callable[[InodeId], None]] = {}  # how to invalidate each shared file
 
     def add(self, inode: Inode, data: bytes, stored: Stored | None = None) -> None:
         """All bytes of a new file, and the chunk that has them."""

@@ -38,7 +38,7 @@ class Batches:
 
     @property
     def steps_max(self) -> int:
-        """Of the next batch."""
+        """The most steps that the next batch may have."""
         return min(max(self._session.steps_max, 0) or m.STEPS_TOGETHER_MAX, m.STEPS_TOGETHER_MAX)
 
     async def send(self, number: int, batch: Batch) -> Sequence[m.Stepped | ShoalError]:
@@ -46,7 +46,7 @@ class Batches:
         session, commands = self._session.session, [[*filter(None, map(_step_of, entries))] for entries in batch]
         if self._session.locks.has_unsent:
             await self._session.locks.publish()
-            if self._session.session != session:  # they are lost, and other clients may have had their leases since
+            if self._session.session != session:  # the steps are lost, and others may have had their leases since
                 return [SessionGone()] * len(batch)
         if self._records.are_kept:
             self._records.sending((entry.number for entry in entries) for entries in batch)
@@ -60,7 +60,7 @@ class Batches:
                 made.update(answer.made)
         shown = self._learn(asking, leased, changed, removed)
         if kept := self._files.kept_among(changed):
-            kept -= {entry.ino for entries in batch for entry in entries if not entry.inodes}  # they get their outcomes
+            kept -= {entry.ino for entries in batch for entry in entries if not entry.inodes}  # records get outcomes
             for inode in shown:
                 if inode.ino in kept:
                     self._files.created(inode)  # so that a reply from before the steps counts as older
@@ -85,7 +85,7 @@ class Batches:
         self._cache.drop(inodes=changed + removed, unchanged=unchanged)
         self._cache.learn_inodes(asking, named)
         if unleased := [ino for ino in changed if self._cache.inode(ino) is None or ino in queue.opened_up]:
-            self._metadata.replies.invalidate(unleased, ())  # no recall would
+            self._metadata.replies.invalidate(unleased, ())  # no recall would come for these inodes
         return shown
 
     def _was_predicted(self, stored: m.Inode, shown: m.Inode) -> bool:
@@ -143,7 +143,7 @@ class Batches:
         self._metadata.replies.invalidate(inodes, ())
 
     def users_of(self, entries: Collection[Entry]) -> set[int]:
-        """Those whose calls the entries stand for."""
+        """The users whose calls the entries stand for."""
         return {uid for entry in entries for uid in self._users_of(entry)}
 
     def _users_of(self, entry: Entry) -> Collection[int]:

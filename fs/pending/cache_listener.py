@@ -69,8 +69,8 @@ class CacheListener:
             if isinstance(request, m.Allocate | m.CloneRange | m.SetAttr) and _reshapes(request):
                 self._times.written(request.ino)
             if isinstance(request, m.CommitInline | m.CommitExtents):
-                request = self._times.with_kept_time(request)  # the creation of its file may have left some
-            elif self._files.fence.is_up and not session:  # with one, it is applied before a loss or never
+                request = self._times.with_kept_time(request)  # the creation of its file may have left times to keep
+            elif self._files.fence.is_up and not session:  # a request with a session cannot follow a loss
                 self._files.fence.check_call()
             (answer,) = await self._metadata.mutate_together(op, (request,), reply, session)
             if isinstance(answer, ShoalError):
@@ -91,7 +91,7 @@ class CacheListener:
         if isinstance(request, m.CommitInline | m.CommitExtents) and request.ino in self._queue.files:
             committed = await self._commits.commit_with_bytes(request)
             if committed is not None:
-                self._describe(committed.inode.parent)  # the commit has invalidated it, and each create needs it
+                self._describe(committed.inode.parent)  # the commit has invalidated the directory's attributes
                 return committed
         is_pending = isinstance(request, m.CommitExtents) and request.ino in self._queue.files
         made = self._cache.inode(request.ino) if isinstance(request, m.CommitExtents) and is_pending else None

@@ -47,14 +47,14 @@ from shoalfs.fs.pending.file_record import (
 from shoalfs.fs.pending.pending_files import PendingFiles
 from shoalfs.mds import messages as m
 
-STEPS_MAX: Final = 2_048  # of one mount; beyond, removals wait for room, and other calls go to the leader
-FILE_STEPS_MAX: Final = 1_024  # of these may be files; creates wait at half of it, further files become pending
-FILE_STEPS_BYTES_MAX: Final = 8 * MIB  # likewise
+STEPS_MAX: Final = 2_048  # the steps of one mount; beyond, removals wait for room, and other calls go to the leader
+FILE_STEPS_MAX: Final = 1_024  # steps with bytes; creates wait at half of this, further files become pending
+FILE_STEPS_BYTES_MAX: Final = 8 * MIB  # the same bound, in bytes
 CREATED_BYTES_MAX: Final = 256  # the outcome of a CREATE, without the file's access control list
 
-_FILES_SOON: Final = FILE_STEPS_MAX // 8  # this many are sent at once, well before creates have to wait
+_FILES_SOON: Final = FILE_STEPS_MAX // 8  # this many files are sent at once, well before creates have to wait
 _BYTES_SOON: Final = (STEP_COMMANDS_MAX - 1) * COMMAND_BYTES_MAX
-_NUMBERED: Final = (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.LINK)  # they rely on a reserved inode number
+_NUMBERED: Final = (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.LINK)  # these steps rely on a reserved inode number
 _CREATE: Final = int(m.Op.CREATE)
 _WITH_BYTES: Final = (_CREATE, int(m.Op.COMMIT_INLINE))
 _NONE: Final = InodeId(0)
@@ -88,19 +88,19 @@ class ChangeQueue:
         self._records = records if records.are_kept else None
         self._added = added
         self._take_closed = take_closed
-        self.steps_made = 0  # since the start, without new files
+        self.steps_made = 0  # all steps since the start, without new files
         self._entries: OrderedDict[int, Entry] = OrderedDict()  # by numbers that rise
         self.entries: Collection[Entry] = self._entries.values()
-        self.last = 0  # of these numbers
-        self.last_rewrite = 0  # that of the last entry with bytes of an older file
+        self.last = 0  # the last number that an entry has got
+        self.last_rewrite = 0  # the number of the last entry with bytes of an older file
         self.files = PendingFiles()
         self.steps = 0  # how many of the entries are complete steps
-        self._files = self._files_bytes = 0  # of those, the ones with the bytes of a file
+        self._files = self._files_bytes = 0  # the complete steps with the bytes of a file
         # The inodes that complete steps change: by how many, and as the last one has left them.
         self._changed: dict[InodeId, int] = {}
         self._shown: dict[InodeId, m.Inode] = {}
         self.inodes: Collection[InodeId] = self._shown.keys()
-        self.opened_up: set[InodeId] = set()  # of those, the directories in which other clients change other names
+        self.opened_up: set[InodeId] = set()  # the changed directories in which other clients change other names
 
     def __contains__(self, ino: object) -> bool:
         """Whether a complete step changes the inode, or names in it."""
@@ -127,7 +127,7 @@ class ChangeQueue:
         return self.last
 
     def behind(self, entry: Entry) -> Iterator[Entry]:
-        """From the last one on."""
+        """The entries behind this one, the last first."""
         self._take_closed()
         for other in reversed(self._entries.values()):
             if other.number <= entry.number:
@@ -140,7 +140,7 @@ class ChangeQueue:
         return next(found).number if any(ino in self._shown for ino in inos) else 0
 
     def names_in(self, directory: InodeId) -> set[bytes] | None:
-        """Those that steps and pending files change. None: a step makes or changes the inode itself."""
+        """The names that steps and pending files change. None: a step makes or changes the inode itself."""
         names = {file.request.name for file in self.files.within(directory).values()}
         for entry in self.entries if directory in self._shown else ():
             if entry.step is not None and entry.inodes:
@@ -150,7 +150,7 @@ class ChangeQueue:
         return names
 
     def changed_ns(self, directory: InodeId) -> int:
-        """When a step or a pending file has last changed it."""
+        """When a step or a pending file has last changed the directory."""
         shown = self._shown.get(directory)
         return max(self.files.dated_ns.get(directory, 0), 0 if shown is None else shown.ctime_ns)
 
@@ -162,7 +162,7 @@ class ChangeQueue:
 
     @property
     def room(self) -> int:
-        """For how many more steps."""
+        """How many more steps the queue takes."""
         return max(0, STEPS_MAX - self.steps)
 
     @property
@@ -298,7 +298,7 @@ class ChangeQueue:
                 self.opened_up.discard(ino)
 
     def remove_file(self, file: FileRecord) -> None:
-        """It is no longer pending, but committed, lost, or replaced by a complete step."""
+        """The file is no longer pending, but committed, lost, or replaced by a complete step."""
         self.files.remove(file)
         if self._records:
             self._records.remove(file.number)

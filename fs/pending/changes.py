@@ -73,7 +73,7 @@ class Counts(NamedTuple):
     steps: int
     steps_made: int
     lost: int
-    entries: int  # of the queue: steps, and closes whose bytes are still being stored
+    entries: int  # the length of the queue: steps, and closes whose bytes are still being stored
 
 
 _OPS: Final = {
@@ -116,7 +116,7 @@ class PendingChanges:
         self.commit = sender.commit
         self.written = sender.times.written
         self._queue = queue = self._sender.queue
-        self.stepped = queue.inodes  # those that steps have changed
+        self.stepped = queue.inodes  # the inodes that steps have changed
         self.tables = (queue.inodes, queue.files.keys(), queue.files.directories)  # see `fs/native/miss_interface.py`
         self.late = late = LateCloses(core, sender, released, lambda: self._native.hold_back())
         closes = ClosedFiles(core, sender, late)
@@ -233,7 +233,7 @@ class PendingChanges:
         return renamed
 
     async def set_attributes(self, request: m.SetAttr) -> m.Inode | None:
-        """For an inode that the leader knows, or a directory."""
+        """Set attributes of an inode that the leader knows, or of a directory."""
         if self._records.was_applied(m.Op.SETATTR):
             return None
         await self._closes.wait_for(request.ino)
@@ -243,7 +243,7 @@ class PendingChanges:
         return await self._names.set_xattr(request, is_whole=request.is_plain and self._files.place(request.ino))
 
     def set_file_attributes(self, request: m.SetAttr) -> m.Inode | None:
-        """For a pending file, which is committed with them."""
+        """Set attributes of a pending file, which is committed with them."""
         file = self._core.files.find(request.ino)
         if file is None:
             return None
@@ -347,7 +347,7 @@ class PendingChanges:
         return await self._recalls.handle_write_back(request)
 
     def leased_inodes(self) -> tuple[InodeId, ...]:
-        """Those with uncommitted changes, which a new leader has to know."""
+        """The inodes with uncommitted changes, which a new leader has to know."""
         return self._recalls.kept()
 
     def inherit(self, left: Inherited) -> None:

@@ -49,7 +49,7 @@ class ClaimedNames:
         self._native = native
         self._commits = commits
         self._creates = creates
-        self._asked: set[Name] = set()  # in the claims that have no reply yet
+        self._asked: set[Name] = set()  # the names in the claims that have no reply yet
 
     async def create(self, request: m.Create) -> m.Inode | None:
         """None: the leader has to create the file."""
@@ -167,6 +167,6 @@ class ClaimedNames:
         return ino if ino is not None and self._queue.files[ino].is_claimed and self._metadata.left_s() else UNKNOWN
 
     def reported(self) -> list[m.ClaimedName]:
-        """For a new leader."""
+        """The claims that a new leader has to know."""
         requests = (file.request for file in self._queue.files.values() if file.has_claim)
         return [m.ClaimedName(request.parent, request.name, request.ino) for request in requests]

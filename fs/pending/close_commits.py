@@ -31,7 +31,7 @@ class CloseCommits:
     """``closes``: the records of each file, the oldest first."""
 
     def __init__(self, core: Core, sender: QueueSender, closes: Mapping[InodeId, Sequence[FileRecord]]) -> None:
-        self.replies: dict[FileRecord, Result] = {}  # to the steps for which tasks wait
+        self.replies: dict[FileRecord, Result] = {}  # the replies to the steps for which tasks wait
         self._session = core.session
         self._files = core.files
         self._sender = sender
@@ -56,7 +56,7 @@ class CloseCommits:
         return record.content is not None
 
     def cancel(self, record: FileRecord) -> None:
-        """It is lost."""
+        """End the task of a record that is lost."""
         if (task := self._tasks.get(record)) is not None:
             task.cancel()
 
@@ -93,7 +93,7 @@ class CloseCommits:
                 raise  # otherwise the leader has deleted the removed file, and later changes do not depend on it
 
     async def _until_done(self, record: FileRecord, attempt: Callable[[], Awaitable[None]]) -> None:
-        """Or until the record has left the queue."""
+        """Repeat the attempt until it succeeds, or the record has left the queue."""
         while record.state is not DONE:
             try:
                 return await attempt()
@@ -134,8 +134,8 @@ class CloseCommits:
         return None
 
     def _may_be_step(self, record: FileRecord) -> bool:
-        """Only if one request has all its bytes. A full metadata store takes it only as a command. So does a grant, if
-        no user of this machine may write to the file any more."""
+        """Whether one request has all bytes of the close, and the leader takes it as a step. It does not with a full
+        metadata store, or under a grant by which no user of this machine may write to the file any more."""
         session, file, content = self._session, self._files.peek(record.ino), record.closed
         if file is None or not session.is_current or session.room.is_store_full or record.refusals:
             return False
@@ -154,7 +154,7 @@ class CloseCommits:
         return reply
 
     async def _first(self, record: FileRecord) -> bool:
-        """Wait until no entry is before it. False: it is lost."""
+        """Wait until no entry is before the record. False: the record is lost."""
         while record.content is not None and self._queue.has_up_to(record.number - 1):
             self._sender.send_soon()
             await self._sender.progress.wait()

@@ -40,13 +40,13 @@ from shoalfs.mds import messages as m
 from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal
 
-CLOSED_FILES_MAX: Final = 512  # of one mount, closed and not committed; further closes wait for room
-CLOSED_WAITING_BYTES_MAX: Final = 32 * MIB  # likewise; chunkservers with two cores store it in some tenths of a second
+CLOSED_FILES_MAX: Final = 512  # the files of one mount that are closed and not committed; further closes wait for room
+CLOSED_WAITING_BYTES_MAX: Final = 32 * MIB  # their bytes; chunkservers with two cores store them within a second
 
 _PAUSE_S: Final = STEPS_MS / 1000  # a batch costs as much processor time as ten files in it
-_GROUP_FILES: Final = 128  # are stored together, while earlier ones are committed
-_CLOSES_MAX: Final = 4  # of one file; each needs a batch of its own
-_HELD_UP_S: Final = 2.0  # without progress; then closes wait, so that a crash loses no more
+_GROUP_FILES: Final = 128  # so many files are stored together, while earlier ones are committed
+_CLOSES_MAX: Final = 4  # the uncommitted closes of one file; each needs a batch of its own
+_HELD_UP_S: Final = 2.0  # after so long without progress closes wait, so that a crash loses no more
 
 
 class ClosedFiles:
@@ -59,27 +59,27 @@ class ClosedFiles:
         self._sender = sender
         self._queue = sender.queue
         self.late = late
-        self._all: dict[FileRecord, None] = {}  # in the order of the closes
-        self._of: dict[InodeId, list[FileRecord]] = {}  # likewise; only appends follow another
+        self._all: dict[FileRecord, None] = {}  # the records, in the order of their closes
+        self._of: dict[InodeId, list[FileRecord]] = {}  # the records of each file; only appends follow another
         self.inodes = self._of.keys()
         self._commits = CloseCommits(core, sender, self._of)
         self.send = self._commits.send
         self._awaited: Counter[InodeId] = Counter()  # these files get no further closes; no zero entries
         self._bytes = 0
-        self._waiting: dict[FileRecord, None] = {}  # those in the state CLOSED
+        self._waiting: dict[FileRecord, None] = {}  # the records in the state CLOSED
         self._waiting_bytes = 0
         self._nursery: trio.Nursery | None = None
         self._has_ended = False
         self._work = Signal()
         self._hurry = Signal()
-        self._due_s = math.inf  # of those that wait; a close that replaces another does not postpone it
+        self._due_s = math.inf  # when the waiting records begin; a repeated close does not postpone that
 
     def hurry(self) -> None:
         if self._waiting:
             self._hurry.set()
 
     def handles(self, ino: InodeId) -> int:
-        """How many that count as open are released."""
+        """How many released handles of the file still count as open."""
         return sum(map(attrgetter("handles"), self._of.get(ino, ())))
 
     @property
@@ -116,7 +116,7 @@ class ClosedFiles:
         """The file is closed: commit what it has now, in its turn. False: the caller has to commit it, and wait.
         ``has_returned``: the native extension, or the previous process, has answered the close, so no limit applies."""
         if self.has_all_of(file):
-            return True  # a duplicate of its handle
+            return True  # a duplicate of the handle was closed before
         ino, queue = file.ino, self._queue
         new, closes = queue.files.get(ino), self._of.get(ino, [])
         renews = bool(closes) and self._may_renew(closes[-1])
@@ -216,7 +216,7 @@ class ClosedFiles:
             file.end_close()
 
     def _finish(self, record: FileRecord) -> None:
-        """It has left the queue."""
+        """The record has left the queue."""
         self._forget(record)
         if not self._waiting:
             self._due_s = math.inf
@@ -247,7 +247,7 @@ class ClosedFiles:
             self._sender.send_soon()
 
     def begin(self) -> bool:
-        """Begin all that wait. New files that need no chunk are ready at once; returns whether there were any."""
+        """Begin all waiting closes. New files that need no chunk are ready at once; returns whether there were any."""
         if not self._waiting or self._nursery is None:
             return False
         waiting, now_s, group = self._waiting, now(), []
@@ -272,11 +272,11 @@ class ClosedFiles:
         """Store the chunks of new files together."""
         try:
             await self._files.store_closed({one.ino: one.content for one in group if one.content is not None})
-        except Exception as fault:  # each file meets it again
+        except Exception as fault:  # each file meets the fault again
             errno_of("storing closed files", f"{len(group)} inodes", fault)
         for record in group:
             if record.state is not STORING:
-                continue  # it is lost
+                continue  # the record is lost
             if record.closed.is_stored:
                 self._queue.offer(record, record.closed.held())
             elif self._nursery is not None:

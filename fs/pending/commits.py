@@ -128,7 +128,7 @@ class Commits:
         await self._sender.until(lambda: self._queue.room > 0, self._queue.last)
 
     async def few_files(self) -> None:
-        """Wait while it has many files among its steps. Raises ShoalError."""
+        """Wait while the queue has many files among its steps. Raises ShoalError."""
         if self._queue.has_many_files:
             await self._sender.until(lambda: not self._queue.has_many_files, self._queue.last)
 

@@ -81,15 +81,15 @@ class DirectoryLeases:
         self._candidates: OrderedDict[InodeId, _Candidate] = OrderedDict()
         # The time of the last create in each leased directory, the longest ago first.
         self._own: OrderedDict[InodeId, float] = OrderedDict()
-        self._ungranted: set[InodeId] = set()  # of those: nothing was created there yet
+        self._ungranted: set[InodeId] = set()  # leased directories in which nothing was created yet
         self._newest = InodeId(0), 0.0  # the last lease that was requested, and when it came
         self._wanted: dict[InodeId, None] = {}
         self._is_idle = True  # :meth:`run` waits without a timeout
         # One task at a time requests a lease, and no other releases it meanwhile.
         self._asking: dict[InodeId, trio.Event] = {}
-        self.owned = self._own.keys(), self._asking.keys()  # for which :meth:`owns` holds
+        self.owned = self._own.keys(), self._asking.keys()  # the directories for which :meth:`owns` holds
         self._new: OrderedDict[InodeId, None] = OrderedDict()
-        self._last_creates: deque[float] = deque(maxlen=_MADE)  # their times, in any directory
+        self._last_creates: deque[float] = deque(maxlen=_MADE)  # when the last files were created, anywhere
         self._work = trio.Event()
 
     def made_directory(self, directory: InodeId) -> None:
@@ -108,7 +108,7 @@ class DirectoryLeases:
         if await self._entries(directory) > RECALLED_ENTRIES_MAX:
             return self._session.is_current
         if directory in self._own and directory not in self._asking and directory not in self._cache.writes:
-            self._give_back(directory)  # it was recalled
+            self._give_back(directory)  # the lease was recalled
         self._keep_at_most(DIRECTORIES_WRITTEN_MAX - 1)
         await self._ask_now(directory)
         return False
@@ -187,7 +187,7 @@ class DirectoryLeases:
 
     def born(self, directory: InodeId) -> None:
         """A step has made the directory, with its write lease."""
-        self.made_directory(directory)  # it may be filled only after the lease is released
+        self.made_directory(directory)  # the directory may be filled only after the lease is released
         self._adopt(directory)
         self._on_leased(directory, True)
 
@@ -222,8 +222,8 @@ class DirectoryLeases:
             self._own[directory] = now_s
             self._own.move_to_end(directory)
             if directory not in self._cache.writes:
-                self._work.set()  # it was recalled, and has to be released before it can be requested again
-            return  # :meth:`run` checks these regularly
+                self._work.set()  # the lease was recalled, and has to be released before it can be requested again
+            return  # :meth:`run` checks leased directories regularly
         candidate = self._candidates.get(directory)
         # A saturated leader makes each program slow, and would get several times the requests without the lease.
         is_own_tree = candidate is not None and candidate.is_new and self.changes_per_s()

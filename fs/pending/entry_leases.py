@@ -35,7 +35,7 @@ ENTRIES_LEASED_MAX: Final = LEASES_PER_SESSION_MAX // 2  # the rest is for open 
 
 log = logging.getLogger("shoal.fs.entry_leases")
 
-_WRITTEN_ONCE: Final = 2  # the data version of such a file
+_WRITTEN_ONCE: Final = 2  # the data version of a file that was written once
 _HELD_S: Final = 2.0
 _LOOK_S: Final = 0.25
 
@@ -54,14 +54,14 @@ class EntryLeases:
         # When to release each inode that was requested, the earliest first. Until then it is not requested again, also
         # if the lease was refused or recalled.
         self._until_s: OrderedDict[InodeId, float] = OrderedDict()
-        self._closed: set[InodeId] = set()  # those of them that may be requested again, as after a close
-        self._refused: set[InodeId] = set()  # those that may be, with recalls
-        self._own: set[InodeId] = set()  # those of them that were made or closed here
+        self._closed: set[InodeId] = set()  # the inodes that may be requested again, as after a close
+        self._refused: set[InodeId] = set()  # the inodes that may be requested again with recalls
+        self._own: set[InodeId] = set()  # the inodes that were made or closed here
         self._work = Signal()
         self._trees = RemovedTrees()
         self._sweeps = Sweeps()
         self._listed: InodeId | None = None  # the directory in which the sweep is
-        self._next_page: m.ReadDir | None = None  # of that
+        self._next_page: m.ReadDir | None = None  # the request for that directory's next page
         self._has_ahead = Signal()
         self._coming: frozenset[InodeId] = frozenset()  # the entries that are being requested ahead
         self._came = Signal()
@@ -226,7 +226,7 @@ class EntryLeases:
                 self._closed.update(self._until_s.keys() & wanted)  # the leader has not considered them
 
     def _in_use(self, inos: Collection[InodeId]) -> set[InodeId]:
-        """Those on whose leases another part of the mount relies, or which it releases."""
+        """The inodes on whose leases another part of the mount relies, or which it releases."""
         queue = self._queue
         users = queue.inodes, queue.files, queue.files.directories, self._handles.held, *self._directories.owned
         return {ino for user in users for ino in filter(user.__contains__, inos)}
@@ -279,7 +279,7 @@ class EntryLeases:
         self._keep([ino for ino in due if ino in self._until_s])
 
     def _release_idle(self, inos: list[InodeId]) -> None:
-        self._handles.invalidator.opens(*inos)  # which counts the opens of the native extension
+        self._handles.invalidator.opens(*inos)  # this counts the opens of the native extension
         busy = self._in_use(inos)
         for ino in inos:
             if ino not in busy:

@@ -31,12 +31,12 @@ Result = m.Created | m.Committed | ShoalError
 
 
 class State(enum.IntEnum):
-    OPEN = enum.auto()  # it has no place in the queue, or an open log would hold up all other calls
-    REQUESTED = enum.auto()  # it is open, but has to be created now. No call relies on that yet
-    CLOSED = enum.auto()  # it has a place, and later changes follow it. The next close may replace its content
+    OPEN = enum.auto()  # the file has no place in the queue, or an open log would hold up all other calls
+    REQUESTED = enum.auto()  # the file is open, but has to be created now. No call relies on that yet
+    CLOSED = enum.auto()  # the file has a place, and later changes follow it. The next close may replace its content
     STORING = enum.auto()  # its chunks are being stored
-    READY = enum.auto()  # it has the step that commits it, which may be on its way
-    DONE = enum.auto()  # it is committed, lost, or replaced by a complete step
+    READY = enum.auto()  # the record has the step that commits it, which may be on its way
+    DONE = enum.auto()  # the file is committed, lost, or replaced by a complete step
 
 
 OPEN, REQUESTED, CLOSED, STORING, READY, DONE = State
@@ -72,11 +72,11 @@ class Entry(msgspec.Struct, eq=False, gc=False):
 
     ino: InodeId
     step: m.Step | None = None
-    inodes: tuple[InodeId, ...] = ()  # of a complete step: those whose attributes it has shown
-    number: int = 0  # also in a holder's records
+    inodes: tuple[InodeId, ...] = ()  # the inodes whose attributes a complete step has shown
+    number: int = 0  # the entry's place, also in a holder's records
     state: State = READY
-    has_receipts: bool = False  # which the leader may refuse
-    acl_bytes: int = 0  # of the file that it creates, at most
+    has_receipts: bool = False  # the step has receipts, which the leader may refuse
+    acl_bytes: int = 0  # the largest size of the access control list of a file that the step creates
 
     @property
     def has_more(self) -> bool:
@@ -90,13 +90,13 @@ class FileRecord(Entry, eq=False, gc=True):
     creation: Creation = Creation.OVER
 
     # While the file is pending:
-    request: m.Create = _NO_REQUEST  # with its name and attributes as they are now, but without content
-    due_s: float = 0.0  # if it is still open then, it is created without content
+    request: m.Create = _NO_REQUEST  # has the file's name and attributes as they are now, but no content
+    due_s: float = 0.0  # a file that is still open then is created without content
     directory_ns: int | None = None  # the time that its name has given the directory
     has_claim: bool = False  # the file was created under a claim (`fs/pending/claimed_names.py`)
-    has_setattr: bool = False  # a step behind it sets attributes
+    has_setattr: bool = False  # a step behind the record sets attributes
 
-    # From its close on:
+    # From the close on:
     content: ClosedBytes | None = None  # None again when the commit has ended
     handles: int = 0  # released handles, which count as open until then
     begun_s: float | None = None
@@ -138,7 +138,7 @@ class FileRecord(Entry, eq=False, gc=True):
 
     @property
     def is_promised(self) -> bool:
-        """Whether it is committed before all later changes."""
+        """Whether the file is committed before all later changes."""
         return CLOSED <= self.state <= READY
 
     @property
@@ -195,7 +195,7 @@ class FileRecord(Entry, eq=False, gc=True):
         return not self.is_ready
 
     def attach(self, asked: m.NewAttributes, now_ns: int) -> None:
-        """Set those that are not None."""
+        """Set the attributes that are not None."""
         before = self.request.attributes
         if before is not None:
             fields = {name: value for name, value in msgspec.structs.asdict(asked).items() if value is not None}

@@ -33,7 +33,7 @@ from shoalfs.fs.pending.queue_sender import QueueSender
 log = logging.getLogger("shoal.fs.late_closes")
 
 _POLL_S: Final = 0.002
-_QUIET_POLLS: Final = 3  # the loop reads the kernel's requests between them
+_QUIET_POLLS: Final = 3  # the loop reads the kernel's requests between the polls
 
 
 class LateCloses:
@@ -53,7 +53,7 @@ class LateCloses:
         self._mappings = core.handles.mappings
         self._sender = sender
         self.released = released
-        self.handles: Counter[FileData] = Counter()  # that are released, and wait for a commit
+        self.handles: Counter[FileData] = Counter()  # the released handles that wait for a commit
         self._work = trio.Event()
         self._writes: dict[FileData, int] = {}  # how many of the kept writes of each file are meant
         self.files = self._writes.keys()
@@ -71,7 +71,7 @@ class LateCloses:
             self.add(handle.file)
 
     def discard(self, file: FileData) -> None:
-        """Its writes are committed or lost, or have a place in the queue."""
+        """The file's writes are committed or lost, or have a place in the queue."""
         self._writes.pop(file, None)
 
     async def wait(self, besides: FileData | None = None) -> None:

@@ -28,7 +28,7 @@ class LeasedView:
         self._queue = queue
         self._drain = core.drain
         self._files = core.files
-        self.at_leader = Tally[InodeId]()  # that requests of this mount are changing
+        self.at_leader = Tally[InodeId]()  # the inodes that requests of this mount are changing
         self.xattrs = KnownXattrs()
         self._ids = core.session.ids
         self._changing = core.cache.shared.changing  # it is unknown here where these names lead

@@ -122,7 +122,7 @@ class LocalNames:
         if inode.is_dir or not (is_second_of_new or (self._links_older(ino) and inode.nlink < STEP_LINKS_MAX)):
             return None
         if (self._cache.has_quotas and inode.parent != parent.ino) or inode.realm != parent.realm:
-            return None  # only the leader knows whether it fits; or it says EXDEV
+            return None  # only the leader knows whether the file fits its quotas; or it says EXDEV
         if (allowed := self._view.allowed(request)) is None:
             return None
         request, at_ns = allowed, _now_ns(parent, inode)
@@ -199,7 +199,7 @@ class LocalNames:
         return True
 
     def _may_lose_name(self, inode: m.Inode) -> bool:
-        """Not its last one while it is open, unless the leader knows that, and so keeps the file."""
+        """An open file may lose its last name only if the leader knows that it is open, and so keeps it."""
         ino = inode.ino
         if inode.is_dir or inode.nlink > 1:
             return True
@@ -276,21 +276,21 @@ class LocalNames:
             return None
         if not await self._lease_inode(ino):
             return None
-        self._native.revoke(ino)  # it decides by the old ones who may create files
+        self._native.revoke(ino)  # the extension decides by the old attributes who may create files
         inode = self._held(ino, or_open=True)
         if inode is None or not all(file.is_promised for file in self._queue.files.within(ino).values()):
-            return None  # files that are still open were created under the old ones
+            return None  # files that are still open were created under the old attributes
         at_ns = _now_ns(inode)
         changed = effects.with_attributes(inode, request, at_ns)
         if changed is None or (allowed := self._view.allowed(request)) is None:
             return None
         if self._cache.has_quotas and (changed.uid, changed.gid) != (inode.uid, inode.gid):
-            return None  # only the leader knows whether it fits
+            return None  # only the leader knows whether the file fits its quotas
         self.add(step_of(m.Op.SETATTR, allowed, ino, at_ns), (changed,), {})
         return self._native.view(changed)
 
     def set_closed_attributes(self, request: m.SetAttr, inode: m.Inode) -> m.Inode | None:
-        """For a pending file that is closed, and has these attributes. Returns its new ones."""
+        """Set attributes of a closed, pending file that has those of ``inode``. Returns its new ones."""
         file = self._queue.files.get(request.ino)
         if file is None or not self._takes(request.who) or self._held(request.ino, or_pending=True) is None:
             return None
@@ -363,7 +363,7 @@ class LocalNames:
                 self._native.may_exist(directory, name)
         for inode in changed:
             if not inode.nlink and inode.ino not in self._queue.files:
-                self._cache.drop(inodes=(inode.ino,))  # which also invalidates it in the native extension
+                self._cache.drop(inodes=(inode.ino,))  # this also invalidates the inode in the native extension
                 self._cache.drop_write(inode.ino)
             elif inode.is_dir:
                 self._native.stepped(inode)

@@ -65,7 +65,7 @@ class LocalSizes:
         session = self._core.session
         if not self._is_enabled or session.room.is_store_full or session.has_doubtful:
             return False
-        known = self._view.to_change(file.ino) or self._view.under_lease(file.ino)  # it needs no step, and no name
+        known = self._view.to_change(file.ino) or self._view.under_lease(file.ino)  # a size needs no step or name
         if known is None or known.data_version != file.committed_inode.data_version:
             return False
         return not (known.mode & (stat.S_ISUID | stat.S_ISGID) or known.xattr_bytes or known.is_sealed)

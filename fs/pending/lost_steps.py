@@ -20,14 +20,14 @@ _UNREPORTED_MAX: Final = 65_536  # inodes; beyond, the oldest are forgotten
 class Handle(Protocol):
     """An open file or directory."""
 
-    losses_seen: int  # :attr:`LostSteps.count` when it was opened, or last synced
+    losses_seen: int  # :attr:`LostSteps.count` when the handle was opened, or last synced
 
 
 class LostSteps:
     def __init__(self, records: StepRecords) -> None:
         self._records = records
         self.count = 0  # how often steps were lost
-        self.changes = 0  # how many, with closes and new files
+        self.changes = 0  # how many steps, closes and new files were lost
         self._unreported: OrderedDict[InodeId, None] = OrderedDict()
 
     def add(self, inodes: Iterable[InodeId], changes: int) -> None:

@@ -48,13 +48,13 @@ from shoalfs.transport.waiting import sleep
 log = logging.getLogger("shoal.fs.native_creates")
 
 _TICK_S: Final = CLOSE_MS / 1000
-_REST_S: Final = 0.25  # between two ticks while no file is closed
+_REST_S: Final = 0.25  # the pause between two ticks while no file is closed
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
 _ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they must not depend on chunkservers
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
 _GRANTS_MAX: Final = 320  # as in `fs/native/create/granted.c`
-_ENTRIES_MAX: Final = 262_144  # of a directory, when the native extension begins to create files in it
+_ENTRIES_MAX: Final = 262_144  # the native extension does not begin to create files in a larger directory
 
 
 class Extension(NamedTuple):
@@ -90,9 +90,9 @@ class _MappedCreators:
         self._records = core.records.made
         self._granted = granted
         self._take = take
-        self._last: m.Credentials | None = None  # for whom Python has created a file
-        self._admitted: dict[int, m.Credentials] = {}  # by node
-        self.mapped: dict[int, m.Credentials] = {}  # likewise: the credentials that the files are committed with
+        self._last: m.Credentials | None = None  # the user for whom Python has last created a file
+        self._admitted: dict[int, m.Credentials] = {}  # the checked user of each node
+        self.mapped: dict[int, m.Credentials] = {}  # the credentials that each node's files are committed with
 
     def admit(self, directory: InodeId, who: m.Credentials) -> None:
         """This user creates a file in the directory, and probably the next ones, too."""
@@ -137,14 +137,14 @@ class NativeCreates:
     ) -> None:
         native, self._take_gathered = extension
         self._is_enabled = native is not None
-        self._native = cast("Creates", native)  # otherwise no directory is granted, and it is never called
+        self._native = cast("Creates", native)  # without the extension no directory is granted, and no call made
         self._session = core.session
         self._files = core.files
         self._handles = core.handles
         self._closes = closes
         self._late = closes.late.files
         self._drop_caches = core.metadata.drop_everything
-        self._has_lost = False  # files that the caches may still show
+        self._has_lost = False  # the caches may still show files that are lost
         self._sender = sender
         self._queue = sender.queue
         self._reservation = core.files.reservation
@@ -161,7 +161,7 @@ class NativeCreates:
         self._creators = _MappedCreators(self._native, core, self._granted, self.take_over)
         self.admit = self._creators.admit
         self._rest = trio.CancelScope()  # is cancelled when ticks may have work again
-        self._range = 0  # the end of the range of reserved numbers from which it last got some
+        self._range = 0  # the end of the range of reserved numbers from which the extension last got some
         self._awaited_s: float | None = None  # the sender's last progress, when :meth:`make_room` has waited in vain
         self._work = trio.Event()
         if native is not None:
@@ -279,7 +279,7 @@ class NativeCreates:
         """Python is about to make this name. The native extension notes names in the requests that it passes on, but
         the directory may have been granted since."""
         if self._granted:
-            self._rest.cancel()  # it may take a new range of inode numbers
+            self._rest.cancel()  # Python may take a new range of inode numbers
             self._native.may_exist(self._handles.node_of(directory), name)
 
     def revoke(self, directory: InodeId | None) -> None:
@@ -365,7 +365,7 @@ class NativeCreates:
         self._handles.invalidator.attributes(directory.ino)
         if self._handles.node_of(directory.ino) in self._granted:
             self.describe(directory)
-        elif self._is_enabled and directory.size_bytes:  # else it is about to be removed
+        elif self._is_enabled and directory.size_bytes:  # else the directory is about to be removed
             self._handles.offer_attributes(directory.ino, wire.attributes(self._view.with_own_changes(directory)))
 
     def changed(self, directory: InodeId) -> None:

@@ -12,18 +12,18 @@ from shoalfs.mds import messages as m
 
 
 class PendingFiles(dict[InodeId, FileRecord]):
-    """Only `fs/pending/change_queue.py` adds and removes them."""
+    """Only `fs/pending/change_queue.py` adds and removes files."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._in: dict[InodeId, dict[InodeId, FileRecord]] = {}  # none is empty
+        self._in: dict[InodeId, dict[InodeId, FileRecord]] = {}  # the files in each directory that has any
         self.directories: Collection[InodeId] = self._in.keys()
-        self.named: dict[tuple[InodeId, bytes], InodeId] = {}  # the newest that is created with each name
-        self.claimed: dict[InodeId, int] = {}  # how many are in each directory under claims; no zero entries
-        self.dated_ns: dict[InodeId, int] = {}  # when they last changed each directory, unless a step has since
+        self.named: dict[tuple[InodeId, bytes], InodeId] = {}  # the newest file that is created with each name
+        self.claimed: dict[InodeId, int] = {}  # how many files are in each directory under claims; no zero entries
+        self.dated_ns: dict[InodeId, int] = {}  # when the files last changed each directory, unless a step has since
 
     def within(self, directory: InodeId) -> Mapping[InodeId, FileRecord]:
-        """Those that are created there. Valid until they change."""
+        """The files that are created in the directory. The result is valid until they change."""
         return self._in.get(directory, {})
 
     def made_in(self, directory: InodeId) -> list[InodeId]:

@@ -78,7 +78,7 @@ class PlainCommits:
             self._renumber(entry.ino, inode.ino)
         ino, given = inode.ino, request.attributes or NO_ATTRIBUTES
         if ino != entry.ino:
-            self._core.releases.add(ino)  # the leader counts it as open
+            self._core.releases.add(ino)  # the leader counts the new inode as open
         if request.data:
             inode = await self._write(m.CommitInline(ino, (m.Patch(0, request.data),)))
         if request.extents or given.size_bytes:
@@ -88,7 +88,7 @@ class PlainCommits:
         return inode if attributes.asks_nothing else (await self._send(m.Op.SETATTR, attributes, m.Entry)).inode
 
     async def _write(self, request: m.CommitInline) -> m.Inode:
-        """Into the inode, or into chunks if the bytes do not fit there after all."""
+        """Write into the inode, or into chunks if the bytes do not fit there after all."""
         try:
             return (await self._send(m.Op.COMMIT_INLINE, replace(request, is_promised=True), m.Committed)).inode
         except LayoutConflict:
@@ -110,7 +110,7 @@ class PlainCommits:
         return reply.inode
 
     async def _change(self, step: m.Step, request: Any) -> None:
-        """Of names or attributes."""
+        """Apply a change of names or attributes."""
         op = m.Op(step.op)
         if isinstance(request, m.Mkdir | m.Symlink):
             await self._expect_unused(step.ino)
@@ -124,7 +124,7 @@ class PlainCommits:
         await self._send(op, request, Message)
 
     async def _expect_unused(self, ino: InodeId) -> None:
-        """Otherwise the leader would apply later steps to the inode that has this number."""
+        """Raises PosixError(EEXIST) if an inode has this number: the leader would apply later steps to that one."""
         try:
             await self._inode(ino)
         except PosixError as error:

@@ -37,7 +37,7 @@ from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal
 
 STEPS_MS: Final = 50  # steps and closed files of this time are sent together, unless a batch is full sooner
-AGAIN_S: Final = 1.0  # after a failed attempt
+AGAIN_S: Final = 1.0  # the pause after a failed attempt
 
 log = logging.getLogger("shoal.fs.queue_sender")
 
@@ -72,12 +72,12 @@ class QueueSender:
         self._records = core.records
         self._files = core.files
         self._above = above
-        self._batch: Batch | None = None  # that was sent and has no reply yet
+        self._batch: Batch | None = None  # the batch that was sent and has no reply yet
         self._is_sending = False  # a task is in :meth:`_attempt`
         self._must_pause = False  # the last attempt has failed
-        self._rejected: tuple[Entry, ShoalError] | None = None  # by that; plain commands take the place of the pause
-        self._fault: Exception | None = None  # that another task has met; :meth:`run` raises it
-        self._failure: tuple[ShoalError, int] | None = None  # the last one, and the number from which it held up
+        self._rejected: tuple[Entry, ShoalError] | None = None  # the entry to send by plain commands, and its refusal
+        self._fault: Exception | None = None  # a bug that another task has met; :meth:`run` raises it
+        self._failure: tuple[ShoalError, int] | None = None  # the last error, and the first entry that it held up
         self._work = Signal()
         self._hurry = Signal()
         self.progress = Signal()  # is set and replaced by :meth:`wake`
@@ -130,7 +130,7 @@ class QueueSender:
         return None
 
     async def _create(self, files: Sequence[FileRecord], held: Held) -> list[Result]:
-        """Returns the results for those that were open."""
+        """Returns the results for the files that were open."""
         results: list[Result] = []
 
         def listen(file: FileRecord, result: Result) -> None:
@@ -190,7 +190,7 @@ class QueueSender:
         await self._until(is_done, last, self._failure)
 
     async def _until(self, is_done: Callable[[], bool], last: int, failure: object) -> None:
-        """``failure``: the last one before the call."""
+        """``failure``: the last failure before the call."""
         while not is_done():
             if self.has_ended:
                 raise PosixError(errno.EIO, "the mount is ending")
@@ -276,7 +276,7 @@ class QueueSender:
         except Exception as fault:
             outcome = fault if isinstance(fault, ShoalError) else _reported(fault, self.batches)
         if self._rejected is None:
-            return True  # it was lost meanwhile
+            return True  # the entry was lost meanwhile
         self._rejected = None
         if isinstance(outcome, ShoalError):
             self._failed(entry, outcome)

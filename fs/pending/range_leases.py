@@ -40,7 +40,7 @@ class RangeLeases:
         self.files = self._held.keys()
         # Ranges that are over here, until their bytes are committed.
         self._owed: dict[InodeId, list[tuple[int, int]]] = {}
-        self._patterns: defaultdict[InodeId, WritePattern] = defaultdict(WritePattern)  # of open files
+        self._patterns: defaultdict[InodeId, WritePattern] = defaultdict(WritePattern)  # one for each open file
         self._granted: dict[InodeId, m.Inode] = {}  # open files as they were at the newest grant of a range
 
     def covers(self, ino: InodeId, start: int, end: int) -> bool:
@@ -137,7 +137,7 @@ class RangeLeases:
             del self._held[ino]
 
     def reported(self) -> list[m.LeasedRange]:
-        """For a new leader."""
+        """The ranges that a new leader has to know."""
         held = [(ino, start, end) for ino, one in self._held.items() for start, end, _ in one.pieces(0, _END)]
         owed = [(ino, *one) for ino, ranges in self._owed.items() if self._files.is_dirty(ino) for one in ranges]
         return [m.LeasedRange(*one) for one in (*held, *owed)]

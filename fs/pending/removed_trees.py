@@ -18,10 +18,10 @@ _WAITING_MAX: Final = 128
 
 class RemovedTrees:
     def __init__(self) -> None:
-        self._tops: OrderedDict[InodeId, InodeId] = OrderedDict()  # of listed directories, the least recent first
-        self._waiting: deque[InodeId] = deque(maxlen=_WAITING_MAX)  # those that were not predicted yet
+        self._tops: OrderedDict[InodeId, InodeId] = OrderedDict()  # each listed directory's tree, the oldest first
+        self._waiting: deque[InodeId] = deque(maxlen=_WAITING_MAX)  # the directories that were not predicted yet
         self._listed_s = self._removed_s = -math.inf
-        self._top: InodeId | None = None  # of the tree that is being removed
+        self._top: InodeId | None = None  # the top of the tree that is being removed
 
     def listed(self, directory: InodeId, parent: InodeId, now_s: float) -> bool:
         """The names of the directory are cached now. Returns whether :meth:`take` has something."""
@@ -45,7 +45,7 @@ class RemovedTrees:
         return self._top not in (None, before)
 
     def take(self) -> Iterator[InodeId]:
-        """Each directory once."""
+        """Yields each predicted directory once."""
         for directory in [one for one in self._waiting if self._tops.get(one, 0) == self._top]:
             self._waiting.remove(directory)
             yield directory

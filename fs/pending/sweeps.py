@@ -10,7 +10,7 @@ from typing import Final
 
 from shoalfs.base.ids import InodeId
 
-REFUSALS_MIN: Final = 8  # of different inodes
+REFUSALS_MIN: Final = 8  # a sweep begins when the leases of so many inodes were refused
 UNUSED_MAX: Final = 512  # leases, beyond one unused for each that was used
 PAUSE_S: Final = 2.0
 

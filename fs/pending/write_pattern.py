@@ -25,8 +25,8 @@ class WritePattern:
 
     def __init__(self) -> None:
         self._start, self._end, self._writes = 0, -1, 0  # the present run
-        self._lengths = 0, 0  # of the two runs before it
-        self._stride = 0  # from the last of them to the present one
+        self._lengths = 0, 0  # the lengths of the two runs before it
+        self._stride = 0  # the distance from the last run to the present one
         self._regular = 0  # runs in a row with the same length and stride as the one before
 
     def note(self, start: int, end: int, writes: int = 1) -> None:

@@ -42,14 +42,14 @@ log = logging.getLogger("shoal.fs.write_recalls")
 
 _AGAIN_S: Final = 0.1
 
-_Result = tuple[m.WrittenBack, list[InodeId]]  # with the files that may have been committed for it
+_Result = tuple[m.WrittenBack, list[InodeId]]  # a reply, and the files that may have been committed for it
 
 
 @dataclass(slots=True)
 class _Work:
     """A write-back. It outlasts the request that has started it."""
 
-    reply: m.WrittenBack | None = None  # once it has succeeded
+    reply: m.WrittenBack | None = None  # None until the write-back has succeeded
     ended: Signal = field(default_factory=Signal)
 
 
@@ -85,7 +85,7 @@ class WriteRecalls:
         # Files whose write lease was recalled while they had uncommitted bytes. The leader grants the lease to no other
         # client before this mount has replied, so a new leader must know of these files as well.
         self._owed: set[InodeId] = set()
-        self._work: dict[tuple[InodeId, int], _Work] = {}  # in progress, by inode and serial
+        self._work: dict[tuple[InodeId, int], _Work] = {}  # the write-backs in progress, by inode and serial
         self._waits = 0
         self._was_stuck = False
         self._running = Signal()
@@ -139,7 +139,7 @@ class WriteRecalls:
         owes_names = self._cache.is_stuck() and self._queue.names_in(ino)
         with trio.move_on_after(_AGAIN_S if owes_names else session.ttl_ms * WRITE_BACK_TTLS / 1000):
             work = self._work.get(key := (ino, request.serial))
-            if work is not None and not request.serial:  # it may be that of an earlier lease
+            if work is not None and not request.serial:  # the work may be that of an earlier lease
                 await work.ended.wait()
                 work = None
             commit = self._commit_everything if ino == m.ALL_WRITES else partial(self._commit_kept, ino, others)
@@ -189,7 +189,7 @@ class WriteRecalls:
         return m.WrittenBack(done=True), made
 
     def _released(self, files: list[InodeId], wanted: InodeId | None) -> list[InodeId]:
-        """Those whose write leases end with the reply that is sent in this step, because their reader is next: the
+        """The files whose write leases end with the reply that is sent in this step, because their reader is next: the
         closed ones, and ``wanted`` even if it is open."""
         session = self._session
         if session.has_doubtful or session.locks.has_unsent:
