@@ -23,7 +23,7 @@ from shoalfs.mds.messages import Credentials, Inode
 
 _NATIVE: Final = struct.Struct("=QQ")  # struct kept_open: handle, inode
 _NATIVE_MAX: Final = 16_384  # if the place of a handle is taken, Python opens the file
-OPENS_BYTES: Final = _NATIVE_MAX * _NATIVE.size  # the rest of its memfd is for `fs/handover/made.py`
+OPENS_BYTES: Final = _NATIVE_MAX * _NATIVE.size  # the rest of its memfd is for `fs/handover/buffered.py`
 _NUMBERS_PER_PROCESS: Final = 1 << 40
 
 

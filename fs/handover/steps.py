@@ -104,5 +104,5 @@ class KeptSteps(StepRecords):
         return self._requests.was_applied(op)
 
     def commit(self) -> None:
-        self.made.before_commit()
+        self.buffered.before_commit()
         self._entries.commit()

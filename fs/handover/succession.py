@@ -28,12 +28,12 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import MIB
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_data import FileData, Services
+from shoalfs.fs.handover.buffered import KeptBuffered
 from shoalfs.fs.handover.files import KeptFile, KeptFiles, lost_before
 from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
 from shoalfs.fs.handover.journal import JOURNAL_BYTES_MIN, Journal
 from shoalfs.fs.handover.journal_room import JournalRoom
 from shoalfs.fs.handover.locks import KeptLocks
-from shoalfs.fs.handover.made import KeptMade
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import RESENT, Requests
 from shoalfs.fs.handover.steps import KeptSteps
@@ -41,7 +41,7 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.new_inodes import with_attributes
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
 from shoalfs.fs.meta.step_records import RecordedFile
-from shoalfs.fs.native.interface import MadeCopies, Tables
+from shoalfs.fs.native.interface import BufferedCopies, Tables
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.parts import Handover, Parts
 from shoalfs.mds.client.session import PreviousSession
@@ -100,7 +100,7 @@ class Succession(Handover):
         self,
         inheritance: Inheritance,
         native: Tables,
-        copies: MadeCopies | None = None,
+        copies: BufferedCopies | None = None,
         journal_bytes: int = JOURNAL_BYTES_MIN,
     ) -> None:
         self.last_directory_handle = first_number(inheritance.takeovers)
@@ -116,8 +116,10 @@ class Succession(Handover):
         self.steps: KeptSteps = KeptSteps(records, self.requests, self.handles)
         if copies is not None:
             first_handle = first_number(inheritance.takeovers)
-            self.steps.made = made = KeptMade(records, self.files, copies, inheritance.memory.opens, first_handle)
-            made.take_left(self.steps)
+            self.steps.buffered = buffered = KeptBuffered(
+                records, self.files, copies, inheritance.memory.opens, first_handle
+            )
+            buffered.take_left(self.steps)
         self.mounted = self._mounts.read().get(0)
         self._unclaimed: dict[int, Callable[[], None]] = {}  # releases each inherited handle, by its request
         self._is_guarded = self.mounted is not None

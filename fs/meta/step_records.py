@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
-from shoalfs.fs.native.interface import Made
+from shoalfs.fs.native.interface import Buffered
 from shoalfs.mds import messages as m
 
 
@@ -45,8 +45,8 @@ class Inherited(NamedTuple):
     lost: Collection[InodeId]  # whose next fsync has to fail
 
 
-class MadeRecords:
-    """What a successor has to know of the extension's files (`fs/handover/made.py`). Without a holder: nothing."""
+class BufferedRecords:
+    """What a successor has to know of the extension's files (`fs/handover/buffered.py`). Without a holder: nothing."""
 
     closed_bytes_max = 1 << 62  # so many bytes of closed files may wait for their commits
 
@@ -68,10 +68,10 @@ class MadeRecords:
         """Encloses the takeover of these files. The extension creates no more until the next commit of the records."""
         return nullcontext()
 
-    def filled(self, made: Made, inode: m.Inode) -> None:
+    def filled(self, buffered: Buffered, inode: m.Inode) -> None:
         """It has become a pending file, with its bytes. A FileData that it gets later takes these records over."""
 
-    def opened(self, made: Made, inode: m.Inode) -> None:
+    def opened(self, buffered: Buffered, inode: m.Inode) -> None:
         """Its handle is open."""
 
     def committed_unopened(self, ino: InodeId) -> None:
@@ -84,7 +84,7 @@ class MadeRecords:
 class StepRecords:
     """Notes take effect together: at :meth:`commit`, before a command leaves, and before the kernel gets a reply."""
 
-    made = MadeRecords()
+    buffered = BufferedRecords()
     are_kept = False  # else the queue need not describe its entries
 
     def put(self, number: int, entry: Recorded) -> None:

@@ -55,8 +55,8 @@ class Part(IntFlag):
     ALL = 63
 
 
-class Made(NamedTuple):
-    """A file that the native extension made: the fields of `take_made` in `fs/native/create/made_handover.c`."""
+class Buffered(NamedTuple):
+    """A file that the native extension has buffered: the fields of `fs/native/create/buffered_handover.c`."""
 
     parent_node: int
     name: bytes
@@ -259,12 +259,12 @@ class Threads(Expiring, Protocol):
 
 
 class Creates(Protocol):
-    """``makes.c`` and ``made_handover.c``."""
+    """``makes.c`` and ``buffered_handover.c``."""
 
-    def on_made(self, take: Callable[[int, bool], None], /) -> None:
+    def on_buffered(self, take: Callable[[int, bool], None], /) -> None:
         """Register take(node, over). It is called before Python gets a request that concerns files created here: one
-        file, all files of a directory, or all files (0). It must call take_made(). over: the extension creates no more
-        files in that directory until it is granted again."""
+        file, all files of a directory, or all files (0). It must call take_buffered(). over: the extension creates no
+        more files in that directory until it is granted again."""
 
     def make_in(
         self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, kind: int = 0, /
@@ -292,7 +292,7 @@ class Creates(Protocol):
     def give_numbers(self, first: int, count: int, /) -> None:
         """Provide inode numbers for new files. They replace the unused ones."""
 
-    def limit_made(self, bytes_max: int, /) -> int:
+    def limit_buffered(self, bytes_max: int, /) -> int:
         """Accept no more bytes of new files while it has so many. Returns the most that it may have from now on."""
 
     def numbers_left(self) -> int:
@@ -301,24 +301,24 @@ class Creates(Protocol):
     def wake_at_close(self, fd: int, /) -> bool:
         """Write to this eventfd (-1: none) when the next file is closed. False: it may have closed ones now."""
 
-    def take_made(self, node: int, /) -> list[tuple[Any, ...]]:
+    def take_buffered(self, node: int, /) -> list[tuple[Any, ...]]:
         """Take over all closed files, in the order of their closes; then this open file, those of this directory, or
-        all (0). Each has the fields of :class:`Made`."""
+        all (0). Each has the fields of :class:`Buffered`."""
 
     def take_closed(self, limit: int, before_ns: int, /) -> list[tuple[Any, ...]]:
-        """As take_made(), for at most `limit` closed files, and also for open ones that were created before that
+        """As take_buffered(), for at most `limit` closed files, and also for open ones that were created before that
         time. If that is not 0, the last closed file is left until its release, and for one more call."""
 
 
-class MadeCopies(Protocol):
+class BufferedCopies(Protocol):
     """``kept_files.c``."""
 
-    def keep_made(self, fd: int, start_bytes: int, first_handle: int, /) -> list[tuple[int, int, tuple[Any, ...]]]:
+    def keep_buffered(self, fd: int, start_bytes: int, first_handle: int, /) -> list[tuple[int, int, tuple[Any, ...]]]:
         """From now on copy each file that is created here into the memfd, from that offset on. Returns the copies that
         are there already: the number and the opcode of the last request that must not be applied twice, and the file
-        as :meth:`Creates.take_made` returns it."""
+        as :meth:`Creates.take_buffered` returns it."""
 
-    def made_recorded(self) -> None:
+    def buffered_recorded(self) -> None:
         """The files that were taken over, and the directories that were granted, are recorded for a successor."""
 
 
@@ -355,7 +355,7 @@ class Gathering(Protocol):
         journal. Bytes that came in small writes are in a bytearray. ``ends``: all permits end."""
 
 
-class Shim(Tables, Active, MadeCopies, Reads, ReaderLinks, Gathering, Metering, Protocol):
+class Shim(Tables, Active, BufferedCopies, Reads, ReaderLinks, Gathering, Metering, Protocol):
     """All of it, with what ``fuse_shim.c`` and ``entries.c`` have."""
 
     def install(

@@ -55,7 +55,7 @@ class ClosedFiles:
 
     def __init__(self, core: Core, sender: QueueSender, late: LateCloses) -> None:
         self._files = core.files
-        self._records = core.records.made
+        self._records = core.records.buffered
         self._sender = sender
         self._queue = sender.queue
         self.late = late

@@ -23,7 +23,7 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.new_inodes import empty_file
 from shoalfs.fs.meta.open_handles import FileHandle
-from shoalfs.fs.native.interface import Made
+from shoalfs.fs.native.interface import Buffered
 from shoalfs.fs.pending import step_effects as effects
 from shoalfs.fs.pending.change_queue import step_of
 from shoalfs.fs.pending.closed_files import ClosedFiles
@@ -80,67 +80,69 @@ class FileChanges:
         self._cache.born(inode)
         return inode
 
-    def adopt(self, directory: m.Inode, made: Made) -> None:
+    def take_over(self, directory: m.Inode, buffered: Buffered) -> None:
         """Go on as if the calls that the native extension has answered had come here. Most files are never used again,
         so a closed one gets no FileData if it can do without."""
-        core, data, is_solid = self._core, made.data, not (made.offset_bytes or made.hole_end_bytes)
-        may_be_step = is_solid and (made.is_closed or made.is_synced) and len(data) <= directory.inline_bytes_max
+        core, data, is_solid = self._core, buffered.data, not (buffered.offset_bytes or buffered.hole_end_bytes)
+        may_be_step = (
+            is_solid and (buffered.is_closed or buffered.is_synced) and len(data) <= directory.inline_bytes_max
+        )
         try:
-            inode = self._create_step(made.request(directory.ino, data)) if may_be_step else None
+            inode = self._create_step(buffered.request(directory.ino, data)) if may_be_step else None
         except Exception as fault:
-            if made.ino in self._queue:
+            if buffered.ino in self._queue:
                 raise
-            errno_of("making a step", f"inode {made.ino}", fault)  # logs it; a pending file needs no prediction
+            errno_of("making a step", f"inode {buffered.ino}", fault)  # logs it; a pending file needs no prediction
             inode = None
         if inode is not None:
             core.files.written.add(inode, data)
             core.pages.valid_at(inode.ino, inode.data_version)
         else:
-            inode = self.add(directory, made.request(directory.ino), made.made_ns, made.directory_ns)
-            if made.is_closed or made.keeps_place:
+            inode = self.add(directory, buffered.request(directory.ino), buffered.made_ns, buffered.directory_ns)
+            if buffered.is_closed or buffered.keeps_place:
                 self._handles.hold(inode.ino)  # for the handle that is released
-            if made.is_closed and is_solid and 0 < len(data) <= directory.chunk_bytes:
+            if buffered.is_closed and is_solid and 0 < len(data) <= directory.chunk_bytes:
                 core.pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit
                 self._closes.add_released(inode, data)
             else:
-                self._fill(core.files.file(inode), made)
-            core.records.made.filled(made, inode)
-        if not made.is_closed:
-            self._open(core.files.file(inode), made)
+                self._fill(core.files.file(inode), buffered)
+            core.records.buffered.filled(buffered, inode)
+        if not buffered.is_closed:
+            self._open(core.files.file(inode), buffered)
 
-    def _fill(self, file: FileData, made: Made) -> None:
+    def _fill(self, file: FileData, buffered: Buffered) -> None:
         file.refresh(file.committed_inode, b"")
-        if made.is_flushed_empty:
+        if buffered.is_flushed_empty:
             self._closes.add(file, has_returned=True)
-        if made.data:
-            file.fill(made.data, 0, made.offset_bytes)
-        if made.hole_end_bytes:
-            file.resize(made.hole_end_bytes, 0)
-        if made.is_flushed and not made.is_flushed_empty:
+        if buffered.data:
+            file.fill(buffered.data, 0, buffered.offset_bytes)
+        if buffered.hole_end_bytes:
+            file.resize(buffered.hole_end_bytes, 0)
+        if buffered.is_flushed and not buffered.is_flushed_empty:
             self._closes.add(file, has_returned=True)
-        if made.is_closed or made.keeps_place:
+        if buffered.is_closed or buffered.keeps_place:
             self._closes.keep_handle(file.ino)
 
-    def _open(self, file: FileData, made: Made) -> None:
-        handle = FileHandle.opened(file, made.flags, self._sender.losses.count)
-        handle.is_direct, handle.was_closed = bool(made.flags & os.O_DIRECT), made.is_flushed
-        file.opener.users |= {made.uid}
+    def _open(self, file: FileData, buffered: Buffered) -> None:
+        handle = FileHandle.opened(file, buffered.flags, self._sender.losses.count)
+        handle.is_direct, handle.was_closed = bool(buffered.flags & os.O_DIRECT), buffered.is_flushed
+        file.opener.users |= {buffered.uid}
         self._handles.hold(file.ino)
-        self._handles.adopt(made.handle, handle)
-        self._core.records.made.opened(made, file.committed_inode)
-        if made.was_read and handle.write:
+        self._handles.adopt(buffered.handle, handle)
+        self._core.records.buffered.opened(buffered, file.committed_inode)
+        if buffered.was_read and handle.write:
             self._handles.mappings.note_cached(file.ino)
             self._core.changing.expect_writes(file.ino)
             self._core.changing.reading(file.ino, 0, file.size_bytes + mmap.PAGESIZE)
 
-    def moved_out(self, directory: InodeId, made: Made) -> None:
+    def moved_out(self, directory: InodeId, buffered: Buffered) -> None:
         """The file was created there, and renamed in the native extension. Only the directory's times show that, so it
         gets them by a step, if programs may have seen them."""
         if (cached := self._cache.inode(directory)) is None:
             return
         shown = self._queue.shown(cached)
-        if self._queue.files.dated(shown, shown.size_bytes).ctime_ns < made.origin_ns:
-            self._queue.add(made.dating_step(directory), (effects.with_entries(shown, made.origin_ns, 0),))
+        if self._queue.files.dated(shown, shown.size_bytes).ctime_ns < buffered.origin_ns:
+            self._queue.add(buffered.dating_step(directory), (effects.with_entries(shown, buffered.origin_ns, 0),))
 
     # --- a place in the queue ----------------------------------------------------------------------------------------
 

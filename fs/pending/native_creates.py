@@ -31,7 +31,7 @@ from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS, NEW_FILES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.native.interface import NO_USER, NOT_INHERITED, Creates, Made, Part
+from shoalfs.fs.native.interface import NO_USER, NOT_INHERITED, Buffered, Creates, Part
 from shoalfs.fs.pending.closed_files import ClosedFiles
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
@@ -87,7 +87,7 @@ class _MappedCreators:
         self._native = native
         self._ids = core.session.ids
         self._handles = core.handles
-        self._records = core.records.made
+        self._records = core.records.buffered
         self._granted = granted
         self._take = take
         self._last: m.Credentials | None = None  # the user for whom Python has last created a file
@@ -149,12 +149,12 @@ class NativeCreates:
         self._queue = sender.queue
         self._reservation = core.files.reservation
         self._view = view
-        self._records = core.records.made
+        self._records = core.records.buffered
         self._commit_records = core.records.commit  # never within a call, whose own records may be incomplete
         self._prepare = commits.prepare
         self._directories = directories
         self._changes = changes
-        self._is_adopting = False
+        self._is_taking = False
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
@@ -165,7 +165,7 @@ class NativeCreates:
         self._awaited_s: float | None = None  # the sender's last progress, when :meth:`make_room` has waited in vain
         self._work = trio.Event()
         if native is not None:
-            native.on_made(self._taken)
+            native.on_buffered(self._taken)
 
     async def run(self) -> None:
         """Take over new files until cancelled."""
@@ -212,20 +212,20 @@ class NativeCreates:
         """Leave the extension without files. It has no room for new ones while changes have to wait for a late close,
         or to pass a fence."""
         if self._granted:
-            if not self._is_adopting:
-                self._adopt(self._native.take_made(0))
+            if not self._is_taking:
+                self._take_files(self._native.take_buffered(0))
             self.limit()
 
     def limit(self) -> None:
         """Set aside a part of the reservation for the bytes that the extension accepts."""
         pools = {directory.pool for directory in self._granted.values()}
         bytes_max = 0 if self._late or self._files.fence.is_up else self._reservation.spare_bytes(pools) // 2
-        self._reservation.aside_bytes = self._native.limit_made(bytes_max) if self._is_enabled else 0
+        self._reservation.aside_bytes = self._native.limit_buffered(bytes_max) if self._is_enabled else 0
 
     def _take_due(self) -> None:
         """Commit closed files, as far as earlier ones have left room, and take over those that stay open."""
         room = 0 if self._queue.has_many_files else self._closes.room
-        self._adopt(self._native.take_closed(room, time.time_ns() - _OPEN_NS))
+        self._take_files(self._native.take_closed(room, time.time_ns() - _OPEN_NS))
 
     async def make_room(self, directory: InodeId) -> bool:
         """A program has not found a name, which it may create next. The native extension leaves that to Python when it
@@ -309,7 +309,7 @@ class NativeCreates:
         if self._range <= first:
             self._native.give_numbers(0, 0)
             self._rest.cancel()
-        self._adopt(self._native.take_made(0))
+        self._take_files(self._native.take_buffered(0))
 
     async def _give_numbers(self) -> None:
         """Give the native extension inode numbers of the newest range, before it runs out or they are retired."""
@@ -330,13 +330,13 @@ class NativeCreates:
 
     def take_over(self, directory: InodeId | None) -> None:
         """Take over all closed files, and the open ones in this directory."""
-        if not self._granted or self._is_adopting:
+        if not self._granted or self._is_taking:
             return
         if directory is not None and (node := self._handles.node_of(directory)) in self._granted:
             self._granted[node] = self._granted.pop(node)
-            self._adopt(self._native.take_made(node))
+            self._take_files(self._native.take_buffered(node))
         elif closed := self._native.take_closed(sys.maxsize, 0):
-            self._adopt(closed)
+            self._take_files(closed)
 
     def view(self, inode: m.Inode) -> m.Inode:
         """The attributes with the effects of steps and, in a directory, of the files that were created locally."""
@@ -378,45 +378,49 @@ class NativeCreates:
         if over:
             self.revoke(self._granted[node].ino)
         else:
-            self._adopt(self._native.take_made(node))
+            self._take_files(self._native.take_buffered(node))
         self._commit_records()
 
-    def _adopt(self, fields: list[tuple[Any, ...]]) -> None:
+    def _take_files(self, fields: list[tuple[Any, ...]]) -> None:
         if not fields:
             return
-        granted, mapped, adopted = self._granted, self._creators.mapped, 0
-        files = [Made._make((*one, mapped.get(one[0]))) for one in fields]
-        counts = Counter([made.parent_node for made in files])
+        granted, mapped, taken = self._granted, self._creators.mapped, 0
+        files = [Buffered._make((*one, mapped.get(one[0]))) for one in fields]
+        counts = Counter([buffered.parent_node for buffered in files])
         if not files[0].is_synced or self._native.numbers_left() < _NUMBERS_LEFT:
             self._rest.cancel()
-        with self._records.taking([made.ino for made in files]):
-            self._is_adopting = True
+        with self._records.taking([buffered.ino for buffered in files]):
+            self._is_taking = True
             try:
-                for made in files:
-                    self._changes.adopt(granted[made.parent_node], made)
-                    adopted += 1
-                for node, last in {made.origin_node: made for made in files if made.origin_node}.items():
+                for buffered in files:
+                    self._changes.take_over(granted[buffered.parent_node], buffered)
+                    taken += 1
+                for node, last in {
+                    buffered.origin_node: buffered for buffered in files if buffered.origin_node
+                }.items():
                     self._changes.moved_out(granted[node].ino, last)
                     self._directories.made(granted[node].ino)
             except Exception as error:  # the extension would end the process, with all other uncommitted data
-                errno_of("taking over a new file", f"inode {made.ino}", error)
-                self._lose(files[adopted:])
+                errno_of("taking over a new file", f"inode {buffered.ino}", error)
+                self._lose(files[taken:])
             finally:
-                self._is_adopting = False
+                self._is_taking = False
         for node, count in counts.items():
             self._directories.made(granted[node].ino, count)
 
-    def _lose(self, files: list[Made]) -> None:
+    def _lose(self, files: list[Buffered]) -> None:
         """Drop these files and all that were closed after them, as a crash would, and report that."""
-        later = [Made(*one) for one in self._native.take_closed(sys.maxsize, 0)]
+        later = [Buffered(*one) for one in self._native.take_closed(sys.maxsize, 0)]
         error, inodes = PosixError(errno.EIO, "a bug in shoalfs: see the mount's log"), set[InodeId]()
-        for made in (*files, *later):
-            inodes.update((made.ino, directory := self._granted[made.parent_node].ino))
-            log.error("inode %d, created in directory %d, is lost: the next fsync fails with EIO", made.ino, directory)
-            if (pending := self._queue.files.get(made.ino)) is not None and pending.state is OPEN:
+        for buffered in (*files, *later):
+            inodes.update((buffered.ino, directory := self._granted[buffered.parent_node].ino))
+            log.error(
+                "inode %d, created in directory %d, is lost: the next fsync fails with EIO", buffered.ino, directory
+            )
+            if (pending := self._queue.files.get(buffered.ino)) is not None and pending.state is OPEN:
                 self._queue.remove_file(pending)
-                self._files.refuse(made.ino, error)
-        self._files.fence.lost({made.uid for made in (*files, *later)})
+                self._files.refuse(buffered.ino, error)
+        self._files.fence.lost({buffered.uid for buffered in (*files, *later)})
         self._sender.losses.add(inodes, len(files) + len(later))
         self._has_lost = True
         self._rest.cancel()

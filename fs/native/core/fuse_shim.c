@@ -49,7 +49,7 @@
 #include "core/serve.h"
 #include "core/session.h"
 #include "core/trace.h"
-#include "create/made_handover.h"
+#include "create/buffered_handover.h"
 #include "create/makes.h"
 #include "read/reads.h"
 #include "write/gathering.h"
@@ -354,11 +354,29 @@ static struct PyModuleDef definition = {
 PyMODINIT_FUNC PyInit__fuse_shim(void)
 {
     PyMethodDef *parts[] = {
-        askers_methods,         dirents_methods,       entries_methods,    invalidate_methods, loaded_methods,
-        loaded_replies_methods, made_handover_methods, kept_files_methods, makes_methods,      names_methods,
-        offers_methods,         opens_methods,         reads_methods,      trace_methods,      unloaded_methods,
-        expiring_methods,       gathering_methods,     known_methods,      misses_methods,     reader_links_methods,
-        shared_methods,         load_methods,          caps_methods,
+        askers_methods,
+        dirents_methods,
+        entries_methods,
+        invalidate_methods,
+        loaded_methods,
+        loaded_replies_methods,
+        buffered_handover_methods,
+        kept_files_methods,
+        makes_methods,
+        names_methods,
+        offers_methods,
+        opens_methods,
+        reads_methods,
+        trace_methods,
+        unloaded_methods,
+        expiring_methods,
+        gathering_methods,
+        known_methods,
+        misses_methods,
+        reader_links_methods,
+        shared_methods,
+        load_methods,
+        caps_methods,
     };
     PyObject *module;
 

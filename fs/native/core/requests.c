@@ -10,9 +10,9 @@
 #include "core/reply.h"
 #include "core/session.h"
 #include "core/trace.h"
-#include "create/made_bytes.h"
-#include "create/made_names.h"
-#include "create/made_requests.h"
+#include "create/buffered_bytes.h"
+#include "create/buffered_names.h"
+#include "create/buffered_requests.h"
 #include "create/makes.h"
 #include "read/in_flight.h"
 #include "write/gathering.h"
@@ -58,8 +58,8 @@ static const struct request_kind kinds[] = {
                      LOOKS},
     [FUSE_FORGET] = {.for_new_files = ignore_forget, .concerns = NO_FILE},
     [FUSE_GETATTR] =
-        {.cached = answer_getattr, .for_new_files = describe_made, .concerns = ITS_DIRECTORY, WAITED_FOR, APART},
-    [FUSE_SETATTR] = {.for_new_files = set_made, .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
+        {.cached = answer_getattr, .for_new_files = describe_buffered, .concerns = ITS_DIRECTORY, WAITED_FOR, APART},
+    [FUSE_SETATTR] = {.for_new_files = set_buffered, .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
     [FUSE_READLINK] = {.concerns = ITS_FILE, WAITED_FOR},
     [FUSE_SYMLINK] = {.concerns = ITS_NEW_NAME, CHANGES, WAITED_FOR},
     [FUSE_MKNOD] = {.concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_mknod_in), CHANGES, WAITED_FOR},
@@ -67,20 +67,20 @@ static const struct request_kind kinds[] = {
     [FUSE_UNLINK] = {.concerns = ITS_NAME, CHANGES, WAITED_FOR},
     [FUSE_RMDIR] = {.concerns = EVERY_FILE, CHANGES, WAITED_FOR},
     [FUSE_RENAME] =
-        {.for_new_files = rename_made, .concerns = A_RENAME, NAME_BEHIND(fuse_rename_in), CHANGES, WAITED_FOR},
+        {.for_new_files = rename_buffered, .concerns = A_RENAME, NAME_BEHIND(fuse_rename_in), CHANGES, WAITED_FOR},
     [FUSE_LINK] = {.concerns = A_LINK, NAME_BEHIND(fuse_link_in), CHANGES, WAITED_FOR},
-    [FUSE_OPEN] = {.cached = answer_open, .for_new_files = open_made, .concerns = ITS_FILE, WAITED_FOR, APART},
-    [FUSE_READ] = {.cached = answer_read, .for_new_files = read_made, .concerns = ITS_FILE, APART},
-    [FUSE_WRITE] = {.unlocked = write_permitted, .for_new_files = write_made, .concerns = ITS_FILE, CHANGES, APART},
+    [FUSE_OPEN] = {.cached = answer_open, .for_new_files = open_buffered, .concerns = ITS_FILE, WAITED_FOR, APART},
+    [FUSE_READ] = {.cached = answer_read, .for_new_files = read_buffered, .concerns = ITS_FILE, APART},
+    [FUSE_WRITE] = {.unlocked = write_permitted, .for_new_files = write_buffered, .concerns = ITS_FILE, CHANGES, APART},
     [FUSE_STATFS] = {.concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_RELEASE] = {.cached = answer_close, .for_new_files = close_made, .concerns = ITS_FILE, APART},
+    [FUSE_RELEASE] = {.cached = answer_close, .for_new_files = close_buffered, .concerns = ITS_FILE, APART},
     [FUSE_FSYNC] = {.concerns = ITS_FILE, WAITED_FOR},
     [FUSE_SETXATTR] = {.concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
     [FUSE_GETXATTR] =
         {.cached = answer_xattr, .for_new_files = answer_attribute_here, .concerns = ITS_FILE, WAITED_FOR, LOOKS},
     [FUSE_LISTXATTR] = {.cached = answer_xattr, .concerns = ITS_FILE, WAITED_FOR},
     [FUSE_REMOVEXATTR] = {.concerns = ITS_RIGHTS, CHANGES},
-    [FUSE_FLUSH] = {.cached = answer_close, .for_new_files = close_made, .concerns = ITS_FILE, WAITED_FOR, APART},
+    [FUSE_FLUSH] = {.cached = answer_close, .for_new_files = close_buffered, .concerns = ITS_FILE, WAITED_FOR, APART},
     [FUSE_INIT] = {.concerns = ITS_FILE},
     [FUSE_OPENDIR] = {.concerns = ITS_FILE, WAITED_FOR, LOOKS},
     [FUSE_READDIR] = {.unlocked = answer_readdir, .concerns = ITS_DIRECTORY, WAITED_FOR, LOOKS},
@@ -96,10 +96,10 @@ static const struct request_kind kinds[] = {
     [FUSE_IOCTL] = {.unlocked = deny_ioctl, .concerns = ITS_FILE},
     [FUSE_POLL] = {.concerns = ITS_FILE},
     [FUSE_BATCH_FORGET] = {.for_new_files = ignore_forget, .concerns = NO_FILE},
-    [FUSE_FALLOCATE] = {.for_new_files = allocate_made, .concerns = ITS_FILE, CHANGES},
+    [FUSE_FALLOCATE] = {.for_new_files = allocate_buffered, .concerns = ITS_FILE, CHANGES},
     [FUSE_READDIRPLUS] = {.unlocked = answer_readdir, .concerns = ITS_DIRECTORY, WAITED_FOR, LOOKS},
     [FUSE_RENAME2] =
-        {.for_new_files = rename_made, .concerns = A_RENAME, NAME_BEHIND(fuse_rename2_in), CHANGES, WAITED_FOR},
+        {.for_new_files = rename_buffered, .concerns = A_RENAME, NAME_BEHIND(fuse_rename2_in), CHANGES, WAITED_FOR},
     [FUSE_LSEEK] = {.concerns = ITS_FILE},
     [FUSE_COPY_FILE_RANGE] = {.concerns = EVERY_FILE, CHANGES},
     [TMPFILE] = {.concerns = ITS_FILE, CHANGES},

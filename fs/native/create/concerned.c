@@ -16,7 +16,7 @@ static void may_appear(struct session *session, struct grant *grant, const char 
 static bool about_name(struct session *session, struct grant *grant, const char *bytes, size_t size, bool appears,
                        uint64_t *node)
 {
-    const struct made_name *name;
+    const struct buffered_name *name;
     size_t length;
 
     if (!grant || !granted_parse(bytes, size, &length))
@@ -46,7 +46,7 @@ bool concerned(struct session *session, const struct request *request, uint64_t 
 {
     const struct request_kind *kind = request->kind;
     struct grant *grant = granted_find(&session->makes.grants, request->header.nodeid);
-    bool is_made = made_files_find(&session->makes.files, request->header.nodeid);
+    bool is_made = buffered_files_find(&session->makes.files, request->header.nodeid);
     size_t name_at = Py_MIN(kind->name_at, request->size);
     size_t size = request->size - name_at;
     const char *name = request->body + name_at;

@@ -36,7 +36,7 @@ void granted_stop(struct session *session, struct grant *grant)
 
 static void free_name(void *record)
 {
-    struct made_name *name = record;
+    struct buffered_name *name = record;
 
     if (name->file)
         name->file->entry = NULL;
@@ -53,17 +53,17 @@ void granted_end(struct session *session, struct grant *grant)
 
 static uint64_t name_hash(const struct hash_link *link)
 {
-    const struct made_name *name = (const struct made_name *)link;
+    const struct buffered_name *name = (const struct buffered_name *)link;
 
     return hash_of_name(0, name->bytes, name->length);
 }
 
-struct made_name *granted_name(const struct grant *grant, const char *bytes, size_t length)
+struct buffered_name *granted_name(const struct grant *grant, const char *bytes, size_t length)
 {
     uint64_t hash = hash_of_name(0, bytes, length);
 
     for (struct hash_link *link = hash_table_chain(&grant->names, hash); link; link = link->next) {
-        struct made_name *name = (struct made_name *)link;
+        struct buffered_name *name = (struct buffered_name *)link;
 
         if (name->length == length && !memcmp(name->bytes, bytes, length))
             return name;
@@ -71,9 +71,9 @@ struct made_name *granted_name(const struct grant *grant, const char *bytes, siz
     return NULL;
 }
 
-struct made_name *granted_note(struct session *session, struct grant *grant, const char *bytes, size_t length)
+struct buffered_name *granted_note(struct session *session, struct grant *grant, const char *bytes, size_t length)
 {
-    struct made_name *name = granted_name(grant, bytes, length);
+    struct buffered_name *name = granted_name(grant, bytes, length);
 
     if (name)
         return name;
@@ -89,7 +89,7 @@ struct made_name *granted_note(struct session *session, struct grant *grant, con
     return NULL;
 }
 
-void granted_forget(struct grant *grant, struct made_name *name)
+void granted_forget(struct grant *grant, struct buffered_name *name)
 {
     hash_table_remove(&grant->names, &name->link, name_hash, NULL);
     free_name(name);

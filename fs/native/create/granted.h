@@ -4,14 +4,14 @@
 
 #include "core/hash_table.h"
 #include "core/node_table.h"
-#include "create/made_files.h"
+#include "create/buffered_files.h"
 
 struct request;
 struct session;
 
-struct made_name {
+struct buffered_name {
     struct hash_link link;
-    struct made_file *file; /* the file of this name; NULL: it is not here, ask Python */
+    struct buffered_file *file; /* the file of this name; NULL: it is not here, ask Python */
     size_t length;
     char bytes[];
 };
@@ -46,10 +46,10 @@ void granted_end(struct session *session, struct grant *grant);
 bool granted_parse(const char *bytes, size_t size, size_t *length);
 
 /* NULL: there is no such name in the directory. */
-struct made_name *granted_name(const struct grant *grant, const char *bytes, size_t length);
+struct buffered_name *granted_name(const struct grant *grant, const char *bytes, size_t length);
 
 /* Records that the name exists or may exist. NULL: there is no memory or the table is full, which stops the grant. */
-struct made_name *granted_note(struct session *session, struct grant *grant, const char *bytes, size_t length);
+struct buffered_name *granted_note(struct session *session, struct grant *grant, const char *bytes, size_t length);
 
 /* The name of a file here does not exist any more. This frees it. */
-void granted_forget(struct grant *grant, struct made_name *name);
+void granted_forget(struct grant *grant, struct buffered_name *name);

@@ -7,15 +7,15 @@
 #include <unistd.h>
 
 #include "core/session.h"
-#include "create/made_handover.h"
+#include "create/buffered_handover.h"
 
 #define COPY_BYTES 512 /* within one page, so that SIGKILL cannot end its write halfway */
-#define COPIED_FROM offsetof(struct made_file, parent)
-#define COPIED_BYTES (sizeof(struct made_file) - COPIED_FROM)
+#define COPIED_FROM offsetof(struct buffered_file, parent)
+#define COPIED_BYTES (sizeof(struct buffered_file) - COPIED_FROM)
 #define RESIDENT_BYTES_MAX KEPT_BYTES_ALL_MAX /* free slots keep their pages: new ones cost more than the copy */
 
 _Static_assert(COPIED_BYTES <= COPY_BYTES, "a copy fits into its slot");
-_Static_assert(offsetof(struct made_file, name) - COPIED_FROM == 152 && COPIED_BYTES == 440,
+_Static_assert(offsetof(struct buffered_file, name) - COPIED_FROM == 152 && COPIED_BYTES == 440,
                "a successor may be of a later release: raise FORMAT in fs/handover/records.py");
 
 static off_t copy_at(const struct kept_files *kept, size_t slot)
@@ -25,7 +25,7 @@ static off_t copy_at(const struct kept_files *kept, size_t slot)
 
 static off_t data_at(const struct kept_files *kept, size_t slot)
 {
-    return copy_at(kept, MADE_FILES_MAX) + (off_t)slot * MADE_BYTES_MAX;
+    return copy_at(kept, BUFFERED_FILES_MAX) + (off_t)slot * BUFFERED_BYTES_MAX;
 }
 
 static bool write_whole(const struct kept_files *kept, const void *data, size_t size, off_t at)
@@ -34,15 +34,15 @@ static bool write_whole(const struct kept_files *kept, const void *data, size_t 
 }
 
 /* It takes the first free slot, which is the most likely to have pages. */
-bool keep_new_file(struct kept_files *kept, struct made_file *file)
+bool keep_new_file(struct kept_files *kept, struct buffered_file *file)
 {
     size_t slot = 0;
 
     if (!kept->is_on)
         return true;
-    while (slot < MADE_FILES_MAX && kept->slots[slot].has_copy)
+    while (slot < BUFFERED_FILES_MAX && kept->slots[slot].has_copy)
         slot++;
-    if (slot == MADE_FILES_MAX)
+    if (slot == BUFFERED_FILES_MAX)
         return false;
     file->kept_slot = slot;
     kept->slots[slot].node = file->node;
@@ -50,14 +50,14 @@ bool keep_new_file(struct kept_files *kept, struct made_file *file)
     return kept->slots[slot].has_copy;
 }
 
-bool keep_file(struct kept_files *kept, const struct made_file *file)
+bool keep_file(struct kept_files *kept, const struct buffered_file *file)
 {
     const char *copied = (const char *)file + COPIED_FROM;
 
     return !kept->is_on || write_whole(kept, copied, COPIED_BYTES, copy_at(kept, file->kept_slot));
 }
 
-bool keep_changed(struct kept_files *kept, struct made_file *file, const struct made_file *changed)
+bool keep_changed(struct kept_files *kept, struct buffered_file *file, const struct buffered_file *changed)
 {
     if (!keep_file(kept, changed))
         return false;
@@ -71,13 +71,13 @@ static void set_size(struct kept_files *kept, size_t slot, size_t size)
     kept->slots[slot].size = (uint32_t)size;
 }
 
-bool keep_bytes(struct kept_files *kept, const struct made_file *file, size_t offset, const void *data, size_t size)
+bool keep_bytes(struct kept_files *kept, const struct buffered_file *file, size_t offset, const void *data, size_t size)
 {
     size_t slot = file->kept_slot, end = offset + size;
 
     if (!kept->is_on)
         return true;
-    if (end > MADE_BYTES_MAX)
+    if (end > BUFFERED_BYTES_MAX)
         return false;
     set_size(kept, slot, MAX(kept->slots[slot].size, end));
     return write_whole(kept, data, size, data_at(kept, slot) + (off_t)offset);
@@ -94,20 +94,20 @@ static bool drop_copy(struct kept_files *kept, size_t slot)
     if (!kept->slots[slot].size || kept->resident_bytes <= RESIDENT_BYTES_MAX)
         return true;
     set_size(kept, slot, 0);
-    return !fallocate(kept->fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, data_at(kept, slot), MADE_BYTES_MAX);
+    return !fallocate(kept->fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, data_at(kept, slot), BUFFERED_BYTES_MAX);
 }
 
-static bool read_run(const struct kept_files *kept, size_t slot, const struct made_file *file)
+static bool read_run(const struct kept_files *kept, size_t slot, const struct buffered_file *file)
 {
-    size_t start = file->hole_before, size = made_file_run_bytes(file);
+    size_t start = file->hole_before, size = buffered_file_run_bytes(file);
 
-    if (file->size > MADE_BYTES_MAX || start + file->hole_after > file->size)
+    if (file->size > BUFFERED_BYTES_MAX || start + file->hole_after > file->size)
         return false;
     return pread(kept->fd, file->data + start, size, data_at(kept, slot) + (off_t)start) == (ssize_t)size;
 }
 
 /* Appends the file that a predecessor has left in the slot, if any. False: an exception is set. */
-static bool append_left(struct kept_files *kept, size_t slot, struct made_file *file, PyObject *list)
+static bool append_left(struct kept_files *kept, size_t slot, struct buffered_file *file, PyObject *list)
 {
     PyObject *one;
     bool is_appended;
@@ -116,7 +116,7 @@ static bool append_left(struct kept_files *kept, size_t slot, struct made_file *
     if (pread(kept->fd, (char *)file + COPIED_FROM, COPY_BYTES, copy_at(kept, slot)) < 0)
         return PyErr_SetFromErrno(PyExc_OSError);
     if (file->node)
-        set_size(kept, slot, MADE_BYTES_MAX); /* it was used, and may have as many pages */
+        set_size(kept, slot, BUFFERED_BYTES_MAX); /* it was used, and may have as many pages */
     if (!file->parent)
         return true;
     if (file->length > NAME_MAX || !read_run(kept, slot, file))
@@ -125,7 +125,7 @@ static bool append_left(struct kept_files *kept, size_t slot, struct made_file *
     kept->slots[slot].has_copy = true;
     kept->slots[slot].node = 0;
     one = Py_BuildValue("KIN", (unsigned long long)file->unique, file->opcode ? file->opcode : FUSE_CREATE,
-                        made_tuple(file));
+                        buffered_tuple(file));
     is_appended = one && !PyList_Append(list, one);
     Py_XDECREF(one);
     return is_appended;
@@ -133,10 +133,10 @@ static bool append_left(struct kept_files *kept, size_t slot, struct made_file *
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static PyObject *keep_made(PyObject *module, PyObject *args)
+static PyObject *keep_buffered(PyObject *module, PyObject *args)
 {
     struct makes *makes = &session_of(module)->makes;
-    struct made_file *file;
+    struct buffered_file *file;
     long long start;
     PyObject *left;
 
@@ -145,31 +145,31 @@ static PyObject *keep_made(PyObject *module, PyObject *args)
     makes->kept.start = start;
     makes->kept.is_on = makes->kept.is_behind = true;
     makes->files.limit_bytes = makes->files.bytes_max = KEPT_BYTES_ALL_MAX;
-    file = calloc(1, COPIED_FROM + COPY_BYTES + MADE_BYTES_MAX);
+    file = calloc(1, COPIED_FROM + COPY_BYTES + BUFFERED_BYTES_MAX);
     if (!file)
         return PyErr_NoMemory();
     file->data = (char *)file + COPIED_FROM + COPY_BYTES;
     left = PyList_New(0);
-    for (size_t slot = 0; left && slot < MADE_FILES_MAX; slot++)
+    for (size_t slot = 0; left && slot < BUFFERED_FILES_MAX; slot++)
         if (!append_left(&makes->kept, slot, file, left))
             Py_CLEAR(left);
     free(file);
     return left;
 }
 
-static PyObject *made_recorded(PyObject *module, PyObject *Py_UNUSED(args))
+static PyObject *buffered_recorded(PyObject *module, PyObject *Py_UNUSED(args))
 {
     struct makes *makes = &session_of(module)->makes;
 
-    for (size_t slot = MADE_FILES_MAX; slot--;)
-        if (!made_files_find(&makes->files, makes->kept.slots[slot].node) && !drop_copy(&makes->kept, slot))
+    for (size_t slot = BUFFERED_FILES_MAX; slot--;)
+        if (!buffered_files_find(&makes->files, makes->kept.slots[slot].node) && !drop_copy(&makes->kept, slot))
             return PyErr_SetFromErrno(PyExc_OSError);
     makes->kept.is_behind = false;
     Py_RETURN_NONE;
 }
 
 PyMethodDef kept_files_methods[] = {
-    {"keep_made", keep_made, METH_VARARGS, NULL},
-    {"made_recorded", made_recorded, METH_NOARGS, NULL},
+    {"keep_buffered", keep_buffered, METH_VARARGS, NULL},
+    {"buffered_recorded", buffered_recorded, METH_NOARGS, NULL},
     {0},
 };

@@ -10,8 +10,8 @@
 #include "core/serve.h"
 #include "core/session.h"
 #include "create/granted.h"
-#include "create/made_names.h"
-#include "create/made_requests.h"
+#include "create/buffered_names.h"
+#include "create/buffered_requests.h"
 
 /* The kernel forgets a directory's list with its attributes, so after each create. */
 static bool answer_acl(const struct grant *grant, struct request *request, const struct fuse_getxattr_in *asked)
@@ -28,7 +28,7 @@ bool answer_attribute_here(struct session *session, struct request *request)
     struct fuse_getxattr_in asked;
 
     if (!grant)
-        return deny_attribute_of_made(session, request);
+        return deny_attribute_of_buffered(session, request);
     if (!request_argument(request, &asked, sizeof asked) || request->size != sizeof asked + sizeof access_acl)
         return false;
     return !memcmp(request->body + sizeof asked, access_acl, sizeof access_acl) && answer_acl(grant, request, &asked);
@@ -42,12 +42,12 @@ static bool is_plain(const struct fuse_create_in *asked)
     return S_ISREG(asked->mode) || !(asked->mode & S_IFMT);
 }
 
-static bool reply_created(struct session *session, struct request *request, const struct made_file *file)
+static bool reply_created(struct session *session, struct request *request, const struct buffered_file *file)
 {
     struct reply *reply = &request->reply;
     struct fuse_attr attr = {0};
 
-    made_file_describe(file, &attr);
+    buffered_file_describe(file, &attr);
     reply_entry(request, &session->leases, &attr);
     reply->open = describe_handle(file);
     return reply_with(request, &reply->entry, sizeof reply->entry + sizeof reply->open);
@@ -58,8 +58,8 @@ static bool admits(const struct grant *grant, const struct fuse_in_header *heade
     return !grant->is_mapped || (header->uid == grant->caller_uid && header->gid == grant->caller_gid);
 }
 
-static void begin_file(struct made_file *file, const struct fuse_in_header *header, const struct fuse_create_in *asked,
-                       const struct grant *grant)
+static void begin_file(struct buffered_file *file, const struct fuse_in_header *header,
+                       const struct fuse_create_in *asked, const struct grant *grant)
 {
     file->parent = header->nodeid;
     file->unique = header->unique;
@@ -77,25 +77,25 @@ static void begin_file(struct made_file *file, const struct fuse_in_header *head
 }
 
 /* NULL: Python has to keep the file. Its name may then stay without a file, and Python answers for it. */
-static struct made_file *add_file(struct session *session, struct grant *grant, const struct fuse_in_header *header,
-                                  const struct fuse_create_in *asked, const char *bytes, uint64_t node)
+static struct buffered_file *add_file(struct session *session, struct grant *grant, const struct fuse_in_header *header,
+                                      const struct fuse_create_in *asked, const char *bytes, uint64_t node)
 {
     struct makes *makes = &session->makes;
-    struct made_file *file;
-    struct made_name *name;
+    struct buffered_file *file;
+    struct buffered_name *name;
 
     if (makes->kept.is_on && (makes->kept.is_behind || header->unique & UNIQUE_RESENT))
         return NULL;
-    if (!is_plain(asked) || !serve_is_able(&session->serving) || !made_files_has_room(&makes->files, node))
+    if (!is_plain(asked) || !serve_is_able(&session->serving) || !buffered_files_has_room(&makes->files, node))
         return NULL;
     name = granted_note(session, grant, bytes, strlen(bytes));
-    file = name && !name->file ? made_files_add(&makes->files, node, bytes, name->length) : NULL;
+    file = name && !name->file ? buffered_files_add(&makes->files, node, bytes, name->length) : NULL;
     if (!file)
         return NULL;
     begin_file(file, header, asked, grant);
     give_handle(session, file, asked->flags);
     if (!keep_new_file(&makes->kept, file)) {
-        made_files_remove(&makes->files, file);
+        buffered_files_remove(&makes->files, file);
         return NULL;
     }
     name->file = file;
@@ -108,7 +108,7 @@ bool make_here(struct session *session, struct request *request)
     struct grant *grant = granted_now(session, request, request->header.nodeid);
     struct makes *makes = &session->makes;
     struct fuse_create_in asked;
-    struct made_file *file;
+    struct buffered_file *file;
     const char *bytes;
     size_t length;
 
@@ -129,7 +129,7 @@ bool make_here(struct session *session, struct request *request)
 void makes_init(struct makes *makes)
 {
     makes->grants = (struct node_table){.entry_size = sizeof(struct grant), .count_max = GRANTS_MAX};
-    makes->files.limit_bytes = makes->files.bytes_max = MADE_BYTES_ALL_MAX;
+    makes->files.limit_bytes = makes->files.bytes_max = BUFFERED_BYTES_ALL_MAX;
     makes->files.wake = -1;
     TAILQ_INIT(&makes->files.open);
     TAILQ_INIT(&makes->files.closed);
@@ -279,9 +279,9 @@ static PyObject *give_numbers(PyObject *module, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static PyObject *limit_made(PyObject *module, PyObject *args)
+static PyObject *limit_buffered(PyObject *module, PyObject *args)
 {
-    struct made_files *files = &session_of(module)->makes.files;
+    struct buffered_files *files = &session_of(module)->makes.files;
     unsigned long long bytes_max;
 
     if (!PyArg_ParseTuple(args, "K", &bytes_max))
@@ -318,7 +318,7 @@ PyMethodDef makes_methods[] = {
     {"make_no_more", make_no_more, METH_VARARGS, NULL},
     {"describe", describe_granted, METH_VARARGS, NULL},
     {"give_numbers", give_numbers, METH_VARARGS, NULL},
-    {"limit_made", limit_made, METH_VARARGS, NULL},
+    {"limit_buffered", limit_buffered, METH_VARARGS, NULL},
     {"numbers_left", numbers_left, METH_NOARGS, NULL},
     {"wake_at_close", wake_at_close, METH_VARARGS, NULL},
     {"made", made, METH_NOARGS, NULL},

@@ -3,10 +3,10 @@
  *
  * Python grants such a directory together with every name that exists in it or may exist: any other name does not. So
  * LOOKUP of other names is answered here, and CREATE takes one of the inode numbers that Python has provided.
- * The file is then a buffer: calls that only read or change its bytes (made_bytes.h), its attributes (made_requests.h)
- * or its name (made_names.h) are answered from it, in any order. Python takes it over (made_handover.h) shortly after
- * the close, when the file stays open for long, and before any other request that concerns it. From then on Python
- * handles the file as if it had created it.
+ * The file is then a buffer: calls that only read or change its bytes (buffered_bytes.h), its attributes
+ * (buffered_requests.h) or its name (buffered_names.h) are answered from it, in any order. Python takes it over
+ * (buffered_handover.h) shortly after the close, when the file stays open for long, and before any other request that
+ * concerns it. From then on Python handles the file as if it had created it.
  *
  * Invariant: Python never carries out a request that concerns a file in this table. concerned() finds these files, and
  * Python takes them over before it sees the request.

@@ -5,12 +5,12 @@
 
 #include "core/node_table.h"
 #include "create/kept_files.h"
-#include "create/made_files.h"
+#include "create/buffered_files.h"
 
 /* Only for Python's thread, so there is no lock. */
 struct makes {
     struct node_table grants;
-    struct made_files files;
+    struct buffered_files files;
     struct kept_files kept;
     uint64_t next, end; /* reserved inode numbers */
     unsigned long long first_handle;

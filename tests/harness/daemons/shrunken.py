@@ -71,12 +71,12 @@ C_LIMITS = {
     "fs/native/cache/invalidate.c": {"LOCKED_MAX": (1, 4)},
     "fs/native/cache/records.h": {"OFFERED_MAX": (4, 16)},
     "fs/native/create/granted.c": {"GRANTED_NAMES_MAX": (8, 32)},
-    "fs/native/create/made_files.h": {
-        "MADE_FILES_MAX": (4, 8),
-        "MADE_BYTES_MAX": (8_192, 65_536),
-        "MADE_BYTES_ALL_MAX": (262_144,),
+    "fs/native/create/buffered_files.h": {
+        "BUFFERED_FILES_MAX": (4, 8),
+        "BUFFERED_BYTES_MAX": (8_192, 65_536),
+        "BUFFERED_BYTES_ALL_MAX": (262_144,),
     },
-    "fs/native/create/made_requests.c": {"SMALL_FILES_MIN": (1, 3)},
+    "fs/native/create/buffered_requests.c": {"SMALL_FILES_MIN": (1, 3)},
     "fs/native/read/contents.h": {"RANGES_MAX": (2, 4)},
     "fs/native/write/state.h": {"GATHERED_RUNS_MAX": (2, 4)},
 }

@@ -23,9 +23,9 @@ from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import ROOT_CREDENTIALS, Fetched, Inode, SetAttr
 from shoalfs.mds.messages.readers import READER_LOOKUP, ReaderLookup
 
-MADE_NATIVELY = 1 << 62
-MADE_FILES_MAX = 256
-MADE_BYTES_ALL_MAX = 16 << 20
+BUFFERED_NATIVELY = 1 << 62
+BUFFERED_FILES_MAX = 256
+BUFFERED_BYTES_ALL_MAX = 16 << 20
 _ATTRIBUTES = struct.Struct("=QQQQQQIIIIIIIIII")  # struct fuse_attr
 _SIZE, _MTIME, _CTIME, _TIMES = 1, 4, 5, 3  # its fields; nanoseconds are so many behind the seconds
 
@@ -55,8 +55,8 @@ class Grant:
 
 
 @dataclass
-class MadeFile:
-    """The fields are those of `take_made` in fs/native/create/made_handover.c."""
+class BufferedFile:
+    """The fields are those of `take_buffered` in fs/native/create/buffered_handover.c."""
 
     parent: int
     name: bytes
@@ -113,9 +113,9 @@ class CompiledPart:
     asked: set[int] = field(default_factory=set)  # threads that have
     number: int = OPENED_NATIVELY
     granted: dict[int, "Grant"] = field(default_factory=dict)
-    made: dict[int, "MadeFile"] = field(default_factory=dict)
+    made: dict[int, "BufferedFile"] = field(default_factory=dict)
     made_count: int = 0
-    limit_bytes: int = MADE_BYTES_ALL_MAX
+    limit_bytes: int = BUFFERED_BYTES_ALL_MAX
     inodes: list[int] = field(default_factory=list)
     take: Callable[[int, bool], None] | None = None
     known: Known | None = None
@@ -407,7 +407,7 @@ class CompiledPart:
 
     # --- making files ------------------------------------------------------------------------------------------------
 
-    def on_made(self, take: Callable[[int, bool], None], /) -> None:
+    def on_buffered(self, take: Callable[[int, bool], None], /) -> None:
         self.take = take
 
     def make_in(self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, kind: int, /) -> bool:
@@ -437,16 +437,16 @@ class CompiledPart:
     def wake_at_close(self, fd: int, /) -> bool:
         return False
 
-    def take_made(self, node: int, /) -> list[tuple[Any, ...]]:
+    def take_buffered(self, node: int, /) -> list[tuple[Any, ...]]:
         meant = [made for made in self.made.values() if node in (0, made.node, made.parent)]
         closed = [made for made in self.made.values() if made.is_closed]
         return self._hand_over(closed + [made for made in meant if not made.is_closed])
 
-    def limit_made(self, bytes_max: int, /) -> int:
-        self.limit_bytes = min(bytes_max, MADE_BYTES_ALL_MAX)
-        return max(self.limit_bytes, self._made_bytes())
+    def limit_buffered(self, bytes_max: int, /) -> int:
+        self.limit_bytes = min(bytes_max, BUFFERED_BYTES_ALL_MAX)
+        return max(self.limit_bytes, self._buffered_bytes())
 
-    def _made_bytes(self) -> int:
+    def _buffered_bytes(self) -> int:
         return sum(len(made.data) for made in self.made.values())
 
     def take_closed(self, limit: int, before_ns: int, /) -> list[tuple[Any, ...]]:
@@ -455,25 +455,27 @@ class CompiledPart:
             closed + [made for made in self.made.values() if not made.is_closed and made.made_ns < before_ns]
         )
 
-    def _hand_over(self, some: list["MadeFile"]) -> list[tuple[Any, ...]]:
+    def _hand_over(self, some: list["BufferedFile"]) -> list[tuple[Any, ...]]:
         for made in some:
             del self.made[made.node]
         return [made.handed_over() for made in sorted(some, key=lambda made: not made.is_closed)]
 
-    def create(self, parent: int, name: bytes, uid: int = 0, flags: int = os.O_RDWR) -> "MadeFile | None":
+    def create(self, parent: int, name: bytes, uid: int = 0, flags: int = os.O_RDWR) -> "BufferedFile | None":
         """A new file; None: Python has to be asked."""
         grant = self.granted.get(parent)
         numbers = [] if grant is None or name in grant.names else self.inodes
-        is_full = len(self.made) >= MADE_FILES_MAX or self._made_bytes() >= self.limit_bytes
+        is_full = len(self.made) >= BUFFERED_FILES_MAX or self._buffered_bytes() >= self.limit_bytes
         if not numbers or grant.is_over or not self.believes() or is_full:
             self.give_name(parent, name, appears=True)
             return None
         grant.names.add(name)
         self.names.pop((parent, name), None)
         self.number += 1
-        handle, now_ns = self.number - OPENED_NATIVELY | MADE_NATIVELY, time.time_ns()
+        handle, now_ns = self.number - OPENED_NATIVELY | BUFFERED_NATIVELY, time.time_ns()
         node = numbers.pop(0)
-        made = MadeFile(parent, name, node, handle, 0o644, 0o22, flags | os.O_CREAT, uid, uid, False, now_ns, 0, b"")
+        made = BufferedFile(
+            parent, name, node, handle, 0o644, 0o22, flags | os.O_CREAT, uid, uid, False, now_ns, 0, b""
+        )
         made.directory_ns = now_ns
         self.made[node] = made
         self.made_count += 1
@@ -486,7 +488,7 @@ class CompiledPart:
         made = self.made.get(node)
         if made is None or made.is_closed:
             return False
-        if self._made_bytes() + len(data) > self.limit_bytes:
+        if self._buffered_bytes() + len(data) > self.limit_bytes:
             self.give(node)
             return False
         made.data, made.written_ns = made.data + data, time.time_ns()

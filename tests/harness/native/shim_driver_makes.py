@@ -8,7 +8,7 @@ import struct
 import time
 from collections import Counter
 
-from shoalfs.fs.native.interface import Made, Part
+from shoalfs.fs.native.interface import Buffered, Part
 from shoalfs.process.system import memory_file
 
 LOOKUP, FORGET, GETATTR, SETATTR, SYMLINK = 1, 2, 3, 4, 6
@@ -89,11 +89,11 @@ class Maker:
         self.concerned: list[tuple[int, bool]] = []
         self.taken: list[tuple] = []
         shim.install(lambda *request: self.python.append(request[:3:2]) or True, bytes(range(1, 54)), 0, 0)
-        shim.on_made(self._take)
+        shim.on_buffered(self._take)
 
     def _take(self, node: int, over: bool) -> None:
         self.concerned.append((node, over))
-        self.taken += self.shim.take_made(node)
+        self.taken += self.shim.take_buffered(node)
 
     def ask(self, opcode: int, body: bytes = b"", node: int = DIRECTORY) -> tuple[int, bytes] | None:
         """The answer; None: Python was asked."""
@@ -172,13 +172,13 @@ def _check_names(maker: Maker) -> None:
 def _check_copies(maker: Maker) -> None:
     """Under a holder a successor finds each file as the last reply has left it, until Python has recorded it."""
     shim, fd = maker.shim, memory_file("copies")
-    shim.take_made(ALL)
+    shim.take_buffered(ALL)
     shim.make_no_more(DIRECTORY)
-    assert shim.keep_made(fd, 4096, 0) == []
+    assert shim.keep_buffered(fd, 4096, 0) == []
     shim.make_in(DIRECTORY, [], -1, -1, b"")
     shim.give_numbers(FIRST + COUNT, COUNT)
     assert maker.create(b"early") is None, "the directory is not recorded"
-    shim.made_recorded()
+    shim.buffered_recorded()
     wake = os.eventfd(0, os.EFD_NONBLOCK)
     assert shim.wake_at_close(wake)
     for name, data, closes in (b"n" * 255, bytes(range(250)) * 40, True), (b"open", b"short", False):
@@ -188,20 +188,20 @@ def _check_copies(maker: Maker) -> None:
         assert not closes or maker.ask(RELEASE, close_body(handle), node)
     assert (os.eventfd_read(wake), shim.wake_at_close(-1)) == (1, False)
     os.close(wake)
-    taken = shim.take_made(ALL)
+    taken = shim.take_buffered(ALL)
     assert maker.create(b"late") is None, "their slots are still needed"
-    assert shim.keep_made(fd, 4096, 0) == [(4000, CREATE, file) for file in taken]
-    shim.made_recorded()
-    assert shim.keep_made(fd, 4096, 0) == []
+    assert shim.keep_buffered(fd, 4096, 0) == [(4000, CREATE, file) for file in taken]
+    shim.buffered_recorded()
+    assert shim.keep_buffered(fd, 4096, 0) == []
     for count in range(1, 40):  # a large file in one slot after the other
-        shim.made_recorded()
+        shim.buffered_recorded()
         assert os.fstat(fd).st_blocks * 512 < 5 << 20, "free slots keep only some pages"
         shim.give_numbers(FIRST + COUNT + 100 * count, count)
         node, handle, _ = [maker.create(b"%d of %d" % (number, count)) for number in range(count)][-1]
         for at in range(0, 200_000, 10_000):
             assert maker.ask(WRITE, write_body(handle, at, bytes([count]) * 10_000), node)
-        taken = shim.take_made(ALL)
-    assert shim.keep_made(fd, 4096, 0) == [(4000, CREATE, file) for file in taken]
+        taken = shim.take_buffered(ALL)
+    assert shim.keep_buffered(fd, 4096, 0) == [(4000, CREATE, file) for file in taken]
     shim.make_no_more(DIRECTORY)
     os.close(fd)
 
@@ -209,12 +209,12 @@ def _check_copies(maker: Maker) -> None:
 def _check_any_calls(maker: Maker) -> None:
     """Random calls on one file, until it is Python's. Python, and a successor, get what it has become."""
     rng, shim, fd = random.Random(3), maker.shim, memory_file("copies")
-    shim.keep_made(fd, 0, 0)
+    shim.keep_buffered(fd, 0, 0)
     shim.give_numbers(FIRST + 4 * COUNT, COUNT)
     assert all(shim.make_in(node, [], -1, -1, b"", 9) for node in (DIRECTORY, ELSEWHERE))
     answered = Counter()
     for number in range(400):
-        shim.made_recorded()
+        shim.buffered_recorded()
         maker.taken.clear()
         parent, name, content = DIRECTORY, b"%d" % number, b""
         node, handle, _ = maker.create(name)
@@ -237,8 +237,8 @@ def _check_any_calls(maker: Maker) -> None:
             answered[opcode], content = answered[opcode] + 1, calls[opcode][1]
             parent, name = (to, name + b"+") if opcode == RENAME else (parent, name)
             handle = struct.unpack_from("=Q", done[1])[0] if opcode == OPEN else handle
-        (taken,), ((*_, copy),) = maker.taken or shim.take_made(ALL), shim.keep_made(fd, 0, 0)
-        for one in (Made(*taken), Made(*copy)):
+        (taken,), ((*_, copy),) = maker.taken or shim.take_buffered(ALL), shim.keep_buffered(fd, 0, 0)
+        for one in (Buffered(*taken), Buffered(*copy)):
             found = (bytes(one.offset_bytes) + one.data).ljust(one.hole_end_bytes, b"\0")
             assert (one.parent_node, one.name, one.handle, found) == (parent, name, handle, content)
             assert one.origin_node == (0 if parent == DIRECTORY else DIRECTORY)
@@ -279,7 +279,7 @@ def _check_one_file(maker: Maker) -> None:
         *(made_ns, written_ns, b"some data", (None, None, None, made_ns, written_ns, written_ns), made_ns, True),
         *(False, 0, 0, False, False, False, 0, 0),
     )
-    assert maker.shim.take_made(ALL) == []
+    assert maker.shim.take_buffered(ALL) == []
     assert maker.ask(LOOKUP, b"one\0") is None, "it is Python's"
     assert maker.create(b"one") is None
     # One that is open when it is taken.
@@ -321,7 +321,7 @@ def _check_what_is_not_made(maker: Maker) -> None:
     for size, answer in ((4096, (0, b"a list")), (5, None)):
         assert maker.ask(GETXATTR, struct.pack("=II", size, 0) + b"system.posix_acl_access\0") == answer
     assert maker.ask(GETXATTR, struct.pack("=II", 4096, 0) + b"system.posix_acl_default\0") is None
-    maker.shim.take_made(ALL)
+    maker.shim.take_buffered(ALL)
     maker.shim.make_no_more(DIRECTORY)
     maker.shim.make_in(DIRECTORY, [b"old"], -1, -1, b"")
     maker.shim.believe_until(time.clock_gettime(time.CLOCK_BOOTTIME) - 0.001)
@@ -366,7 +366,7 @@ def _check_what_is_not_made(maker: Maker) -> None:
         assert maker.ask(WRITE, write_body(handle, 0, b"ab"), node) is not None
         maker.taken.clear()
         assert maker.asks_for(opcode, body(handle), node) == [(node, False)], (opcode, number)
-        (made,) = (Made(*one) for one in maker.taken)
+        (made,) = (Buffered(*one) for one in maker.taken)
         assert made.is_synced == (opcode == FSYNC)
         assert (made.name, made.is_closed, made.data) == (b"once%d" % number, False, b"ab")
     node, handle, _ = maker.create(b"reader", flags=os.O_RDONLY)
@@ -405,14 +405,14 @@ def _check_attributes(maker: Maker) -> None:
     assert made[12:14] == (b"datamore", (0o640, OWNER, 100, 5 * 10**9 + 6, 9 * 10**9 + 10, ctime_ns))
     node, handle, _ = maker.create(b"set in part")
     fields = told(SETATTR, set_body(mtime=(0, 1)))
-    (made,) = maker.shim.take_made(node)
+    (made,) = maker.shim.take_buffered(node)
     atime_ns, ctime_ns = (fields[at] * 10**9 + fields[at + 3] for at in (3, 5))
-    assert Made(*made).attributes == (None, None, None, atime_ns, 1, ctime_ns), "as they were told"
+    assert Buffered(*made).attributes == (None, None, None, atime_ns, 1, ctime_ns), "as they were told"
     node, handle, _ = maker.create(b"set and closed")
     maker.ask(RELEASE, close_body(handle), node)
     assert told(SETATTR, set_body(mode=0o100600))[9] == 0o100600
     (made,) = maker.shim.take_closed(10, 0)
-    assert Made(*made).attributes[0] == 0o600
+    assert Buffered(*made).attributes[0] == 0o600
 
 
 def _check_order_of_closes(maker: Maker) -> None:
@@ -423,8 +423,8 @@ def _check_order_of_closes(maker: Maker) -> None:
     assert maker.ask(WRITE, write_body(third[1], 0, b"open again"), third[0]) is not None
     maker.taken.clear()
     assert maker.ask(SETATTR, set_body(mode=0o100600), second[0]) is None
-    taken = [*maker.taken, *maker.shim.take_made(ALL)]
-    assert [(one[2], Made(*one).is_flushed) for one in taken] == [
+    taken = [*maker.taken, *maker.shim.take_buffered(ALL)]
+    assert [(one[2], Buffered(*one).is_flushed) for one in taken] == [
         (second[0], True),
         (first[0], True),
         (third[0], False),
@@ -438,7 +438,7 @@ def _check_order_of_closes(maker: Maker) -> None:
         maker.taken.clear()
         rename = struct.pack("=Q", DIRECTORY) + b"again %d\0free\0" % opcode, DIRECTORY
         assert maker.ask(opcode, *(rename if opcode == RENAME else (write_body(handle, 6, b"more"), node))) is None
-        assert [(one[2], Made(*one).is_flushed_empty) for one in maker.taken] == [(node, True), (marker[0], False)]
+        assert [(one[2], Buffered(*one).is_flushed_empty) for one in maker.taken] == [(node, True), (marker[0], False)]
     maker.taken.clear()
 
 
@@ -468,12 +468,12 @@ def _check_directory(maker: Maker) -> None:
         pass
     else:
         raise AssertionError("taken")
-    shim.take_made(DIRECTORY)
+    shim.take_buffered(DIRECTORY)
 
 
 def _check_what_is_concerned(maker: Maker) -> None:
     def fresh(name: bytes) -> int:
-        maker.shim.take_made(ALL)
+        maker.shim.take_buffered(ALL)
         return maker.create(name)[0]
 
     for opcode in (COPY_FILE_RANGE, COPY_FILE_RANGE_64):
@@ -519,7 +519,7 @@ def _check_what_is_concerned(maker: Maker) -> None:
         )
     ):
         fresh(b"all%d" % number)
-        maker.shim.take_made(ALL)
+        maker.shim.take_buffered(ALL)
         fresh(b"all again%d" % number)
         assert maker.asks_for(opcode, body, ELSEWHERE) == everything, opcode
     for opcode in (FORGET, BATCH_FORGET, STATFS, OPENDIR, RELEASEDIR, ACCESS, GETXATTR, LISTXATTR, TMPFILE):
@@ -528,7 +528,7 @@ def _check_what_is_concerned(maker: Maker) -> None:
         maker.session.ask(opcode, 4000, bytes(40), DIRECTORY)
         maker.python.clear()
         assert maker.concerned == [], opcode
-        assert len(maker.shim.take_made(ALL)) == 1
+        assert len(maker.shim.take_buffered(ALL)) == 1
         while not maker.session.silent():
             pass
     # Names that others bring in are not made, nor said not to exist.
@@ -548,7 +548,7 @@ def _check_what_is_concerned(maker: Maker) -> None:
     for opcode in (LOOKUP, UNLINK, SYMLINK, MKNOD, MKDIR, CREATE, RENAME, RENAME2, LINK):
         for size in (0, 3, 7, 8, 9, 16, 17):
             maker.ask(opcode, b"x" * size)
-    maker.shim.take_made(ALL)
+    maker.shim.take_buffered(ALL)
 
 
 def _check_bounds(maker: Maker) -> None:
@@ -560,11 +560,11 @@ def _check_bounds(maker: Maker) -> None:
         made.append(one)
     assert len(made) == 256, "so many at a time"
     assert shim.numbers_left() == 44
-    assert [one[2] for one in shim.take_made(DIRECTORY)] == [node for node, *_ in made]
+    assert [one[2] for one in shim.take_buffered(DIRECTORY)] == [node for node, *_ in made]
     while maker.create(b"more%d" % shim.numbers_left()) is not None:
         pass
     assert shim.numbers_left() == 0
-    shim.take_made(ALL)
+    shim.take_buffered(ALL)
     shim.give_numbers(FIRST + 200_000, 1_000)
     written = 0
     while (one := maker.create(b"large%d" % written)) is not None:
@@ -572,9 +572,9 @@ def _check_bounds(maker: Maker) -> None:
         assert maker.ask(WRITE, write_body(one[1], 1 << 17, bytes(1 << 17)), one[0]) is not None
         written += 1
     assert written == 64, "16 MiB in all"
-    assert sum(len(one[12]) for one in shim.take_made(ALL)) == 16 << 20
+    assert sum(len(one[12]) for one in shim.take_buffered(ALL)) == 16 << 20
     assert maker.create(b"room again") is not None
-    shim.take_made(ALL)
+    shim.take_buffered(ALL)
     granted = [node for node in range(1_000, 1_400) if shim.make_in(node, [], -1, -1, b"")]
     assert len(granted) == 319
     for node in granted:
@@ -598,7 +598,7 @@ def _check_history(maker: Maker) -> None:
     files: dict[int, list] = {}  # parent, name, handle, is closed, data
 
     def check(taken: list[tuple]) -> None:
-        for one in (Made(*one) for one in taken):
+        for one in (Buffered(*one) for one in taken):
             assert files.pop(one.ino) == [one.parent_node, one.name, one.handle, one.is_closed, one.data]
 
     for _ in range(30_000):
@@ -614,7 +614,7 @@ def _check_history(maker: Maker) -> None:
                 assert parent not in granted
                 granted[parent] = set(names)
         elif what < 0.005:
-            check(shim.take_made(parent))
+            check(shim.take_buffered(parent))
             shim.make_no_more(parent)
             granted.pop(parent, None)
             assert not [one for one in files.values() if one[0] == parent]
@@ -646,8 +646,8 @@ def _check_history(maker: Maker) -> None:
         elif what < 0.85:
             check(shim.take_closed(rng.randrange(30), rng.choice((0, time.time_ns()))))
         elif what < 0.86:
-            check(shim.take_made(rng.choice((ALL, node, DIRECTORY, ELSEWHERE))))
-    check(shim.take_made(ALL))
+            check(shim.take_buffered(rng.choice((ALL, node, DIRECTORY, ELSEWHERE))))
+    check(shim.take_buffered(ALL))
     assert not files
     for parent in granted:
         shim.make_no_more(parent)

@@ -149,7 +149,7 @@ def _check_names_made(shim, asker: Asker) -> None:
     """A directory in which files are made here."""
     shim.offer_name(1, b"directory", attributes(50))
     shim.offer_name(50, b"new", b"")
-    shim.on_made(lambda node, over: shim.take_made(node) and None)
+    shim.on_buffered(lambda node, over: shim.take_buffered(node) and None)
     shim.make_in(50, [], -1, -1, b"")
     shim.give_numbers(70_000, 1)
     assert asker.lookup(1, b"directory") is None, "it has not been described"
@@ -162,7 +162,7 @@ def _check_names_made(shim, asker: Asker) -> None:
     assert asker.lookup(50, b"new")[2], "there is one now"
     (size,) = struct.unpack_from("=Q", asker.lookup(1, b"directory")[2], 8)
     assert size == struct.unpack_from("=Q", attributes(50), 8)[0] + 1
-    shim.take_made(0)
+    shim.take_buffered(0)
     shim.make_no_more(50)
     assert asker.lookup(1, b"directory") is None
     shim.give_numbers(0, 0)
@@ -314,11 +314,11 @@ def check_bursts(shim, session: Session) -> None:
     shim.believe_until(0.0)
     stays(UNLINK, b"leases have expired\0")
     shim.believe_until(FOREVER_S)
-    shim.on_made(lambda node, over: None)
+    shim.on_buffered(lambda node, over: None)
     assert shim.make_in(7, [], -1, -1, b"")
     shim.give_numbers(500, 1)
     stays(CREATE, create_body(b"new"))
     session.ask(CREATE, 10, create_body(b"new"))
     assert session.answer()[:2] == (10, 0)
     stays(UNLINK, b"new\0")
-    assert len(shim.take_made(0)) == 1
+    assert len(shim.take_buffered(0)) == 1

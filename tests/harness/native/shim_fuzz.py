@@ -29,7 +29,7 @@ from harness.native.shim_session import (
     load,
     take_opens,
 )
-from shoalfs.fs.native.interface import Made, Part
+from shoalfs.fs.native.interface import Buffered, Part
 
 _OPCODES = bytes(opcode for opcode in range(128) if opcode != INIT)
 _NODES = range(1, 7)
@@ -50,7 +50,7 @@ class Fuzzer:
         self.next_number = k.FIRST
         self.permitted: dict[int, int] = {}  # the node of each handle
         self.shim.install(self._pass_on, _OPCODES, 0, 0)
-        self.shim.on_made(lambda node, over: self._check(self.shim.take_made(node)))
+        self.shim.on_buffered(lambda node, over: self._check(self.shim.take_buffered(node)))
         self.shim.on_writes(self._permit, self.shim.take_writes, -1)
 
     def _permit(self, handle: int, offset: int, size: int, is_full: bool) -> None:
@@ -66,7 +66,7 @@ class Fuzzer:
         return True
 
     def _check(self, files: list[tuple]) -> None:
-        for made in (Made(*one) for one in files):
+        for made in (Buffered(*one) for one in files):
             assert 0 < len(made.name) <= 255, made
             assert made.name not in (b".", b".."), made
             assert made.mode < 0o2000, made
@@ -188,7 +188,7 @@ class Fuzzer:
             if self.rng.random() < 0.2:
                 self.change_tables()
             self.ask(2 * number)
-        self._check(self.shim.take_made(k.ALL))
+        self._check(self.shim.take_buffered(k.ALL))
         self.shim.detach()
 
 

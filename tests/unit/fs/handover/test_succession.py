@@ -19,7 +19,7 @@ from shoalfs.base.method import Nothing
 from shoalfs.fs.fuse.takeover import can_resend
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
-from shoalfs.fs.native.interface import Made
+from shoalfs.fs.native.interface import Buffered
 from shoalfs.fs.pending import closed_files, queue_sender
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import PartOptions, Parts
@@ -78,10 +78,13 @@ async def test_a_claimed_file_that_0_7_0_has_left_in_its_extension_is_committed(
         ino, given = commits.number(), m.NewAttributes(claimed_ns=directory.ctime_ns)
         request = m.Create(ROOT, ROOT_INODE, b"f", 0o640, True, 0, ino, attributes=given)
         Table(held._records, "staged", int, tuple).put_now({ino: (directory, request)})
-    left = Made(*[0] * (len(Made._fields) - 1))._replace(
+    left = Buffered(*[0] * (len(Buffered._fields) - 1))._replace(
         ino=ino, data=b"closed", is_closed=True, is_flushed=True, attributes=(None, None, None, 5, 7, None)
     )
-    async with process(ORDERED, copies=Mock(keep_made=lambda *_: [(0, 0, left)])), process.cluster.client() as other:
+    async with (
+        process(ORDERED, copies=Mock(keep_buffered=lambda *_: [(0, 0, left)])),
+        process.cluster.client() as other,
+    ):
         assert await other.read_file(b"f") == b"closed"
         found = await other.vfs.attributes.getattr(ino)
         assert (found.mode & 0o777, found.mtime_ns) == (0o640, 7)

@@ -6,13 +6,13 @@
 #include <Python.h>
 
 #include "core/request.h"
-#include "create/made_files.h"
+#include "create/buffered_files.h"
 
 /* Call before a request goes to Python: Python takes over every file here that the request concerns. The caller holds
  * the interpreter's lock. */
 void hand_over_concerned(struct session *session, const struct request *request);
 
-/* The fields of `Made` in fs/native/interface.py. NULL: an exception is set. */
-PyObject *made_tuple(const struct made_file *file);
+/* The fields of `Buffered` in fs/native/interface.py. NULL: an exception is set. */
+PyObject *buffered_tuple(const struct buffered_file *file);
 
-extern PyMethodDef made_handover_methods[];
+extern PyMethodDef buffered_handover_methods[];

@@ -11,20 +11,20 @@
 #include <stdint.h>
 #include <sys/queue.h>
 
-#define MADE_FILES_MAX 256 /* a power of two */
-#define MADE_BYTES_MAX (1024 * 1024) /* of one file; Python takes over a longer one */
-#define MADE_BYTES_ALL_MAX (16 * 1024 * 1024)
-#define MADE_SLOT(node) ((node) & (MADE_FILES_MAX - 1))
+#define BUFFERED_FILES_MAX 256 /* a power of two */
+#define BUFFERED_BYTES_MAX (1024 * 1024) /* of one file; Python takes over a longer one */
+#define BUFFERED_BYTES_ALL_MAX (16 * 1024 * 1024)
+#define BUFFERED_SLOT(node) ((node) & (BUFFERED_FILES_MAX - 1))
 
-struct made_name;
+struct buffered_name;
 
 /* ``data`` has all its bytes. One run of them was written, and the zeros before and after that are holes. It has at
  * most one handle. */
-struct made_file {
-    TAILQ_ENTRY(made_file) link;
+struct buffered_file {
+    TAILQ_ENTRY(buffered_file) link;
     char *data;
     size_t room;
-    struct made_name *entry; /* among the names of its directory; NULL: that is not granted any more */
+    struct buffered_name *entry; /* among the names of its directory; NULL: that is not granted any more */
     bool is_mapped; /* as its directory was */
     uint32_t first_uid;
     size_t kept_slot; /* of its copy */
@@ -57,63 +57,63 @@ struct made_file {
     int64_t origin_ns; /* the mtime and ctime that this gave that directory */
 };
 
-TAILQ_HEAD(made_list, made_file);
+TAILQ_HEAD(buffered_list, buffered_file);
 
-struct made_files {
-    struct made_list open, closed; /* in the order of their creates, or of their closes */
-    struct made_file *slots[MADE_FILES_MAX]; /* by the lowest bits of the number */
+struct buffered_files {
+    struct buffered_list open, closed; /* in the order of their creates, or of their closes */
+    struct buffered_file *slots[BUFFERED_FILES_MAX]; /* by the lowest bits of the number */
     size_t count;
     size_t bytes, bytes_max;
     size_t limit_bytes; /* what the mount's reservation covers (fs/data/reservation.py); at most bytes_max */
     int wake; /* an eventfd for the next close; -1: none */
 };
 
-/* Whether the slot for this inode number is free. It is for consecutive numbers, up to MADE_FILES_MAX of them. */
-bool made_files_has_room(const struct made_files *files, uint64_t node);
+/* Whether the slot for this inode number is free. It is for consecutive numbers, up to BUFFERED_FILES_MAX of them. */
+bool buffered_files_has_room(const struct buffered_files *files, uint64_t node);
 
 /* Then Python gets the LOOKUP before a CREATE, and makes room. */
-bool made_files_are_crowded(const struct made_files *files);
+bool buffered_files_are_crowded(const struct buffered_files *files);
 
 /* Adds an open file; NULL: there is no memory. The caller fills in the rest. */
-struct made_file *made_files_add(struct made_files *files, uint64_t node, const char *name, size_t length);
+struct buffered_file *buffered_files_add(struct buffered_files *files, uint64_t node, const char *name, size_t length);
 
 /* NULL if it is not here. */
-struct made_file *made_files_find(const struct made_files *files, uint64_t node);
+struct buffered_file *buffered_files_find(const struct buffered_files *files, uint64_t node);
 
 /* Makes room for a file of this size. False: a limit is reached, or there is no memory. */
-bool made_files_reserve(struct made_files *files, struct made_file *file, size_t size);
+bool buffered_files_reserve(struct buffered_files *files, struct buffered_file *file, size_t size);
 
 /* It counts as open again: only a duplicate of its descriptor was closed, as shells do before they write. */
-void made_files_reopen(struct made_files *files, struct made_file *file);
+void buffered_files_reopen(struct buffered_files *files, struct buffered_file *file);
 
 /* A close returns. The file takes its place behind those that were closed before, until its next write. */
-void made_files_flush(struct made_files *files, struct made_file *file);
+void buffered_files_flush(struct buffered_files *files, struct buffered_file *file);
 
 /* Whether a change of it would pass another file's close. */
-bool made_files_is_passed(const struct made_file *file);
+bool buffered_files_is_passed(const struct buffered_file *file);
 
 /* Whether its bytes or its size may change here. */
-bool made_file_may_write(const struct made_file *file);
+bool buffered_file_may_write(const struct buffered_file *file);
 
 /* Dates a change of its bytes or its size. */
-void made_file_touch(struct made_file *file);
+void buffered_file_touch(struct buffered_file *file);
 
 /* It must have room for this size. */
-void made_file_resize(struct made_file *file, size_t size);
+void buffered_file_resize(struct buffered_file *file, size_t size);
 
-static inline size_t made_file_run_bytes(const struct made_file *file)
+static inline size_t buffered_file_run_bytes(const struct buffered_file *file)
 {
     return file->size - file->hole_before - file->hole_after;
 }
 
 /* Removes the file, and frees it. */
-void made_files_remove(struct made_files *files, struct made_file *file);
+void buffered_files_remove(struct buffered_files *files, struct buffered_file *file);
 
 /* CLOCK_REALTIME. */
 int64_t present_ns(void);
 
 /* The attributes that programs see. */
-void made_file_describe(const struct made_file *file, struct fuse_attr *attr);
-int64_t made_file_atime_ns(const struct made_file *file);
-int64_t made_file_mtime_ns(const struct made_file *file);
-int64_t made_file_ctime_ns(const struct made_file *file);
+void buffered_file_describe(const struct buffered_file *file, struct fuse_attr *attr);
+int64_t buffered_file_atime_ns(const struct buffered_file *file);
+int64_t buffered_file_mtime_ns(const struct buffered_file *file);
+int64_t buffered_file_ctime_ns(const struct buffered_file *file);

@@ -1,4 +1,4 @@
-#include "create/made_names.h"
+#include "create/buffered_names.h"
 
 #include <stdio.h>
 
@@ -15,7 +15,7 @@ static bool parse_name(const char *bytes, size_t size, size_t *length)
 bool lookup_here(struct session *session, struct request *request)
 {
     const struct grant *grant = granted_now(session, request, request->header.nodeid);
-    const struct made_name *name;
+    const struct buffered_name *name;
     struct fuse_attr attr = {0};
     size_t length;
 
@@ -23,17 +23,17 @@ bool lookup_here(struct session *session, struct request *request)
         return false;
     name = granted_name(grant, request->body, length);
     if (!name)
-        return !made_files_are_crowded(&session->makes.files) && reply_entry(request, &session->leases, NULL);
+        return !buffered_files_are_crowded(&session->makes.files) && reply_entry(request, &session->leases, NULL);
     if (!name->file || request->header.uid != name->file->uid) /* others may see another owner (fs/vfs/outsiders.py) */
         return false;
-    made_file_describe(name->file, &attr);
+    buffered_file_describe(name->file, &attr);
     reply_entry(request, &session->leases, &attr);
     split_seconds(0, &request->reply.entry.attr_valid, &request->reply.entry.attr_valid_nsec);
     return true;
 }
 
 /* After a change the kernel would still install an older reply to a GETATTR of the directory (fuse_dir_changed()). */
-void show_in_directory(struct session *session, struct made_file *file, int more)
+void show_in_directory(struct session *session, struct buffered_file *file, int more)
 {
     struct name_record *absent = name_find(&session->records, file->parent, file->name, file->length);
 
@@ -45,16 +45,16 @@ void show_in_directory(struct session *session, struct made_file *file, int more
 }
 
 /* Whether the file is just what its creator would have got in the other directory. */
-static bool may_move(const struct made_file *file, const struct grant *from, const struct grant *to)
+static bool may_move(const struct buffered_file *file, const struct grant *from, const struct grant *to)
 {
     return from == to || (from->kind && from->kind == to->kind && !file->origin);
 }
 
-static bool rename_to(struct session *session, const struct request *request, struct made_file *file, struct grant *to,
-                      struct made_name *name)
+static bool rename_to(struct session *session, const struct request *request, struct buffered_file *file,
+                      struct grant *to, struct buffered_name *name)
 {
     struct grant *from = granted_find(&session->makes.grants, file->parent);
-    struct made_file changed = *file;
+    struct buffered_file changed = *file;
 
     changed.parent = to->node;
     changed.length = name->length;
@@ -75,19 +75,19 @@ static bool rename_to(struct session *session, const struct request *request, st
     if (from != to) {
         file->origin_ns = (int64_t)inode_count_entry(&session->records, from->node, -1, (uint64_t)file->origin_ns);
         notify_attributes(&session->device, from->node);
-        made_files_flush(&session->makes.files, file);
+        buffered_files_flush(&session->makes.files, file);
     }
     show_in_directory(session, file, from != to);
     return true;
 }
 
-bool rename_made(struct session *session, struct request *request)
+bool rename_buffered(struct session *session, struct request *request)
 {
     struct grant *from = granted_now(session, request, request->header.nodeid), *to;
     const char *bytes = request->body + request->kind->name_at, *end = request->body + request->size;
     struct fuse_rename2_in asked = {0};
-    struct made_name *name;
-    struct made_file *file;
+    struct buffered_name *name;
+    struct buffered_file *file;
     size_t length;
 
     if (!from || !request_argument(request, &asked, request->kind->name_at) ||
@@ -96,7 +96,7 @@ bool rename_made(struct session *session, struct request *request)
     name = parse_name(bytes, (size_t)(end - bytes), &length) ? granted_name(from, bytes, length) : NULL;
     file = name ? name->file : NULL;
     to = granted_now(session, request, asked.newdir);
-    if (!file || !to || request->header.uid != file->uid || made_files_is_passed(file) || !may_move(file, from, to))
+    if (!file || !to || request->header.uid != file->uid || buffered_files_is_passed(file) || !may_move(file, from, to))
         return false;
     if (session->makes.kept.is_on && session->makes.kept.is_behind)
         return false;

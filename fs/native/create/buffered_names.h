@@ -2,10 +2,10 @@
 #pragma once
 
 #include "core/request.h"
-#include "create/made_files.h"
+#include "create/buffered_files.h"
 
 handler lookup_here; /* LOOKUP of such a file, or of a name that does not exist */
-handler rename_made; /* RENAME and RENAME2, to a name that does not exist */
+handler rename_buffered; /* RENAME and RENAME2, to a name that does not exist */
 
 /* The file has got its name at its ``directory_ns``. The directory has so many ``more`` entries. */
-void show_in_directory(struct session *session, struct made_file *file, int more);
+void show_in_directory(struct session *session, struct buffered_file *file, int more);

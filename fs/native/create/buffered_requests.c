@@ -1,4 +1,4 @@
-#include "create/made_requests.h"
+#include "create/buffered_requests.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -8,24 +8,24 @@
 #include "core/askers.h"
 #include "core/session.h"
 #include "create/granted.h"
-#include "create/made_bytes.h"
+#include "create/buffered_bytes.h"
 
 #define TIME_S_MIN (-(1LL << 31)) /* before 1901 or after 2262 Python finds the nearest time that can be stored */
 #define TIME_S_MAX (INT64_MAX / NS)
 #define KILL_SET_ID (1u << 11) /* FATTR_KILL_SUIDGID, missing in older headers; each chown(2) sets it */
 #define SETTABLE (FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME)
-#define MADE_HERE ((uint64_t)1 << 62) /* set in each handle that is given here */
+#define BUFFERED_HERE ((uint64_t)1 << 62) /* set in each handle that is given here */
 #define SMALL_FILES_MIN 16 /* then writes pass the page cache: the kernel drops the pages of a small file unread */
 
-bool describe_made(struct session *session, struct request *request)
+bool describe_buffered(struct session *session, struct request *request)
 {
-    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
+    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid);
     bool is_setattr = request->header.opcode == FUSE_SETATTR;
     struct fuse_attr attr = {0};
 
     if (!file || request->left_s <= 0)
         return false;
-    made_file_describe(file, &attr);
+    buffered_file_describe(file, &attr);
     reply_attributes(request, &session->leases, &attr);
     /* The kernel must not cache a reply that is not tracked, nor the attributes of a file that is being written. */
     if ((is_setattr && !asker_gets(&session->askers, request, file->node)) || file->size)
@@ -39,7 +39,7 @@ static bool can_count(uint64_t seconds, uint32_t nanoseconds)
 }
 
 /* What the leader will allow the file's creator to set (mds/messages/new_files.py). */
-static bool may_set(const struct fuse_in_header *header, const struct made_file *file,
+static bool may_set(const struct fuse_in_header *header, const struct buffered_file *file,
                     const struct fuse_setattr_in *asked)
 {
     const uint32_t known = SETTABLE | FATTR_ATIME_NOW | FATTR_MTIME_NOW | FATTR_FH | FATTR_LOCKOWNER;
@@ -58,7 +58,7 @@ static bool may_set(const struct fuse_in_header *header, const struct made_file 
     return can_count(asked->atime, asked->atimensec) && can_count(asked->mtime, asked->mtimensec);
 }
 
-static void set_attributes(struct made_file *file, const struct fuse_setattr_in *asked)
+static void set_attributes(struct buffered_file *file, const struct fuse_setattr_in *asked)
 {
     file->changed_ns = present_ns();
     if (asked->valid & FATTR_MODE)
@@ -83,53 +83,54 @@ static bool is_ftruncate(const struct fuse_setattr_in *asked)
     return (asked->valid & ~(dated | FATTR_LOCKOWNER | KILL_SET_ID)) == (FATTR_SIZE | FATTR_FH);
 }
 
-bool set_made(struct session *session, struct request *request)
+bool set_buffered(struct session *session, struct request *request)
 {
-    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid), changed;
+    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid), changed;
     struct fuse_setattr_in asked;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
     if (is_ftruncate(&asked))
-        return resize_made(session, file, asked.fh, asked.size) && describe_made(session, request);
-    if (made_files_is_passed(file) || !may_set(&request->header, file, &asked))
+        return resize_buffered(session, file, asked.fh, asked.size) && describe_buffered(session, request);
+    if (buffered_files_is_passed(file) || !may_set(&request->header, file, &asked))
         return false;
     changed = *file;
     set_attributes(&changed, &asked);
-    return keep_changed(&session->makes.kept, file, &changed) && describe_made(session, request);
+    return keep_changed(&session->makes.kept, file, &changed) && describe_buffered(session, request);
 }
 
 /* It has none of the attributes that the kernel requests before a write or a permission check. */
-bool deny_attribute_of_made(struct session *session, struct request *request)
+bool deny_attribute_of_buffered(struct session *session, struct request *request)
 {
     const char *name = request->body + sizeof(struct fuse_getxattr_in);
 
     if (request->size < sizeof(struct fuse_getxattr_in) ||
         !memchr(name, 0, request->size - sizeof(struct fuse_getxattr_in)))
         return false;
-    if (!made_files_find(&session->makes.files, request->header.nodeid) || strncmp(name, "security.", 9) || !name[9])
+    if (!buffered_files_find(&session->makes.files, request->header.nodeid) || strncmp(name, "security.", 9) ||
+        !name[9])
         return false;
     return reply_error(request, ENODATA);
 }
 
-void give_handle(struct session *session, struct made_file *file, uint32_t flags)
+void give_handle(struct session *session, struct buffered_file *file, uint32_t flags)
 {
     const struct grant *grant = granted_find(&session->makes.grants, file->parent);
     bool expects_small = grant->small_files >= SMALL_FILES_MIN && (flags & (O_ACCMODE | O_APPEND)) == O_WRONLY;
 
     file->flags = flags | (expects_small ? O_DIRECT : 0);
-    file->handle = MADE_HERE | (session->makes.first_handle + ++session->makes.handles);
+    file->handle = BUFFERED_HERE | (session->makes.first_handle + ++session->makes.handles);
     file->closed = false;
 }
 
 /* The kernel drops the pages of earlier handles. */
-struct fuse_open_out describe_handle(const struct made_file *file)
+struct fuse_open_out describe_handle(const struct buffered_file *file)
 {
     return (struct fuse_open_out){.fh = file->handle,
                                   .open_flags = file->flags & (O_DIRECT | O_APPEND) ? FOPEN_DIRECT_IO : 0};
 }
 
-static bool may_open(const struct fuse_in_header *header, const struct made_file *file, uint32_t flags)
+static bool may_open(const struct fuse_in_header *header, const struct buffered_file *file, uint32_t flags)
 {
     uint32_t mode = file->set & FATTR_MODE ? file->set_mode : file->first_mode, access = flags & O_ACCMODE;
 
@@ -139,12 +140,13 @@ static bool may_open(const struct fuse_in_header *header, const struct made_file
         return false;
     if (access != O_WRONLY && file->set & FATTR_ATIME) /* the read may have to be recorded */
         return false;
-    return !(flags & O_TRUNC && (file->size || made_files_is_passed(file))); /* a crash must leave old or new bytes */
+    return !(flags & O_TRUNC &&
+             (file->size || buffered_files_is_passed(file))); /* a crash must leave old or new bytes */
 }
 
-bool open_made(struct session *session, struct request *request)
+bool open_buffered(struct session *session, struct request *request)
 {
-    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid), changed;
+    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid), changed;
     struct fuse_open_in asked;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || !granted_now(session, request, file->parent))
@@ -154,7 +156,7 @@ bool open_made(struct session *session, struct request *request)
     changed = *file;
     give_handle(session, &changed, asked.flags);
     if (asked.flags & O_TRUNC)
-        made_file_touch(&changed);
+        buffered_file_touch(&changed);
     changed.keeps_place = true;
     changed.unique = request->header.unique;
     changed.opcode = FUSE_OPEN;
@@ -163,9 +165,9 @@ bool open_made(struct session *session, struct request *request)
            reply_with(request, &request->reply.open, sizeof request->reply.open);
 }
 
-bool close_made(struct session *session, struct request *request)
+bool close_buffered(struct session *session, struct request *request)
 {
-    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
+    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid);
     uint64_t handle; /* the first field of FLUSH and RELEASE */
 
     if (!file || !request_argument(request, &handle, sizeof handle))
@@ -178,6 +180,6 @@ bool close_made(struct session *session, struct request *request)
             return file->closed = false;
         file->was_read = false;
     }
-    made_files_flush(&session->makes.files, file);
+    buffered_files_flush(&session->makes.files, file);
     return reply_with(request, NULL, 0);
 }

@@ -1,4 +1,4 @@
-"""KeptMade: the files that the native extension creates, recorded for a successor.
+"""KeptBuffered: the files that the native extension creates, recorded for a successor.
 
 The extension keeps a copy of each such file (`fs/native/create/kept_files.h`). When Python takes one over, it is
 recorded like any new file, and the commit of these records ends the copy. A successor first does the same with the
@@ -19,16 +19,16 @@ from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import APPEND
 from shoalfs.fs.handover.steps import KeptSteps
 from shoalfs.fs.meta.new_inodes import empty_file
-from shoalfs.fs.meta.step_records import MadeRecords, RecordedFile, RecordedStep
-from shoalfs.fs.native.interface import Made, MadeCopies
+from shoalfs.fs.meta.step_records import BufferedRecords, RecordedFile, RecordedStep
+from shoalfs.fs.native.interface import Buffered, BufferedCopies
 from shoalfs.fs.native.protocol import Opcode
 from shoalfs.mds import messages as m
 
 
-class KeptMade(MadeRecords):
+class KeptBuffered(BufferedRecords):
     """``fd``: the memfd for the copies. ``first_handle``: of this process."""
 
-    def __init__(self, records: Records, files: KeptFiles, native: MadeCopies, fd: int, first_handle: int) -> None:
+    def __init__(self, records: Records, files: KeptFiles, native: BufferedCopies, fd: int, first_handle: int) -> None:
         self.closed_bytes_max = files.journal.size_bytes * 5 // 8  # the rest is for what the extension hands over
         self._committed_unopened: list[InodeId] = []
         self._records = records
@@ -41,7 +41,9 @@ class KeptMade(MadeRecords):
         # The files of the last commit that had any. Their copies are left if the process was killed just after it.
         self._last_taken = Table[int, list[InodeId]](records, "taken", int, list[InodeId])
         self._taken: list[InodeId] = []  # since the last commit
-        self._left = [(Made(*file), unique, op) for unique, op, file in native.keep_made(fd, OPENS_BYTES, first_handle)]
+        self._left = [
+            (Buffered(*file), unique, op) for unique, op, file in native.keep_buffered(fd, OPENS_BYTES, first_handle)
+        ]
 
     @property
     def has_room(self) -> bool:
@@ -69,22 +71,22 @@ class KeptMade(MadeRecords):
 
     def _committed(self) -> None:
         self._taken = []
-        self._native.made_recorded()
+        self._native.buffered_recorded()
 
-    def filled(self, made: Made, inode: m.Inode) -> None:
-        if made.data or made.hole_end_bytes:
-            entries = [Entry(inode.ino, made.offset_bytes, len(made.data), made.written_ns)]
-            if made.hole_end_bytes:
-                entries.append(Entry(inode.ino, RESIZED - made.hole_end_bytes, 0, made.written_ns))
-            if inode.mtime_ns != made.written_ns:
+    def filled(self, buffered: Buffered, inode: m.Inode) -> None:
+        if buffered.data or buffered.hole_end_bytes:
+            entries = [Entry(inode.ino, buffered.offset_bytes, len(buffered.data), buffered.written_ns)]
+            if buffered.hole_end_bytes:
+                entries.append(Entry(inode.ino, RESIZED - buffered.hole_end_bytes, 0, buffered.written_ns))
+            if inode.mtime_ns != buffered.written_ns:
                 entries.append(Entry(inode.ino, DATED, 0, inode.mtime_ns))
             self._files.unsynced.put(inode.ino, inode)
-            self._files.journal.add_accepted(made.data, *entries)
+            self._files.journal.add_accepted(buffered.data, *entries)
 
-    def opened(self, made: Made, inode: m.Inode, unique: int = 0) -> None:
-        access, appends = made.flags & os.O_ACCMODE, bool(made.flags & os.O_APPEND)
-        read, write, is_direct = access != os.O_WRONLY, access != os.O_RDONLY, bool(made.flags & os.O_DIRECT)
-        self._files.handles.files.put(made.handle, OpenFile(unique, inode, read, write, appends, False, is_direct))
+    def opened(self, buffered: Buffered, inode: m.Inode, unique: int = 0) -> None:
+        access, appends = buffered.flags & os.O_ACCMODE, bool(buffered.flags & os.O_APPEND)
+        read, write, is_direct = access != os.O_WRONLY, access != os.O_RDONLY, bool(buffered.flags & os.O_DIRECT)
+        self._files.handles.files.put(buffered.handle, OpenFile(unique, inode, read, write, appends, False, is_direct))
 
     def committed_unopened(self, ino: InodeId) -> None:
         self._committed_unopened.append(ino)
@@ -102,24 +104,28 @@ class KeptMade(MadeRecords):
         """Record the files that the predecessor had not taken over, as if it had."""
         taken, granted = self._last_taken.read().get(0, ()), self._granted.read()
         number, creators, staged = steps.last_number(), self._creators.read(), self._staged.read()
-        with self.taking([made.ino for made, _, _ in self._left]):
-            for made, unique, opcode in sorted(self._left, key=lambda left: left[0].directory_ns):
-                if made.ino in taken:
+        with self.taking([buffered.ino for buffered, _, _ in self._left]):
+            for buffered, unique, opcode in sorted(self._left, key=lambda left: left[0].directory_ns):
+                if buffered.ino in taken:
                     continue
-                directory, claimed = staged.get(made.ino) or (granted[made.parent_node], None)
+                directory, claimed = staged.get(buffered.ino) or (granted[buffered.parent_node], None)
                 number += 1
-                request = made._replace(mapped=creators.get(made.parent_node)).request(directory.ino)
+                request = buffered._replace(mapped=creators.get(buffered.parent_node)).request(directory.ino)
                 if claimed is not None and claimed.attributes is not None:
-                    given = m.NewAttributes(*made.attributes, None, made.is_closed, claimed.attributes.claimed_ns)
+                    given = m.NewAttributes(
+                        *buffered.attributes, None, buffered.is_closed, claimed.attributes.claimed_ns
+                    )
                     request = msgspec.structs.replace(claimed, attributes=given)
-                inode = empty_file(directory, request, made.made_ns)
-                steps.put(number, RecordedFile(request, None if claimed else made.directory_ns, made.is_flushed))
-                steps.leasing((made.ino,))
-                self.filled(made, inode)
-                self._inherit_request(made, inode, unique, opcode)
-                if (origin := granted.get(made.origin_node)) is not None:
+                inode = empty_file(directory, request, buffered.made_ns)
+                steps.put(
+                    number, RecordedFile(request, None if claimed else buffered.directory_ns, buffered.is_flushed)
+                )
+                steps.leasing((buffered.ino,))
+                self.filled(buffered, inode)
+                self._inherit_request(buffered, inode, unique, opcode)
+                if (origin := granted.get(buffered.origin_node)) is not None:
                     number += 1
-                    steps.put(number, RecordedStep(made.dating_step(origin.ino), (origin,)))
+                    steps.put(number, RecordedStep(buffered.dating_step(origin.ino), (origin,)))
             for node in granted:
                 self.revoked(node)
             for ino in staged:
@@ -127,15 +133,15 @@ class KeptMade(MadeRecords):
         self._left = []
         self._records.commit()
 
-    def _inherit_request(self, made: Made, inode: m.Inode, unique: int, opcode: int) -> None:
+    def _inherit_request(self, buffered: Buffered, inode: m.Inode, unique: int, opcode: int) -> None:
         """The reply to this request may be missing, and the kernel then sends it again."""
         ledger = self._files.ledger
         if opcode == Opcode.RENAME:
             ledger.inherit(unique, m.Op.RENAME, msgspec.msgpack.encode(m.Renamed(inode, None)))
-        if made.is_closed:
+        if buffered.is_closed:
             return
         if opcode == Opcode.WRITE:
             ledger.inherit(unique, APPEND, b"")
         elif opcode == Opcode.CREATE:
             ledger.inherit(unique, m.Op.CREATE, msgspec.msgpack.encode(m.Created(inode, True)))
-        self.opened(made, inode, 0 if opcode in (Opcode.RENAME, Opcode.WRITE) else unique)
+        self.opened(buffered, inode, 0 if opcode in (Opcode.RENAME, Opcode.WRITE) else unique)

@@ -1,4 +1,4 @@
-#include "create/made_bytes.h"
+#include "create/buffered_bytes.h"
 
 #include <linux/falloc.h>
 #include <sys/param.h>
@@ -7,9 +7,9 @@
 #include "core/session.h"
 
 /* Not for a handle with O_APPEND: its writes pass the page cache, so the pages of a mapping would get old. */
-bool read_made(struct session *session, struct request *request)
+bool read_buffered(struct session *session, struct request *request)
 {
-    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
+    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid);
     struct fuse_read_in asked;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
@@ -22,18 +22,19 @@ bool read_made(struct session *session, struct request *request)
     return reply_with(request, file->data + asked.offset, MIN(asked.size, file->size - asked.offset));
 }
 
-static bool may_change(const struct made_file *file, uint64_t handle, uint64_t offset, uint64_t size)
+static bool may_change(const struct buffered_file *file, uint64_t handle, uint64_t offset, uint64_t size)
 {
-    return handle == file->handle && made_file_may_write(file) && offset <= MADE_BYTES_MAX && size <= MADE_BYTES_MAX;
+    return handle == file->handle && buffered_file_may_write(file) && offset <= BUFFERED_BYTES_MAX &&
+           size <= BUFFERED_BYTES_MAX;
 }
 
-static bool may_write(const struct made_file *file, const struct fuse_write_in *asked)
+static bool may_write(const struct buffered_file *file, const struct fuse_write_in *asked)
 {
     size_t end = asked->offset + asked->size;
 
     if (!asked->size || !may_change(file, asked->fh, asked->offset, asked->size) || asked->flags & O_DSYNC)
         return false;
-    if (made_file_run_bytes(file) && (end < file->hole_before || asked->offset > file->size - file->hole_after))
+    if (buffered_file_run_bytes(file) && (end < file->hole_before || asked->offset > file->size - file->hole_after))
         return false; /* that would be a second run */
     /* Before Linux 6.16, munmap(2) does not wait for the pages. They come in order, so none follows the last. */
     if (asked->write_flags & FUSE_WRITE_CACHE)
@@ -43,25 +44,25 @@ static bool may_write(const struct made_file *file, const struct fuse_write_in *
     return !(asked->flags & O_APPEND) || asked->offset == file->size;
 }
 
-static void extend_run(struct made_file *file, size_t start, size_t end)
+static void extend_run(struct buffered_file *file, size_t start, size_t end)
 {
-    file->hole_before = (uint32_t)(made_file_run_bytes(file) ? MIN(file->hole_before, start) : start);
+    file->hole_before = (uint32_t)(buffered_file_run_bytes(file) ? MIN(file->hole_before, start) : start);
     file->hole_after = (uint32_t)(end < file->size ? MIN(file->hole_after, file->size - end) : 0);
     file->size = MAX(file->size, end);
-    made_file_touch(file);
+    buffered_file_touch(file);
 }
 
-bool write_made(struct session *session, struct request *request)
+bool write_buffered(struct session *session, struct request *request)
 {
     struct makes *makes = &session->makes;
-    struct made_file *file = made_files_find(&makes->files, request->header.nodeid), changed;
+    struct buffered_file *file = buffered_files_find(&makes->files, request->header.nodeid), changed;
     struct fuse_write_in asked;
     const char *data = request->body + sizeof asked;
     bool kept_place = file && file->keeps_place;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || asked.size != request->size - sizeof asked)
         return false;
-    if (!may_write(file, &asked) || !made_files_reserve(&makes->files, file, asked.offset + asked.size))
+    if (!may_write(file, &asked) || !buffered_files_reserve(&makes->files, file, asked.offset + asked.size))
         return false;
     if (asked.offset > file->size)
         memset(file->data + file->size, 0, asked.offset - file->size);
@@ -76,40 +77,40 @@ bool write_made(struct session *session, struct request *request)
         return false;
     memcpy(file->data + asked.offset, data, asked.size);
     if (!kept_place)
-        made_files_reopen(&makes->files, file);
+        buffered_files_reopen(&makes->files, file);
     if (asked.write_flags & FUSE_WRITE_CACHE)
-        made_files_flush(&session->makes.files, file);
+        buffered_files_flush(&session->makes.files, file);
     request->reply.write.size = asked.size;
     return reply_with(request, &request->reply.write, sizeof request->reply.write);
 }
 
-bool resize_made(struct session *session, struct made_file *file, uint64_t handle, uint64_t size)
+bool resize_buffered(struct session *session, struct buffered_file *file, uint64_t handle, uint64_t size)
 {
-    struct made_file changed;
+    struct buffered_file changed;
 
-    if (!may_change(file, handle, 0, size) || !made_files_reserve(&session->makes.files, file, size))
+    if (!may_change(file, handle, 0, size) || !buffered_files_reserve(&session->makes.files, file, size))
         return false;
     changed = *file;
-    made_file_resize(&changed, size);
+    buffered_file_resize(&changed, size);
     if (!keep_changed(&session->makes.kept, file, &changed))
         return false;
     if (!file->keeps_place)
-        made_files_reopen(&session->makes.files, file);
+        buffered_files_reopen(&session->makes.files, file);
     return true;
 }
 
 /* The room of a buffer is a part of the mount's reservation. */
-bool allocate_made(struct session *session, struct request *request)
+bool allocate_buffered(struct session *session, struct request *request)
 {
-    struct made_file *file = made_files_find(&session->makes.files, request->header.nodeid);
+    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid);
     struct fuse_fallocate_in asked;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
     if (asked.mode & ~(uint32_t)FALLOC_FL_KEEP_SIZE || !may_change(file, asked.fh, asked.offset, asked.length))
         return false;
-    if (!made_files_reserve(&session->makes.files, file, asked.offset + asked.length) ||
-        !resize_made(session, file, asked.fh, MAX(file->size, asked.mode ? 0 : asked.offset + asked.length)))
+    if (!buffered_files_reserve(&session->makes.files, file, asked.offset + asked.length) ||
+        !resize_buffered(session, file, asked.fh, MAX(file->size, asked.mode ? 0 : asked.offset + asked.length)))
         return false;
     notify_attributes(&session->device, file->node);
     return reply_with(request, NULL, 0);

@@ -1,4 +1,4 @@
-#include "create/made_handover.h"
+#include "create/buffered_handover.h"
 
 #include "core/session.h"
 #include "create/concerned.h"
@@ -9,13 +9,13 @@ void hand_over_concerned(struct session *session, const struct request *request)
     struct makes *makes = &session->makes;
     uint64_t node;
     struct grant *grant;
-    struct made_file *file;
+    struct buffered_file *file;
     PyObject *done;
 
     if ((!makes->grants.count && !makes->files.count) || !concerned(session, request, &node))
         return;
     grant = granted_find(&makes->grants, node);
-    file = made_files_find(&makes->files, node);
+    file = buffered_files_find(&makes->files, node);
     if (file)
         file->synced = request->header.opcode == FUSE_FSYNC;
     assert_not_held(&session->records.lock);
@@ -23,14 +23,14 @@ void hand_over_concerned(struct session *session, const struct request *request)
         PyObject_CallFunction(makes->taker, "KO", (unsigned long long)node, grant && grant->over ? Py_True : Py_False);
     if (!done) {
         PyErr_Print();
-        Py_FatalError("files that were made without Python cannot be taken over");
+        Py_FatalError("buffered files cannot be taken over");
     }
     Py_DECREF(done);
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static PyObject *on_made(PyObject *module, PyObject *args)
+static PyObject *on_buffered(PyObject *module, PyObject *args)
 {
     PyObject *take;
 
@@ -45,19 +45,20 @@ static PyObject *number_or_none(uint32_t is_set, long long number)
     return is_set ? PyLong_FromLongLong(number) : Py_NewRef(Py_None);
 }
 
-PyObject *made_tuple(const struct made_file *file)
+PyObject *buffered_tuple(const struct buffered_file *file)
 {
-    PyObject *attributes = Py_BuildValue(
-        "NNNLLL", number_or_none(file->set & FATTR_MODE, file->set_mode),
-        number_or_none(file->set & FATTR_UID, file->set_uid), number_or_none(file->set & FATTR_GID, file->set_gid),
-        (long long)made_file_atime_ns(file), (long long)made_file_mtime_ns(file), (long long)made_file_ctime_ns(file));
+    PyObject *attributes =
+        Py_BuildValue("NNNLLL", number_or_none(file->set & FATTR_MODE, file->set_mode),
+                      number_or_none(file->set & FATTR_UID, file->set_uid),
+                      number_or_none(file->set & FATTR_GID, file->set_gid), (long long)buffered_file_atime_ns(file),
+                      (long long)buffered_file_mtime_ns(file), (long long)buffered_file_ctime_ns(file));
 
     return Py_BuildValue(
         "Ky#KKIIIIINLLy#NLNNInNNNKL", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
         (unsigned long long)file->node, (unsigned long long)file->handle, (unsigned int)file->mode,
         (unsigned int)file->umask, (unsigned int)file->flags, (unsigned int)file->uid, (unsigned int)file->gid,
         PyBool_FromLong(file->closed), (long long)file->made_ns, (long long)file->written_ns,
-        file->data ? file->data + file->hole_before : "", (Py_ssize_t)made_file_run_bytes(file), attributes,
+        file->data ? file->data + file->hole_before : "", (Py_ssize_t)buffered_file_run_bytes(file), attributes,
         (long long)file->directory_ns, PyBool_FromLong(file->flushed || file->closed || file->keeps_place),
         PyBool_FromLong(file->synced), (unsigned int)file->hole_before, (Py_ssize_t)(file->hole_after ? file->size : 0),
         PyBool_FromLong(file->keeps_place), PyBool_FromLong(file->flushed && file->flushed_empty && file->size),
@@ -65,10 +66,10 @@ PyObject *made_tuple(const struct made_file *file)
 }
 
 /* Appends the file to the list, and removes it here. False: an exception is set, and the file stays. */
-static bool hand_over(struct makes *makes, PyObject *list, struct made_file *file)
+static bool hand_over(struct makes *makes, PyObject *list, struct buffered_file *file)
 {
     struct grant *grant = granted_find(&makes->grants, file->parent);
-    PyObject *one = made_tuple(file);
+    PyObject *one = buffered_tuple(file);
     bool is_appended = one && !PyList_Append(list, one);
 
     Py_XDECREF(one);
@@ -79,11 +80,11 @@ static bool hand_over(struct makes *makes, PyObject *list, struct made_file *fil
     if (file->entry)
         file->entry->file = NULL; /* the name stays, and Python answers for it */
     makes->kept.is_behind = true;
-    made_files_remove(&makes->files, file);
+    buffered_files_remove(&makes->files, file);
     return true;
 }
 
-static bool is_meant(const struct made_file *file, uint64_t node)
+static bool is_meant(const struct buffered_file *file, uint64_t node)
 {
     return node == ALL_FILES || file->node == node || file->parent == node;
 }
@@ -92,14 +93,14 @@ static bool is_meant(const struct made_file *file, uint64_t node)
  * young one that was closed last stays until its release, and once more: its program may not be done with it. */
 static bool hand_over_closed(struct makes *makes, PyObject *list, Py_ssize_t limit, int64_t before_ns)
 {
-    struct made_file *last = TAILQ_LAST(&makes->files.closed, made_list);
+    struct buffered_file *last = TAILQ_LAST(&makes->files.closed, buffered_list);
 
     if (last && !(last->closed && last->was_spared) && before_ns && last->made_ns >= before_ns) {
         last->was_spared = last->closed;
-        last = TAILQ_PREV(last, made_list, link);
+        last = TAILQ_PREV(last, buffered_list, link);
     }
     for (bool is_done = !last; !is_done && PyList_GET_SIZE(list) < limit;) {
-        struct made_file *file = TAILQ_FIRST(&makes->files.closed);
+        struct buffered_file *file = TAILQ_FIRST(&makes->files.closed);
 
         is_done = file == last;
         if (!hand_over(makes, list, file))
@@ -111,7 +112,7 @@ static bool hand_over_closed(struct makes *makes, PyObject *list, Py_ssize_t lim
 /* The open files that are meant, and were created before the given time. */
 static bool hand_over_open(struct makes *makes, PyObject *list, uint64_t node, int64_t before_ns)
 {
-    for (struct made_file *file = TAILQ_FIRST(&makes->files.open), *next; file; file = next) {
+    for (struct buffered_file *file = TAILQ_FIRST(&makes->files.open), *next; file; file = next) {
         next = TAILQ_NEXT(file, link);
         if (is_meant(file, node) && file->made_ns < before_ns && !hand_over(makes, list, file))
             return false;
@@ -129,7 +130,7 @@ static PyObject *take(struct makes *makes, uint64_t node, Py_ssize_t closed_max,
     return list;
 }
 
-static PyObject *take_made(PyObject *module, PyObject *args)
+static PyObject *take_buffered(PyObject *module, PyObject *args)
 {
     unsigned long long node;
 
@@ -147,9 +148,9 @@ static PyObject *take_closed(PyObject *module, PyObject *args)
                : NULL;
 }
 
-PyMethodDef made_handover_methods[] = {
-    {"on_made", on_made, METH_VARARGS, NULL},
-    {"take_made", take_made, METH_VARARGS, NULL},
+PyMethodDef buffered_handover_methods[] = {
+    {"on_buffered", on_buffered, METH_VARARGS, NULL},
+    {"take_buffered", take_buffered, METH_VARARGS, NULL},
     {"take_closed", take_closed, METH_VARARGS, NULL},
     {0},
 };
