@@ -150,14 +150,12 @@ def run(
     """
     import trio
 
-    from shoalfs.transport.runner import Clock
-
     _take_descriptors()
     _collect_seldom(in_short_pauses=is_metadata_node)
     with ExitStack() as stack:
         if settings is not None:
             stack.enter_context(settings.followed_by(lambda new: log_format.choose(new.log.level, new.log.format)))
-        trio.run(_supervise, serve, readiness, settings, is_metadata_node or is_chunkserver, clock=Clock())
+        trio.run(_supervise, serve, readiness, settings, is_metadata_node or is_chunkserver)
 
 
 def _take_descriptors() -> None:

@@ -2,7 +2,9 @@
 
 import math
 
-from shoalfs.transport.runner import now, park
+import trio
+
+from shoalfs.transport.runner import park
 
 
 async def next_period(period_s: float) -> None:
@@ -12,8 +14,8 @@ async def next_period(period_s: float) -> None:
 
 def until_next_period(period_s: float) -> float:
     """How long :func:`next_period` would sleep."""
-    return _due_s(period_s) - now()
+    return _due_s(period_s) - trio.current_time()
 
 
 def _due_s(period_s: float) -> float:
-    return round(math.floor(now() / period_s + 1.5) * period_s, 6)
+    return round(math.floor(trio.current_time() / period_s + 1.5) * period_s, 6)

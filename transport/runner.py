@@ -14,7 +14,6 @@ trio has no public way to step a task, or to wait in its place. All private name
 import heapq
 import itertools
 import threading
-import time
 import types
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Iterator
@@ -37,7 +36,6 @@ Parked: TypeAlias = dict[Task, None]
 PASSES_MAX: Final = 64  # of a round: coroutines that keep waking each other then wait for a turn of trio
 
 _IDLE_WORKERS_MAX: Final = 32
-_CLOCK_OFFSET_S: Final = 100_000.0
 _IDLE_S_MAX: Final = 1.0
 _TIMERS_MIN: Final = 64  # fewer are not searched for cancelled ones
 
@@ -71,11 +69,6 @@ class _Round(threading.local):
 _round: Final = _Round()
 
 
-def now() -> float:
-    """As trio.current_time, at half its cost."""
-    return _trio.runner.clock.current_time()  # type: ignore[no-any-return]
-
-
 def is_cancelled() -> bool:
     """Whether the caller's next wait would raise trio.Cancelled."""
     return _trio.task._cancel_status.effectively_cancelled  # type: ignore[no-any-return]
@@ -99,14 +92,6 @@ def park(parked: Parked, deadline: float = inf) -> Generator[Any, Any, Literal[T
         if timer is not None:
             timer.callback = None
     return True
-
-
-@types.coroutine
-def let_trio_turn() -> Generator[Any, Any, None]:
-    """As trio.lowlevel.checkpoint, at a third of its cost."""
-    yield _core.CancelShieldedCheckpoint
-    if _trio.task._cancel_status.effectively_cancelled:
-        yield from park({})
 
 
 def _abort(parked: Parked, task: Task, _: object) -> Abort:
@@ -242,18 +227,6 @@ class Workers:
 # --- time ------------------------------------------------------------------------------------------------------------
 
 
-class Clock(trio.abc.Clock):
-    """The real clock, for ``trio.run``. Like trio's own it begins long after 0, but reading it runs no Python."""
-
-    current_time = map(_CLOCK_OFFSET_S.__add__, iter(time.monotonic, None)).__next__
-
-    def start_clock(self) -> None:
-        pass
-
-    def deadline_to_sleep_time(self, deadline: float) -> float:
-        return deadline - self.current_time()
-
-
 class Timer:
     """Calls ``callback`` in a round at ``deadline``, unless that attribute was set to None. It must not raise."""
 
@@ -307,7 +280,7 @@ class _Timers:
         self._is_watched, self._scope.deadline = is_watched, inf if is_watched else self.next
 
     def ring(self) -> None:
-        now_s, due = now(), []
+        now_s, due = trio.current_time(), []
         while self._heap and (self._heap[0][0] <= now_s or self._heap[0][2].callback is None):
             due.append(heapq.heappop(self._heap)[2])
         self.next = self._heap[0][0] if self._heap else inf
@@ -333,7 +306,6 @@ class IdleTrio(trio.abc.Instrument):
         self.runnable: set[Task] = set()  # trio's own queue lacks those of the present turn
         vars(self).update(task_scheduled=self.runnable.add, before_task_step=self.runnable.discard)
         self._deadlines = _trio.runner.deadlines
-        self._now = trio.lowlevel.current_clock().current_time
         self._timers = _timers.get(None) or _Timers()
 
     @staticmethod
@@ -355,18 +327,18 @@ class IdleTrio(trio.abc.Instrument):
     def left_s(self) -> float:
         """Run the timers that are due. Returns for how long the caller may sleep; 0: trio needs a turn."""
         assert not _round.is_open, "a round must not sleep"
-        if self._now() >= self._timers.next:
+        if trio.current_time() >= self._timers.next:
             self.ring()
         if self.runnable:
             return 0.0
         due_s, scopes = self._timers.next, self._deadlines._heap
         if scopes and scopes[0][0] < due_s:  # that cancel scope may have ended
             due_s = min(due_s, self._deadlines.next_deadline())
-        return max(0.0, min(due_s - self._now(), _IDLE_S_MAX))
+        return max(0.0, min(due_s - trio.current_time(), _IDLE_S_MAX))
 
     def ring(self) -> bool:
         """Run the timers that are due. Returns whether there were any."""
-        if is_due := self._now() >= self._timers.next:
+        if is_due := trio.current_time() >= self._timers.next:
             run_round(self._timers.ring)
         return is_due
 

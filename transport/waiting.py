@@ -9,11 +9,11 @@ from math import inf
 
 import trio
 
-from shoalfs.transport.runner import Parked, call_last, is_cancelled, now, park, wake
+from shoalfs.transport.runner import Parked, call_last, is_cancelled, park, wake
 
 
 async def sleep(seconds: float) -> None:
-    await park({}, now() + seconds)
+    await park({}, trio.current_time() + seconds)
 
 
 class Signal:

@@ -18,7 +18,6 @@ from shoalfs.base.limits import CONDITION_TIMEOUT_MS
 from shoalfs.chunkserver.heartbeat.report_state import Condition, ReportState
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.mds.messages import ScrubReport
-from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal
 
 
@@ -39,7 +38,7 @@ class UsageReports:
                 self._under_way[target.uuid] = Signal()
                 asked.append(self._under_way[target.uuid])
                 nursery.start_soon(self._ask, target)
-        deadline = now() + CONDITION_TIMEOUT_MS / 1000
+        deadline = trio.current_time() + CONDITION_TIMEOUT_MS / 1000
         for answered in asked:
             await answered.wait_until(deadline)
 

@@ -63,7 +63,6 @@ from shoalfs.fs.chunks.slowness import Done
 from shoalfs.fs.chunks.sync_round import sync_once
 from shoalfs.fs.chunks.write_load import LOOK_S, Owed, WriteLoad
 from shoalfs.mds.messages import OBJECT_STORE, Inode, PlacementGroup, Receipt, Target, TargetState
-from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Lock
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
@@ -257,10 +256,10 @@ class ChunkWriter:
                 attempts = 0 if await self._recover(inode.pool, errors, pauses) else attempts + 1
                 if not attempts and self._metadata.session != session:
                     raise SessionGone
-                if attempts >= _ATTEMPTS_IN_OUTAGE and now() < self._outages.get(inode.pool, -inf) < inf:
+                if attempts >= _ATTEMPTS_IN_OUTAGE and trio.current_time() < self._outages.get(inode.pool, -inf) < inf:
                     break
         if not any(isinstance(error, TargetFull) for error in errors):
-            self._outages[inode.pool] = now() + _OUTAGE_S
+            self._outages[inode.pool] = trio.current_time() + _OUTAGE_S
         raise errors[0] if errors else TargetDown("too few targets answered for min_ack")
 
     async def _begin(
@@ -534,7 +533,7 @@ class ChunkWriter:
         """The group of :meth:`_choose`, once its servers have room: that comes with their answers, or their timeouts.
         After a failure no chunk waits, or all would meet their timeouts one after the other. Raises as
         :meth:`_group`."""
-        load, began_s = self._loads[pool], now()
+        load, began_s = self._loads[pool], trio.current_time()
         while True:
             group, targets, has_room, is_rerouted = await self._choose(pool, ino, index, size_bytes)
             has_room = has_room or load.may_overtake(targets, size_bytes)
@@ -544,7 +543,7 @@ class ChunkWriter:
                 return group, Owed(None if targets[0].media == OBJECT_STORE else load, targets, size_bytes)
             self.held_back += 1
             try:
-                with trio.move_on_after(min(LOOK_S + (now() - began_s) / 4, _LOOK_S_MAX)):
+                with trio.move_on_after(min(LOOK_S + (trio.current_time() - began_s) / 4, _LOOK_S_MAX)):
                     await load.changed.park()
             finally:
                 self.held_back -= 1

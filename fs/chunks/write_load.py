@@ -19,7 +19,6 @@ from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, MIB
 from shoalfs.base.speeds import Gauge, Work, is_slow, typical_rate
 from shoalfs.fs.chunks.slowness import Done
 from shoalfs.mds.messages import Target
-from shoalfs.transport.runner import now
 
 LOOK_S: Final = 0.05  # between two comparisons
 _SMALL_BYTES: Final = MIB // 2
@@ -96,12 +95,12 @@ class WriteLoad:
         return all(size_bytes + sum([one for one in own if one <= _SMALL_BYTES]) <= _SMALL_BYTES for own in owed)
 
     def begin(self, target: Target, size_bytes: int) -> None:
-        self._targets[target.id], now_s = target, now()
+        self._targets[target.id], now_s = target, trio.current_time()
         for gauge in (self._servers[target.address], self._disks[target.id]):
             gauge.begin(size_bytes, now_s)
 
     def end(self, target: Target, size_bytes: int, *, is_stored: bool) -> None:
-        now_s = now()
+        now_s = trio.current_time()
         for gauge in (self._servers[target.address], self._disks[target.id]):
             gauge.end(size_bytes, now_s, is_stored=is_stored)
         if self.changed:
@@ -109,7 +108,7 @@ class WriteLoad:
 
     def slow(self, members: Iterable[Target]) -> set[TargetId]:
         """Those of the pool's targets that should get no chunk now."""
-        if (now_s := now()) < self._looked_s + LOOK_S:
+        if (now_s := trio.current_time()) < self._looked_s + LOOK_S:
             return self._slow
         of_server: defaultdict[str, list[Target]] = defaultdict(list)
         for target in members:

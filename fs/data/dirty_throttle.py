@@ -23,7 +23,6 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.limits import CHUNK_BYTES_DEFAULT
-from shoalfs.transport.runner import now
 
 DRAIN_S: Final = 4.0
 LIMIT_BYTES_MIN: Final = 4 * CHUNK_BYTES_DEFAULT  # two chunks are stored while two are written
@@ -101,7 +100,7 @@ class DirtyThrottle:
             self._wake(None)
 
     def _follow_rate(self, sent_bytes: int) -> None:
-        now_s = now()
+        now_s = trio.current_time()
         self._recent_bytes = self._recent_bytes * math.exp((self._recent_s - now_s) / DRAIN_S) + max(0, sent_bytes)
         self._recent_s = now_s
         self.limit_bytes = min(self.bytes_max, LIMIT_BYTES_MIN + int(self._recent_bytes) + self._streamed_bytes)

@@ -28,7 +28,6 @@ from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle
 from shoalfs.fs.data.file_data import FileData
-from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Bell
 
 WRITE_BACK_MS: Final = 5_000  # written data is committed after this time at the latest
@@ -63,7 +62,7 @@ class WriteBack:
     def wrote(self, file: FileData) -> None:
         """A program wrote to this file."""
         if file not in self._since:
-            self._since[file] = now()
+            self._since[file] = trio.current_time()
         if file.has_full_window:
             self._full[file] = None
             self._streams.add(file)
@@ -111,8 +110,8 @@ class WriteBack:
         while True:
             oldest = next((file for file in self._since if file not in self._busy), None)
             if oldest is None or len(self._busy) == FLUSHES_IN_FLIGHT_MAX:
-                await self._aging.wait(now() + _PERIOD_S)  # a file that becomes dirty is due no sooner
-            elif (due := self._since[oldest] + _PERIOD_S) > now():
+                await self._aging.wait(trio.current_time() + _PERIOD_S)  # a file that becomes dirty is due no sooner
+            elif (due := self._since[oldest] + _PERIOD_S) > trio.current_time():
                 await trio.sleep_until(due)
             else:
                 self._busy.add(oldest)
@@ -177,7 +176,7 @@ class WriteBack:
             # Bytes that are dirty now, new or left by a failure, are due after another period.
             self._since.pop(file, None)
             if file.is_dirty:
-                self._since[file] = now()
+                self._since[file] = trio.current_time()
 
     async def _commit_backlog(self, file: FileData, *, is_stored: bool = False) -> None:
         await self._commit(file, partial(file.commit_backlog, is_stored=is_stored))

@@ -41,7 +41,7 @@ from shoalfs.fs.fuse import reads_in_progress
 from shoalfs.fs.fuse.last_pages import LastPages
 from shoalfs.fs.fuse.reads_in_progress import Pause, Reading
 from shoalfs.transport.rpc.threads import Threads
-from shoalfs.transport.runner import Parked, Timer, now, park, wake
+from shoalfs.transport.runner import Parked, Timer, park, wake
 from shoalfs.transport.waiting import Signal
 
 log = logging.getLogger("shoal.fs.kernel_cache")
@@ -219,10 +219,10 @@ class KernelCache:
             if polls == _BLOCKED_POLLS:
                 scope.cancel()
             else:
-                timer = Timer(now() + _POLL_S, partial(look, polls))
+                timer = Timer(trio.current_time() + _POLL_S, partial(look, polls))
 
         with trio.CancelScope() as scope:
-            timer = Timer(now() + _POLL_S, partial(look, 0))
+            timer = Timer(trio.current_time() + _POLL_S, partial(look, 0))
             try:
                 await self._in_thread(call)
             finally:

@@ -16,7 +16,6 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.miss_interface import Miss, ReaderLinks
 from shoalfs.mds.client.readers import FORGET_S, TIMEOUT_MS
 from shoalfs.transport.rpc.reactor import event_bell
-from shoalfs.transport.runner import now
 
 _REVIEW_S: Final = 0.02
 _DIAL_S: Final = 2.0  # between two new connections: a handshake costs as much as hundreds of misses
@@ -41,7 +40,7 @@ class NativeMisses:
             try:
                 async with trio.open_nursery() as nursery:
                     while True:
-                        await news.wait(now() + _REVIEW_S if is_busy else math.inf)
+                        await news.wait(trio.current_time() + _REVIEW_S if is_busy else math.inf)
                         if loaded := self._native.take_misses():
                             self._on_loaded(loaded)
                         if self._core.metadata.readers.are_readers_old():

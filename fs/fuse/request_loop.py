@@ -18,7 +18,7 @@ import trio
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.native.interface import Shim
 from shoalfs.transport.rpc import reactor
-from shoalfs.transport.runner import IdleTrio, Parked, let_trio_turn, park, run_round, start_now, step, wake
+from shoalfs.transport.runner import IdleTrio, Parked, park, run_round, start_now, step, wake
 from shoalfs.transport.waiting import sleep
 
 _WORKERS_MAX: Final = 4096  # requests in progress; in an outage all wait, and others must pass them
@@ -76,7 +76,7 @@ class RequestLoop:
     async def _serve(self, nursery: trio.Nursery) -> None:
         """While the extension receives the requests, and a worker can be had."""
         for turn in itertools.count():
-            await let_trio_turn()
+            await trio.lowlevel.checkpoint()
             self._trio.ring()
             if self._owed_turns:
                 self._owed_turns = self._owed_turns - 1 if self._trio.runnable else 0

@@ -43,7 +43,6 @@ from shoalfs.fs.meta.snapshot_views import SnapshotViews
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.transport.rpc.server import Reply
-from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal, sleep
 
 log = logging.getLogger("shoal.fs.metadata_cache")
@@ -181,10 +180,10 @@ class MetadataCache:
             self.replies.names.tick()
             self.early.expire(self._clock())
             pause_s = _LOOK_S if has_work else min(max(left_s / _LOOKS_PER_LEASE, _LOOK_S), _IDLE_LOOK_S)
-            due_s, overtaken = now() + (min(left_s, pause_s) or _LOOK_S), Signal()
+            due_s, overtaken = trio.current_time() + (min(left_s, pause_s) or _LOOK_S), Signal()
             self.replies.on_overtaken = overtaken.set
             if await overtaken.wait_until(due_s):
-                await sleep(min(due_s - now(), _LOOK_S))
+                await sleep(min(due_s - trio.current_time(), _LOOK_S))
 
     # --- reading -----------------------------------------------------------------------------------------------------
 

@@ -9,11 +9,12 @@ import logging
 from collections.abc import Callable, Collection
 from itertools import filterfalse, islice
 
+import trio
+
 from shoalfs.base.errors import SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.mds.messages import RELEASE, Release
-from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal
 
 log = logging.getLogger("shoal.fs.release_queue")
@@ -85,7 +86,7 @@ class ReleaseQueue:
         """Send queued releases until cancelled."""
         while True:
             await self._work.wait()
-            await self._hurry.wait_until(now() + _DELAY_S)
+            await self._hurry.wait_until(trio.current_time() + _DELAY_S)
             self._hurry = Signal()
             await self.send_all(besides=self._changed())
             self._work = Signal()

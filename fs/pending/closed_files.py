@@ -37,7 +37,6 @@ from shoalfs.fs.pending.file_record import CLOSED, DONE, OPEN, STORING, FileReco
 from shoalfs.fs.pending.late_closes import LateCloses
 from shoalfs.fs.pending.queue_sender import STEPS_MS, QueueSender
 from shoalfs.mds import messages as m
-from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal
 
 CLOSED_FILES_MAX: Final = 512  # the files of one mount that are closed and not committed; further closes wait for room
@@ -93,7 +92,7 @@ class ClosedFiles:
         if self._has_ended or (self._queue.entries and self._sender.failure is not None):
             return True
         begun_s = next(iter(self._all)).begun_s if self._all else None
-        return begun_s is not None and now() > max(begun_s, self._sender.progressed_s) + _HELD_UP_S
+        return begun_s is not None and trio.current_time() > max(begun_s, self._sender.progressed_s) + _HELD_UP_S
 
     async def wait_room(self) -> None:
         """Wait for :attr:`room`. Raises ShoalError."""
@@ -177,7 +176,7 @@ class ClosedFiles:
             self._queue.place(record)
         if self._waiting_bytes + content.size_bytes > PUT_MANY_BYTES_MAX or len(self._waiting) >= _GROUP_FILES:
             self._begin_and_send()
-        self._due_s = min(self._due_s, now() + _PAUSE_S)
+        self._due_s = min(self._due_s, trio.current_time() + _PAUSE_S)
         self._all[record] = self._waiting[record] = None
         self._of.setdefault(record.ino, []).append(record)
         self._bytes += content.size_bytes
@@ -250,7 +249,7 @@ class ClosedFiles:
         """Begin all waiting closes. New files that need no chunk are ready at once; returns whether there were any."""
         if not self._waiting or self._nursery is None:
             return False
-        waiting, now_s, group = self._waiting, now(), []
+        waiting, now_s, group = self._waiting, trio.current_time(), []
         self._waiting, self._waiting_bytes, self._due_s = {}, 0, math.inf
         is_any_ready = False
         for record in waiting:

@@ -28,7 +28,6 @@ from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.modes import Modes
 from shoalfs.mds import messages as m
-from shoalfs.transport.runner import now
 
 DIRECTORIES_WRITTEN_MAX: Final = 1_024  # directories of one mount with a write lease
 
@@ -103,7 +102,7 @@ class DirectoryLeases:
         whether the mount wants that of a large one. Raises ShoalError."""
         if not self.is_eager or directory in self._cache.writes or directory in self._cache.shared.claimable:
             return False
-        if (candidate := self._candidates.get(directory)) is not None and now() < candidate.not_before:
+        if (candidate := self._candidates.get(directory)) is not None and trio.current_time() < candidate.not_before:
             return False
         if await self._entries(directory) > RECALLED_ENTRIES_MAX:
             return self._session.is_current
@@ -149,12 +148,12 @@ class DirectoryLeases:
         """How fast this mount creates files and changes names just now; 0: too slowly for leases to pay."""
         if len(self._last_creates) < _MADE:
             return 0.0
-        took_s = now() - self._last_creates[0]
+        took_s = trio.current_time() - self._last_creates[0]
         return _MADE / max(took_s, _SHORTEST_S) if took_s <= _WITHIN_S else 0.0
 
     def changed_attributes(self) -> None:
         """A program sets attributes, where a step could. That needs no directory, but counts for the rate."""
-        self._last_creates.append(now())
+        self._last_creates.append(trio.current_time())
 
     def owns(self, directory: InodeId) -> bool:
         """Whether the lease of the directory is requested, or will be released, here."""
@@ -162,7 +161,7 @@ class DirectoryLeases:
 
     def is_busy(self, directory: InodeId) -> bool:
         """Whether programs are changing names there so fast that the lease is worth more than other clients' caches."""
-        since_s = now() - _BUSY_S
+        since_s = trio.current_time() - _BUSY_S
         if directory not in self._own or self._own[directory] <= since_s:
             return False
         # Before it had the lease, the mount could not be fast.
@@ -173,7 +172,7 @@ class DirectoryLeases:
         """Another mount wants the directory, and probably the rest of its tree: release those that are idle."""
         if directory not in self._own:
             return
-        since_s = now() - _BUSY_S
+        since_s = trio.current_time() - _BUSY_S
         for other in list(takewhile(lambda one: self._own[one] <= since_s, self._own)):
             if other != directory and other in self._own and other not in self._asking and other not in self._queue:
                 self._give_back(other)
@@ -182,7 +181,7 @@ class DirectoryLeases:
     def keep(self, directory: InodeId) -> None:
         """Names in the directory will be changed soon, so its lease is not idle."""
         if directory in self._own:
-            self._own[directory] = now()
+            self._own[directory] = trio.current_time()
             self._own.move_to_end(directory)
 
     def born(self, directory: InodeId) -> None:
@@ -201,7 +200,7 @@ class DirectoryLeases:
     def _adopt(self, directory: InodeId) -> None:
         """Keep a lease that was not requested here. It takes the place of the one that was not used for longest."""
         self._keep_at_most(DIRECTORIES_WRITTEN_MAX - 1)
-        self._own[directory] = now()
+        self._own[directory] = trio.current_time()
         self._records.leasing((directory,))
         self._cache.filled.add(directory)
         if self._is_idle:
@@ -214,7 +213,7 @@ class DirectoryLeases:
 
     def made(self, directory: InodeId, count: int = 1) -> None:
         """So many files were created in the directory or, where steps are made, other names were changed."""
-        now_s = now()
+        now_s = trio.current_time()
         self._last_creates.extend([now_s] * count)
         is_new = directory in self._new
         self._new.pop(directory, None)  # others may come to share it
@@ -238,7 +237,7 @@ class DirectoryLeases:
             self._work.set()
 
     def _count_again(self, directory: InodeId, not_before: float, *, is_new: bool = False) -> _Candidate:
-        candidate = self._candidates[directory] = _Candidate(0, now(), not_before, is_new)
+        candidate = self._candidates[directory] = _Candidate(0, trio.current_time(), not_before, is_new)
         self._candidates.move_to_end(directory)
         if len(self._candidates) > DIRECTORIES_WRITTEN_MAX:
             self._candidates.popitem(last=False)
@@ -285,7 +284,7 @@ class DirectoryLeases:
                 self._cache.drop_write(directory)
                 self._releases.add(directory)  # the request has opened it at the leader
                 return
-            self._own[directory] = now()
+            self._own[directory] = trio.current_time()
             self._newest = directory, self._own[directory]
             self._cache.filled.add(directory)
             if not self._cache.is_complete(directory):
@@ -316,10 +315,10 @@ class DirectoryLeases:
 
     def _not_soon(self, directory: InodeId) -> None:
         candidate = self._candidates.get(directory) or self._count_again(directory, 0.0)
-        candidate.not_before = now() + _AGAIN_S
+        candidate.not_before = trio.current_time() + _AGAIN_S
 
     def _look_at(self, directory: InodeId, used: float) -> None:
-        is_of_use = now() - used <= _IDLE_S and self._cache.is_complete(directory)
+        is_of_use = trio.current_time() - used <= _IDLE_S and self._cache.is_complete(directory)
         if not is_of_use or not self._metadata.has_write_lease(directory):
             self._give_back(directory)
         elif directory not in self._ungranted:

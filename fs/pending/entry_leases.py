@@ -28,7 +28,6 @@ from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.removed_trees import RemovedTrees
 from shoalfs.fs.pending.sweeps import UNUSED_MAX, Sweeps
 from shoalfs.mds import messages as m
-from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal, sleep
 
 ENTRIES_LEASED_MAX: Final = LEASES_PER_SESSION_MAX // 2  # the rest is for open files and directories
@@ -103,12 +102,12 @@ class EntryLeases:
             self._releases.hurry()
 
     def removed_directory(self, directory: InodeId) -> None:
-        if self._trees.removed(directory, now()):
+        if self._trees.removed(directory, trio.current_time()):
             self._has_ahead.set()
 
     def listed(self, directory: m.Inode) -> None:
         """A program lists the directory, or will soon. Its names are cached."""
-        if self._trees.listed(directory.ino, directory.parent, now()):
+        if self._trees.listed(directory.ino, directory.parent, trio.current_time()):
             self._has_ahead.set()
 
     async def ask(self, needed: Collection[InodeId], directory: InodeId) -> None:
@@ -119,7 +118,7 @@ class EntryLeases:
                 return
         if not self._directories.is_eager or directory in self._cache.shared.claimable:
             await self._ask(needed, directory)
-        elif self._sweeps.is_on(self._queue.steps_made, now()):
+        elif self._sweeps.is_on(self._queue.steps_made, trio.current_time()):
             await self._sweep(needed, directory)
         else:
             self._listed = None
@@ -232,7 +231,7 @@ class EntryLeases:
         return {ino for user in users for ino in filter(user.__contains__, inos)}
 
     def _keep(self, inos: Collection[InodeId]) -> None:
-        until_s = now() + _HELD_S
+        until_s = trio.current_time() + _HELD_S
         for ino in inos:
             self._until_s[ino] = until_s
             self._until_s.move_to_end(ino)
@@ -273,7 +272,7 @@ class EntryLeases:
             self._work = Signal()
 
     def _release_due(self) -> None:
-        count = sum(1 for _ in takewhile(now().__ge__, self._until_s.values()))
+        count = sum(1 for _ in takewhile(trio.current_time().__ge__, self._until_s.values()))
         due = list(islice(self._until_s, count))
         self._release_idle(due)
         self._keep([ino for ino in due if ino in self._until_s])

@@ -33,7 +33,6 @@ from shoalfs.fs.pending.kept_times import KeptTimes
 from shoalfs.fs.pending.lost_steps import LostSteps
 from shoalfs.fs.pending.plain_commits import PlainCommits
 from shoalfs.mds import messages as m
-from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal
 
 STEPS_MS: Final = 50  # steps and closed files of this time are sent together, unless a batch is full sooner
@@ -96,7 +95,7 @@ class QueueSender:
 
     def add_file(self, request: m.Create, directory_ns: int | None, age_s: float, acl_bytes: int) -> None:
         """As :meth:`ChangeQueue.add_file`."""
-        self.queue.add_file(request, directory_ns, now() + _OPEN_S - age_s, acl_bytes)
+        self.queue.add_file(request, directory_ns, trio.current_time() + _OPEN_S - age_s, acl_bytes)
 
     def offer_empty(self, file: FileRecord) -> None:
         """Let a file that has a place be created without content."""
@@ -223,7 +222,7 @@ class QueueSender:
         """The first entry was committed by a command of its own."""
         self.queue.remove(entry)
         self._records.commit()
-        self.progressed_s = now()
+        self.progressed_s = trio.current_time()
         self.send_soon()
         self.wake()
 
@@ -236,9 +235,9 @@ class QueueSender:
             while True:
                 await self._work.wait()
                 while queue.entries or queue.files or self._must_pause:
-                    await self._hurry.wait_until(now() + _PAUSE_S)
+                    await self._hurry.wait_until(trio.current_time() + _PAUSE_S)
                     self._above.each_round()
-                    now_s = now()
+                    now_s = trio.current_time()
                     for file in [one for one in queue.files.values() if one.state is OPEN and one.due_s <= now_s]:
                         self._request(file, NOTHING)
                     if self._hurry.is_set() or not self._is_sending:
@@ -288,7 +287,7 @@ class QueueSender:
                 refusal,
             )
             self._applied(entry, outcome)
-            self.progressed_s = now()
+            self.progressed_s = trio.current_time()
         self._records.commit()
         self.send_soon()
         self.wake()
@@ -334,7 +333,7 @@ class QueueSender:
                     self._applied(entry, outcome)
             if not isinstance(answer, ShoalError) and len(answer.outcomes) < len(entries):
                 self._hurry.set()
-        self.progressed_s = now()
+        self.progressed_s = trio.current_time()
         self._records.commit()
 
     def _applied(self, file: Entry, outcome: m.Outcome) -> None:
@@ -376,7 +375,7 @@ class QueueSender:
             entry.move(STORING)
         else:
             self.queue.remove(entry)
-            entry.due_s = now() + AGAIN_S
+            entry.due_s = trio.current_time() + AGAIN_S
             if is_for_good:
                 self.queue.remove_file(entry)
                 self._batches.refused(entry.request, error)

@@ -16,6 +16,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Never, Protocol
 
+import trio
+
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, MIB
@@ -27,7 +29,7 @@ from shoalfs.fs.native.interface import Gathering
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.transport.rpc.reactor import event_bell
-from shoalfs.transport.runner import Parked, now, park, wake
+from shoalfs.transport.runner import Parked, park, wake
 
 GATHERED_BYTES_MAX: Final = 128 * MIB
 GATHERED_HANDLES_MAX: Final = 32
@@ -81,7 +83,7 @@ class WriteGathering:
                     if not self._permitted:
                         await park(self._idle)
                     before = self._taken
-                    if await due.wait(now() + GATHERING_S):
+                    if await due.wait(trio.current_time() + GATHERING_S):
                         self._take(False)
                     if self._taken == before:
                         self.end()

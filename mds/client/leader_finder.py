@@ -31,7 +31,6 @@ from shoalfs.mds.client.heard_members import heard_members
 from shoalfs.mds.messages.membership import WHO_LEADS, LeaderIs, WhoLeads
 from shoalfs.transport.carriers.tcp import is_everywhere
 from shoalfs.transport.rpc.server import Reply
-from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import sleep
 
 Q = TypeVar("Q", bound=msgspec.Struct)
@@ -112,7 +111,7 @@ class LeaderFinder:
 
         Raises what the service answers, or the last transport error. Cancelled: a mutation may still be applied.
         """
-        began = asked_at = now()
+        began = asked_at = trio.current_time()
         give_up = began + self.retry_ms / 1000
         hints, tried = 0, set[str]()
         while True:
@@ -148,7 +147,7 @@ class LeaderFinder:
             if hints % len(self._addresses) == 0:
                 pause_s = pause_after(trio.current_time() - max(began, self._reconnected_at))
                 await trio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - spreads retries, no secret
-            asked_at = now()
+            asked_at = trio.current_time()
 
     async def reconnect_after_cuts(self) -> None:
         """Until cancelled. A member that is only slow accepts the first probe, and keeps its connection."""

@@ -94,7 +94,6 @@ from shoalfs.mds.raft.incarnations import SESSIONS_SKIPPED
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.rpc.service import Call, Service
-from shoalfs.transport.runner import now
 
 log = logging.getLogger("shoal.mds.client")
 
@@ -254,7 +253,7 @@ class MdsClient:
     async def wait_leased(self) -> None:
         """Return when the session certainly lives; without a task switch if it does now. Raises SessionGone if it has
         ended (a new one is open when this raises), and DeadlineExceeded after ``retry_ms``."""
-        session, deadline_s = self.session, now() + self._leader.retry_ms / 1000
+        session, deadline_s = self.session, trio.current_time() + self._leader.retry_ms / 1000
         while self.is_fenced or boot_time() >= self.leased_until:
             with trio.move_on_at(deadline_s) as waiting:
                 await self._awaiting_lease.park()

@@ -19,6 +19,7 @@ from math import inf
 from typing import Any, Final, Never
 
 import msgspec
+import trio
 
 from shoalfs.base.fair_queue import FairQueue
 from shoalfs.base.method import AnyMethod
@@ -31,7 +32,6 @@ from shoalfs.mds.query.stored_replies import StoredListings, StoredMutated
 from shoalfs.transport.rpc import reactor
 from shoalfs.transport.rpc.connection import Connection
 from shoalfs.transport.rpc.service import Call, Handler, Service
-from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Bell, Signal
 
 # The unit of costs is the time in which one entry of a directory is read.
@@ -97,7 +97,7 @@ class FairShares:
         self._costs = defaultdict[Connection, int](int)
         self._heavy_cost = inf  # above which a client is heavy; infinite while none is light
         self._turn_cost = 0  # 0: the leader is not saturated
-        self._period_at_s, self._period_busy_s = now(), busy_s()
+        self._period_at_s, self._period_busy_s = trio.current_time(), busy_s()
         self._queue = FairQueue[_Waiting]()
         self._waiting: dict[Connection, dict[_Waiting, None]] = {}  # until they have begun
         self._changed = Bell()
@@ -168,7 +168,7 @@ class FairShares:
         return () if self._state.coherence is None else self._state.coherence.recalls.awaited()
 
     def _end_period(self) -> None:
-        now_s, busy_s = now(), self._busy_s()
+        now_s, busy_s = trio.current_time(), self._busy_s()
         passed_s = max(now_s - self._period_at_s, PERIOD_S)
         busy = (busy_s - self._period_busy_s) / passed_s
         self._period_at_s, self._period_busy_s = now_s, busy_s
@@ -192,11 +192,14 @@ class FairShares:
         while True:
             while not queue.items:
                 await self._changed.wait()
-            entries, until_s = batcher.entries + _ENTRIES_PER_TURN_MAX, now() + _TURN_S_MAX
+            entries, until_s = batcher.entries + _ENTRIES_PER_TURN_MAX, trio.current_time() + _TURN_S_MAX
             is_due = False
             while True:
                 self._release_recalled()
-                was_due, is_due = is_due, batcher.is_idle or batcher.entries >= entries or now() >= until_s
+                was_due, is_due = (
+                    is_due,
+                    batcher.is_idle or batcher.entries >= entries or trio.current_time() >= until_s,
+                )
                 if was_due and is_due:
                     break
                 await (self._next_round() if is_due else self._changed.wait(until_s))

@@ -31,7 +31,6 @@ from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.locks.table import LockTable, Refusal, Wait, restored
 from shoalfs.mds.locks.turns import Turns
 from shoalfs.transport.rpc.service import Call, Service
-from shoalfs.transport.runner import now
 from shoalfs.transport.waiting import Signal
 
 LOCKS_PER_SESSION_MAX: Final = 262_144  # 256 processes that lock all their 1,024 open files; ENOLCK beyond
@@ -328,7 +327,7 @@ class LockService:
                 self.holdups.waiting(request.session, holder, "lock", lock.ino),
                 self._sessions.needs.waiting(request.session, lambda: self._locks.in_the_way(request.session, lock)),
             ):
-                await parked.ended.wait_until(now() + LOCK_PARK_MS / 1000)
+                await parked.ended.wait_until(trio.current_time() + LOCK_PARK_MS / 1000)
         finally:
             # Also when the connection is lost: if the lock was granted meanwhile, the client requests it again and has
             # it.

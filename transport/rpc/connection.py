@@ -86,7 +86,6 @@ class Connection:
         self.is_for_reads = hello.reads_only  # the native threads that serve reads take only requests
         self._session = Session(hello, service.methods, extension().Wire, dialler=dialler)
         self._wire = self._session.wire
-        self._now = trio.lowlevel.current_clock().current_time
         self._scope = trio.CancelScope()
         self._interrupt: Callable[[], None] = self._scope.cancel
         self.ended: str | None = None  # why it ended; set once
@@ -165,7 +164,7 @@ class Connection:
         If the call is cancelled, the peer may or may not carry out the request, and a late answer is dropped. The
         payload's buffers may still be queued then: they must not be changed afterwards.
         """
-        began, buffers = self._now(), buffers_of(payload) if payload else []
+        began, buffers = trio.current_time(), buffers_of(payload) if payload else []
         if is_cancelled():
             await trio.lowlevel.checkpoint()
         if not self._wire.may_request or (buffers and self.backlogged):
@@ -195,7 +194,7 @@ class Connection:
         buffers = buffers_of(payload) if payload else []
         if self.ended or not self._wire.may_request or (buffers and self.backlogged):
             return False
-        self._ask(Waiter(method, timeout_ms, self._now(), done), request, buffers)
+        self._ask(Waiter(method, timeout_ms, trio.current_time(), done), request, buffers)
         return True
 
     def notify_now(self, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
@@ -239,7 +238,9 @@ class Connection:
         assert 0 < waiter.timeout_ms <= REQUEST_TIMEOUT_MS_MAX, waiter.timeout_ms
         waiter.sent_bytes = size_bytes = size_of(buffers) if buffers else 0
         try:
-            request_id, head = self._session.request(waiter.method, request, size_bytes, waiter.timeout_ms, self._now())
+            request_id, head = self._session.request(
+                waiter.method, request, size_bytes, waiter.timeout_ms, trio.current_time()
+            )
         except ShoalError:
             wake(self._want_credit, 1)  # another caller may use the credit for which this one was woken
             raise
@@ -326,7 +327,7 @@ class Connection:
         return True
 
     async def _first_event(self) -> Event:
-        while (event := self._session.next_event(self._now())) is None:
+        while (event := self._session.next_event(trio.current_time())) is None:
             if not await self._driver.receive(lambda: False):
                 if self._wire.inside_frame:
                     raise ProtocolViolation(_CUT_OFF)
@@ -334,7 +335,7 @@ class Connection:
                 is_plain = self._dialler and self._link.info.carrier == "tcp"
                 hint = ": does it need TLS (--config FILE)?" if is_plain else ""
                 raise PeerUnreachable(f"{self._link.name}: closed before its hello{hint}")
-        self.heard_at = self._now()
+        self.heard_at = trio.current_time()
         return event
 
     async def _serve(self, nursery: trio.Nursery) -> None:
@@ -366,7 +367,7 @@ class Connection:
             if self._is_held_back and self._service.gate is not None:
                 await self._service.gate.wait()
                 self._is_held_back = False
-            if not run_round(self._take_frames, self._now()):
+            if not run_round(self._take_frames, trio.current_time()):
                 await self._make_room()
             elif not await self._driver.receive(self._received):
                 if self._wire.inside_frame:
@@ -375,7 +376,7 @@ class Connection:
 
     def _received(self) -> bool:
         """The wire has more bytes. Returns whether further ones may be received."""
-        self.heard_at = now = self._now()
+        self.heard_at = now = trio.current_time()
         if self.progress.frame_since < inf:
             self.progress.received(now)
         if (gate := self._service.gate) is not None and gate.holds_back(self._session.peer.role):

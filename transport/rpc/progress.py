@@ -15,10 +15,12 @@ from contextlib import contextmanager
 from math import inf
 from typing import Final, Never
 
+import trio
+
 from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import STALL_TIMEOUT_MS
 from shoalfs.transport.rpc.service import Call
-from shoalfs.transport.runner import Parked, now, park, wake
+from shoalfs.transport.runner import Parked, park, wake
 from shoalfs.transport.waiting import sleep
 from shoalfs.transport.wire.link import Link
 
@@ -47,18 +49,18 @@ class Progress:
     @property
     def is_slow(self) -> bool:
         """Whether either side has had to wait for the other lately."""
-        return now() < self._slow_at + _SLOW_S
+        return trio.current_time() < self._slow_at + _SLOW_S
 
     def is_peer_slow(self) -> bool:
         """Whether the peer is alive, and has had a reason lately not to take this side's bytes."""
-        return self.is_slow and now() < self.moved_at + _SLOW_S
+        return self.is_slow and trio.current_time() < self.moved_at + _SLOW_S
 
     def deadline(self, began: float, timeout_s: float) -> float:
         return max(began, self.moved_at) + timeout_s
 
     def await_rest(self) -> None:
         """The reader begins to wait for more of a frame."""
-        self._awaited_since = now_s = now()
+        self._awaited_since = now_s = trio.current_time()
         self.frame_since = min(self.frame_since, now_s)
         wake(self._idle)
 
@@ -68,16 +70,16 @@ class Progress:
 
     def note_slow(self) -> None:
         """For a connection that native code serves."""
-        self._slow_at = now()
+        self._slow_at = trio.current_time()
 
     def heard_wait(self) -> None:
-        self.moved_at = self._slow_at = now()
+        self.moved_at = self._slow_at = trio.current_time()
         wake(self._idle)
 
     @contextmanager
     def holding(self) -> Iterator[None]:
         """The reader does not read during the ``with`` block."""
-        self._held_since = now()
+        self._held_since = trio.current_time()
         wake(self._idle)
         try:
             yield
@@ -94,7 +96,7 @@ class Progress:
             if not (allows_pauses or self.working or self.is_slow or min(self.frame_since, self._held_since) < inf):
                 await park(self._idle)
             await sleep(NOTICE_S)
-            self._look(now())
+            self._look(trio.current_time())
             if allows_pauses != self.is_peer_slow():
                 allows_pauses = not allows_pauses
                 self._link.allow_pauses(allows_pauses)

@@ -20,7 +20,7 @@ import trio
 from shoalfs.base.machine_processors import processors
 from shoalfs.transport.native import payloads
 from shoalfs.transport.native.sockets import Poller
-from shoalfs.transport.runner import IdleTrio, Parked, call_last, let_trio_turn, park, run_round, wake
+from shoalfs.transport.runner import IdleTrio, Parked, call_last, park, run_round, wake
 from shoalfs.transport.waiting import Bell
 
 PROCESSORS_PER_CREW_THREAD: Final = 4
@@ -116,7 +116,7 @@ class Reactor:
             if for_round in ready:
                 self.run_round()
             if for_trio in ready or not left_s or idle.runnable:
-                await let_trio_turn()
+                await trio.lowlevel.checkpoint()
 
 
 _current: Final = trio.lowlevel.RunVar[Reactor]("reactor")

@@ -14,7 +14,7 @@ from shoalfs.transport.rpc.drivers import Driver
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.refusals import Refusals
 from shoalfs.transport.rpc.service import Call, Service
-from shoalfs.transport.runner import SharedTimer, Workers, now
+from shoalfs.transport.runner import SharedTimer, Workers
 from shoalfs.transport.wire.link import buffers_of, size_of
 from shoalfs.transport.wire.session import Asked, Rejected, Session
 
@@ -100,7 +100,7 @@ class Responder:
         return [self._session.error(asked.request_id, result)]
 
     def _count(self, asked: Asked, failed: bool, sent_bytes: int) -> None:
-        took_s, received_bytes = now() - asked.arrived, asked.payload.nbytes
+        took_s, received_bytes = trio.current_time() - asked.arrived, asked.payload.nbytes
         REGISTRY.served[asked.method.name].add(took_s, failed, received_bytes, sent_bytes)
         self._connection.served.add(took_s, failed, received_bytes, sent_bytes)
 
@@ -109,7 +109,7 @@ class Responder:
         self._timer.set(inf)
 
     def _expire(self) -> None:
-        now_s, next_s = now(), inf
+        now_s, next_s = trio.current_time(), inf
         for call, scope in self._limits.items():
             if (deadline := max(call.arrived, call.moved_at) + call.timeout_s) > now_s:
                 next_s = min(next_s, deadline)

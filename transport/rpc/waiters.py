@@ -8,13 +8,14 @@ from math import inf
 from typing import Any, Generic, NamedTuple
 
 import msgspec
+import trio
 
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError
 from shoalfs.base.method import A, AnyMethod
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.transport.rpc.progress import NOTICE_S, Progress
 from shoalfs.transport.rpc.responder import is_failure
-from shoalfs.transport.runner import Parked, SharedTimer, now, wake
+from shoalfs.transport.runner import Parked, SharedTimer, wake
 from shoalfs.transport.wire.link import Link
 from shoalfs.transport.wire.session import Answered, Session
 
@@ -83,10 +84,10 @@ class Waiters:
             self._fail(next(iter(self._waiting)), PeerUnreachable(reason))
 
     def _fail(self, request_id: int, error: ShoalError) -> None:
-        self.finish(Answered(request_id, error, memoryview(b""), inf), now())
+        self.finish(Answered(request_id, error, memoryview(b""), inf), trio.current_time())
 
     def _expire(self) -> None:
-        overdue, next_expiry = self._session.wire.overdue(now(), self._progress.moved_at)
+        overdue, next_expiry = self._session.wire.overdue(trio.current_time(), self._progress.moved_at)
         self._timer.set(next_expiry)
         for request_id in overdue:
             if (waiter := self._waiting.get(request_id)) is not None:  # unless an earlier callback has ended it

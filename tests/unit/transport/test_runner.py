@@ -125,12 +125,12 @@ async def test_a_bell_wakes_its_loop_after_the_other_work(nursery):
 async def test_timers_ring_on_time_and_cancelled_ones_are_dropped(autojump_clock):
     seen = []
     for deadline in (7, 3):
-        Timer(deadline, lambda: seen.append(runner.now()))
+        Timer(deadline, lambda: seen.append(trio.current_time()))
     for _ in range(1000):
         Timer(5, pytest.fail).callback = None
     assert len(runner._timers.get()._heap) < 100
     assert not await Signal().wait_until(9)
-    assert [*seen, runner.now()] == [3, 7, 9]
+    assert [*seen, trio.current_time()] == [3, 7, 9]
 
 
 async def test_of_tasks_that_are_woken_together_only_the_last_may_sleep(autojump_clock):
@@ -152,7 +152,7 @@ async def test_timers_return_to_trio_when_no_task_keeps_their_time(autojump_cloc
     await trio.sleep(1)
     with idle.keeping_time():
         for deadline in (1.5, 4):
-            Timer(deadline, lambda: seen.append(runner.now()))
+            Timer(deadline, lambda: seen.append(trio.current_time()))
         autojump_clock.jump(idle.left_s())
         assert idle.ring()
     await trio.sleep(9)
