@@ -12,7 +12,8 @@ from shoalfs.base.metrics.families import Family, counter, gauge, timed
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.base.metrics.timings import Timings
 from shoalfs.process.settings import Settings
-from shoalfs.transport.carriers.tls import TlsPaths, certificates_end, own_certificate_ends
+from shoalfs.transport.carriers.pem_files import certificates_end
+from shoalfs.transport.carriers.tls import TlsPaths, own_certificate_ends
 from shoalfs.version import __version__
 
 

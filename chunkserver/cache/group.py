@@ -12,7 +12,8 @@ from typing import Final
 from shoalfs.base.errors import UserError
 from shoalfs.base.user_files import read_text
 from shoalfs.process.config import Address
-from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths, everybody_reads
+from shoalfs.transport.carriers.pem_files import everybody_reads
+from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths
 from shoalfs.transport.carriers.tls_session import Context
 
 PEERS_MAX: Final = 1024

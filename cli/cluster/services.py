@@ -21,7 +21,7 @@ from shoalfs.host.state_dir import StateDir
 from shoalfs.process import ownership
 from shoalfs.process.new_file import new_file, sync_directory
 from shoalfs.process.progress import say
-from shoalfs.transport.carriers.tls import everybody_reads
+from shoalfs.transport.carriers.pem_files import everybody_reads
 
 KINDS: Final = ("mds", "chunkserver")  # in the order in which they start
 USER: Final = "shoalfs"

@@ -6,7 +6,7 @@ import ssl
 from typing import Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.transport.carriers.tls import everybody_reads, read_pem, why_refused
+from shoalfs.transport.carriers.pem_files import everybody_reads, read_pem, why_refused
 
 log: Final = logging.getLogger("shoal.s3.tls")
 

@@ -4,7 +4,7 @@ import socket
 from typing import NamedTuple
 
 from shoalfs.transport.carriers.socket_link import SocketLink
-from shoalfs.transport.carriers.tls import TlsLink
+from shoalfs.transport.carriers.tls_link import TlsLink
 from shoalfs.transport.rdma.link import VerbsLink
 from shoalfs.transport.rdma.negotiation import Accepted, Dialled
 from shoalfs.transport.wire.link import Link

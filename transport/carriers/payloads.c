@@ -11,6 +11,7 @@
 #include "poller.h"
 #include "socket.h"
 #include "tls_context.h"
+#include "tls_names.h"
 #include "tls_records.h"
 #include "transport/native/channel.h"
 #include "transport/native/checksum.h"
@@ -222,6 +223,7 @@ static PyMethodDef methods[] = {
     {"session", new_session, METH_VARARGS, NULL},
     {"handshake", continue_handshake, METH_VARARGS, NULL},
     {"peer", verified_peer, METH_O, NULL},
+    {"certificate_terms", certificate_terms, METH_VARARGS, NULL},
     {"decrypt", decrypt_records, METH_VARARGS, NULL},
     {"encrypt", encrypt_records, METH_VARARGS, NULL},
     {"start", start, METH_VARARGS, NULL},

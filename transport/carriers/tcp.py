@@ -26,7 +26,9 @@ from shoalfs.transport.carriers import socket_link
 from shoalfs.transport.carriers.local_peer import Stranger, as_peer, user_of_peer
 from shoalfs.transport.carriers.local_ports import Path, device_to_bind, local_ports
 from shoalfs.transport.carriers.socket_link import TCP_USER_TIMEOUT_MS, SocketLink, connect
-from shoalfs.transport.carriers.tls import Contexts, TlsContexts, TlsLink, TlsPaths
+from shoalfs.transport.carriers.tls import Contexts, TlsContexts, TlsPaths
+from shoalfs.transport.carriers.tls_link import TlsLink
+from shoalfs.transport.carriers.tls_session import terms_of
 from shoalfs.transport.rdma.negotiation import Accepted, Choice, Dialled, Transport
 from shoalfs.transport.wire.link import Link, LinkInfo
 
@@ -190,12 +192,12 @@ class NamedLink(TlsLink):
         if self._info is None:
             if self._peer is None:  # there was no handshake yet, or it proved nothing
                 return LinkInfo("tls", roles=certificate.RIGHTS["client"] if self._is_server else None)
-            whole, names = self._peer
+            names, terms = self._peer.names, terms_of(self._peer.der)
             self._info = LinkInfo(
                 "tls",
                 peer=certificate.as_peer(names),
-                may_serve=not certificate.is_for_clients_only(whole),
-                peer_until=certificate.ends_at(whole),
+                may_serve=terms.may_serve,
+                peer_until=terms.ends,
                 roles=certificate.rights_of(names),
             )
         return self._info

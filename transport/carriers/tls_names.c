@@ -1,9 +1,10 @@
 /*
- * The names in a certificate, spelt as Python's getpeercert() spells them. The cluster stores a digest of this text as
- * the identity of a machine (base/certificate.py), so the spelling must not change.
+ * What a certificate says. Names are spelt as Python's getpeercert() spells them. The cluster stores a digest of that
+ * text as the identity of a machine (base/certificate.py), so the spelling must not change.
  */
 #include "tls_names.h"
 
+#include <openssl/err.h>
 #include <openssl/x509v3.h>
 #include <stdbool.h>
 
@@ -117,4 +118,26 @@ PyObject *describe_certificate(X509 *certificate)
     Py_XDECREF(subject);
     OPENSSL_free(der);
     return result;
+}
+
+PyObject *certificate_terms(PyObject *Py_UNUSED(module), PyObject *arguments)
+{
+    const unsigned char *der;
+    Py_ssize_t size;
+    X509 *certificate;
+    struct tm end;
+    bool is_read, may_serve;
+
+    if (!PyArg_ParseTuple(arguments, "y#", &der, &size))
+        return NULL;
+    certificate = d2i_X509(NULL, &der, size);
+    is_read = certificate && ASN1_TIME_to_tm(X509_get0_notAfter(certificate), &end);
+    /* A certificate that lists no purposes has all bits. */
+    may_serve = is_read && (X509_get_extended_key_usage(certificate) & (XKU_SSL_SERVER | XKU_ANYEKU));
+    X509_free(certificate);
+    ERR_clear_error();
+    if (!is_read)
+        return PyErr_Format(PyExc_ValueError, "a certificate is malformed");
+    return Py_BuildValue("(iiiiii)O", end.tm_year + 1900, end.tm_mon + 1, end.tm_mday, end.tm_hour, end.tm_min,
+                         end.tm_sec, may_serve ? Py_True : Py_False);
 }

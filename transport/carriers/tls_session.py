@@ -3,6 +3,7 @@
 import os
 import ssl
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import cache
 from itertools import groupby
 from typing import Any, Final, NamedTuple
@@ -38,6 +39,17 @@ class Step(NamedTuple):
 class PeerCertificate(NamedTuple):
     der: bytes
     names: dict[str, Any]  # "subject" and "subjectAltName", as in ssl.SSLSocket.getpeercert
+
+
+class Terms(NamedTuple):
+    ends: datetime
+    may_serve: bool  # the certificate lists no purposes (extendedKeyUsage), or that of a server among them
+
+
+def terms_of(der: bytes) -> Terms:
+    """Until when and for what a certificate is valid. Raises ValueError if it is malformed."""
+    ends, may_serve = extension().certificate_terms(der)
+    return Terms(datetime(*ends, tzinfo=UTC), may_serve)
 
 
 class Context:

@@ -73,6 +73,9 @@ class Extension(Protocol):
     def peer(self, session: object, /) -> tuple[bytes, Attributes, list[tuple[str, str | Attributes]]] | None:
         """The certificate in DER, its subject, and the kind and value of each alternative name."""
 
+    def certificate_terms(self, der: bytes, /) -> tuple[tuple[int, int, int, int, int, int], bool]:
+        """The certificate's end in UTC, from the year to the second, and whether a server may use it."""
+
     def decrypt(self, session: object, cipher: Buffer, plain: memoryview, /) -> tuple[int, int, bool]: ...
 
     def encrypt(self, session: object, plain: Buffer, /) -> bytes:

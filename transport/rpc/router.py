@@ -23,7 +23,7 @@ from shoalfs.base.limits import CONNECTIONS_MAX
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.bare_link import socket_of
 from shoalfs.transport.carriers.known_hosts import Hosts
-from shoalfs.transport.carriers.tls import WrongName
+from shoalfs.transport.carriers.tls_link import WrongName
 from shoalfs.transport.rdma.fallback import RDMA_REST_MS
 from shoalfs.transport.rdma.negotiation import Dialled
 from shoalfs.transport.rpc.connection import Connection

@@ -13,10 +13,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID as Purpose
 from cryptography.x509.oid import NameOID
 
 from harness.in_process.echo_server import ECHO, Number, Place
-from shoalfs.base.certificate import as_peer, is_for_clients_only
+from shoalfs.base.certificate import as_peer
 from shoalfs.base.errors import NotAllowed
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tls import TlsPaths
+from shoalfs.transport.carriers.tls_session import terms_of
 
 BEGAN = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 ENDS = BEGAN.replace(year=2120)
@@ -79,7 +80,11 @@ def test_what_a_certificate_is_for(tmp_path, purposes, clients_only):
     issuer = x509.IssuerAlternativeName(long)
     paths = Authority().issue(tmp_path, "any", purposes, [issuer])
     with open(paths.cert) as file:
-        assert is_for_clients_only(ssl.PEM_cert_to_DER_cert(file.read())) is clients_only
+        der = ssl.PEM_cert_to_DER_cert(file.read())
+    assert terms_of(der) == (x509.load_der_x509_certificate(der).not_valid_after_utc, not clients_only)
+    for length in range(0, len(der), 97):
+        with pytest.raises(ValueError, match="malformed"):
+            terms_of(der[:length])
 
 
 def test_renewed_certificate_is_the_same_peer(tmp_path):

@@ -9,7 +9,7 @@ from harness.in_process.gated_server import certified
 from harness.python_tls import PythonContext
 from shoalfs.base.errors import PeerUnreachable
 from shoalfs.transport.carriers import tls, tls_session
-from shoalfs.transport.carriers.tls import TlsLink
+from shoalfs.transport.carriers.tls_link import TlsLink
 
 
 class Wire:

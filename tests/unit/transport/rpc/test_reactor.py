@@ -21,7 +21,7 @@ from shoalfs.transport.carriers import tls_session
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.bare_link import socket_parts
 from shoalfs.transport.carriers.socket_link import SocketLink
-from shoalfs.transport.carriers.tls import TlsLink
+from shoalfs.transport.carriers.tls_link import TlsLink
 from shoalfs.transport.native import payloads
 from shoalfs.transport.rpc import reactor
 from shoalfs.transport.rpc.drivers import SocketDriver
