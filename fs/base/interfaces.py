@@ -43,7 +43,7 @@ class Stored(NamedTuple):
         return tuple(receipt.target for receipt in self.receipts)
 
     def extent(self, size_bytes: int) -> Extent:
-        """Of a file that consists of this chunk."""
+        """The extent of a file that consists of this chunk."""
         return Extent(0, size_bytes, self.chunk, 0, size_bytes, self.chunk_hash, self.fragments)
 
     def is_current(self, epochs: Mapping[TargetId, int]) -> bool:
@@ -192,7 +192,8 @@ class Kernel(Protocol):
     """Invalidates what the kernel has cached. Except where noted, no method waits for a lock that a program's request
     may hold."""
 
-    stale_tables: tuple[Container[InodeId], ...]  # built-in ones, with all for which :meth:`is_forgetting` holds
+    # Built-in containers with all inodes for which :meth:`is_forgetting` holds.
+    stale_tables: tuple[Container[InodeId], ...]
 
     def is_recent(self) -> bool:
         """Whether an invalidation holds even if the inode is evicted, and built again from an earlier reply; and
@@ -226,7 +227,7 @@ class Kernel(Protocol):
         """As :meth:`extend`, for a file that no program has open."""
 
     async def thread_states(self, threads: Collection[int]) -> dict[int, ThreadState]:
-        """Of threads that have sent requests."""
+        """The states of threads that have sent requests."""
 
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:
         """The leader has recalled these inodes, which are open here."""

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from contextvars import ContextVar
 from typing import Any, Final
 
-ANY_USER: Final = -1  # in place of one who is not known
+ANY_USER: Final = -1  # stands for a user who is not known
 
 CALL: Final[ContextVar[tuple[int, Any]]] = ContextVar("call")
 """In the handler of a request: :attr:`LossFence.losses` when it began, and the request."""
@@ -17,7 +17,7 @@ class LossFence:
     """While it ``is_up``, each change has to pass :meth:`admit`, so the native extension may accept none."""
 
     is_up = False
-    losses = 0  # how often it has fenced programs
+    losses = 0  # how often programs were fenced
 
     def changed(self, uid: int, name: str) -> None:
         """The job of this name has written, or made another change."""
@@ -36,7 +36,7 @@ class LossFence:
         """Raises PosixError(EIO) if it :meth:`is_overtaken`."""
 
     def names(self) -> tuple[str, ...]:
-        """Of the fenced jobs and users."""
+        """The names of the fenced jobs and users."""
         return ()
 
     def acknowledge(self, uid: int) -> tuple[str, ...]:

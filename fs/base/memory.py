@@ -15,8 +15,9 @@ from shoalfs.base.limits import (
     READ_CACHE_BYTES_DEFAULT,
 )
 
-FETCHES_MAX: Final = 256  # of the read engine, which uses fewer with few cores and servers; a chunk each at most
-GETS_IN_FLIGHT_MAX: Final = 32  # of Python: from disks, and as many from object stores
+# Concurrent fetches of the read engine, of a chunk each at most; with few cores and servers it uses fewer.
+FETCHES_MAX: Final = 256
+GETS_IN_FLIGHT_MAX: Final = 32  # Python's concurrent reads from disks; as many may go to object stores
 PUTS_IN_FLIGHT_MIN: Final = 16  # chunks that one mount stores at one time; 64 MiB of default chunks fill 10 Gbit/s
 PUTS_IN_FLIGHT_MAX: Final = 64
 
@@ -27,7 +28,7 @@ _TABLES_BYTES: Final = 640 * MIB
 _ROOMY_BYTES: Final = 2_048 * MIB  # the default bounds fit
 _EXTRA_CACHE_BYTES_MAX: Final = 4_096 * MIB
 _SCANS_BYTES: Final = 90 * MIB
-_LOADED_BYTES_MAX: Final = 6_144 * MIB  # after a failover the mount walks all in one step
+_LOADED_BYTES_MAX: Final = 6_144 * MIB  # after a failover the mount walks all loaded files in one step
 # A share of the memory that the program itself leaves free. The remaining quarter is for holes in the heap, replies on
 # their way to the kernel, fragments being encoded, and the kernel's own memory for the process.
 _DIRTY, _CACHE, _GETS, _TABLES = 0.15, 0.20, 0.10, 0.30

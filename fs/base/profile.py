@@ -21,8 +21,8 @@ LAST: Final = b".last"
 END: Final = b".end"
 LEASE_S: Final = 10.0
 FILES_SHOWN_MAX: Final = 10
-FILES_KEPT: Final = 4_096  # the slowest; up to as many others are candidates
-PLACES_KEPT: Final = 32_768  # of the first reads, to see whether they are repeated
+FILES_KEPT: Final = 4_096  # the slowest files; up to as many others are candidates
+PLACES_KEPT: Final = 32_768  # offsets of the first reads, to see whether they are repeated
 THREADS_KEPT: Final = 4_096
 _POLL_S_MAX: Final = 5.0  # a later attempt to lock is no part of the same wait
 
@@ -119,8 +119,8 @@ class Profile(msgspec.Struct, frozen=True):
     reads: Reads = Reads()
     sources: Sources = Sources()
     has_node_cache: bool = False
-    delayed_s: float = 0.0  # for which the mount's main thread has waited for a processor
-    polled_s: float = 0.0  # between a refused lock and the next attempt
+    delayed_s: float = 0.0  # how long the mount's main thread has waited for a processor
+    polled_s: float = 0.0  # the time between a refused lock and the next attempt
     main_s: float = 0.0  # processor time of the mount's main thread
     held_s: dict[str, float] = {}  # by limit: for how long it has held requests back, of any job on this mount
 
@@ -134,7 +134,7 @@ class Recording:
         self.native_requests = defaultdict[str, Spent](Spent)
         self._files = defaultdict[int, Spent](Spent)
         self._read_bytes = self._read_files = 0
-        self.read_inodes: set[int] = set()  # among those of ``_files``
+        self.read_inodes: set[int] = set()  # the inodes in ``_files`` that were read
         self.polled_s = 0.0
         self._refused_s: dict[int, float] = {}  # by inode: when its lock was last refused
         self._readers: set[int] = set()

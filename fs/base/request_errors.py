@@ -21,9 +21,9 @@ from shoalfs.base.printable import printable
 
 log = logging.getLogger("shoal.fs.request_errors")
 
-_AGAIN_S: Final = 60.0  # until a repeated fault is logged again
+_AGAIN_S: Final = 60.0  # the time until a repeated fault is logged again
 _FAULTS_MAX: Final = 256
-_LOGGED_CHARACTERS_MAX: Final = 200  # of an exception's text in the log
+_LOGGED_CHARACTERS_MAX: Final = 200  # the length of an exception's text in the log
 
 _OPTIONAL: Final = frozenset(
     {

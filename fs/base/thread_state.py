@@ -38,8 +38,8 @@ _KILL: Final = 1 << (signal.SIGKILL - 1)
 
 
 class Fate(enum.Enum):
-    RUNS = enum.auto()  # or that is unknown; or it exits with 0, on which its parent will rely
-    EXITS = enum.auto()  # with a failure
+    RUNS = enum.auto()  # the thread runs, or its state is unknown, or it exits with 0, on which its parent will rely
+    EXITS = enum.auto()  # the thread exits with a failure
     KILLED = enum.auto()  # a signal is ending it, or will as soon as its system call returns
 
 
@@ -55,7 +55,7 @@ async def states_of(threads: Collection[int]) -> dict[int, ThreadState]:
 
 
 def state_of_own(thread: int) -> ThreadState:
-    """Of a thread of this process, whose memory outlives the read."""
+    """The state of a thread of this process, whose memory outlives the read."""
     return _state(thread)
 
 
@@ -92,7 +92,7 @@ def _state(thread: int) -> ThreadState:
         return UNKNOWN
     try:
         return ThreadState(state, int(_read(thread, "schedstat").split()[0]) // _TICK_NS)
-    except OSError:  # it has just ended, or the kernel lacks CONFIG_SCHED_INFO
+    except OSError:  # the thread has just ended, or the kernel lacks CONFIG_SCHED_INFO
         return ThreadState(state, 0)
 
 

@@ -22,7 +22,7 @@ _PARTS_IN_SHARE: Final = 7
 
 
 class BatchParts:
-    """Of one pool. All parts of all batches share the turns of the file ``ino``."""
+    """The parts of one pool. All parts of all batches share the turns of the file ``ino``."""
 
     def __init__(self, pool: PoolId, ino: InodeId, load: WriteLoad) -> None:
         self.ino = ino
@@ -30,8 +30,8 @@ class BatchParts:
         self._load = load
         self._turns = Turns()
         self._stored_bytes = 0
-        self._epoch = -1  # of the map that the next two belong to
-        self._members: dict[int, list[Target]] = {}  # of the open turns
+        self._epoch = -1  # the epoch of the map that the next two belong to
+        self._members: dict[int, list[Target]] = {}  # the targets of the open turns
         self._given_bytes: Counter[TargetId] = Counter()
 
     def split(self, placement: Placement, sizes_bytes: Sequence[int]) -> list[int]:

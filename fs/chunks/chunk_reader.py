@@ -53,8 +53,9 @@ from shoalfs.fs.chunks.read_engine import ReadEngine, spans_of
 from shoalfs.mds.messages import OBJECT_STORE, Extent, Target
 
 GET_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT  # a request costs as much as moving a MiB; a mount reads less at a time
-_GETS_OF_COPY_MAX: Final = 4  # at a time, from one copy of a large chunk
-_BATCHES_IN_FLIGHT: Final = 3  # to one target: its disk reads one while it sends another, and a third is verified here
+_GETS_OF_COPY_MAX: Final = 4  # concurrent requests to one copy of a large chunk
+# Batches to one target: its disk reads one while it sends another, and a third is verified here.
+_BATCHES_IN_FLIGHT: Final = 3
 
 _Block: TypeAlias = tuple[PieceId, int]
 

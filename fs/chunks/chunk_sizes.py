@@ -6,7 +6,7 @@ that a file of any size has enough of them to be spread over the servers (docs/d
 
 from typing import Final
 
-GROWTH_MAX: Final = 8  # times the file's ``chunk_bytes``
+GROWTH_MAX: Final = 8  # a chunk grows to so many times the file's ``chunk_bytes``
 CHUNKS_PER_SIZE: Final = 16  # a chunk is at most this part of the stream before it
 
 

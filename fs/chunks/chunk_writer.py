@@ -67,11 +67,12 @@ from shoalfs.transport.waiting import Lock
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
 SMALL_PUTS_IN_FLIGHT_MAX: Final = 128
-LONG_BATCHES_IN_FLIGHT_MAX: Final = 4  # of those that are larger than a default chunk
+LONG_BATCHES_IN_FLIGHT_MAX: Final = 4  # batches that are larger than a default chunk
 
-_ATTEMPTS_IN_OUTAGE: Final = 3  # or each chunk in the queue would wait its full time, one after the other
-_OUTAGE_S: Final = 5.0  # after a chunk was given up, unless its pool stores another one
-_LOOK_S_MAX: Final = 1.0  # between two looks of a chunk that has waited long for room
+# With more attempts, each chunk in the queue would wait its full time, one after the other.
+_ATTEMPTS_IN_OUTAGE: Final = 3
+_OUTAGE_S: Final = 5.0  # an outage lasts so long after a chunk was given up, unless its pool stores another one
+_LOOK_S_MAX: Final = 1.0  # the pause between two looks of a chunk that has waited long for room
 _AWAY: Final = (PeerUnreachable, DeadlineExceeded, TargetDown, Overloaded)
 _NO_CHUNK: Final = ChunkId(0)
 _CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
@@ -137,11 +138,12 @@ class ChunkWriter:
         self._slots = defaultdict[PoolId, Lock](lambda: Lock(puts_max))
         self._small_slots = defaultdict[PoolId, Lock](lambda: Lock(SMALL_PUTS_IN_FLIGHT_MAX))
         self._long_slots = Lock(LONG_BATCHES_IN_FLIGHT_MAX)
-        self._parts_under_way = 0  # of batches
-        self._outages: dict[int, float] = {}  # by pool, until when; inf: a mount is waiting for its servers
+        self._parts_under_way = 0  # parts of batches
+        # When the outage of each pool ends; inf: a mount is waiting for its servers.
+        self._outages: dict[int, float] = {}
         self._failed = FailedTargets()
         self._full = FailedTargets()
-        self._was_full: set[TargetId] = set()  # until it has stored a chunk again
+        self._was_full: set[TargetId] = set()  # a target stays here until it has stored a chunk again
         self._is_promised = False
         self.room = RoomWaits(metadata, self._full.clear)
         self.discards = Discards(metadata)  # the owner runs it
@@ -283,7 +285,7 @@ class ChunkWriter:
         with ExitStack() as owing:
             placement = self._current()
             if len(each) > 1 and self._fans_out and placement.knows(pool) and placement.pool(pool).data == 1:
-                with suppress(ShoalError):  # each meets it again below
+                with suppress(ShoalError):  # each chunk meets the error again below
                     await self._place(each, owing)
             async with trio.open_nursery() as nursery:
                 for one in each:
@@ -366,7 +368,7 @@ class ChunkWriter:
 
         async def store_batch(batch: dict[int, Write]) -> None:
             if len(batch) > 1:
-                with suppress(ShoalError):  # each meets it again below
+                with suppress(ShoalError):  # each chunk meets the error again below
                     is_long = sum([len(part) for one in batch.values() for part in one.payload]) > CHUNK_BYTES_DEFAULT
                     async with self._long_slots if is_long else self._slots[next(iter(batch.values())).inode.pool]:
                         await settle_all([partial(store_part, part) for part in self._parts(batch)])
@@ -575,7 +577,7 @@ class ChunkWriter:
     ) -> tuple[tuple[Receipt, ...], list[ShoalError]]:
         """Store one chunk on these targets. Returns receipts and errors."""
         if failed := self._failed.now(self._placement.target):
-            # They come last in a chain, where no other target waits for them.
+            # Failed targets come last in a chain, where no other target waits for them.
             members = sorted(members, key=lambda member: member[1].id in failed)
         if self._was_full and (first := [member for member in members if member[1].id in self._was_full]):
             outcomes = await self._replicator.store(copies, first)

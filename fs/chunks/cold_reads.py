@@ -37,8 +37,9 @@ class ColdReads:
         self._cache_bytes = cache_bytes
         self._reading: dict[InodeId, float] = {}  # when each file was read last, the oldest first
         self._outages: dict[TargetId, _Outage] = {}
-        self._given_up: dict[ChunkId, tuple[float, str]] = {}  # until when, and why
-        self._limits: defaultdict[TargetId, set[trio.CancelScope]] = defaultdict(set)  # of reads that have not failed
+        self._given_up: dict[ChunkId, tuple[float, str]] = {}  # until when each chunk is given up, and why
+        # The timeouts of reads that have not failed.
+        self._limits: defaultdict[TargetId, set[trio.CancelScope]] = defaultdict(set)
 
     def window_bytes(self, ino: InodeId, *, is_last: bool) -> int:
         """Note a read of this file. Returns how far to read ahead in it. All files share half of the cache, or they

@@ -26,8 +26,8 @@ from shoalfs.fs.chunks.failed_targets import ANSWERS, FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.mds.messages import Extent, Pool, Target
 
-REBUILDS_AT_ONCE_MAX: Final = 4  # of one mount; each takes two stripes, and the fragments that it computes
-_STRIPE_BYTES: Final = CHUNK_BYTES_DEFAULT  # of all data fragments together
+REBUILDS_AT_ONCE_MAX: Final = 4  # rebuilds of one mount; each takes two stripes, and the fragments that it computes
+_STRIPE_BYTES: Final = CHUNK_BYTES_DEFAULT  # the size of all data fragments together
 
 
 class Piece(NamedTuple):
@@ -51,7 +51,7 @@ class Piece(NamedTuple):
 Ask: TypeAlias = Callable[[Target, Piece, int, int], Awaitable[memoryview]]
 """Fetches a range of a piece from a target, verified. Raises ShoalError, which is already recorded and reported."""
 
-_Found: TypeAlias = dict[int, memoryview]  # by place
+_Found: TypeAlias = dict[int, memoryview]  # fragments by place
 _Span: TypeAlias = tuple[int, int]  # the bytes [start, end) of a fragment
 
 

@@ -19,7 +19,7 @@ _UP: Final = frozenset({TargetState.UP, TargetState.SYNCING})
 _LAST_ASKED: Final = {TargetState.SYNCING: 1, TargetState.DOWN: 2, TargetState.OUT: 3}
 _ALTERNATIVES: Final = 8
 _NAMED_MAX: Final = 4
-_SEARCHED_MAX: Final = 128  # turns
+_SEARCHED_MAX: Final = 128  # turns that one search tries
 _GOLDEN: Final = 0x9E3779B97F4A7C15  # 2^64 over the golden ratio: Fibonacci hashing spreads consecutive numbers
 
 

@@ -43,11 +43,12 @@ from shoalfs.transport.waiting import Signal, sleep
 
 log = logging.getLogger("shoal.fs.read_engine")
 
-TIMEOUT_MS: Final = 2_000  # of a dial, or without progress; then the next copy is tried, and after the last one Python
-IDLE_MS: Final = 30_000  # until an unused connection is closed
-REDIAL_MS: Final = 5_000  # after a dial has failed
-UNFIT_MS: Final = 600_000  # after a connection could not be handed over
-_SPENT_BYTES: Final = 8 * MIB  # for readers that follow each other closely, past the page cache
+# The limit for a dial, and for a read without progress; then the next copy is tried, and after the last one Python.
+TIMEOUT_MS: Final = 2_000
+IDLE_MS: Final = 30_000  # the time until an unused connection is closed
+REDIAL_MS: Final = 5_000  # the pause after a dial has failed
+UNFIT_MS: Final = 600_000  # the pause after a connection could not be handed over
+_SPENT_BYTES: Final = 8 * MIB  # bytes that stay cached for readers that follow each other closely, past the page cache
 _LOOK_S: Final = 1.0
 _REVIEW_S: Final = 0.025
 _NO_CHUNK: Final = (0, 0, 0, 0, 0, 0, b"", b"")
@@ -86,9 +87,9 @@ class ReadEngine:
         self._placement: Placement | None = None
         self._salt = session.session
         self._servers: dict[_Server, int] = {}  # the engine's numbers, in their order
-        self._paths: dict[int, int] = {}  # how many each target has
+        self._paths: dict[int, int] = {}  # how many paths each target has
         self._groups = array("I")
-        self._locating: set[int] = set()  # targets
+        self._locating: set[int] = set()  # targets that are being asked where their chunks lie
         self._waiters: dict[int, _Waiter] = {}
         self._tickets = count()
         self._signalled = Signal()

@@ -15,7 +15,8 @@ from shoalfs.base.ids import PoolId
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.mds.messages.space import MAKE_ROOM, MakeRoom, RoomOutlook
 
-SETTLE_S: Final = 3.0  # until the leader has heard of full targets, of closed files, and of a client that has died
+# The time until the leader has heard of full targets, of closed files, and of a client that has died.
+SETTLE_S: Final = 3.0
 STARVED_S: Final = 120.0  # other writers may take all that is freed, for ever
 URGENT_S: Final = 40.0  # longer than a client that has died can delay the deletion of garbage
 
@@ -28,14 +29,14 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class _Shortage:
-    """Of one pool. It outlasts a wait, so that in a pool which stays full only the first writer waits."""
+    """A shortage of one pool. It outlasts a wait, so that in a pool which stays full only the first writer waits."""
 
     lock: trio.Lock = field(default_factory=trio.Lock)
     outlook: RoomOutlook = field(default_factory=lambda: RoomOutlook(0, is_freeing=False))
     asked_s: float = -inf
     # Both count answers, so an election or a stalled machine does not shorten the wait.
-    idle: int = 0  # in a row that said that nothing is being freed
-    starved: int = 0  # that said otherwise, since a writer that waited last got space
+    idle: int = 0  # answers in a row that said that nothing is being freed
+    starved: int = 0  # answers that said otherwise, since a writer that waited last got space
 
     @property
     def has_hope(self) -> bool:

@@ -36,11 +36,11 @@ class StoreQueue:
     PUTS_IN_FLIGHT_MIN begins while the others have more."""
 
     def __init__(self, writer: ChunkWriter, rounds_bytes_max: int) -> None:
-        self._room_bytes = rounds_bytes_max  # what is left of it
+        self._room_bytes = rounds_bytes_max  # what is left of that bound
         self._writer = writer
         self._waiting: deque[_Chunk] = deque()
-        self._in_rounds = 0  # chunks
-        self._size_bytes = 0  # of the chunks that have not ended
+        self._in_rounds = 0  # the number of chunks in rounds
+        self._size_bytes = 0  # the size of the chunks that have not ended
         self._awaited_bytes = 0  # so many more are to end until :meth:`wait_for` returns
         self._idle = trio.lowlevel.ParkingLot()
         self._watchers = trio.lowlevel.ParkingLot()

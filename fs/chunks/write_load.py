@@ -20,7 +20,7 @@ from shoalfs.base.speeds import Gauge, Work, is_slow, typical_rate
 from shoalfs.fs.chunks.slowness import Done
 from shoalfs.mds.messages import Target
 
-LOOK_S: Final = 0.05  # between two comparisons
+LOOK_S: Final = 0.05  # the pause between two comparisons
 _SMALL_BYTES: Final = MIB // 2
 _IN_TIME_S: Final = 2.0
 _UNMEASURED_BYTES: Final = 8 * MIB
@@ -56,7 +56,7 @@ class WriteLoad:
         self._servers: defaultdict[str, Gauge] = defaultdict(Gauge)
         self._disks: defaultdict[TargetId, Gauge] = defaultdict(Gauge)
         self._slow: set[TargetId] = set()
-        self._slow_disks: set[TargetId] = set()  # of those, the ones that are slower than the others of their server
+        self._slow_disks: set[TargetId] = set()  # the slow targets that are slower than the others of their server
         self._looked_s = -inf
 
     @property
@@ -64,7 +64,7 @@ class WriteLoad:
         return any(gauge.owed for gauge in self._servers.values())
 
     def owed_bytes(self, target: Target) -> int:
-        """Of its server."""
+        """The bytes that the target's server owes."""
         return sum(self._servers[target.address].owed)
 
     def has_room(self, target: Target, size_bytes: int) -> bool:

@@ -43,7 +43,7 @@ struct engine_api {
     size_t cache_bytes;
     _Atomic size_t ahead_bytes; /* the readahead, of all streams together, that keeps the servers busy */
     _Atomic size_t servers;
-    _Atomic size_t extra_bytes_max; /* by which the cache may grow for the readahead of large chunks */
+    _Atomic size_t extra_bytes_max; /* bytes by which the cache may grow for the readahead of large chunks */
 };
 
 /* What ``ahead_bytes`` has to be for chunks like this one; 0 if they are small, or all on one server. It spans about

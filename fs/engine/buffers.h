@@ -12,7 +12,7 @@
 
 struct buffers {
     const struct mutex *engine_lock; /* for assertions */
-    struct mutex lock; /* for the rest */
+    struct mutex lock; /* guards the other fields */
     struct spare *spares[SIZE_CLASSES];
     size_t spare_bytes, spare_bytes_max;
 };

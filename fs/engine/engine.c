@@ -4,8 +4,8 @@
 #include <stdlib.h>
 #include <unistd.h>
 
-#define WRITTEN_SHARE 4 /* of the cache: however much is written, the rest keeps what was fetched */
-#define SPARE_SHARE 8 /* of the cache's size, for buffers that are not in use */
+#define WRITTEN_SHARE 4 /* a share of the cache: however much is written, the rest keeps what was fetched */
+#define SPARE_SHARE 8 /* a share of the cache's size, for buffers that are not in use */
 #define FIRST_US_PER_BYTE 0.02 /* 50 MB/s, until a server was measured */
 #define SHRINK_STEP_BYTES (1u << 20) /* at most 256 runs */
 

@@ -15,8 +15,8 @@
 
 /* Blocks of a chunk that are in one file. */
 struct place {
-    size_t start, stop; /* of the file's part, in the chunk */
-    size_t offset, length; /* of the blocks, in the file */
+    size_t start, stop; /* the range of the file's part, in the chunk */
+    size_t offset, length; /* the range of the blocks, in the file */
 };
 
 /* Of the range's bytes from ``offset`` on. The rule is that of part_bytes() in Python. */

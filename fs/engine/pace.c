@@ -9,9 +9,10 @@
 
 #include <stdlib.h>
 
-#define MEMORY_US 500000 /* of the time in which a server owed bytes; what was before fades */
+#define MEMORY_US 500000 /* the span of the time in which a server owed bytes; what was before fades */
 #define STALE_US 5000000 /* a server that was not asked for so long counts as typical, and so is tried again */
-#define PRIOR_BYTES (256u << 10) /* at the typical speed, so that the first few replies do not decide alone */
+/* Bytes assumed at the typical speed, so that the first few replies do not decide alone. */
+#define PRIOR_BYTES (256u << 10)
 #define QUEUED_US 50000 /* what a server is asked for beyond its delay */
 #define SERVER_WINDOW_BYTES_MIN (3u << 20) /* two steps of readahead: one is sent while the next is read from disk */
 #define WIRE_US_PER_BYTE 0.01 /* 100 MB/s: a core decrypts several times as much */

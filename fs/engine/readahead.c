@@ -21,14 +21,14 @@
 
 #define GROWTH 2
 #define COLD_GROWTH 16
-#define WINDOW_SHARE 8 /* of the cache, so that several streams do not evict each other's bytes */
+#define WINDOW_SHARE 8 /* a share of the cache, so that several streams do not evict each other's bytes */
 #define COLD_CHUNKS_AT_ONCE 8ull
 #define LARGE_BYTES (128u << 10) /* the kernel's own readahead; its READs may skip pages that it has */
 #define PROVEN_BYTES (4 * LARGE_BYTES) /* less may be a header, or one small file of an image or archive */
 #define LEARNT_FROM 3 /* streams */
 #define SWEEP_REACH_BYTES (128u << 20) /* reads that are further from its front are not its own */
 #define SWEEP_PROVEN_BYTES (8u << 20)
-#define SWEEP_GROWTH 16 /* if it began with its file */
+#define SWEEP_GROWTH 16 /* the growth of a sweep that began with its file */
 
 static uint64_t least(uint64_t one, uint64_t other)
 {

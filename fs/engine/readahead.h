@@ -8,7 +8,7 @@
 #include <stdint.h>
 
 #define STREAM_BUCKETS 64
-#define STREAMS 8 /* of the files in one bucket */
+#define STREAMS 8 /* streams of the files in one bucket */
 
 /* Reads of one file that continue each other. */
 struct stream_of_reads {
@@ -16,13 +16,13 @@ struct stream_of_reads {
     uint64_t asked; /* the end of its readahead so far */
     uint64_t expected; /* where it will probably end */
     uint64_t marked, marked_total; /* ``next`` and ``read_bytes`` when ``share`` was computed */
-    double share; /* of the recent bytes of all streams */
+    double share; /* this stream's share of the recent bytes of all streams */
 };
 
 /* Reads of one file that move through it together, in any order. */
 struct sweep {
     uint64_t node, first, front;
-    uint64_t bytes; /* that were read */
+    uint64_t bytes; /* bytes that were read */
     uint64_t asked;
     uint64_t marked, marked_total; /* ``bytes`` and ``read_bytes`` when ``share`` was computed */
     double share;

@@ -10,9 +10,9 @@
 
 #include "transport/native/msgpack.h"
 
-#define CLOSED_AVOID_MS 1000 /* it may have restarted */
-#define LATE_AVOID_MS 10000 /* by then the map shows whether it is down */
-#define NO_EXACT_MS 60000 /* it may be upgraded */
+#define CLOSED_AVOID_MS 1000 /* the server may have restarted */
+#define LATE_AVOID_MS 10000 /* by then the map shows whether the server is down */
+#define NO_EXACT_MS 60000 /* the server may be upgraded */
 
 /* --- without the lock --------------------------------------------------------------------------------------------- */
 

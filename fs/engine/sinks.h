@@ -13,7 +13,7 @@ struct sink {
     char *memory;
     bool bypasses_cache; /* whole blocks are received straight into it */
     atomic_uint users; /* Python's object, the request, and the runs that have a place in it */
-    struct mutex lock; /* for the bytes, and the rest */
+    struct mutex lock; /* guards the bytes and the other fields */
     enum {
         OPEN,
         FILLED,

@@ -26,7 +26,7 @@
 #define BATCH_BYTES_MAX (1u << 20)
 #define PIPELINE_MAX 4
 #define CONTROL_BYTES_MAX (2 * HASHES_BYTES_MAX)
-#define VERIFIED_BYTES (4 * BLOCK_BYTES) /* at a time, while the processor's cache has them */
+#define VERIFIED_BYTES (4 * BLOCK_BYTES) /* bytes verified at a time, while the processor's cache has them */
 #define ANSWERING_MAX 64
 #define HANGING_MAX 16 /* with so many workers lost to local disks, no further run is routed there */
 #define WORKERS_MAX (2 * FETCHES_MAX + HANGING_MAX + ANSWERING_MAX) /* the fetches under way by then may hang, too */
@@ -36,7 +36,7 @@
 #define MISSED_BLOCKS 1024
 #define GIVEN 4096 /* of RUN_BYTES_MAX each */
 #define TROUBLES 1024
-#define HEDGE_SHARE 20 /* of the fetched bytes */
+#define HEDGE_SHARE 20 /* the hedges' share of the fetched bytes */
 #define HEDGE_BYTES_MAX (16u << 20) /* what the budget saves up, and begins with */
 
 TAILQ_HEAD(runs, run);
@@ -66,7 +66,7 @@ struct run {
     } state;
     char *data; /* READY */
     struct sink *sink; /* not NULL: it is for that sink alone, and never indexed */
-    char *place; /* of its bytes in the sink */
+    char *place; /* where the run's bytes go in the sink */
     bool is_place_taken; /* only its first fetch writes there; a hedge or another attempt has a buffer */
     bool is_in_place; /* ``data`` is ``place`` */
     unsigned users; /* the index, parts of requests, batches, views of Python */
@@ -148,7 +148,7 @@ struct reply {
         IN_CONTROL,
         IN_PAYLOAD
     } stage;
-    size_t done_bytes; /* of the header, the control, or the item */
+    size_t done_bytes; /* the received part of the header, the control, or the item */
     struct frame frame;
     struct batch *batch;
     struct item *item;
@@ -191,8 +191,8 @@ struct pace {
     double busy_us, bytes; /* recent sums */
     int64_t at_us; /* they are up to date until then, */
     uint64_t counted_bytes; /* and until this value of ``received_bytes`` */
-    int64_t untaken_us, total_us; /* of ``busy_us``, unfaded: since Python last asked, and ever */
-    int64_t wait_us, delay_us; /* until a reply begins; the same if the server owes no other */
+    int64_t untaken_us, total_us; /* parts of ``busy_us``, unfaded: since Python last asked, and ever */
+    int64_t wait_us, delay_us; /* the time until a reply begins; the same if the server owes no other */
     uint32_t quickest_target;
     int64_t quickest_wait_us;
 };
@@ -201,7 +201,7 @@ struct pace {
 struct server {
     uint32_t number;
     bool is_cut; /* the path is down; only Python's thread uses this */
-    size_t owed_bytes; /* of its batches */
+    size_t owed_bytes; /* the size of the server's batches */
     _Atomic uint64_t received_bytes; /* ever; workers add to it without the lock */
     struct pace pace;
     struct queue queue;
@@ -213,8 +213,8 @@ struct server {
         DIALLING
     } dial;
     int64_t avoid_until_ms, no_dial_until_ms;
-    int64_t waiting_since_us, waited_us; /* of small chunks for a link: now (or 0), and since the last dial */
-    int64_t no_exact_until_ms; /* it sends whole blocks in any case */
+    int64_t waiting_since_us, waited_us; /* the wait of small chunks for a link: now (or 0), and since the last dial */
+    int64_t no_exact_until_ms; /* the server sends whole blocks in any case */
     bool is_listed;
     TAILQ_ENTRY(server) in_wanted;
     STAILQ_ENTRY(server) in_to_dial;
@@ -225,7 +225,7 @@ struct target {
     uint32_t id;
     struct server *server;
     int64_t remote_until_ms; /* its segments are not read here before that */
-    int64_t wait_us, waited_at_us; /* until its recent replies began; the time of the last */
+    int64_t wait_us, waited_at_us; /* the time until its recent replies began; the time of the last */
     struct untaken {
         uint64_t replies, bytes;
         int64_t wait_us;
@@ -275,16 +275,16 @@ struct workers {
     unsigned fetching; /* workers on disks, and ``busy_links`` */
     unsigned busy_links;
     unsigned cores, allowed; /* what bounds them: the process's processors, and the fetches that Python allows */
-    unsigned hanging; /* on a disk; these do not count as fetching */
+    unsigned hanging; /* workers that hang on a disk; these do not count as fetching */
     bool is_starting; /* a thread is being created for all[count] */
     bool is_waking; /* a worker was woken and has not run yet */
 };
 
 struct map {
     unsigned long long salt;
-    struct target *targets; /* those that are up, by rising id */
+    struct target *targets; /* the targets that are up, by rising id */
     size_t targets_count;
-    struct server **servers; /* of those targets, each once */
+    struct server **servers; /* the servers of those targets, each once */
     size_t servers_count;
     uint32_t *groups; /* for each its id, its length, and its targets */
     uint32_t *group_at; /* by id: the position of its length in ``groups``, or 0 */
@@ -316,7 +316,7 @@ struct engine {
         size_t bytes, bytes_max;
     } shelves[SHELVES];
     size_t pending_bytes;
-    size_t extra_bytes; /* beyond the bound of FETCHED, while large chunks are read ahead */
+    size_t extra_bytes; /* room beyond the bound of FETCHED, while large chunks are read ahead */
     int64_t extra_until_ms;
     int64_t degraded_until_ms; /* Python has computed a fragment a short time before */
     uint32_t missed[MISSED_BLOCKS]; /* hashes of the last blocks of which only a part was fetched */
@@ -334,8 +334,8 @@ struct engine {
     struct map map;
     struct server **servers;
     size_t servers_count;
-    TAILQ_HEAD(, server) wanted; /* those whose queue or links have changed, or that can take a request */
-    STAILQ_HEAD(, server) to_dial; /* those that are WANTS_LINK */
+    TAILQ_HEAD(, server) wanted; /* servers whose queue or links have changed, or that can take a request */
+    STAILQ_HEAD(, server) to_dial; /* servers that are WANTS_LINK */
     LIST_HEAD(, link) links;
     TAILQ_HEAD(, batch) batches;
     double typical_us_per_byte;

@@ -44,7 +44,8 @@ from shoalfs.process.shared_timer import next_period
 
 log = logging.getLogger("shoal.fs.abandoned_calls")
 
-ABANDONED_MAX: Final = 1_024  # each keeps a worker; with a limit, further calls fail at once until the outage ends
+# Each abandoned call keeps a worker; with a limit, further calls fail at once until the outage ends.
+ABANDONED_MAX: Final = 1_024
 
 _LOOK_S: Final = 0.5
 _HURRIED_LOOK_S: Final = 0.005  # a killed process closes its files one after the other
@@ -54,7 +55,8 @@ _PROC_S: Final = 2.0  # a read of /proc may wait for the same outage
 _HEADER: Final = struct.Struct("=IIQQIII4x")  # struct fuse_in_header
 _RELEASE_BODY: Final = bytes(24)  # struct fuse_release_in, without a flock to release
 _CREATED: Final = struct.Struct("=Q120xQ")  # the node in struct fuse_entry_out, and the handle behind that
-_SECOND_NODE_AT: Final = {"rename": 0, "link": 0, "copy_file_range": 16, "copy_file_range_64": 16}  # in the body
+# Offsets in the body.
+_SECOND_NODE_AT: Final = {"rename": 0, "link": 0, "copy_file_range": 16, "copy_file_range_64": 16}
 
 _CHANGES: Final = frozenset(
     {
@@ -69,7 +71,7 @@ _LAST_CLOSES: Final = frozenset({"release", "releasedir"})  # no program waits f
 _LOOKS: Final = frozenset({"lookup", "getattr", "readlink", "read", "access", "getxattr", "listxattr"})
 _OF_NATIVE_OPS: Final = frozenset({"setxattr", "fallocate", "copy_file_range", "copy_file_range_64", "setlk", "setlkw"})
 
-_Key = bytes | wire.Request  # the former from :meth:`Shim.save`
+_Key = bytes | wire.Request  # bytes come from :meth:`Shim.save`
 
 
 class _Abandoned(NamedTuple):
@@ -129,8 +131,9 @@ class AbandonedCalls:
         self._drop_caches = drop_caches
         self._interrupt = interrupt
         self._fates = fates
-        self._calls: dict[_Key, str] = {}  # all that are in a handler, with its name
-        self._seen: dict[_Key, tuple[float, float]] = {}  # of those that wait: since when, and the last look at /proc
+        self._calls: dict[_Key, str] = {}  # all calls that are in a handler, with its name
+        # For each call that waits: since when, and the last look at /proc.
+        self._seen: dict[_Key, tuple[float, float]] = {}
         self._abandoned: dict[_Key, _Abandoned] = {}
         self._orphans: list[bytes] = []  # a RELEASE for each handle that the kernel has not got
         self._release: Callable[[int], Awaitable[None]]
@@ -187,7 +190,7 @@ class AbandonedCalls:
             self._shim.resume(key)
 
     def changing_users(self) -> set[int]:
-        """Those with a change in a handler."""
+        """The users with a change in a handler."""
         return {request_of(key).uid for key, name in self._calls.items() if _is_change(name, request_of(key))}
 
     async def _before_handler(self, name: str, key: _Key, wait: Callable[[], Awaitable[None]]) -> None:

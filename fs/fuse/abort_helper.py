@@ -55,7 +55,7 @@ def _parent_is_ending() -> bool:
     try:
         return bool(_stat_field(_stat_field("self", _PPID), _FLAGS) & _PF_EXITING)
     except OSError:
-        return False  # it is gone, and the signal is pending
+        return False  # the parent is gone, and the signal is pending
 
 
 def _outlives(pid: int, holder_pid: int) -> bool:

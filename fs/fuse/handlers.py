@@ -101,7 +101,7 @@ class Operations(pyfuse3.Operations):
         self._reading = kernel.reading
         self._always = always
         self.begun = trio.Event()  # the kernel has sent INIT
-        self.init_body = b""  # of that request
+        self.init_body = b""  # the body of INIT
         self._kernel = kernel
         self._ino, self._node = root.to_inode, root.node
         self._known = known
@@ -299,7 +299,7 @@ class Operations(pyfuse3.Operations):
         linked = await self._vfs.link(await self._who(ctx), self._ino(inode), self._ino(new_parent), new_name)
         await self._vfs.attributes.before_unconditional_reply(linked.ino)
         attributes = self._pack_new_entry(ctx, new_parent, new_name, linked)
-        attributes.attr_timeout = 0.0  # the kernel would cache them even after a later change on this mount
+        attributes.attr_timeout = 0.0  # the kernel would cache the attributes even after a later change on this mount
         return attributes
 
     @_handler

@@ -20,14 +20,14 @@ from shoalfs.fs.engine.interface import Engine
 from shoalfs.mds.messages import Inode
 
 _IMAGES_MAX: Final = 64
-_NEARLY_ALL: Final = 0.9  # of the images' bytes: an epoch that pauses here has ended
+_NEARLY_ALL: Final = 0.9  # a share of the images' bytes: an epoch that pauses here has ended
 _MANY: Final = 1 / 16
 _LOOK_S: Final = 0.5
 _IDLE_S: Final = 60.0
 
 
 class ImageMemory:
-    """It exceeds the read cache only if the user has set no limit."""
+    """The memory for images exceeds the read cache only if the user has set no limit."""
 
     def __init__(
         self, engine: Engine, budget: Budget, room_bytes: Callable[[], int] = machine_memory.room_bytes
@@ -36,11 +36,11 @@ class ImageMemory:
         self._cache_bytes = budget.cache_bytes
         self._may_grow = not budget.ceiling_bytes and budget.cache_bytes == READ_CACHE_BYTES_DEFAULT
         self._room_bytes = room_bytes
-        self._sizes: dict[int, int] = {}  # by inode
+        self._sizes: dict[int, int] = {}  # the images' sizes by inode
         self._has_other_files = False
         self._held_bytes = 0
         self._is_after_epoch = False
-        self._read_bytes = 0  # since the last epoch ended
+        self._read_bytes = 0  # bytes read since the last epoch ended
 
     def note(self, inode: Inode) -> None:
         """This file is being read."""

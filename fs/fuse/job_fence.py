@@ -33,7 +33,7 @@ log = logging.getLogger("shoal.fs.job_fence")
 ALL_USERS: Final = "all users"
 
 _LOOK_S: Final = 0.5
-_PROC_S: Final = 2.0  # between two looks at all processes, and at the same thread
+_PROC_S: Final = 2.0  # the pause between two looks at all processes, and at the same thread
 
 
 class Job(NamedTuple):
@@ -49,7 +49,8 @@ class Job(NamedTuple):
         return self == self.all_of(self.uid)
 
 
-_UNKNOWN: Final = Job.all_of(ANY_USER)  # is at risk for those of the mount's previous process, or beyond a bound
+# Stands for the jobs of the mount's previous process, and for those beyond a bound.
+_UNKNOWN: Final = Job.all_of(ANY_USER)
 
 
 def losers(uid: int, at_risk: Collection[Job]) -> set[Job]:
@@ -73,8 +74,8 @@ class JobFence(LossFence):
         self._fenced = set() if self._kept is None else {Job(*one) for one in self._kept.read().get(0, ())}
         self.is_up = bool(self._fenced)
         self._round = 0
-        self._at_risk: dict[Job, int] = {}  # each with the round of its last change
-        self._jobs: dict[int, str] = {}  # of threads, for _PROC_S
+        self._at_risk: dict[Job, int] = {}  # each job with the round of its last change
+        self._jobs: dict[int, str] = {}  # the job of each thread, cached for _PROC_S
         if held is not None and held.mounted is not None:
             self._at_risk[_UNKNOWN] = self._round
 

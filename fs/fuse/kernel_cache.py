@@ -58,12 +58,12 @@ _PRUNE: Final = 9  # FUSE_NOTIFY_PRUNE, with struct fuse_notify_prune_out and th
 _PRUNED: Final = struct.Struct("=IIQ")  # the number of inodes, and unused fields
 _PAGES_S: Final = 1.0
 _POLL_S: Final = 0.002
-_BLOCKED_POLLS: Final = 2  # a single one may meet the thread at another lock
+_BLOCKED_POLLS: Final = 2  # a single poll may meet the thread at another lock
 _PRUNE_AGAIN_S: Final = 1.0
-_THREADS: Final = 16  # that drop pages; each may wait for one file that is being read
+_THREADS: Final = 16  # threads that drop pages; each may wait for one file that is being read
 _PRUNED_AT_ONCE: Final = 64  # inodes
 _REQUEST: Final = struct.Struct("=IIQ")  # the beginning of struct fuse_in_header: length, opcode, number
-_HEADERS_BYTES_MAX: Final = 64 * KIB  # of a request
+_HEADERS_BYTES_MAX: Final = 64 * KIB  # the headers of a request
 _WRITE_BYTES_MAX: Final = 1 << 32  # max_write has 32 bits
 _UNANSWERED: Final = frozenset([2, 36, 42])  # FORGET, INTERRUPT, BATCH_FORGET
 _REFUSING_S: Final = 10.0
@@ -94,14 +94,14 @@ class KernelCache:
         self.last_pages = LastPages(self.reads_of)
         self._is_read_natively = is_read_natively
         self._fd = -1  # Invariant: if not -1, it is the /dev/fuse of this mount, and open
-        self._threads = Threads(math.inf)  # counts them; their callers are bounded
+        self._threads = Threads(math.inf)  # only counts the threads; their callers are bounded
         # Inodes whose pages are to be dropped, with an event for the end. At most one thread handles an inode: several
         # would wait for the same page.
         self._stale: OrderedDict[InodeId, Signal] = OrderedDict()
         self._dropping: dict[InodeId, Signal] = {}
         self.stale_tables: tuple[Container[InodeId], ...] = (self._stale, self._dropping)
-        self._late: dict[InodeId, Pause] = {}  # those of them that a READ has held up for too long
-        self._notified: set[InodeId] = set()  # those whose notification has begun
+        self._late: dict[InodeId, Pause] = {}  # inodes whose drop a READ has held up for too long
+        self._notified: set[InodeId] = set()  # inodes whose notification has begun
         self._idle: Parked = {}
         self._reads: dict[InodeId, dict[Reading, None]] = {}  # READs in progress, by file, in order of arrival
         self._unneeded: dict[InodeId, None] = {}
@@ -382,7 +382,7 @@ def resend_requests(fd: int) -> None:
     try:
         os.write(fd, _NOTIFY.pack(_NOTIFY.size, _RESEND, 0))
     except OSError as error:
-        log.debug("the kernel cannot resend requests: %s", error)  # it was unmounted
+        log.debug("the kernel cannot resend requests: %s", error)  # the filesystem was unmounted
 
 
 def _receive(fd: int) -> bytes:
@@ -408,4 +408,4 @@ def refuse_requests(fd: int) -> None:
             if opcode not in _UNANSWERED:
                 os.write(fd, _NOTIFY.pack(_NOTIFY.size, -errno.EIO, number))
     except OSError as error:
-        log.debug("the kernel has closed the connection: %s", error)  # it was unmounted between two of these calls
+        log.debug("the kernel has closed the connection: %s", error)  # the filesystem was unmounted meanwhile

@@ -16,7 +16,7 @@ from shoalfs.mds.messages import Inode
 @dataclass(slots=True)
 class KernelInode:
     count: int  # replies that named the file to the kernel
-    size_bytes: int  # in the last reply; if the kernel ignored it, it sees the difference later
+    size_bytes: int  # the size in the last reply; if the kernel ignored it, it sees the difference later
     mtime_ns: int
     loaded_version: int | None = None  # the extension may have given it pages of this data version
 

@@ -22,10 +22,10 @@ from shoalfs.fs.base.interfaces import ThreadState
 
 log = logging.getLogger("shoal.fs.last_pages")
 
-THREADS_MAX: Final = 1_024  # beyond them, the one with the oldest READ is forgotten
-WAIT_S: Final = 1.0  # for a thread that has no processor
+THREADS_MAX: Final = 1_024  # with more threads, the one with the oldest READ is forgotten
+WAIT_S: Final = 1.0  # the longest wait for a thread that has no processor
 
-_COPY_TICKS: Final = 2  # of 10 ms, rounded: for calls that Linux does not count, such as splice(2)
+_COPY_TICKS: Final = 2  # ticks of 10 ms, rounded: for calls that Linux does not count, such as splice(2)
 _POLL_S: Final = 0.001
 
 
@@ -47,13 +47,13 @@ class LastPages:
 
     async def reader(self, thread: int, ino: InodeId) -> Reader | None:
         """Call this before the bytes are read. None: the thread waits for readahead, or is hidden from this process."""
-        with trio.move_on_after(WAIT_S):  # it may have begun a readahead, and be in execve(2) by now
+        with trio.move_on_after(WAIT_S):  # the thread may have begun a readahead, and be in execve(2) by now
             if thread and (found := await self._reads_of(thread, "RS")) is not None:
                 return Reader(thread, ino, *found)
         return None
 
     def sent(self, reader: Reader) -> None:
-        """It gets a page that is not full in this step."""
+        """The reader gets a page that is not full in this step."""
         self._readers.pop(reader.thread, None)
         self._readers[reader.thread] = reader
         if len(self._readers) > THREADS_MAX:

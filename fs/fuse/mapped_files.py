@@ -30,7 +30,7 @@ from shoalfs.host import mountinfo
 
 log = logging.getLogger("shoal.fs.mapped_files")
 
-FILE_BYTES_MIN: Final = 64 * MIB  # a smaller one is loaded before a process has started
+FILE_BYTES_MIN: Final = 64 * MIB  # a smaller file is loaded before a process has started
 _FAULT_BYTES_MIN: Final = 512 * KIB
 _JUMPS: Final = 4
 _SHARE: Final = 32  # one in this many bytes of the file must have been read: that bounds what a wrong guess wastes

@@ -77,12 +77,12 @@ from shoalfs.transport.carriers.addresses import Carriers
 log = logging.getLogger("shoal.fs.mount")
 
 FSTYPE: Final = "shoalfs"
-_LABEL_CHARS: Final = 400  # of the mount point in the name of its session, which has a limit
+_LABEL_CHARS: Final = 400  # characters of the mount point in the name of its session, which has a limit
 START_MS: Final = 30_000  # how long a mount waits for a metadata service that does not respond
 _REPORT_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
 _REPORTED_MAX: Final = 8  # different reasons that are reported
-_ABORT_HELPER_S = 2.0  # by then it has failed, if it does
-_DRAIN_S = 5.0  # for handlers that still run after the unmount
+_ABORT_HELPER_S = 2.0  # a helper that fails has done so by then
+_DRAIN_S = 5.0  # the longest wait for handlers that still run after the unmount
 _FORCED_UMOUNT_S: Final = 1.0
 _ABORTED: Final = (
     "the kernel has aborted the connection (by `umount -f`, /sys/fs/fuse/connections, or a request timeout that "
@@ -572,7 +572,7 @@ def _begin(options: MountOptions, operations: Operations) -> str:
     except RuntimeError as error:
         raise UserError(f"mount: {options.mountpoint}: {error}: run `shoal doctor`; {IN_CONTAINER}") from error
     mounted = mountinfo.mounted_at(options.mountpoint, mountinfo.mounts())
-    return "" if mounted is None else mounted.device  # it was unmounted again already
+    return "" if mounted is None else mounted.device  # the filesystem was unmounted again already
 
 
 def _is_on_top(mountpoint: str, ours: str) -> bool:
@@ -633,7 +633,7 @@ def _set_read_ahead(mountpoint: str) -> None:
     """Let the kernel read ahead 1 MiB at a time. By measurement that takes a third less processor time per byte."""
     mounted = mountinfo.mounted_at(mountpoint, mountinfo.mounts())
     if mounted is None:
-        return  # it was unmounted already
+        return  # the filesystem was unmounted already
     path = f"/sys/class/bdi/{mounted.device}/read_ahead_kb"
     try:
         with open(path, "w", encoding="ascii") as file:

@@ -18,7 +18,7 @@ from shoalfs.mds.client.readers import FORGET_S, TIMEOUT_MS
 from shoalfs.transport.rpc.reactor import event_bell
 
 _REVIEW_S: Final = 0.02
-_DIAL_S: Final = 2.0  # between two new connections: a handshake costs as much as hundreds of misses
+_DIAL_S: Final = 2.0  # the pause between two new connections: a handshake costs as much as hundreds of misses
 
 
 class NativeMisses:
@@ -29,8 +29,8 @@ class NativeMisses:
         self._core = core
         self._readers = core.session.readers
         self._on_loaded = on_loaded
-        self._addresses: dict[int, str] = {}  # by the extension's places
-        self._named: list[str] = []  # when they change, the mounts spread over them again
+        self._addresses: dict[int, str] = {}  # the connected readers, by the extension's places
+        self._named: list[str] = []  # the readers' addresses; when they change, the mounts spread over them again
         self._next_dial_s = -math.inf
 
     async def run(self, root: InodeId) -> Never:

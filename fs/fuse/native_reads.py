@@ -32,10 +32,10 @@ log = logging.getLogger("shoal.fs.native_reads")
 
 PIECES_MAX: Final = 524_288  # extents: 2 TiB in chunks of 4 MiB, in 44 MiB
 
-_WINDOW_EXTENTS: Final = 1_000  # offered at a time, on average: one request to the leader
-_REFUSED_S: Final = 1.0  # until a file that could not be offered is tried again
+_WINDOW_EXTENTS: Final = 1_000  # extents offered at a time, on average: one request to the leader
+_REFUSED_S: Final = 1.0  # the time until a file that could not be offered is tried again
 _FULL_S: Final = 30.0  # all offers are not invalidated more often to make room
-_PAUSE_S: Final = 0.02  # after READs that lead to no offer
+_PAUSE_S: Final = 0.02  # the pause after READs that lead to no offer
 _OFFERS_AT_ONCE: Final = 64
 
 
@@ -101,7 +101,7 @@ class NativeReads:
         except ShoalError as error:
             log.debug("inode %d is not read natively: %s", ino, error)
         except Exception as error:
-            errno_of("an offer", f"inode {ino}", error)  # logs it
+            errno_of("an offer", f"inode {ino}", error)  # logs the error
         if is_offered:
             self._core.files.counters["native_read_offers"] += 1
         else:
@@ -124,7 +124,7 @@ class NativeReads:
         packed = self._engine.pack(extents, start, end)
         if self._native.offer_pieces(ino, inode.size_bytes, packed):
             return True
-        if trio.current_time() >= self._emptied_s + _FULL_S:  # most may be of files that are no longer read
+        if trio.current_time() >= self._emptied_s + _FULL_S:  # most offers may be of files that are no longer read
             self._emptied_s = trio.current_time()
             self._core.handles.invalidator.invalidate(None, (), Part.EXTENTS)
         return self._native.offer_pieces(ino, inode.size_bytes, packed)

@@ -119,7 +119,7 @@ def _outcome(action: str, mountpoint: str, device: str, *numbers: str) -> int:
     try:
         where = mountpoint, os.makedev(*map(int, device.split(":")))
         return load(*where, *map(int, numbers)) if action == "load" else touch(*where, int(numbers[0]))
-    except OSError as error:  # if it is of the file, the program that uses it meets it too, and the mount logs it
+    except OSError as error:  # a program that uses the file meets the file's errors too, and the mount logs them
         return NOT_ALLOWED if error.errno in (errno.EPERM, errno.ENOSYS) else FAILED
 
 

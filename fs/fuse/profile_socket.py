@@ -18,7 +18,7 @@ from shoalfs.fs.fuse.profiler import Profiler
 log: Final = logging.getLogger("shoal.fs.profile_socket")
 
 _RETRY_S: Final = 5.0
-_PAUSE_S: Final = 0.02  # after each connection and answer: any user may ask, but not keep the mount busy
+_PAUSE_S: Final = 0.02  # the pause after each connection and answer: any user may ask, but not keep the mount busy
 
 
 async def serve(profiler: Profiler, point: str) -> None:

@@ -51,10 +51,10 @@ from shoalfs.mds.messages.insight import PROFILE_MS, RECORD_PROFILE, Profiled
 from shoalfs.transport.rpc.service import Call
 
 TRACED: Final = struct.Struct("=8xQQdIIII")  # node, offset, seconds, opcode, uid, thread, size
-_PROFILES_MAX: Final = 4  # of the whole mount, for its owner; as many for the leader
+_PROFILES_MAX: Final = 4  # profiles of the whole mount, for its owner; as many for the leader
 _JOBS_PER_USER_MAX: Final = 16
 _JOBS_MAX: Final = 64
-_LEADER: Final = -1  # in place of a user
+_LEADER: Final = -1  # stands for the leader in place of a user
 _KINDS: Final = {1: "lookup", 3: "getattr", 14: "open", 15: "read", 16: "write", 22: "getxattr", 35: "create"}
 _KINDS.update({opcode.value: opcode.name.lower() for opcode in Opcode})
 _PATH_BYTES_MAX: Final = 4_096  # so that an answer fits the 64 KiB of an attribute
@@ -133,7 +133,7 @@ class Profiler:
         self._cache = core.cache
         self._running: dict[tuple[int, object], _Running] = {}  # by user and name
         self._undo: list[Callable[[], None]] = []  # Invariant: empty exactly if ``_running`` is
-        self._unanswered: dict[object, tuple[str, InodeId, float]] = {}  # with the time of their arrival
+        self._unanswered: dict[object, tuple[str, InodeId, float]] = {}  # requests, with the time of their arrival
 
     def offer(self, calls: Dispatcher) -> None:
         """Answer the attribute and the leader from now on."""

@@ -18,8 +18,8 @@ import trio
 from shoalfs.base.ids import InodeId
 
 POLL_S: Final = 0.1
-_IDLE_POLLS: Final = 3  # without a READ: the delayed call has ended. One may pass while this process is stopped
-_POLLS_MAX: Final = 20  # without a retry: a program may read a mapped file for ever
+_IDLE_POLLS: Final = 3  # polls without a READ: the delayed call has ended. One may pass while this process is stopped
+_POLLS_MAX: Final = 20  # polls without a retry: a program may read a mapped file for ever
 
 
 class Pause:

@@ -28,15 +28,16 @@ from shoalfs.mds.messages import Inode
 
 log = logging.getLogger("shoal.fs.written_pages")
 
-_WAIT_S: Final = 0.5  # of a close; the touch needs the lock of the inode, which another call may hold for long
-_AGAIN_S: Final = 10.0  # before the process is started again
+# The longest wait of a close; the touch needs the lock of the inode, which another call may hold for long.
+_WAIT_S: Final = 0.5
+_AGAIN_S: Final = 10.0  # the pause before the process is started again
 
 
 class WrittenPages:
     """Only on mounts of root: it takes a privilege to open a file by its number. :meth:`run` must be running."""
 
     def __init__(self, mountpoint: str, core: Core, handles: OpenHandles, attributes: Attributes) -> None:
-        self.device = ""  # of the mount, major:minor, once it is mounted
+        self.device = ""  # the device of the mount, major:minor, once it is mounted
         self._mountpoint = os.path.abspath(mountpoint)
         self._metadata, self._files = core.metadata, core.files
         self._handles = handles

@@ -35,7 +35,7 @@ class KeptFiles:
         self.ledger = ledger
         self.handles = handles
         self.share, self.gathered = journal.share, journal.gathered
-        self.expected: set[KeptFile] = set()  # those that may have slots in the journal
+        self.expected: set[KeptFile] = set()  # the files that may have slots in the journal
 
     def expect(self, file: FileData) -> None:
         assert isinstance(file, KeptFile)
@@ -72,7 +72,7 @@ class KeptFile(FileData):
         self._kept = kept
         self._core = core
         self._room_bytes = kept.journal.size_bytes
-        self._is_recorded = False  # as unsynced
+        self._is_recorded = False  # whether the file is recorded as unsynced
         self._dated_ns = 0  # the time in its last entry of the journal
         self.is_outdated = False  # its attributes may be those of a record, whatever is leased
 

@@ -87,7 +87,8 @@ class KeptHandles(OpenHandles):
         super().__init__(native=native, on_watched=self._record_watched, _next=first_number(takeovers))
         self.files = Table[int, OpenFile](records, "file", int, OpenFile)
         self.directories = Table[int, OpenDirectory](records, "directory", int, OpenDirectory)
-        self.fenced = Table[int, None](records, "fenced", int, None)  # those of ``files`` that a lost lock has fenced
+        # The handles in ``files`` that a lost lock has fenced.
+        self.fenced = Table[int, None](records, "fenced", int, None)
         self.has_lost = Table[int, bool](records, "has_lost", int, bool)  # one row, once accepted changes were lost
         self.natively = NativeOpens(opens_fd)
         self.on_locks_lost: Callable[[set[InodeId]], None] = lambda inos: None

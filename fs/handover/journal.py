@@ -30,7 +30,7 @@ from shoalfs.fs.handover.records import Records, Table
 JOURNAL_BYTES_MIN: Final = 32 * MIB
 JOURNAL_BYTES_MAX: Final = 256 * MIB
 JOURNAL_SLOTS_AT: Final = 2 * JOURNAL_BYTES_MAX  # whatever the size is: that of a successor may differ
-JOURNAL_ENTRIES_MAX: Final = 8_192  # between two restarts; bounds the time of a takeover
+JOURNAL_ENTRIES_MAX: Final = 8_192  # entries between two restarts; bounds the time of a takeover
 _LIMIT_BYTES_MAX: Final = JOURNAL_SLOTS_AT - 32 * MIB  # the rest is for :meth:`Journal.add_accepted`
 # In the place of an offset, in an entry without bytes:
 TRUNCATED: Final = -1  # the file was truncated at its open
@@ -81,7 +81,7 @@ class Journal:
         self._serial = 0
         self._begin_at(0)
         self._memory: mmap.mmap | None = None
-        self._reclaim: Callable[[], None] | None = None  # None: the extension does not have it
+        self._reclaim: Callable[[], None] | None = None  # None: the extension does not have the journal
         self._record_slots(0, JOURNAL_ENTRIES_MAX)
         for position, entry in sorted(self._table.read().items()):
             self._note(position, entry)
@@ -90,7 +90,7 @@ class Journal:
         """Records before this position take only half of their size from the room for new ones. So there is room until
         they have twice the journal's size."""
         self._end_bytes = position
-        self._gaps: list[range] = []  # the first at the end
+        self._gaps: list[range] = []  # the first gap is at the end of the list
         self._has_new_gaps = False
         self._limit_bytes = min(self.size_bytes + position // 2, 2 * self.size_bytes, _LIMIT_BYTES_MAX)
         self._entry_bytes_min = _spacing_bytes(self._limit_bytes)

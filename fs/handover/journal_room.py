@@ -17,7 +17,7 @@ from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.handover.journal import Journal
 
-COMMIT_TIMEOUT_S: Final = 1.0  # then the commit goes on, and its records are moved
+COMMIT_TIMEOUT_S: Final = 1.0  # after this time the commit goes on, and its records are moved
 
 
 class JournalRoom:

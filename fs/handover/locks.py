@@ -30,7 +30,7 @@ class SessionLocks(Locks, Protocol):
 
 class _Owned(NamedTuple):
     locks: tuple[Lock, ...]
-    handles: tuple[int, ...]  # through which they were set
+    handles: tuple[int, ...]  # the handles through which the locks were set
 
 
 class KeptLocks:
@@ -40,7 +40,7 @@ class KeptLocks:
         self.file_locks = FileLocks(self, files)
         self._client = client
         self._table = Table[_Owner, _Owned](records, "lock", _Owner, _Owned)
-        self._owners: set[_Owner] = set()  # those with a record
+        self._owners: set[_Owner] = set()  # the owners with a record
 
     def restore(self) -> None:
         for (ino, owner, flock), owned in self._table.read().items():

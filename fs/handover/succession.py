@@ -52,11 +52,13 @@ log = logging.getLogger("shoal.fs.handover")
 
 ENDED: Final = b"ended"  # a message to the holder
 FAULT: Final = 70  # EX_SOFTWARE: the exit code of a process that leaves its mount to a successor because of a fault
-HELD_BYTES: Final = 32 * MIB  # beside the journal: the records, and the pages of the holder that a server has copied
+# Memory beside the journal: the records, and the pages of the holder that a server has copied.
+HELD_BYTES: Final = 32 * MIB
 _RESENT_WITHIN_S: Final = 60.0  # requests that come again are the first in the kernel's queue
 _GIVE_BACK_S: Final = 10.0
 _REPORTERS: Final = 8
-_OWN_NUMBERS: Final = OPENED_NATIVELY | 1 << 62  # of handles that keep a file open until the leader knows of it
+# The first number of handles that keep a file open until the leader knows of it.
+_OWN_NUMBERS: Final = OPENED_NATIVELY | 1 << 62
 
 
 class Memory(NamedTuple):
@@ -270,7 +272,7 @@ class Succession(Handover):
             self.files.journal.give_back()
 
     async def _miss_holder(self) -> None:
-        await trio.lowlevel.wait_readable(self.inheritance.holder)  # it sends nothing
+        await trio.lowlevel.wait_readable(self.inheritance.holder)  # the holder sends nothing
         log.warning(
             "the holder has ended: the mount continues, but will not survive the end of this process: mount it again"
         )

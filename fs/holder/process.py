@@ -47,9 +47,10 @@ from shoalfs.process.log_file import LogFile
 log = logging.getLogger("shoal.fs.holder")
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, signal.SIGCHLD)
-_IMPORTED_LATE: Final = ("shoalfs.mds.client.renewal", "shoalfs.process.metrics")  # by other mounts
+# Modules that other mounts import on demand.
+_IMPORTED_LATE: Final = ("shoalfs.mds.client.renewal", "shoalfs.process.metrics")
 _LOOK_S: Final = 0.2  # no signal indicates that only the main thread of the server has ended
-_GIVE_WAY_S: Final = 1.0  # then the server is killed
+_GIVE_WAY_S: Final = 1.0  # after this time the server is killed
 _TRIAL_S: Final = 60.0
 _REFUSING_S: Final = 10.0
 
@@ -102,7 +103,7 @@ class _Holder:
         self._restarts = RestartPolicy()
         self._device: int | None = None
         self._server: Server
-        self._lingering: list[Server] = []  # ended, and not reaped yet
+        self._lingering: list[Server] = []  # servers that have ended, and are not reaped yet
         self._takeovers = self._handovers = 0
         self._refusal = ""
         self._trial: tuple[subprocess.Popen[bytes], IO[bytes], float] | None = None  # its output, and its deadline

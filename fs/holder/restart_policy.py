@@ -5,9 +5,10 @@ from typing import Final
 
 FAILED_STARTS_MAX: Final = 10  # successors in a row that ended before they served
 UNSERVED_S_MAX: Final = 300.0  # checked when a successor ends; each waits 30 s for the cluster
-ENDS_MAX: Final = 100  # within ENDS_WITHIN_S; a request that kills each process comes again each time
+# Ends of the server within ENDS_WITHIN_S; a request that kills each process comes again each time.
+ENDS_MAX: Final = 100
 ENDS_WITHIN_S: Final = 300.0
-_PAUSE_S: Final = 0.05  # for each failed start in a row
+_PAUSE_S: Final = 0.05  # the pause for each failed start in a row
 
 
 class RestartPolicy:

@@ -10,7 +10,7 @@ from typing import Final
 from shoalfs.host import processes
 
 GIVE_WAY: Final = signal.SIGUSR2  # the server ends at once, but not inside a system call
-GAVE_WAY: Final = 75  # its exit code then
+GAVE_WAY: Final = 75  # the server's exit code after GIVE_WAY
 _MESSAGE_BYTES_MAX: Final = 8_192
 
 
@@ -24,9 +24,9 @@ class Server:
         self.pid = pid
         self.channel = channel
         self.is_serving = is_serving
-        self.is_last = False  # it has ended the mount
-        self.failure = ""  # its last line
-        self.exit_code: int | None = None  # once it is reaped; negative: the signal
+        self.is_last = False  # the server has ended the mount
+        self.failure = ""  # the server's last line
+        self.exit_code: int | None = None  # set once the server is reaped; negative: the signal
         self._identity = identity
         channel.setblocking(False)
 

@@ -13,7 +13,8 @@ from shoalfs.process.new_file import new_file
 
 log = logging.getLogger("shoal.fs.holder")
 
-UPGRADE: Final = "SHOAL_HOLDER"  # in the environment of the program that a holder executes: what it hands over
+# A variable in the environment of the program that a holder executes: what it hands over.
+UPGRADE: Final = "SHOAL_HOLDER"
 
 
 class Status(msgspec.Struct, frozen=True):
@@ -24,7 +25,7 @@ class Status(msgspec.Struct, frozen=True):
     server: int
     takeovers: int
     serving: bool
-    identity: Identity  # of the holder
+    identity: Identity  # the holder's process
     handovers: int = 0
     refusal: str = ""
 

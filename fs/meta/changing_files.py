@@ -41,7 +41,7 @@ from shoalfs.mds.messages import Inode
 _PAGES_S: Final = 1.0  # how long calls that read no data wait for locked pages
 _REPLIES_S: Final = 4.0  # how long a larger size waits for a thread that has no processor
 _POLL_S: Final = 0.002
-_RANGES_MAX: Final = 64  # of one file; more are merged into one
+_RANGES_MAX: Final = 64  # ranges of one file; more are merged into one
 
 
 def _rights(inode: Inode) -> tuple[int, int, int]:
@@ -58,7 +58,7 @@ class _KernelState:
 
     data_version: int = -1  # pages that lack a change of another client up to this version are being dropped
     foreign_changes: tuple[ref[FileData], int] | None = None  # the counter of a FileData at that version
-    has_pages: bool = True  # it may have got some since the last request to drop them
+    has_pages: bool = True  # the kernel may have got pages since the last request to drop them
     size_bytes_min: int = 0
     size_bytes_coming: int = 0  # what that becomes when the running extension ends
     has_shrunk: bool = False  # a reply that lowers its size may be in flight
@@ -109,7 +109,8 @@ class ChangingFiles:
         self.unleased: set[InodeId] = set()  # files of which the kernel has pages that no recall may end
         self.extended: set[InodeId] = set()  # open files whose size a notification has raised
         self._pageless: set[InodeId] = set()
-        self._read_ranges: dict[InodeId, list[tuple[int, int]]] = {}  # since the last WRITE, of files with writers
+        # The ranges read since the last WRITE, of files with writers.
+        self._read_ranges: dict[InodeId, list[tuple[int, int]]] = {}
         self.with_writers = self._read_ranges.keys()
         self._writes: dict[InodeId, Write] = {}
         self._dropping_range: dict[InodeId, trio.Event] = {}
@@ -138,7 +139,7 @@ class ChangingFiles:
         kernel drop what it has from earlier opens."""
         if wants_pages:
             if ino in self._pageless and ino in self._files:
-                self._drop_pages(ino)  # the earlier opener may have yet to
+                self._drop_pages(ino)  # the earlier opener may not have dropped them yet
             self._pageless.discard(ino)
         elif self._handles.holders(ino) == 1 and ino not in self._files:
             self._pageless.add(ino)

@@ -24,10 +24,11 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.native.interface import Expiring
 
 TIMEOUT_MS_MAX: Final = 250
-RECENT_TICKS: Final = 55  # of 0.1 s: a recall's wait for pages, a thread that installs a name 4 s late, and the timeout
+# Ticks of 0.1 s: a recall's wait for pages, a thread that installs a name 4 s late, and the timeout.
+RECENT_TICKS: Final = 55
 PAUSE_TICKS: Final = 100
 PAUSED_MAX: Final = 8  # directories
-_ALL: Final = 0  # in place of a directory
+_ALL: Final = 0  # stands for all directories
 _COARSE: Final = 6  # CLOCK_MONOTONIC_COARSE
 _MARGIN_JIFFIES: Final = 3  # the kernel rounds a timeout up, and keeps the name for its last jiffy
 _POLL_S: Final = 0.002

@@ -26,7 +26,7 @@ from shoalfs.fs.data.extent_map import Hole, Span, cut
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.mds.messages import Extent
 
-_RECORD_BYTES: Final = 256  # the memory of one, besides the bytes of a copy
+_RECORD_BYTES: Final = 256  # the memory of a record, besides the bytes of a copy
 _JOINED_MAX: Final = 256  # records that are handled in one step
 _OUTDATED: Final = -1
 _ALL: Final = (0, FILE_SIZE_BYTES_MAX + mmap.PAGESIZE)
@@ -42,7 +42,7 @@ class Copy(NamedTuple):
 
 @dataclass(slots=True)
 class _Record(Generic[T]):
-    foreign_changes: int  # of the file at the time
+    foreign_changes: int  # the counter of the file at the time
     serial: int
     content: T
 
@@ -161,7 +161,7 @@ class GivenPages:
         return _joined(one[:2] for one in self._spans.pieces(*_ALL) if isinstance(one.value.content, Extent))
 
     def chunks(self) -> set[ChunkId]:
-        """Those that records refer to, or that the next ones may."""
+        """The chunks that records refer to, or that the next ones may."""
         spans = (*(one.value.content for one in self._spans.pieces(*_ALL)), *self.file.known_extents)
         return {span.chunk for span in spans if isinstance(span, Extent)}
 

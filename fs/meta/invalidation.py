@@ -24,7 +24,7 @@ _EVICTED_AT_ONCE: Final = 1_024  # while it invalidates more, the extension answ
 
 
 class _Handles(Protocol):
-    """Of :class:`OpenHandles`."""
+    """What this module needs of :class:`OpenHandles`."""
 
     native: Tables
     invalidator: "Invalidator"

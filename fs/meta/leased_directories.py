@@ -11,7 +11,7 @@ from typing import Final
 from shoalfs.base.ids import InodeId
 
 INVALIDATED_MAX: Final = 32_768  # inodes; beyond, all leases are requested again
-DIRECTORIES_MAX: Final = 131_072  # likewise
+DIRECTORIES_MAX: Final = 131_072  # with more directories, all leases are requested again
 
 
 @dataclass(eq=False, slots=True)
@@ -29,7 +29,7 @@ class LeasedDirectories:
     def __init__(self) -> None:
         self.leases: Final[dict[InodeId, DirectoryLease]] = {}
         self._requests = 0
-        self.invalidated: Final[dict[InodeId, int]] = {}  # with the number of the last request before that
+        self.invalidated: Final[dict[InodeId, int]] = {}  # each inode with the number of the last request before that
 
     def request(self, directories: Iterable[InodeId]) -> DirectoryLease:
         if not self.leases or len(self.leases) >= DIRECTORIES_MAX:

@@ -21,11 +21,14 @@ class Mappings:
 
     on_recorded: Callable[[int], None] | None = None
     on_garbage: Callable[[], None] = lambda: None  # see ``GivenPages.holds_garbage``
-    given: dict[InodeId, GivenPages] = field(default_factory=dict)  # of the files in ``_handles``
+    given: dict[InodeId, GivenPages] = field(default_factory=dict)  # the pages of the files in ``_handles``
     fenced: dict[int, InodeId] = field(default_factory=dict)  # those handles that a lost lock has fenced, by number
-    _handles: Counter[InodeId] = field(default_factory=Counter)  # for reading and writing. Invariant: no zero entries
-    _cached: set[InodeId] = field(default_factory=set)  # those of them of which the kernel may have read holes
-    _writes: dict[int, InodeId] = field(default_factory=dict)  # of pages, in progress, in the order of their numbers
+    # Handles for reading and writing. Invariant: no zero entries.
+    _handles: Counter[InodeId] = field(default_factory=Counter)
+    # The files in ``_handles`` of which the kernel may have read holes.
+    _cached: set[InodeId] = field(default_factory=set)
+    # Writes of pages in progress, in the order of their numbers.
+    _writes: dict[int, InodeId] = field(default_factory=dict)
     _writes_begun: int = 0
 
     def add_handle(self, file: FileData, *, has_pages: bool) -> None:
@@ -44,7 +47,7 @@ class Mappings:
             self.given.pop(ino, None)
 
     def needed_among(self, garbage: Collection[ChunkId]) -> set[ChunkId]:
-        """Those without which stores to mapped pages might be lost. Their records are replaced soon."""
+        """The chunks without which stores to mapped pages might be lost. Their records are replaced soon."""
         needed, offered = set[ChunkId](), set(garbage)
         for given in self.given.values():
             if found := given.chunks() & offered:

@@ -49,10 +49,10 @@ log = logging.getLogger("shoal.fs.metadata_cache")
 
 M = TypeVar("M", bound=Message)
 
-LEASES_MANY: Final = LEASES_PER_SESSION_MAX // 2  # with fewer, none is recalled for being old
+LEASES_MANY: Final = LEASES_PER_SESSION_MAX // 2  # with fewer leases, none is recalled for being old
 _USED_MAX: Final = 10_000  # inodes in one renewal, about 60 KB
 _OVERTAKEN_MAX = 5  # requests; then others change the directory all the time, and any reply is as good
-_LOOK_S = 0.1  # while the leases are about to expire, or replies and names need it
+_LOOK_S = 0.1  # the pause while the leases are about to expire, or replies and names need it
 _IDLE_LOOK_S = 0.5  # the longest delay before the native extension learns of a renewal
 _AHEAD_S_MAX = 1.0
 _LOOKS_PER_LEASE = 10
@@ -386,7 +386,8 @@ class MetadataCache:
         if known is not None and not known.nlink:
             self._cache.drop(inodes=(ino,))
         self._cache.drop_write(ino)
-        if self._cache.has_quotas:  # the reason may have been a full one, and programs make room before they try again
+        # The reason may have been a full quota, and programs make room before they try again.
+        if self._cache.has_quotas:
             self.contended.discard(ino)
 
     async def read_in_session(self, method: Method[Q, A], request: Q) -> Reply[A]:

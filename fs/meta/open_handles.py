@@ -42,7 +42,7 @@ class FileHandle(Struct):
     losses_seen: int = 0  # see `fs/pending/lost_steps.py`
     is_direct: bool = False  # the native extension has expected a small file, and lets writes pass the page cache
     has_pages: bool = True  # False: the kernel drops its pages of the file at this open
-    was_closed: bool = False  # by close(2); a mapping or a duplicate may keep it
+    was_closed: bool = False  # close(2) was called; a mapping or a duplicate may keep the handle
     appending: Lock | None = None  # made by the first append
 
     @classmethod

@@ -24,7 +24,7 @@ class PageVersions:
         on_spoiled: Callable[[InodeId], None] = lambda ino: None,
         share: float = 1.0,
     ) -> None:
-        self._share = share  # of the bound
+        self._share = share  # the part of _ENTRIES_MAX that may be used
         self._on_fallen_out = on_fallen_out
         self._on_spoiled = on_spoiled
         self._versions: OrderedDict[InodeId, int] = OrderedDict()

@@ -33,10 +33,10 @@ log: Final = logging.getLogger("shoal.fs.reader_leases")
 FEW_ENTRIES: Final = 16  # a directory with so few is loaded whole for about the cost of a lease
 
 _MISSED_MAX: Final = 16_384  # directories whose misses are counted
-_MISSES_BETWEEN_MAX: Final = 1_024  # two requests for one lease
+_MISSES_BETWEEN_MAX: Final = 1_024  # misses between two requests for one lease
 _FETCHED: Final = msgspec.msgpack.Decoder(m.Fetched)
 _READERS_S: Final = 30.0
-_REFUSED_S: Final = 300.0  # after which a restricted client asks again
+_REFUSED_S: Final = 300.0  # the time after which a restricted client asks again
 _NOT_STORED: Final = frozenset({b".", b"..", SNAPSHOTS_NAME})
 _NO_PAYLOAD: Final = memoryview(b"")
 

@@ -63,7 +63,7 @@ class ReleaseQueue:
         return ino in self._pending or ino in self._sending
 
     def among(self, inos: Collection[InodeId]) -> set[InodeId]:
-        """Those that it contains."""
+        """The inodes among these that the queue contains."""
         return self._pending.keys() & inos | self._sending.intersection(inos)
 
     def is_queued(self, ino: InodeId) -> bool:

@@ -30,9 +30,9 @@ from shoalfs.fs.native.interface import Threads
 
 THREADS_MAX: Final = 16_384
 TRACKED_S: Final = 30.0
-SENT_ENTRY: Final = struct.Struct("=QdQ")  # of the native extension: thread, age in seconds, inode
-UNCONDITIONAL: Final = 1 << 63  # in its thread field
-_INSTALL_TICKS: Final = 3  # of 10 ms, rounded: far more processor time than any installation takes
+SENT_ENTRY: Final = struct.Struct("=QdQ")  # an entry of the native extension: thread, age in seconds, inode
+UNCONDITIONAL: Final = 1 << 63  # a flag in the thread field of SENT_ENTRY
+_INSTALL_TICKS: Final = 3  # ticks of 10 ms, rounded: far more processor time than any installation takes
 _POLL_S: Final = 0.002
 
 
@@ -42,9 +42,9 @@ class _Reply(Struct, eq=False):
     requests: int  # the extension's counter of requests
     inodes: Collection[InodeId]
     is_unconditional: bool = False
-    size_bytes: int = 0  # that it sets, if known
-    directory: InodeId | None = None  # of which it has cacheable names
-    cpu_ticks: int | None = None  # of the thread, at some time after the reply
+    size_bytes: int = 0  # the size that the reply sets, if known
+    directory: InodeId | None = None  # the directory of which the reply has cacheable names
+    cpu_ticks: int | None = None  # the processor time of the thread, at some time after the reply
     is_installed: bool = False
 
 
@@ -67,11 +67,11 @@ class RepliesInFlight:
         self._threads = threads
         self._clock = clock
         self._last: OrderedDict[int, _Reply] = OrderedDict()
-        self._unconditional: dict[InodeId, list[_Reply]] = {}  # those among them, by inode
+        self._unconditional: dict[InodeId, list[_Reply]] = {}  # the unconditional replies, by inode
         self._listings: dict[int, _Reply] = {}  # by the handle of an open directory
         self._overtaken: list[Overtaken] = []
         self.on_overtaken: Callable[[], None] = lambda: None
-        self._followed: list[_Reply] = []  # for expiring names, until they are installed
+        self._followed: list[_Reply] = []  # replies with expiring names, until they are installed
         self.names = ExpiringNames(threads, self._follow, lambda: self._look_at(self._followed))
 
     def can_track(self, thread: int) -> bool:

@@ -22,8 +22,8 @@ from shoalfs.base.tally import Counting, Tally
 from shoalfs.mds.messages import SHOWN_REPORTED_MAX, WHOLE_FILE, GetAttr, Inode, SpentClaim
 
 _COUNT_MAX: Final = 4_096
-_CLOCK_S: Final = 60.0  # then the leader is asked for its time again, because clocks drift
-_UNKNOWN_LINKS: Final = 1  # by convention, of a directory whose subdirectories are not counted
+_CLOCK_S: Final = 60.0  # after this time the leader is asked for its time again, because clocks drift
+_UNKNOWN_LINKS: Final = 1  # by convention, the link count of a directory whose subdirectories are not counted
 
 _Name = tuple[InodeId, bytes]
 
@@ -136,7 +136,7 @@ class SharedInodes:
         return self._leased[ino].rights if ino in self._leased else None
 
     def rights_of(self, ino: InodeId) -> Inode | None:
-        """Its size, times and link count may be outdated."""
+        """The inode's size, times and link count may be outdated."""
         leased = self._leased.get(ino)
         return None if leased is None or leased.rights is None else leased.rights.inode
 
@@ -182,7 +182,7 @@ class SharedInodes:
         return rights.at(now_ns)
 
     def _running(self, ino: InodeId) -> Rights | None:
-        """Those from which a stat may be answered."""
+        """The rights from which a stat may be answered."""
         rights = self._rights(ino)
         if rights is None or not rights.inode.is_dir or rights.leader_ns < self._hints.get(ino, 0):
             return None

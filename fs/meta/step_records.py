@@ -15,7 +15,7 @@ from shoalfs.mds import messages as m
 
 class RecordedStep(NamedTuple):
     step: m.Step
-    changed: tuple[m.Inode, ...]  # as the step leaves them
+    changed: tuple[m.Inode, ...]  # the inodes as the step leaves them
 
 
 class RecordedFile(NamedTuple):
@@ -38,11 +38,11 @@ Recorded = RecordedStep | RecordedFile | RecordedClose
 class Inherited(NamedTuple):
     """What the previous process has left."""
 
-    entries: Sequence[Recorded]  # that the leader has not applied, in their order
+    entries: Sequence[Recorded]  # the entries that the leader has not applied, in their order
     batches: int  # the number of the last batch
     written: Iterable[InodeId]  # files with uncommitted bytes
-    leased: Iterable[InodeId]  # that the leader may count as open
-    lost: Collection[InodeId]  # whose next fsync has to fail
+    leased: Iterable[InodeId]  # inodes that the leader may count as open
+    lost: Collection[InodeId]  # inodes whose next fsync has to fail
 
 
 class BufferedRecords:

@@ -48,7 +48,7 @@ class Part(IntFlag):
 
     OPENS = 1  # opens for reading, their closes, and reads of inline bytes
     ATTRIBUTES = 2
-    XATTRS = 4  # that there are none
+    XATTRS = 4  # the answer that an inode has no extended attributes
     EXTENTS = 8
     GRANTED = 16  # the attributes of a directory in which it creates files; it updates them, so they outlast names
     LOADED = 32  # Python keeps nothing of the file, whose parts and name end together
@@ -242,7 +242,7 @@ class Expiring(Protocol):
         """Begin or end a time without grants. Returns when no earlier reply is left to write."""
 
     def threads_with_names(self, directory: int, /) -> list[int]:
-        """Those whose last request was answered with granted names."""
+        """The threads whose last request was answered with granted names."""
 
 
 class Threads(Expiring, Protocol):
@@ -432,7 +432,7 @@ class Shim(Tables, Active, BufferedCopies, Reads, ReaderLinks, Gathering, Meteri
         """The kernel has forgotten so many references. Returns how many of them were not counted here."""
 
     def take_references(self, node: int, /) -> list[References]:
-        """Of a file that is no longer loaded; 0: of all such files."""
+        """The references of a file that is no longer loaded; 0: of all such files."""
 
     def keep_opens(self, memory: mmap, /) -> None:
         """From now on, record each handle that the extension opens in this mapping."""

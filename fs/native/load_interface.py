@@ -24,10 +24,10 @@ class Metering(Protocol):
         """The numbers of its caps; 0: none."""
 
     def held_threads(self) -> bytes:
-        """Those whose requests have waited longest, as an array of unsigned ints."""
+        """The threads whose requests have waited longest, as an array of unsigned ints."""
 
     def release_thread(self, thread: int, /) -> None:
-        """It is being killed: its requests pass, also the next ones."""
+        """The thread is being killed: its requests pass, also the next ones."""
 
     def spare(self, node: int, begins: bool, /) -> None:
         """Between two such calls no request for the inode is held. Any thread may call it."""

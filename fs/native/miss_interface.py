@@ -18,10 +18,10 @@ class Known(NamedTuple):
 
     leases: Mapping[InodeId, object]
     invalidated: Mapping[InodeId, int]
-    names: Mapping[InodeId, Container[bytes]]  # that Python has cached
+    names: Mapping[InodeId, Container[bytes]]  # the names that Python has cached
     pages: Mapping[InodeId, int]  # the data versions that the kernel may have
-    directories: tuple[Container[InodeId], ...]  # in which only Python looks up
-    inodes: tuple[Container[InodeId], ...]  # that only Python loads
+    directories: tuple[Container[InodeId], ...]  # directories in which only Python looks up
+    inodes: tuple[Container[InodeId], ...]  # inodes that only Python loads
 
 
 class Misses(Protocol):
@@ -42,7 +42,7 @@ class ReaderLinks(Protocol):
         take_misses() has returned none, and when it has many to return."""
 
     def take_misses(self) -> list[Miss]:
-        """Those that have loaded a file since the last call. Beyond 1,024 they are left to Python."""
+        """The misses that have loaded a file since the last call. Beyond 1,024 they are left to Python."""
 
     def add_reader(self, place: int, fd: int, session: object, owner: object, channel: object, /) -> None:
         """Continue a connection, as :meth:`Engine.add_link` does. Raises OSError."""

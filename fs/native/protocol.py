@@ -232,7 +232,7 @@ def is_of_a_handle(body: bytes) -> bool:
 
 
 def open_flags(body: bytes) -> int:
-    """Of an OPEN or an OPENDIR."""
+    """The flags of an OPEN or an OPENDIR."""
     return int.from_bytes(body[:4], sys.byteorder)
 
 
@@ -261,7 +261,7 @@ _STATX_REPLY = struct.Struct("=QII16x" + "IIQIIIH2xQQQQ" + 4 * "qI4x" + "IIII112
 _STATX_BASIC_AND_BIRTH = 0xFFF  # STATX_BASIC_STATS | STATX_BTIME
 _OPEN_DIRECT_IO, _OPEN_KEEP_CACHE = 1 << 0, 1 << 1
 _NS = 1_000_000_000
-_DIRENTPLUS_BYTES = 152  # without the name
+_DIRENTPLUS_BYTES = 152  # the size of an entry without the name
 _U64 = (1 << 64) - 1
 
 
@@ -297,7 +297,7 @@ def attributes(inode: Inode) -> bytes:
 
 
 def handle(body: bytes) -> int:
-    """That of a RELEASEDIR."""
+    """The handle of a RELEASEDIR."""
     number: int = _HANDLE.unpack_from(body)[0]
     return number
 

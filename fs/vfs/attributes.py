@@ -217,7 +217,7 @@ class Attributes:
         return file.shown()
 
     def changed_here(self, inos: Sequence[InodeId]) -> set[InodeId]:
-        """Those for which :meth:`view` may make a difference."""
+        """The inodes for which :meth:`view` may make a difference."""
         kept = self._file_table.kept_among(inos)
         return kept if self.access_times is None else kept | self.access_times.unsent_among(inos)
 

@@ -58,7 +58,7 @@ class Dispatcher:
         self.parts: Parts | None = None
         self._handles = handles
         self._ledger = ledger
-        self._large_turn = trio.Lock()  # of compaction
+        self._large_turn = trio.Lock()  # large compactions take turns
         self.service = Service()
         self.service.add(m.INVALIDATE, self._invalidate)
         self.service.add(m.WRITE_BACK, self._write_back)

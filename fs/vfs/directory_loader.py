@@ -32,12 +32,13 @@ from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.directory_loader")
 
-_AT_ONCE: Final = 6  # so that the leader, the network and this mount all have work, also beside a long listing
+# Concurrent requests, so that the leader, the network and this mount all have work, also beside a long listing.
+_AT_ONCE: Final = 6
 _QUEUED_MAX: Final = 1_024
 _TREE_INODES_MAX: Final = LEASES_PER_SESSION_MAX * 3 // 4  # the inodes of a tree stay in the lease cache
 _LISTED_MAX: Final = LEASES_PER_SESSION_MAX // 4
-_ENTRIES_TOGETHER: Final = 512  # of one request for a tree
-_WITHOUT_SUBDIRECTORIES: Final = 2  # links
+_ENTRIES_TOGETHER: Final = 512  # entries of one request for a tree
+_WITHOUT_SUBDIRECTORIES: Final = 2  # the link count of such a directory
 
 
 class DirectoryLoader:
@@ -183,7 +184,7 @@ class DirectoryLoader:
             except ShoalError as error:
                 log.debug("a directory was not loaded: %s", error)
             except Exception as error:
-                errno_of("a prefetch", "a directory", error)  # logs it
+                errno_of("a prefetch", "a directory", error)  # logs the error
 
     async def _list(self, who: m.Credentials, directory: InodeId) -> None:
         count_max = int(_LISTED_MAX * self._core.cache.share)

@@ -35,7 +35,8 @@ from shoalfs.mds import messages as m
 _AHEAD_MAX: Final = 16  # pages that are being fetched ahead at a time
 _TOGETHER_MAX: Final = 1_500  # entries in one request for a walk; they fit a reply even with the longest names
 _KEPT_MAX: Final = 32_768  # entries of whole listings, about 100 bytes each; a directory counts as one more
-FIRST_ENTRIES: Final = 10  # of a directory of several pages: enough for the kernel to see whether attributes are used
+# The first entries of a directory of several pages: enough for the kernel to see whether attributes are used.
+FIRST_ENTRIES: Final = 10
 _NOTHING: Final = m.Listing((), eof=False)
 
 
@@ -46,7 +47,7 @@ class _Ahead:
     request: m.ReadDir
     done: trio.Event = field(default_factory=trio.Event)
     listing: m.Listing | None = None  # None: not received
-    names: NamePage | None = None  # in its place, if only names were requested
+    names: NamePage | None = None  # replaces ``listing`` if only names were requested
 
 
 class _Whole(NamedTuple):
@@ -72,8 +73,8 @@ class Listing:
         # The kernel has requested them beyond the start. One that caches no names does so only for every other part.
         self.wants_attributes = False
         self._page = _NOTHING
-        self._page_after = 0  # the cookie after which it begins
-        self._end_cookie = 0  # of the first page since the last rewind
+        self._page_after = 0  # the cookie after which the page begins
+        self._end_cookie = 0  # the `end_cookie` of the first page since the last rewind
         self._ahead: _Ahead | None = None
         self._names: NamePage | None = None
         self._names_ahead: _Ahead | None = None
@@ -176,13 +177,13 @@ class DirectoryStreams:
         self._handles = core.handles
         self._pending = pending
         self._nursery: trio.Nursery | None = None
-        self._fetching = 0  # at most _AHEAD_MAX
+        self._fetching = 0  # pages that are being fetched, at most _AHEAD_MAX
         self._open: dict[int, Listing] = {}
         self._wholes: OrderedDict[InodeId, _Whole] = OrderedDict()  # the least recently used first
         self._walks = TreeWalks(self._entries_in)
         self._coming: dict[InodeId, trio.Event] = {}  # directories that are being fetched for a walk
         self._lists_many = True  # as far as known, the leader answers READDIR_MANY
-        self._kept = 0  # as _KEPT_MAX counts them
+        self._kept = 0  # the entries of whole listings, as _KEPT_MAX counts them
         self._last_number = (
             last_number  # numbers increase and are never reused, as those of files (fs/meta/open_handles.py)
         )
@@ -234,7 +235,7 @@ class DirectoryStreams:
         if self._nursery is None or len(self._coming) >= WINDOW:
             return
         room = -1
-        for ino in predicted:  # which grows by the subdirectories of those that are here
+        for ino in predicted:  # the list grows by the subdirectories of those that are here
             directory, whole = self._cache.inode(ino), self._wholes.get(ino)
             if whole is not None and whole.directory is directory:
                 self._pending.listed(directory)
@@ -261,7 +262,7 @@ class DirectoryStreams:
         except ShoalError:
             pass
         except Exception as error:
-            errno_of("listing ahead", f"inode {inos[0]}", error)  # logs it
+            errno_of("listing ahead", f"inode {inos[0]}", error)  # logs the error
         finally:
             for ino in inos:
                 del self._coming[ino]

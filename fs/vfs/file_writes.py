@@ -49,7 +49,7 @@ class FileWrites:
             await self._changing.bypassed(ino, before_bytes)
 
     def closed(self, ino: InodeId) -> bool:
-        """Its last handle is gone. Returns whether the kernel may have pages that lack a write."""
+        """The file's last handle is gone. Returns whether the kernel may have pages that lack a write."""
         return self._bypassed_alone.pop(ino, None) is not None
 
     def are_committed(self, ino: InodeId) -> bool:

@@ -37,14 +37,14 @@ from shoalfs.transport.rpc.connection import Reply
 from shoalfs.transport.waiting import sleep
 
 _IDLE_S: Final = 60.0  # a directory that was not used for so long, and for a round, may be unloaded
-_BOUND_S: Final = 5.0  # between two looks at the free memory
+_BOUND_S: Final = 5.0  # the pause between two looks at the free memory
 _DIRECTORY_FILES_MAX: Final = 1_500_000  # a recall unloads them in one step
 _PASSING_MAX: Final = 512  # files that are loaded beyond the bound
 _FETCHED: Final = msgspec.msgpack.Decoder(m.Fetched)
 
 
 class _Names(NamedTuple):
-    """Of files to load. ``directories``: by the kernel's numbers."""
+    """The names of files to load. ``directories``: by the kernel's numbers."""
 
     packed: bytes
     directories: dict[int, InodeId]
@@ -56,7 +56,7 @@ class LoadedFiles:
 
     FIRST_MISSES: Final = 2
     PAGE_FILES: Final = 1_024
-    MISS_FILES: Final = 256  # that are prefetched for the cost of a miss that Python serves
+    MISS_FILES: Final = 256  # files that are prefetched for the cost of a miss that Python serves
     NATIVE_MISS_FILES: Final = 32
 
     def __init__(
@@ -125,7 +125,7 @@ class LoadedFiles:
         return self._native.loaded_in(self._core.handles.node_of(directory)) >= _DIRECTORY_FILES_MAX
 
     def _bound(self) -> int:
-        """It falls when programs take the machine's memory."""
+        """The bound falls when programs take the machine's memory."""
         if (now_s := trio.current_time()) > self._bound_s + _BOUND_S:
             # Without opens, Python takes over each file that the kernel knows when the leases end.
             free_bytes = 0 if self._admit else room_bytes() + self._native.loaded_bytes()
@@ -197,7 +197,7 @@ class LoadedFiles:
         )
 
     async def load_named(self, files: Sequence[NamedFile]) -> None:
-        """Those whose names are cached. Raises ShoalError."""
+        """Load the files whose names are cached. Raises ShoalError."""
         leased = [one for one in files if self._core.metadata.keeps_name(one.directory, one.name, one.ino)]
         node_of = self._core.handles.node_of
         packed = msgspec.msgpack.encode([(node_of(one.directory), one.name, one.ino) for one in leased])

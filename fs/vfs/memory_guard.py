@@ -20,11 +20,11 @@ from shoalfs.transport.waiting import sleep
 
 log = logging.getLogger("shoal.fs.memory_guard")
 
-_HIGH: Final = 0.85  # of the ceiling: the guard acts
-_LOW: Final = 0.75  # it lets readers go again
+_HIGH: Final = 0.85  # at this share of the ceiling the guard acts
+_LOW: Final = 0.75  # at this share the guard lets readers go again
 _LOOK_S: Final = 0.1
-_AGAIN_S: Final = 1.0  # between two drops: what is left after one is in use
-_WRITING_S: Final = 5.0  # without pressure, until the heap is given back
+_AGAIN_S: Final = 1.0  # the pause between two drops: what is left after one is in use
+_WRITING_S: Final = 5.0  # the time without pressure, until the heap is given back
 _WARN_EVERY_S: Final = 600.0
 
 

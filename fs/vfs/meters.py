@@ -24,7 +24,7 @@ BYTES: Final = 0
 CHANGES: Final = 1
 
 _LOOK_S: Final = 0.5
-_NAP_S: Final = 0.1  # then a waiting call sees a new rate
+_NAP_S: Final = 0.1  # after this time a waiting call sees a new rate
 _OLD_LEADER_S: Final = 60.0
 _PREPAID_FILES_MAX: Final = 65_536
 _LAST_REPORT_S: Final = 0.25
@@ -126,8 +126,8 @@ class Meters:
         self.buckets: dict[tuple[str, int], Bucket] = {}
         self.exchange: Callable[[], None] = lambda: None
         self.held_s: dict[str, float] = {}
-        self.has_asked = trio.Event()  # for the limits, at least once
-        self._meters: dict[str, Meter] = {}  # of this process, or of the access keys that were used
+        self.has_asked = trio.Event()  # the limits were requested at least once
+        self._meters: dict[str, Meter] = {}  # the meters of this process, or of the access keys that were used
         self._jobs: dict[str, tuple[int, Load]] = {}
         self._held = defaultdict[str, list[float]](lambda: [0.0, 0.0])
         self._serial = 0

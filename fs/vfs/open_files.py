@@ -38,13 +38,13 @@ from shoalfs.mds import messages as m
 log = logging.getLogger("shoal.fs.open_files")
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
-_RECORDED_EXTENTS_MAX = 8_192  # with more, the first open for reading and writing drops the file's pages
+_RECORDED_EXTENTS_MAX = 8_192  # with more extents, the first open for reading and writing drops the file's pages
 
 
 class Caching(Struct, frozen=True):
     """What the kernel may do with the pages of an opened file."""
 
-    keep: bool  # its cached pages are still current
+    keep: bool  # the file's cached pages are still current
     direct: bool  # cache nothing for this handle: one write(2) is one request, also across pages
 
 
@@ -364,7 +364,7 @@ class OpenFiles:
             self.unhold(ino, self._file_table.find(ino))  # nothing was done with the handle
         else:
             if (fenced := self._handles.mappings.fenced.get(number)) is not None:
-                await self._changing.kernel.wait_for_pages(fenced)  # those with its refused stores
+                await self._changing.kernel.wait_for_pages(fenced)  # the pages with the handle's refused stores
             await self._pending.closing.release(self._handles.pop_file(number).file)
 
     def unhold(self, ino: InodeId, file: FileData | None) -> None:

@@ -21,7 +21,7 @@ from shoalfs.mds.client.id_mapping import IdMapping
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.messages.grants import NOBODY
 
-_INODES_MAX: Final = 65_536  # for older ones, other callers are shown NOBODY
+_INODES_MAX: Final = 65_536  # for older inodes, other callers are shown NOBODY
 
 
 class Outsiders:

@@ -23,7 +23,7 @@ from shoalfs.fs.meta.open_handles import OpenHandles
 
 log = logging.getLogger("shoal.fs.page_records")
 
-KEPT_BYTES_MAX: Final = 128 * MIB  # of all files
+KEPT_BYTES_MAX: Final = 128 * MIB  # the records of all files
 RENEW_S: Final = GARBAGE_GRACE_MS_DEFAULT / 3_000
 LOOK_S: Final = 10.0
 _SETTLE_BYTES: Final = 16 * MIB
@@ -80,7 +80,7 @@ class PageRecords:
         except ShoalError as error:
             log.debug("inode %d: its extents cannot be fetched again: %s", given.file.ino, error)
         except Exception as error:
-            errno_of("keeping records of pages", f"inode {given.file.ino}", error)  # logs it
+            errno_of("keeping records of pages", f"inode {given.file.ino}", error)  # logs the error
         finally:
             self._busy.remove(given)
 

@@ -32,7 +32,7 @@ from shoalfs.mds.messages import Extent, Storage
 
 log = logging.getLogger("shoal.fs.page_stores")
 
-_FEW_RUNS: Final = 16  # are written rather than wait for a lease
+_FEW_RUNS: Final = 16  # so few runs are written without waiting for a lease
 _LEASE_S: Final = 3.0  # the leader refuses a contended lease for a second, but one beyond a quota for ever
 _RETRY_S: Final = 0.05
 _ATTEMPTS_MAX: Final = 200
@@ -57,7 +57,7 @@ def merged(present: Buffer, pages: Buffer, mask: bytes) -> bytes:
 
 @dataclass(slots=True)
 class _Leasing:
-    """Of one file. The kernel sends hundreds of WRITEs at once, one for each run of dirty pages."""
+    """The state of one file. The kernel sends hundreds of WRITEs at once, one for each run of dirty pages."""
 
     lock: trio.Lock = field(default_factory=trio.Lock)  # for one request at a time
     waiting: list[tuple[int, int]] = field(default_factory=list)

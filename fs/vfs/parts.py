@@ -60,14 +60,14 @@ class PartOptions:
     replication: Replication = "fanout"
     durable_close: bool = False
     ordered_names: bool = False  # changes of names may return before they are on disk, unless closes may not
-    ordered_close: bool = False  # with these, so may the close of any small change
+    ordered_close: bool = False  # with ``ordered_names``: the close of any small change may return early, too
     committed_close: bool = False  # no close returns before its commit
     creates_locally: bool = True  # False: the leader creates all files
     notes_reads: bool | None = None  # whether reads change access times; None: these are not tracked
     has_page_cache: bool = True  # the kernel caches what programs read
     reports_opens: bool = True  # the kernel reports when files are opened and closed
-    admit: Callable[[Inode], bool] | None = None  # if it does not: see LoadedFiles
-    clock: Callable[[], float] | None = None  # of leases; None: the same as `boot_time`
+    admit: Callable[[Inode], bool] | None = None  # only without ``reports_opens``: see LoadedFiles
+    clock: Callable[[], float] | None = None  # the clock of leases; None: the same as `boot_time`
     is_read_only: bool = False
 
 
@@ -89,7 +89,7 @@ class Handover:
         """The leader has yet to learn that the file is closed."""
 
     def release_sent(self, ino: InodeId) -> None:
-        """It was sent all reports about the file."""
+        """The leader was sent all reports about the file."""
 
 
 class Parts:

@@ -19,7 +19,7 @@ from shoalfs.fs.meta.metadata_cache import FetchedFile
 from shoalfs.fs.vfs.scan_misses import Directory
 from shoalfs.mds import messages as m
 
-SCAN_BYTES_MAX: Final = 64 * MIB  # of inline bytes and extents, and one page more
+SCAN_BYTES_MAX: Final = 64 * MIB  # the memory of inline bytes and extents, and one page more
 
 _CHUNKS_PER_HIT: Final = 8
 _CHUNKS_CREDIT_MAX: Final = 4_096
@@ -28,7 +28,7 @@ _OLD_S: Final = 60.0
 
 class _Unread(NamedTuple):
     cost_bytes: int
-    chunk_bytes: int  # of its chunks that were fetched too
+    chunk_bytes: int  # the size of the file's chunks that were fetched too
     since_s: float
 
 
@@ -37,7 +37,7 @@ class PrefetchedFiles:
 
     FIRST_MISSES: Final = 3
     PAGE_FILES: Final = 64
-    MISS_FILES: Final = 32  # that are prefetched for the cost of a miss
+    MISS_FILES: Final = 32  # files that are prefetched for the cost of a miss
 
     def __init__(self, core: Core, has_all: Callable[[InodeId], bool], chunk_bytes_max: int) -> None:
         self._core = core

@@ -16,7 +16,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
 
 SMALL_ENTRIES: Final = 64  # a miss in a larger directory pays only for the listing of its parent
-ENTRIES_PER_MISS: Final = 64  # which cost about as much as the miss
+ENTRIES_PER_MISS: Final = 64  # so many listed entries cost about as much as a miss
 
 _FILE_BYTES: Final = 2_048  # inline bytes that cost as much as the rest of a prefetched file
 _THRESHOLD_MAX: Final = 1_024
@@ -26,14 +26,14 @@ _ROUND_BYTES: Final = 12_000  # a round has one open for so much memory, which i
 _LEVELS_MAX: Final = 8
 _DIRECTORIES_MAX: Final = 65_536
 _TREES_MAX: Final = 4_096
-_FORGET_S: Final = 60.0  # without a miss; then a directory or a tree counts as new
+_FORGET_S: Final = 60.0  # the time without a miss; then a directory or a tree counts as new
 
 
 @dataclass(slots=True, eq=False)
 class Directory:
     """``misses``: since its last page was loaded. ``paid_files``: how many more may be prefetched."""
 
-    threshold: int  # of misses, before its first page
+    threshold: int  # the number of misses before the directory's first page is fetched
     missed_s: float
     misses: int = 0
     paid_files: float = 0
@@ -42,7 +42,7 @@ class Directory:
     names_threshold: int = _NAMES_MISSED
     lacks_data: bool = False  # the kernel has dropped pages of a loaded file
     is_loading: bool = False
-    cookie: int = 0  # of the next page
+    cookie: int = 0  # the start of the next page
 
     def pay(self, miss_files: int, inline_bytes: int) -> None:
         """A miss costs as much as ``miss_files`` prefetched files. Inline bytes cost the same either way."""
@@ -87,7 +87,7 @@ class Rounds:
     """A *round* is the time in which a shuffled epoch comes to nearly every directory. With millions of files that is
     far more than a minute, above all while they are being loaded."""
 
-    last_began_s: float = -math.inf  # of the last whole round: a directory that was not used since is idle
+    last_began_s: float = -math.inf  # the start of the last whole round: a directory that was not used since is idle
     began_s: float = -math.inf
     opens_at_start: int = 0
     opens: int = 0

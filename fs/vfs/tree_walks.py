@@ -15,7 +15,7 @@ from shoalfs.base.ids import InodeId
 WINDOW: Final = 48
 _ENTRIES_MAX: Final = 12_000
 _STREAK_MIN: Final = 4
-_PAUSE_S: Final = 1.0  # between two listings of one walk, at most
+_PAUSE_S: Final = 1.0  # the longest pause between two listings of one walk
 _EXPECTED_MAX: Final = 4_096
 
 
@@ -24,8 +24,8 @@ class TreeWalks:
 
     def __init__(self, entries_in: Callable[[InodeId], int]) -> None:
         self._entries_in = entries_in
-        self._expected: list[InodeId] = []  # the next first
-        self._was_predicted: dict[InodeId, bool] = {}  # of each of them
+        self._expected: list[InodeId] = []  # directories, the next one first
+        self._was_predicted: dict[InodeId, bool] = {}  # has each directory of ``_expected``
         self._streak = 0
         self._listed_s = -math.inf
 

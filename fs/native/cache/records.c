@@ -4,7 +4,7 @@
 
 #include "core/lease_clock.h"
 
-#define OVERHEAD_BYTES 48 /* of a loaded file: its buckets, and the allocator's headers */
+#define OVERHEAD_BYTES 48 /* the cost of a loaded file: its buckets, and the allocator's headers */
 #define DIRECTORY_BYTES (sizeof(struct directory) + OVERHEAD_BYTES / 2)
 
 static size_t shard_of(uint64_t hash)

@@ -71,7 +71,7 @@ struct directory {
     /* Use, all of them: */
     TAILQ_ENTRY(directory) in_order; /* while it has loaded files */
     _Atomic double used_s;
-    atomic_size_t data_bytes; /* of its loaded files */
+    atomic_size_t data_bytes; /* the bytes of its loaded files */
     uint64_t last_opened;
     unsigned streak; /* files that were opened in the order of the list */
 };

@@ -17,7 +17,7 @@ struct shared_directory {
     uint64_t node;
     struct fuse_attr attr;
     bool is_bare;
-    long long leader_ns; /* its clock showed this between the next two */
+    long long leader_ns; /* the leader's clock showed this between the next two */
     double sent_s, received_s, until_s;
     long long shown_ns;
     unsigned stats_left;

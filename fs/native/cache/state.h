@@ -51,7 +51,7 @@ struct expiring {
     double timeout_s;
     uint32_t now; /* Python advances it, so it stands still while the process is stopped */
     uint32_t granted; /* the last name of all */
-    unsigned pauses; /* of all directories */
+    unsigned pauses; /* the pauses of all directories */
     struct expiring_tables {
         uint32_t names[EXPIRING_NAMES];
         struct expiring_directory {
@@ -105,10 +105,10 @@ struct misses {
     unsigned long long root;
     int wake; /* an eventfd; -1: no reader is asked */
     bool has_woken, wants_link;
-    uint64_t opens; /* of the extension, at the last miss */
+    uint64_t opens; /* the opens of the extension, at the last miss */
     unsigned unopened; /* files that were loaded since that number has changed */
     struct miss_list ended;
-    struct miss *last; /* that was served again: Python may need its reply */
+    struct miss *last; /* the miss that was served again: Python may need its reply */
     size_t loaded_count;
     struct loaded_miss {
         unsigned long long directory, ino, data_bytes;

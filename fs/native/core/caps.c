@@ -12,7 +12,7 @@
 #define AT_ONCE_S 1e-9
 #define CREDIT_S 1.0
 #define UNKNOWN_S 0.02 /* for how long a new thread waits for its cgroup to be read */
-#define IN_USE_S 3.0 /* after a request: a program that waits for a lock, or reads cached pages, sends none */
+#define IN_USE_S 3.0 /* time after a request: a program that waits for a lock, or reads cached pages, sends none */
 #define THREADS_LISTED_MAX 256
 #define HELD_S_MAX 20.0 /* Linux may be set to end the mount, or to panic, when a request takes minutes */
 #define HELD_BYTES_MAX (128u << 20)

@@ -13,7 +13,7 @@
 
 /* The upper half of the flags has no name in the headers of older distributions. */
 #define FLAGS2_ASKED 16 /* offset in struct fuse_init_in */
-#define FLAGS2_ANSWERED 32 /* in struct fuse_init_out */
+#define FLAGS2_ANSWERED 32 /* an offset in struct fuse_init_out */
 #define TIMEOUT_ANSWERED 40 /* request_timeout, also there */
 #define HAS_TIMEOUT (1ULL << 42) /* FUSE_REQUEST_TIMEOUT */
 #define UPPER_HALF (1U << 30) /* FUSE_INIT_EXT: the upper half is present */

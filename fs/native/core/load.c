@@ -8,7 +8,7 @@
 
 #define CGROUP_BYTES 8192
 #define REREAD_S 2.0 /* a thread may be moved to another cgroup, and its number may be used again */
-#define UNREAD_S 1.0 /* then it counts for its user, until its cgroup is known */
+#define UNREAD_S 1.0 /* after this time a thread counts for its user, until its cgroup is known */
 #define CALLER_IDLE_S 10.0
 #define GROUP_IDLE_S 30.0
 #define MAPPER_IDLE_S 3600.0 /* stores make no request. It holds for half of the groups, to leave room for new ones */
@@ -197,7 +197,7 @@ struct caller *load_request(struct load *load, const struct request *request, st
     *cost = cost_of(load, caller, request);
     if (caller->thread && request->now_s - caller->asked_s > REREAD_S && load->unread_count < UNREAD_MAX) {
         caller->asked_s = request->now_s;
-        caller->is_ending = false; /* it has outlived the signal, or its number is used again */
+        caller->is_ending = false; /* the thread has outlived the signal, or its number is used again */
         load->unread[load->unread_count++] = caller;
         pthread_cond_signal(&load->has_unread);
     }

@@ -8,15 +8,15 @@
 #include "transport/native/constants.h"
 #include "transport/native/threads.h"
 
-#define LOAD_SETS 2048 /* of callers, and of requests in progress */
-#define LOAD_WAYS 4 /* in each set; then the oldest is replaced */
+#define LOAD_SETS 2048 /* sets of callers, and of requests in progress */
+#define LOAD_WAYS 4 /* records in each set; then the oldest is replaced */
 #define LOAD_GROUPS 1024
 #define UNREAD_MAX 1024
 #define SPARED_MAX 64
 #define CHANGED_MAX 251
 #define USER_SETS 509
 #define WRITTEN_MAX 1021
-#define GROUP_CAPS 2 /* that of its job, and that of all jobs of its user */
+#define GROUP_CAPS 2 /* the cap of a group's job, and that of all jobs of its user */
 
 struct counts { /* as Load in mds/messages/jobs.py */
     unsigned long long calls, changes, read_bytes, written_bytes;
@@ -29,7 +29,7 @@ struct group {
     uint64_t hash;
     uint32_t uid;
     unsigned caps[GROUP_CAPS]; /* 0: none */
-    bool may_map; /* it has opened a file so that it can store into its pages */
+    bool may_map; /* the group has opened a file so that it can store into its pages */
     double used_s;
     struct counts counts;
 };
@@ -37,15 +37,15 @@ struct group {
 struct caller {
     uint32_t thread, uid;
     struct group *group; /* NULL: its cgroup has not been read yet */
-    double used_s, asked_s; /* of its last request, 0 in a free record; when its cgroup was last asked for */
+    double used_s, asked_s; /* the time of its last request, 0 in a free record; when its cgroup was last asked for */
     uint32_t served; /* the thread for which it reads ahead; 0: none */
-    bool is_ending; /* it is being killed */
+    bool is_ending; /* the thread is being killed */
     bool may_map; /* for its group, while it has none */
-    bool has_created; /* or has truncated a file by opening it, since its last FLUSH */
-    bool has_changed_name; /* by its last request */
-    uint64_t node; /* of that request */
-    bool has_waited; /* for room, since its last change of a name */
-    struct counts counts; /* while it has no group */
+    bool has_created; /* the thread has created a file, or truncated one by opening it, since its last FLUSH */
+    bool has_changed_name; /* the thread's last request has changed a name */
+    uint64_t node; /* the node of that request */
+    bool has_waited; /* the thread has waited for room, since its last change of a name */
+    struct counts counts; /* the thread's load while it has no group */
 };
 
 enum use {
@@ -74,7 +74,7 @@ struct begun {
     uint64_t unique;
     double at_s; /* 0: the record is free */
     struct caller *caller;
-    uint32_t read_bytes; /* that it asks for */
+    uint32_t read_bytes; /* the bytes that the request asks for */
 };
 
 enum resource {
@@ -90,7 +90,7 @@ struct bucket { /* as Bucket in fs/vfs/meters.py */
 };
 
 struct load {
-    struct mutex lock; /* of all but the atomics; no other lock is taken under it */
+    struct mutex lock; /* guards all but the atomics; no other lock is taken under it */
     atomic_bool is_on;
     struct caller callers[LOAD_SETS][LOAD_WAYS];
     struct begun begun[LOAD_SETS][LOAD_WAYS];
@@ -106,9 +106,9 @@ struct load {
     unsigned cap_count;
     TAILQ_HEAD(, held) held;
     size_t held_bytes, held_reads;
-    _Atomic double due_s; /* of the next look at ``held``; 0: it is empty */
+    _Atomic double due_s; /* the time of the next look at ``held``; 0: it is empty */
     int timer; /* readable from then on */
     uint64_t changed[CHANGED_MAX]; /* directories in which capped jobs have changed names */
     uint64_t spared[SPARED_MAX];
-    unsigned spared_beyond; /* that found no room: then all files are spared */
+    unsigned spared_beyond; /* files that found no room: then all files are spared */
 };

@@ -29,14 +29,14 @@ enum concern {
 /* What becomes of gathered writes before Python handles a request (gathering.h). */
 enum gathered_writes {
     ENDS_WRITES, /* Python takes them, and the permits end. So it is with every request on a file that has a permit */
-    SEES_WRITES, /* it may show the size and times of other files: Python takes them, and the permits stay */
-    SEES_OWN_WRITES, /* it concerns only its node */
+    SEES_WRITES, /* the request may show the size and times of other files: Python takes them, and the permits stay */
+    SEES_OWN_WRITES, /* the request concerns only its node */
 };
 
 struct request {
     struct fuse_in_header header;
     const char *body;
-    size_t size; /* of the body */
+    size_t size; /* the size of the body */
     const struct request_kind *kind;
     double now_s, left_s; /* the time, and what is left of the leases; 0 or less: they have expired */
 

@@ -12,7 +12,7 @@
 #include "read/reads.h"
 
 #define BATCH 64 /* trio's events are polled after this many requests, even if more are waiting */
-#define REQUEST_BYTES (64 << 10) /* of a WRITE count as one more */
+#define REQUEST_BYTES (64 << 10) /* so many bytes of a WRITE count as one more request */
 
 void serve_begin(struct session *session, size_t size)
 {

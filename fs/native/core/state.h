@@ -40,7 +40,7 @@ struct trace {
 
 struct device {
     int fd; /* owned by libfuse; -1 before INIT and after detach(), when no other thread uses it */
-    size_t request_bytes; /* of the longest request */
+    size_t request_bytes; /* the size of the longest request */
     const struct mutex *forbidden; /* the records' lock, for assertions */
     struct trace trace;
     struct load load;
@@ -55,7 +55,7 @@ struct asker {
     uint32_t thread; /* the thread id in the kernel's requests; 0: the record is free */
     bool is_setattr;
     uint64_t asked; /* the moment at its last request; 0: none yet */
-    uint64_t node; /* of the reply to that request; 0: none is in flight */
+    uint64_t node; /* the node of the reply to that request; 0: none is in flight */
     uint64_t named_in; /* the directory of which that reply has expiring names; 0: none */
     double sent_s;
 };
@@ -64,7 +64,7 @@ struct askers {
     atomic_ullong moment; /* incremented for each recorded request */
     struct asker_stripe {
         struct mutex lock;
-        double sent_s; /* of its latest reply */
+        double sent_s; /* the time of its latest reply */
         struct asker all[ASKERS_IN_STRIPE];
     } stripes[ASKER_STRIPES];
 };
@@ -86,7 +86,7 @@ struct receivers {
     atomic_bool is_active;
     atomic_int score;
 
-    struct mutex lock; /* of the rest; a request that a receiver answers does not take it */
+    struct mutex lock; /* guards the other fields; a request that a receiver answers does not take it */
     pthread_cond_t activated;
     bool has_woken, is_ending;
     TAILQ_HEAD(queued_list, queued) queue;

@@ -5,7 +5,7 @@
 
 #include "fs/engine/api.h"
 
-#define RANGES_MAX 32 /* of one READ; Python joins more */
+#define RANGES_MAX 32 /* ranges of one READ; Python joins more */
 
 /* The bytes [offset, end) of a file. EXTENT of fs/engine/interface.py has the same layout. */
 struct extent {

@@ -19,7 +19,7 @@ struct read_counts {
 struct in_flight {
     struct device *device;
     int wake; /* an eventfd, which is signalled when a READ is returned to Python */
-    struct mutex lock; /* of the rest */
+    struct mutex lock; /* guards the other fields */
     pthread_cond_t replied;
     TAILQ_HEAD(, read) all;
     atomic_uint returned; /* also read without the lock, before every request */
