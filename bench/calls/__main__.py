@@ -1,4 +1,4 @@
-"""How many Python calls and requests one operation costs. Time follows these counts, and noise hardly changes them.
+"""How many Python calls and requests one operation costs. Noise hardly changes these counts.
 
 Needs root. Each cell has the mean, and in brackets the least, on which a mount test has
 bounds. Each resumption of a coroutine counts as a call.
