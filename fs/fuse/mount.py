@@ -43,7 +43,6 @@ from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.kernel_inodes import KernelInodes
 from shoalfs.fs.fuse.libraries import check_libraries
 from shoalfs.fs.fuse.loss_report import LossReport
-from shoalfs.fs.fuse.mapped_files import MappedFiles
 from shoalfs.fs.fuse.native_misses import NativeMisses
 from shoalfs.fs.fuse.native_reads import NativeReads
 from shoalfs.fs.fuse.no_open import KnownFiles
@@ -366,9 +365,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
 def _reading_natively(options: MountOptions, core: Core) -> AbstractAsyncContextManager[None]:
     images = ImageMemory(core.files.engine.native, options.budget) if options.table.read_only else None
     reads = NativeReads(loader.shim, core.files.engine, core, images, reports_opens=not options.no_open)
-    # The page cache that it fills would count against the ceiling.
-    mapped = None if options.memory_bytes else MappedFiles(options.mountpoint, core, core.handles)
-    return reads.running(options.budget.share, mapped)
+    return reads.running(options.budget.share)
 
 
 def _handlers(

@@ -21,10 +21,9 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.fuse.image_memory import ImageMemory
-from shoalfs.fs.fuse.mapped_files import MappedFiles
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Part
-from shoalfs.fs.native.read_interface import Reads, Seen
+from shoalfs.fs.native.read_interface import Reads
 from shoalfs.mds.messages import Inode
 from shoalfs.transport.waiting import sleep
 
@@ -54,14 +53,14 @@ class NativeReads:
         self._offering: set[InodeId] = set()
 
     @asynccontextmanager
-    async def running(self, share: float, mapped: MappedFiles | None) -> AsyncIterator[None]:
-        """``share``: of PIECES_MAX. ``mapped`` is shown the READs, too."""
+    async def running(self, share: float) -> AsyncIterator[None]:
+        """``share``: the part of PIECES_MAX that may be used."""
         returned, seen = (os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC) for _ in range(2))
         self._native.begin_reads(self._engine.native, int(PIECES_MAX * share), returned, seen)
         self._core.files.readahead.native_end = self._native.read_ahead_end
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._watch_seen, seen, nursery, mapped)
+                nursery.start_soon(self._watch_seen, seen, nursery)
                 nursery.start_soon(self._watch_returned, returned)
                 if self._images is not None:
                     nursery.start_soon(self._images.run, lambda: self._native.read_counts()[1])
@@ -78,14 +77,11 @@ class NativeReads:
             await trio.lowlevel.wait_readable(returned)
             self._core.files.counters["native_reads_returned"] += os.eventfd_read(returned)
 
-    async def _watch_seen(self, seen: int, nursery: trio.Nursery, mapped: MappedFiles | None) -> Never:
+    async def _watch_seen(self, seen: int, nursery: trio.Nursery) -> Never:
         while True:
             await trio.lowlevel.wait_readable(seen)
             os.eventfd_read(seen)
-            reads, before = [Seen(*fields) for fields in self._native.seen_reads()], len(self._offering)
-            if mapped is not None:
-                mapped.note(reads, nursery)
-            missed = {InodeId(read.node): read.offset_bytes for read in reads if not read.is_offered}
+            missed, before = dict(self._native.seen_reads()), len(self._offering)
             for ino in missed.keys() - self._offering:
                 if len(self._offering) < _OFFERS_AT_ONCE and self._unchanging(ino) is not None:
                     self._offering.add(ino)

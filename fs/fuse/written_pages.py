@@ -93,7 +93,7 @@ class WrittenPages:
 
     async def _run_process(self) -> None:
         """Returns if it lacks the privilege. Cancelled: it is not waited for, because it may wait for this mount."""
-        command = page_helper.command("touch", self._mountpoint, self.device)
+        command = page_helper.command(self._mountpoint, self.device)
         pipe = subprocess.PIPE
         process = await trio.lowlevel.open_process(command, stdin=pipe, stdout=pipe, cwd="/", start_new_session=True)
         try:

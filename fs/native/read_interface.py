@@ -1,19 +1,9 @@
 """The interface between Python and ``reads.c``. Pure."""
 
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.engine.interface import Engine
-
-
-class Seen(NamedTuple):
-    """A READ. ``pid``: of the thread that has caused it; 0 if that is in another namespace. ``is_offered``: the
-    extension had its extents."""
-
-    node: int
-    offset_bytes: int
-    size_bytes: int
-    pid: int
-    is_offered: bool
 
 
 class Reads(Protocol):
@@ -36,8 +26,8 @@ class Reads(Protocol):
     def read_ahead_end(self, node: int, offset_bytes: int, /) -> int:
         """How far the stream with a recent READ at this offset is read ahead here; 0 if not at all."""
 
-    def seen_reads(self) -> list[tuple[int, int, int, int, bool]]:
-        """READs of large files since the last call: read_log.h."""
+    def seen_reads(self) -> list[tuple[InodeId, int]]:
+        """The file and offset of each READ that has found no extents since the last call: read_log.h."""
 
     def read_counts(self) -> tuple[int, int, int]:
         """Of the READs that were taken here: how many were answered, their bytes, and how many were returned."""

@@ -2,16 +2,12 @@
 
 #include "core/lists.h"
 
-#define LARGE_BYTES (256u << 10) /* smaller READs of offered extents are not recorded, nor the first of a file */
-#define WAKE_AT 16 /* READs, if all are of offered extents */
-
-void read_log_note(struct read_log *log, struct request *request, const struct fuse_read_in *asked, bool is_offered)
+void read_log_note(struct read_log *log, struct request *request, const struct fuse_read_in *asked)
 {
-    if (log->count == SEEN_MAX || !asked->offset || (is_offered && asked->size < LARGE_BYTES))
+    if (log->count == SEEN_MAX || !asked->offset)
         return;
-    log->seen[log->count++] =
-        (struct seen){request->header.nodeid, asked->offset, asked->size, request->header.pid, is_offered};
-    if (!log->has_woken && (!is_offered || log->count >= WAKE_AT)) {
+    log->seen[log->count++] = (struct seen){request->header.nodeid, asked->offset};
+    if (!log->has_woken) {
         log->has_woken = true;
         request->wake = log->wake;
     }
@@ -28,7 +24,6 @@ PyObject *read_log_take(struct read_log *log, struct mutex *lock)
     log->has_woken = false;
     mutex_unlock(lock);
     for (const struct seen *seen = taken.seen; seen < taken.seen + taken.count; seen++)
-        list_append(&list, Py_BuildValue("KKIIN", seen->node, seen->offset, seen->size, seen->pid,
-                                         PyBool_FromLong(seen->is_offered)));
+        list_append(&list, Py_BuildValue("KK", seen->node, seen->offset));
     return list;
 }

@@ -38,10 +38,11 @@ bool read_from_chunks(struct session *session, struct request *request, const st
     if (!request->engine || request->size != sizeof *asked)
         return false;
     coverage = file ? choose_ranges(&session->reads, request, &contents, asked) : NOT_OFFERED;
-    if (coverage == NOT_OFFERED) /* Python reads ahead of it, but its stream goes on here */
+    if (coverage == NOT_OFFERED) { /* Python reads ahead of it, but its stream goes on here */
         contents_read_ahead(&session->reads.streams, request->engine, request->header.nodeid, &(struct contents){0},
                             asked->offset, asked->offset + asked->size, &request->ahead);
-    read_log_note(&session->reads.log, request, asked, coverage != NOT_OFFERED);
+        read_log_note(&session->reads.log, request, asked);
+    }
     return coverage == IN_CHUNKS;
 }
 

@@ -45,7 +45,6 @@ from shoalfs.fs.engine.interface import EXTENT
 from shoalfs.fs.native.interface import Part
 from shoalfs.fs.native.miss_interface import Known
 from shoalfs.fs.native.protocol import attributes
-from shoalfs.fs.native.read_interface import Seen
 from shoalfs.mds.messages import Extent, Fetched, Inode
 
 NODE, DIRECTORY = 7, 3
@@ -235,7 +234,7 @@ def check_conditions(rig: Mount) -> None:
     assert rig.offer(EXTENT.pack(first, second - 10, 0, 0, 0, 0, 0, 0, b"", b""))  # a hole, and ten unknown bytes
     shim.seen_reads()
     assert [rig.pread(first - 1), rig.pread(second - 1)] == [None, None]
-    assert [Seen(*one) for one in shim.seen_reads()] == [Seen(NODE, second - 1, 4096, 42, is_offered=False)]
+    assert shim.seen_reads() == [(NODE, second - 1)]
     assert rig.pread(second) == rig.content[second : second + 4096]
 
 

@@ -1,38 +1,13 @@
-"""When a file counts as being loaded, and whether it fits."""
+"""How much memory a process may still take."""
 
-import random
 from pathlib import Path
 
 import pytest
 
 from shoalfs.base.machine_memory import room_bytes
-from shoalfs.fs.fuse.mapped_files import Faults
 
 MIB = 1 << 20
 GIB = 1 << 30
-
-
-def after(reads: list[tuple[int, int]]) -> Faults:
-    faults = Faults()
-    for read in reads:
-        faults.note(*read)
-    return faults
-
-
-def tensors(count: int) -> list[tuple[int, int]]:
-    return [((4 * piece + n) * MIB, MIB) for piece in random.Random(1).sample(range(256), count) for n in range(4)]
-
-
-def test_tensors_in_any_order_are_a_load_once_they_are_a_share_of_the_file():
-    assert not after(tensors(7)).is_loading(GIB)
-    assert after(tensors(8)).is_loading(GIB)
-    assert not after(tensors(8)).is_loading(2 * GIB)
-
-
-def test_small_reads_at_random_and_reading_in_order_are_none():
-    chance = random.Random(1)
-    assert not after([(chance.randrange(GIB), 4096) for _ in range(100_000)]).is_loading(GIB)
-    assert not after([(n * MIB, MIB) for n in range(1024)]).is_loading(GIB)
 
 
 @pytest.mark.parametrize(
