@@ -107,9 +107,9 @@ def put_rows(
 ) -> None:
     """Write both rows of an entry, with this place in the listing. Does not change ``parent``."""
     entry = Dentry(child.ino, stat.S_IFMT(child.mode), cookie)
-    records.DENTRY.store(txn, keys.dentry(parent.ino, name), entry)
+    txn.put_record(keys.dentry(parent.ino, name), entry, records.DENTRY.encode)
     kind = entry.kind if LISTED_KINDS.is_in(cluster_version) else 0
-    records.LISTING.store(txn, keys.listing(parent.ino, cookie), ListingRow(name, child.ino, kind))
+    txn.put_record(keys.listing(parent.ino, cookie), ListingRow(name, child.ino, kind), records.LISTING.encode)
 
 
 def is_below(txn: ReadTxn, directory: Inode, ancestor: InodeId) -> bool:

@@ -227,6 +227,20 @@ class Edit:
             self.put(extent.part(first_bytes, end_bytes))
         return end_bytes
 
+    def append(self, placed: Sequence[Extent]) -> bool:
+        """As the first change, link extents that lie in order behind the end of the file and each begin a chunk. They
+        replace and continue nothing, so no row is searched for. False: these are others, and nothing was done."""
+        end_bytes = self._inode.size_bytes
+        if self.cut_off_bytes != NOT_CUT_OFF or self.used_bytes > end_bytes:
+            return False
+        for extent in placed:
+            if extent.offset_bytes < end_bytes or extent.chunk_offset_bytes:
+                return False
+            end_bytes = extent.offset_bytes + extent.length_bytes
+        for extent in placed:
+            self._put(extent)
+        return True
+
     def put(self, extent: Extent) -> None:
         """Add an extent in a range that was just made a hole, in the order of offsets. One that continues the extent
         before it, in the file and in the chunk, is joined with it."""
@@ -326,7 +340,7 @@ class Edit:
         return {"used_bytes": self.used_bytes, "extents": self.extents, "cut_off_bytes": self.cut_off_bytes}
 
     def _put(self, extent: Extent) -> None:
-        records.EXTENT.store(self._txn, keys.extent(self._inode.ino, extent.offset_bytes), extent)
+        self._txn.put_record(keys.extent(self._inode.ino, extent.offset_bytes), extent, records.EXTENT.encode)
         self._delta.count(extent, 1)
         self.extents += 1
         self.used_bytes += extent.length_bytes

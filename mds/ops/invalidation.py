@@ -1,20 +1,27 @@
 """Which names and inodes in clients' caches pending commands will change. Pure."""
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Any, Final
 
 import msgspec
 
-from shoalfs.mds.messages import Command
+from shoalfs.mds.messages import Command, Op
+from shoalfs.mds.model.request_heads import CommitHead
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.ops.write_set import COLLECTORS, WriteSet
 from shoalfs.mds.store.txn import ReadTxn
 
-_TOUCH: Final = {
+
+def _commit(_: ReadTxn, request: CommitHead, found: WriteSet) -> None:
+    found.inodes.add(request.ino)
+
+
+_TOUCH: Final[dict[int, tuple[msgspec.msgpack.Decoder[Any], Callable[[ReadTxn, Any, WriteSet], None]]]] = {
     int(op): (msgspec.msgpack.Decoder(row.request), COLLECTORS[row.request])
     for op, row in OPERATIONS.items()
     if row.request in COLLECTORS
 }
+_TOUCH[Op.COMMIT_EXTENTS] = msgspec.msgpack.Decoder(CommitHead), _commit  # without decoding its receipts
 
 
 def touched_by(txn: ReadTxn, commands: Iterable[Command]) -> WriteSet:

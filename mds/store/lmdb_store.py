@@ -178,7 +178,9 @@ class LmdbTxn:
                     self.put(key, value)
                 else:
                     short[key] = value
-            before = list(starmap(txn.replace, seal_all(short)))  # one search for each
+            with txn.cursor() as cursor:  # it finds a neighbour of the last key without a search from the root
+                replace = txn.replace if isinstance(txn, RecordingTxn) else cursor.replace
+                before = list(starmap(replace, seal_all(short)))
             for key, first in zip(compress(short, before), filter(None, before), strict=True):
                 if len(first) == PIECE_BYTES:
                     long_values.forget(txn, key, first)

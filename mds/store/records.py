@@ -47,7 +47,7 @@ class Links(Message, frozen=True):
     names: int
 
 
-class ChunkUse(Message, frozen=True):
+class ChunkUse(Message, frozen=True, gc=False):
     """Invariants: ``extents`` is the number of extent rows that name the chunk, and at least 1. ``chunk_hash`` is
     theirs, or empty if an old release wrote this row last: then the chunk cannot be re-replicated."""
 
@@ -177,9 +177,9 @@ class Codec(Generic[T]):
 
     def _encode_shortest(self, record: T) -> bytes:
         values = msgspec.structs.astuple(record)
-        return self._encode(
-            values[: self._required] if values[self._required :] == self._unset else self.values(record)
-        )
+        if values[self._required :] == self._unset:
+            return self._encode(values[: self._required])
+        return self._encode(self.values(record) if self._later_unset else values)
 
     def values(self, record: T) -> tuple[object, ...]:
         """The fields that are stored."""

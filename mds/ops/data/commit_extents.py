@@ -68,7 +68,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Commit
     if must_trim:
         edit.uncover(FILE_SIZE_BYTES_MAX)
     if placed and not must_trim and _has_room(txn, inode, edit, ranges, context.bounds, append=request.append):
-        left, left_from_bytes = _link(edit, placed)
+        left, left_from_bytes = _link(edit, placed, context.cluster_version)
     elif placed:
         left, left_from_bytes = len(placed), placed[0].offset_bytes
     if left:
@@ -175,8 +175,11 @@ def _has_room(txn: Txn, inode: Inode, edit: extents.Edit, ranges: list[Range], b
     return True
 
 
-def _link(edit: extents.Edit, placed: list[Extent]) -> tuple[int, int]:
+def _link(edit: extents.Edit, placed: list[Extent], cluster_version: int) -> tuple[int, int]:
     """Returns how many of the last extents are left, and where the first of these continues."""
+    # Older nodes search in any case, and so treat rows behind the end of a damaged file in another way.
+    if ENTRY_ROWS.is_in(cluster_version) and edit.append(placed):
+        return 0, 0
     for number, extent in enumerate(placed):
         done_bytes = edit.link(extent)
         if done_bytes < extent.offset_bytes + extent.length_bytes:

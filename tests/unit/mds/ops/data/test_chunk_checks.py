@@ -91,7 +91,7 @@ class History:
         )
         return m.Step(m.Op.CREATE, command(request).body, self.ino)
 
-    def run(self):
+    def run(self, cluster_version):
         md, pick, digest = self.md, self.rng.choice, xxhash.xxh3_64()
         for number in range(300):
             options = {
@@ -104,7 +104,7 @@ class History:
             commands = [(md.session, command(one, seq=next(md.seq))) for one in (commit, steps)]
             if number % 10 == 0:
                 commands.insert(1, restart(pick(self.map.targets)))
-            outcomes = md.apply(encode_entry(md.now_ns + number, commands, cluster_version=RELEASED_VERSION))
+            outcomes = md.apply(encode_entry(md.now_ns + number, commands, cluster_version=cluster_version))
             self.map = md.map() if number % 10 == 1 else self.map
             linked = [outcomes[0], *decode(outcomes[-1].body, type=m.Stepped).outcomes]
             self.texts.update(re.sub(r"-?\d+", "N", one.text) for one in linked)
@@ -114,9 +114,10 @@ class History:
 
 
 @pytest.mark.parametrize("is_coded", [False, True])
-def test_rows_and_refusals_are_those_of_the_release(is_coded):
+@pytest.mark.parametrize("cluster_version", [RELEASED_VERSION, RELEASED_VERSION + 1])
+def test_rows_and_refusals_are_those_of_the_release(is_coded, cluster_version):
     history = History(is_coded)
-    assert history.run() == RELEASED_DIGESTS[is_coded]
+    assert history.run(cluster_version) == RELEASED_DIGESTS[is_coded]
     assert history.texts[""] > 300
     assert len(history.texts) > 10
 
