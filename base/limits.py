@@ -170,7 +170,8 @@ STATFS_ABOVE_MAX: Final = 64  # uncommitted directories that a STATFS names
 RESERVE_PARTS: Final = 1_000_000  # in half of a pool's reserves: the unit of extra shares
 FUSE_TIMEOUT_S_MAX: Final = 65_535  # the longest request timeout that a reply to INIT can ask for
 TARGET_FULL_PERCENT: Final = 98  # PUT is refused beyond; the rest is for the reserve, deletions and the index
-QUOTA_CREDIT_BYTES: Final = 128 * MIB  # that one client may have uncommitted while any quota is set
+QUOTA_CREDIT_BYTES: Final = 128 * MIB  # that one client may have uncommitted where a quota lacks ample room
+LARGE_CREDIT_BYTES_MAX: Final = 8192 * MIB  # and where it has; changes only with the version of log entries
 TARGETS_PER_SERVER_MAX: Final = 64
 TARGET_ID_MAX: Final = (1 << 32) - 1  # the highest number of a target; no number is used twice
 TARGET_PATH_BYTES_MAX: Final = 1024  # of a directory that is added while its server runs
@@ -221,6 +222,7 @@ def fill_bytes_max(capacity_bytes: int, *, is_promised: bool = False) -> int:
     return capacity_bytes * TARGET_FULL_PERCENT // 100 + is_promised * reserve_bytes(capacity_bytes)
 
 
+assert DIRTY_BYTES_USUAL_MAX <= LARGE_CREDIT_BYTES_MAX  # the first quota takes what mounts have accepted before
 assert DISK_STALL_MS < TARGET_DOWN_MS
 assert 2 * DISK_SHED_MS <= REQUEST_TIMEOUT_MS_DEFAULT
 assert STALLED_BYTES_MAX <= PAYLOAD_IN_FLIGHT_BYTES_MAX // 8

@@ -51,6 +51,7 @@ REMOVED_BYTES: Final = Feature("removed-bytes", 14)
 PACKED_MERGES: Final = Feature("packed-merges", 14)
 COPY_BATCHES: Final = Feature("copy-batches", 14)  # of a connection alone
 TREE_STEPS: Final = Feature("tree-steps", 14)
+LARGE_CREDITS: Final = Feature("large-credits", 14)
 GROWN_CHUNKS: Final = Feature("grown-chunks", 14)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
@@ -80,6 +81,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     PACKED_MERGES,
     REMOVED_BYTES,
     TREE_STEPS,
+    LARGE_CREDITS,
     GROWN_CHUNKS,
 )
 

@@ -27,7 +27,7 @@ class Job(NamedTuple):
     files: int
     file_bytes: int
     has_quota: bool
-    servers: int  # their reserves bound what the mount keeps uncommitted
+    servers: int  # they divide the disk's free space, whose reserve bounds what the mount keeps uncommitted
 
 
 class Link(Struct):

@@ -41,6 +41,7 @@ class DirtyThrottle:
         assert bytes_max > 0
         self.bytes_max = bytes_max
         self.limit_bytes = min(bytes_max, LIMIT_BYTES_MIN)
+        self._cap_bytes = self._stop_bytes = bytes_max  # Invariant: the second is more than half of the first
         self.used_bytes = 0  # of all files
         self.aside_bytes = 0
         self._counted_bytes = 0  # the used ones that are not set aside
@@ -53,11 +54,11 @@ class DirtyThrottle:
 
     @property
     def has_room(self) -> bool:
-        return self._counted_bytes < self.limit_bytes
+        return self._counted_bytes < self.limit_bytes and self._counted_bytes < self._stop_bytes
 
     @property
     def room_bytes(self) -> int:
-        return self.limit_bytes - self._counted_bytes
+        return min(self.limit_bytes, self._stop_bytes) - self._counted_bytes
 
     @property
     def rate(self) -> float:
@@ -99,11 +100,22 @@ class DirtyThrottle:
         if self._waiters and self.has_room:
             self._wake(None)
 
+    def cap(self, reserved_bytes: int, taken_bytes: int) -> None:
+        """Keep the limit within a reservation, unless that is too small to store chunks while others are written.
+        Writers wait earlier: by what others have taken of it, and by an eighth for the requests in progress."""
+        before = self._cap_bytes, self._stop_bytes
+        self._cap_bytes = self._stop_bytes = self.bytes_max
+        if reserved_bytes >= LIMIT_BYTES_MIN:
+            self._cap_bytes = min(reserved_bytes, self.bytes_max)
+            self._stop_bytes = reserved_bytes * 7 // 8 - min(taken_bytes, reserved_bytes // 4)
+        if before != (self._cap_bytes, self._stop_bytes):
+            self.charge(0)
+
     def _follow_rate(self, sent_bytes: int) -> None:
         now_s = trio.current_time()
         self._recent_bytes = self._recent_bytes * math.exp((self._recent_s - now_s) / DRAIN_S) + max(0, sent_bytes)
         self._recent_s = now_s
-        self.limit_bytes = min(self.bytes_max, LIMIT_BYTES_MIN + int(self._recent_bytes) + self._streamed_bytes)
+        self.limit_bytes = min(self._cap_bytes, LIMIT_BYTES_MIN + int(self._recent_bytes) + self._streamed_bytes)
 
     def refuse(self, error: ShoalError) -> None:
         """Write-back could not free memory: all waiting writers get the error."""

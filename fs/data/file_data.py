@@ -140,7 +140,7 @@ class FileData(FileView):
         self.dropped: PosixError | None = None  # a new error whenever bytes that were not kept are dropped
         self._written_in = NO_SESSION  # the session under which the file became dirty
         self._appends_waiting = 0  # calls of :meth:`append` in progress
-        self._share = Share(services.budget)  # Invariant: it has ``_cost_bytes`` when a method here returns
+        self._share = Share(services.budget)  # Invariant: it has ``cost_bytes`` when a method here returns
         self._room_bytes = services.budget.bytes_max  # the room for the uncommitted bytes of all files
         self._lost: ShoalError | None = None  # once set, all calls fail with EIO or ESTALE, until the file is closed
         self._refused: ShoalError | None = None  # Invariant: None if nothing is dirty
@@ -422,7 +422,7 @@ class FileData(FileView):
         self._closes += 1
         hole_bytes = self._take_hole()
         closed = ClosedBytes(
-            self.backlog.units, self._appends.added_bytes, self.kept.count, self._cost_bytes, hole_bytes
+            self.backlog.units, self._appends.added_bytes, self.kept.count, self.cost_bytes, hole_bytes
         )
         return self._committer.whole(closed) if is_new else closed
 
@@ -717,7 +717,7 @@ class FileData(FileView):
 
     def recharge(self) -> None:
         """Report to the budget what this file holds now."""
-        cost = self._cost_bytes
+        cost = self.cost_bytes
         if not cost:
             self._refused, self._is_refusal_reported = None, False
             self.kept.ended(self.kept.count)

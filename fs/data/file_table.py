@@ -34,7 +34,6 @@ from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.merging.merge_queue import MergeQueue
 from shoalfs.fs.data.pending_writes import ClosedBytes, Unit
 from shoalfs.fs.data.readahead import Readahead
-from shoalfs.fs.data.reservation import Reservation
 from shoalfs.fs.data.writeback import WriteBack
 from shoalfs.fs.data.written_files import WrittenFiles
 from shoalfs.mds.messages import Extent, Inode
@@ -83,11 +82,11 @@ class FileTable:
         self.writer = writer = ChunkWriter(
             metadata, chunks, self._bad_replicas, self.counters, replication, written, natively=natively, puts_max=puts
         )
-        self._write_back = WriteBack(budget.dirty_bytes, writer)
+        self._write_back = WriteBack(budget.dirty_bytes, metadata, writer)
         self.pressed, self.progress = self._write_back.pressed, self._write_back.progress
         self.is_storing: Callable[[], bool] = lambda: writer.is_storing
         self.budget = self._write_back.budget
-        self.reservation = Reservation(metadata, self.budget, writer.can_store)
+        self.reservation, self.stream_bytes = self._write_back.reservation, self._write_back.stream_bytes
         self._services = Services(
             metadata=metadata,
             writer=writer,

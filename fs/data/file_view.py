@@ -39,7 +39,7 @@ class FileView:
     def inode(self) -> Inode:
         """The attributes with uncommitted writes of this mount applied."""
         inode = self._contents.inode
-        if not (cost_bytes := self._cost_bytes):
+        if not (cost_bytes := self.cost_bytes):
             return inode
         mtime_ns, ctime_ns = inode.mtime_ns, inode.ctime_ns
         if self._written_ns:
@@ -70,7 +70,7 @@ class FileView:
         return max(self._dirty.end_bytes, taken_bytes, appended_bytes, self._hole.end_bytes)
 
     @property
-    def _cost_bytes(self) -> int:
+    def cost_bytes(self) -> int:
         """The memory that uncommitted bytes use."""
         written_bytes = self._dirty.cost_bytes + self.backlog.cost_bytes + self._appends.cost_bytes
         return written_bytes + self._hole.cost_bytes + bool(self._committer.truncation)

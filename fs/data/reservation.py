@@ -1,4 +1,4 @@
-"""Reservation: how many bytes this client may accept before their commit, because no limit can refuse them then. Pure.
+"""Reservation: how many bytes this client may accept before their commit, because no limit can refuse them then.
 
 A write that it does not cover waits for its own commit, and returns the error.
 
@@ -9,21 +9,37 @@ A write that it does not cover waits for its own commit, and returns the error.
 * **The metadata store.** Nothing is covered while the leader reports it as full. It takes what was accepted before.
 * **A quota.** A file gets a **credit** from the leader: the room in its accounts, up to QUOTA_CREDIT_BYTES. The bytes
   of all files count against it, so one client never exceeds a quota in this way. Several may, by an overdraft that the
-  leader accepts (`mds/model/quota.py`).
+  leader accepts (`mds/model/quota.py`). Where the room is ample, the file gets a **large credit** besides. That lasts
+  a few seconds, which keeps overdrafts small; bytes that it has covered are accepted however late they come.
 * **The number of extents**, of a file that is near its limit.
 """
 
-from collections.abc import Callable, Collection
-from typing import Final
+from collections.abc import Callable, Collection, Mapping
+from typing import Final, NamedTuple
+
+import trio
 
 from shoalfs.base.ids import InodeId, PoolId
-from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, EXTENTS_PER_FILE_MAX, QUOTA_CREDIT_BYTES, reserve_bytes
+from shoalfs.base.limits import (
+    DIRTY_RUN_COST_BYTES,
+    EXTENTS_PER_FILE_MAX,
+    LARGE_CREDIT_BYTES_MAX,
+    QUOTA_CREDIT_BYTES,
+    reserve_bytes,
+)
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle
 from shoalfs.fs.data.pool_share import PoolShare
 from shoalfs.mds import messages as m
 
 _ALL: Final = 1 << 62
+_LARGE_CREDIT_S: Final = 5.0
+
+
+class _LargeCredit(NamedTuple):
+    start_bytes: int  # of the count of all accepted bytes
+    size_bytes: int
+    until_s: float
 
 
 class Reservation:
@@ -39,6 +55,7 @@ class Reservation:
         self._reserves: dict[PoolId, int] = {}  # in bytes of files, for the map of ``_epoch``
         self._epoch = -1
         self._credits: dict[InodeId, int] = {}  # of open files: up to which count of all accepted bytes each lasts
+        self._large: dict[InodeId, _LargeCredit] = {}
 
     def covers(self, inode: m.Inode, end_bytes: int, size_bytes: int, *, is_new: bool) -> bool:
         """Whether a write of this size may be accepted, after which the file has ``end_bytes``. ``is_new``: the lease
@@ -66,7 +83,8 @@ class Reservation:
 
     def limit_bytes(self, inode: m.Inode) -> int:
         """With so many uncommitted bytes of all files, writes to this one wait for their commits."""
-        return min(self._share_bytes(inode.pool), QUOTA_CREDIT_BYTES if self._metadata.room.has_quotas else _ALL)
+        credit_bytes = self._large[inode.ino].size_bytes if inode.ino in self._large else QUOTA_CREDIT_BYTES
+        return min(self._share_bytes(inode.pool), credit_bytes if self._metadata.room.has_quotas else _ALL)
 
     def spare_bytes(self, pools: Collection[PoolId]) -> int:
         """How many more bytes of new files all these pools have room for."""
@@ -103,19 +121,36 @@ class Reservation:
         """What is left of the file's credit."""
         if not self._metadata.room.has_quotas:
             return _ALL
-        return self._credits.get(ino, 0) - self._budget.drained_bytes - self._budget.used_bytes
+        end_bytes = self._credits.get(ino, 0)
+        if (large := self._large.get(ino)) is not None and trio.current_time() < large.until_s:
+            end_bytes = large.start_bytes + large.size_bytes
+        return end_bytes - self._budget.drained_bytes - self._budget.used_bytes
 
-    def grant(self, ino: InodeId, room_bytes: int | None, drained_bytes: int) -> None:
-        """The file's accounts had this room (None: no limit) when the budget had drained so many bytes, or more."""
-        limit_bytes = QUOTA_CREDIT_BYTES if room_bytes is None else min(room_bytes, QUOTA_CREDIT_BYTES)
-        self._credits[ino] = drained_bytes + limit_bytes
+    def grant(self, ino: InodeId, reply: m.WriteLeased, drained_bytes: int, streams: Mapping[InodeId, int]) -> None:
+        """It was requested when the budget had drained so many bytes, and the ``streams`` had so many uncommitted.
+        Those with large credits leave an ordinary one whole, or each write to a log beside a checkpoint would wait."""
+        limit_bytes = QUOTA_CREDIT_BYTES
+        if reply.large_credit_bytes:
+            self._large[ino] = _LargeCredit(
+                drained_bytes, reply.large_credit_bytes, trio.current_time() + _LARGE_CREDIT_S
+            )
+        else:
+            self._large.pop(ino, None)
+            limit_bytes += min(sum(streams[one] for one in streams if one in self._large), LARGE_CREDIT_BYTES_MAX)
+        self._credits[ino] = drained_bytes + min(limit_bytes, _ALL if reply.room_bytes is None else reply.room_bytes)
 
     def end_credits(self, ino: InodeId | None = None) -> None:
         """Of a file that is closed; None: of all, because a quota was set."""
         if ino is None:
             self._credits.clear()
+            self._large.clear()
         else:
             self._credits.pop(ino, None)
+            self._large.pop(ino, None)
+
+    def accounts_changed(self) -> None:
+        """A rename or a chown may have moved open files to where there is less room."""
+        self._large.clear()
 
 
 def _fits_inode(inode: m.Inode, size_bytes: int) -> bool:

@@ -7,6 +7,9 @@ It has three tasks:
 * **relieve** commits when half of the budget is used. It begins with bytes that are on chunkservers already, which
   frees much memory for little work. If that is not enough it commits the files that have been dirty for longest.
 
+The budget stays within the reservation of the streams: a write beyond that would cut its chunk short, and be committed
+alone.
+
 Bytes that are not kept are left to their calls, whose commits may wait for other clients (`fs/data/kept_writes.py`).
 
 A commit that waits for the servers of its pool is left to go on by itself, so that the tasks serve other pools.
@@ -22,12 +25,15 @@ from typing import Final, NoReturn
 import trio
 
 from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX
 from shoalfs.fs.base.gather import settle_all
+from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle
 from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.data.reservation import Reservation
 from shoalfs.transport.waiting import Bell
 
 WRITE_BACK_MS: Final = 5_000  # written data is committed after this time at the latest
@@ -43,9 +49,10 @@ _RELIEF_PAUSE_S: Final = 0.1  # after an attempt that failed
 class WriteBack:
     """Bound: every file here has at least one run of dirty bytes, so the budget bounds their number."""
 
-    def __init__(self, dirty_bytes: int, writer: ChunkWriter) -> None:
+    def __init__(self, dirty_bytes: int, metadata: Metadata, writer: ChunkWriter) -> None:
         self._queue = StoreQueue(writer, dirty_bytes // 4)
         self.budget = DirtyThrottle(dirty_bytes, self._press)
+        self.reservation = Reservation(metadata, self.budget, writer.can_store)
         # The time at which each file became dirty, the oldest first.
         self._since: dict[FileData, float] = {}
         self._busy: set[FileData] = set()
@@ -53,7 +60,7 @@ class WriteBack:
         self._left_waiting: set[FileData] = set()  # their commits wait for servers
         self._commits: trio.Nursery
         self._full: dict[FileData, None] = {}
-        self._streams: set[FileData] = set()  # the dirty files that have filled a chunk
+        self._streams: dict[FileData, int] = {}  # the dirty files that have filled a chunk, and their reservations
         self._aging = Bell()
         self._streaming = trio.Event()
         self._pressed = trio.Event()
@@ -65,16 +72,25 @@ class WriteBack:
             self._since[file] = trio.current_time()
         if file.has_full_window:
             self._full[file] = None
-            self._streams.add(file)
+            self._streams.setdefault(file, 0)
             self._streaming.set()
 
     def cleaned(self, file: FileData) -> None:
         """Called when everything that was written to this file is committed or dropped."""
         self._since.pop(file, None)
-        self._streams.discard(file)
+        if self._streams.pop(file, 0):
+            self._follow_reservations()
 
     def streams(self) -> int:
         return len(self._streams)
+
+    def stream_bytes(self) -> dict[InodeId, int]:
+        """The uncommitted bytes of each stream."""
+        return {file.ino: file.cost_bytes for file in self._streams}
+
+    def _follow_reservations(self) -> None:
+        """The largest counts, so that a stream with little room does not hold up the others."""
+        self.budget.cap(max(self._streams.values(), default=0), self.reservation.aside_bytes)
 
     async def run(self) -> NoReturn:
         """Work until cancelled. Bytes that are dirty then stay dirty."""
@@ -104,7 +120,10 @@ class WriteBack:
             self._streaming = trio.Event()
             files, self._full = self._full, {}
             for file in files:
+                if file in self._streams:
+                    self._streams[file] = self.reservation.limit_bytes(file.committed_inode)
                 file.store_full_windows(self._queue)
+            self._follow_reservations()
 
     async def _age(self, nursery: trio.Nursery) -> None:
         while True:

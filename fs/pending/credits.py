@@ -20,11 +20,11 @@ class Credits:
         core, reservation = self._core, self._core.files.reservation
         if reservation.credit_bytes(file.ino) >= size_bytes or self._is_new(file, end_bytes):
             return
-        drained_bytes = core.files.budget.drained_bytes
+        drained_bytes, streams = core.files.budget.drained_bytes, core.files.stream_bytes()
         request = m.LeaseWrite(core.session.session, file.ino, only_credit=True)
         reply = (await core.metadata.read_in_session(m.LEASE_WRITE, request)).body
         core.handles.registered.add(file.ino)
-        reservation.grant(file.ino, reply.room_bytes, drained_bytes)
+        reservation.grant(file.ino, reply, drained_bytes, streams)
 
     def is_reserved(self, file: FileData, end_bytes: int, size_bytes: int) -> bool:
         """Whether a write that ends there may return before its commit, as far as room is concerned."""

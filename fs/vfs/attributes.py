@@ -131,7 +131,10 @@ class Attributes:
             if handle is not None and self._handles.has(handle):
                 self._handles.file(handle).check_locks()
             self._file_table.fence.check_call()
-            return await file.setattr(request)
+            changed = await file.setattr(request)
+            if (request.uid, request.gid) != (None, None):
+                self._file_table.reservation.accounts_changed()
+            return changed
 
     async def _check_empty_chown(self, request: m.SetAttr) -> None:
         """The kernel lets anybody call chown(-1, -1), and leaves it to the mount to clear the set-id bits. Unless the

@@ -225,6 +225,8 @@ class FileWrites:
             with self._handles.waiting_write(ino):
                 await leases.request(file, offset_bytes, end_bytes)
         if not is_sync and leases.keeps(file, offset_bytes, end_bytes):
+            if self._metadata.room.has_quotas:
+                await file.wait_room()  # first, because other writers use up the credit meanwhile
             await self._pending.credits.reserve(file, end_bytes, len(data))
             await file.wait_room()
             # The lease may have been recalled meanwhile.

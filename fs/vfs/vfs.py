@@ -167,6 +167,8 @@ class Vfs:
         if renamed is None:
             async with self.files.unlinked_here(who, new_parent, new_name):
                 renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
+            if parent != new_parent:
+                self._file_table.reservation.accounts_changed()
         is_uncached = was_uncached and self._cache.shared.leased >= {parent, new_parent}
         has_timeout = not is_uncached or renamed.moved.ino in self.moved  # with which the kernel moves the entry
         is_unleased = has_timeout and not self._metadata.keeps_name(new_parent, new_name, renamed.moved.ino)

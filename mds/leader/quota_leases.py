@@ -9,7 +9,8 @@ again before it has to refuse one. An account is **tight** if it has less room t
 * Leases that were granted before are recalled when a quota is set, and with the first thing that is made under them.
 * A file in an account with less than FULL_BYTES of room is not leased for writing either. So each write is committed,
   and one that does not fit fails itself.
-* The credits of files (`fs/data/reservation.py`) end when a quota is set.
+* The credits of files (`fs/data/reservation.py`) end when a quota is set. Large ones shrink with the room, so they
+  have ended when writers reach the limit.
 
 What arrives until then is accepted (`mds/model/quota.py`). A new leader finds all of this out again in the same way.
 """
@@ -26,15 +27,16 @@ import trio
 
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import MIB
+from shoalfs.base.limits import LARGE_CREDIT_BYTES_MAX, MIB, QUOTA_CREDIT_BYTES
 from shoalfs.base.method import Message
+from shoalfs.base.versions import LARGE_CREDITS
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.model import quota, usage
 from shoalfs.mds.model.inode import is_id
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 # More than a mount's steps, pending files and closed bytes, in Python and in the native extension.
 TIGHT_BYTES: Final = quota.OVERDRAFT_BYTES // 2
@@ -44,8 +46,10 @@ FULL_BYTES: Final = 4 * MIB  # a writer that was refused leaves less room than o
 FULL_THROUGH_MS: Final = 1_000  # then the mount asks again for the lease of a file in a full account
 
 _RECALLS_S: Final = 2.0  # how long SET_QUOTA waits for them: a dead mount must not make it fail
+_ROOM_PER_CREDIT: Final = 4  # the large credits of all sessions together are this part of the room
 _MAKING: Final = frozenset({m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.MKNOD})
 _MAY_MAKE: Final = _MAKING | {m.Op.STEPS}
+_place_of: Final = attrgetter("parent", "uid", "gid")
 _op_of: Final = attrgetter("op")
 
 
@@ -89,7 +93,7 @@ class _Room:
 class QuotaLeases:
     """``txn`` always shows the present state. All methods are for a node that leads."""
 
-    def __init__(self, txn: ReadTxn, state: LeaderState, now_ms: Callable[[], int]) -> None:
+    def __init__(self, txn: BulkTxn, state: LeaderState, now_ms: Callable[[], int]) -> None:
         self._txn = txn
         self._state = state
         self._now_ms = now_ms
@@ -111,20 +115,17 @@ class QuotaLeases:
         room = _Room(txn)
         return directories if self._is_barred(room, session) else set(filter(room.is_tight_in, directories))
 
-    def room_bytes(self, txn: ReadTxn, file: m.Inode) -> int | None:
-        """By how much the file's accounts let it grow. None: none has a limit."""
-        if not usage.has_quotas(txn):
-            return None
-        grown, now_ns = msgspec.structs.replace(file, used_bytes=file.used_bytes + 1), time.time_ns()
-        with suppress(DamagedRecord):  # then the write waits for its commit, which reports it
-            quotas = {key: usage.quota_of(txn, key) for key in usage.limited_shifts(txn, file, grown)}
-            rooms = [quota.room(txn, key, limited, now_ns)[0] for key, limited in quotas.items() if limited]
-            return min((max(0, room) for room in rooms if room is not None), default=None)
-        return 0
+    def credit(self, txn: ReadTxn, file: m.Inode) -> m.WriteLeased:
+        room_bytes, lasting_bytes = _rooms(txn, file)
+        large_bytes = LARGE_CREDIT_BYTES_MAX if self._state.setting(txn, _takes_large_credits) else 0
+        if lasting_bytes is not None:
+            large_bytes = min(large_bytes, lasting_bytes // _ROOM_PER_CREDIT // max(1, self._state.sessions.count))
+        large_bytes = large_bytes if large_bytes > QUOTA_CREDIT_BYTES else 0
+        return m.WriteLeased(False, has_quotas=True, room_bytes=room_bytes, large_credit_bytes=large_bytes)
 
     def is_full(self, txn: ReadTxn, file: m.Inode) -> bool:
         """Whether the file counts in an account that has room for less than FULL_BYTES."""
-        return (room_bytes := self.room_bytes(txn, file)) is not None and room_bytes < FULL_BYTES
+        return (room_bytes := _rooms(txn, file)[0]) is not None and room_bytes < FULL_BYTES
 
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         """As :meth:`Coherence.lease_free`, without what is :meth:`refused`."""
@@ -215,13 +216,35 @@ def may_have_quotas(txn: ReadTxn) -> bool:
         return True
 
 
+def _takes_large_credits(txn: ReadTxn) -> bool:
+    return LARGE_CREDITS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+
+
+def _rooms(txn: ReadTxn, file: m.Inode) -> tuple[int | None, int | None]:
+    """By how much the file's accounts let it grow: now, and after any grace period. None: none has a limit."""
+    if not usage.has_quotas(txn):
+        return None, None
+    grown, present, lasting = msgspec.structs.replace(file, used_bytes=file.used_bytes + 1), [], []
+    try:
+        for key in usage.limited_shifts(txn, file, grown):
+            if (limited := usage.quota_of(txn, key)) is None:
+                continue
+            if (room_bytes := quota.room(txn, key, limited, time.time_ns())[0]) is not None:
+                present.append(max(0, room_bytes))
+            if (soft_bytes := limited.limits.soft_size_bytes) is not None:
+                lasting.append(max(0, soft_bytes - usage.load(txn, key).size_bytes))
+    except DamagedRecord:  # the write waits for its commit, which reports it
+        return 0, 0
+    return min(present, default=None), min(present + lasting, default=None)
+
+
 def _directories(txn: ReadTxn, inos: Iterable[InodeId]) -> set[InodeId]:
     found = (records.INODE.load(txn, keys.inode(ino)) for ino in inos if 0 < ino <= keys.U64_MAX)
     return {inode.ino for inode in found if inode is not None and inode.is_dir}
 
 
 def _made(
-    txn: ReadTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]
+    txn: BulkTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]
 ) -> Iterator[tuple[InodeId, int, int]]:
     """Directory, owner and group of what the commands have made. For a create that a quota has refused: of what it
     would have made."""
@@ -235,6 +258,5 @@ def _made(
                 if is_id(asked.who.uid) and is_id(asked.who.gid):
                     yield asked.parent, asked.who.uid, asked.who.gid
         elif command.op == m.Op.STEPS and not outcome.code:
-            for ino, _ in _stepped(outcome.body).made:
-                if (found := records.INODE.load(txn, keys.inode(ino))) is not None:
-                    yield found.parent, found.uid, found.gid
+            stored = txn.get_many([keys.inode(ino) for ino, _ in _stepped(outcome.body).made])
+            yield from map(_place_of, filter(None, records.INODE.decode_intact(stored)))

@@ -233,7 +233,7 @@ class WriteLeases:
             raise PosixError(errno.ENFILE, "the session has too many files open")
         inode = inodes.load(self._state.shown(txn), ino)
         if request.only_credit:
-            return inode, None, m.WriteLeased(False, has_quotas=True, room_bytes=self._quotas.room_bytes(txn, inode))
+            return inode, None, self._quotas.credit(txn, inode)
         if inode.is_file and self._quotas.is_full(txn, inode):
             return inode, None, m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
         if inode.is_dir and self._quotas.refused(txn, session, (ino,)):

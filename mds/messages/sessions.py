@@ -266,7 +266,8 @@ class WriteLeased(Message, frozen=True):
     without another request. ``has_quotas``: some quota is set, so a step must not move usage between accounts.
     ``is_shared``: as in LookedUp. ``end_bytes``: instead of the whole file, the wanted range is leased up to there,
     and the first ``repeats`` that follow it; then ``inode`` is the file, which may not be cached. ``room_bytes``: by
-    how much the quotas let the file grow; None: none limits it."""
+    how much the quotas let the file grow; None: none limits it. ``large_credit_bytes``: the session's part of that
+    room, if it is more than QUOTA_CREDIT_BYTES."""
 
     granted: bool
     through_ms: int = 0
@@ -277,6 +278,7 @@ class WriteLeased(Message, frozen=True):
     repeats: int = 0
     room_bytes: int | None = None
     rights_leased: bool = False  # as in Stat, of ``inode``
+    large_credit_bytes: int = 0
 
 
 class Claim(Message, frozen=True):

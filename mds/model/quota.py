@@ -6,8 +6,8 @@ wrote.
 **Promised** changes are those that a mount has made under a write lease, and that programs have seen succeed. The
 leader recalls the leases of directories before a limit is reached (`mds/leader/quota_leases.py`), and a file has a
 credit (`fs/data/reservation.py`). Changes that are in flight are accepted even beyond the limit, as an *overdraft*.
-That has a bound for each session that has been open since it began, so a client gains little by calling everything
-promised.
+That has a bound for each session that has been open since it began, which stops a faulty client. The bound covers the
+largest credit. So no promise depends on a recall, on a clock, or on what a leader remembers.
 
 The functions that check may write the overdraft. So an operation calls them last before its first write.
 """
@@ -21,9 +21,9 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import CLOSED_BYTES_MAX, MIB
+from shoalfs.base.limits import CLOSED_BYTES_MAX, LARGE_CREDIT_BYTES_MAX, MIB
 from shoalfs.base.snapshot_numbers import is_shown
-from shoalfs.base.versions import PROMISES
+from shoalfs.base.versions import LARGE_CREDITS, PROMISES
 from shoalfs.mds.messages import Account, AccountKind, Inode, Quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import trash, usage
@@ -35,7 +35,7 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 # version of log entries.
 OVERDRAFT_BYTES: Final = 128 * MIB
 OVERDRAFT_FILES: Final = 8_192
-OVERDRAFT_WITH_CREDIT_BYTES: Final = 256 * MIB  # from cluster version 12 on
+OVERDRAFT_WITH_CREDIT_BYTES: Final = 256 * MIB  # from cluster version 12 on; 14 adds a large credit
 
 Pair = tuple[Inode | None, Inode | None]
 """An inode as it is, and as it is to be. None: it does not exist."""
@@ -80,6 +80,8 @@ def _is_within_bound(txn: ReadTxn, context: Context, quota: Quota) -> bool:
     sessions, each_bytes = counters.sessions, OVERDRAFT_BYTES
     if PROMISES.is_in(context.cluster_version):
         sessions, each_bytes = counters.next_session - 1 - quota.ended_sessions, OVERDRAFT_WITH_CREDIT_BYTES
+    if LARGE_CREDITS.is_in(context.cluster_version):
+        each_bytes += LARGE_CREDIT_BYTES_MAX
     return quota.overdraft_bytes <= sessions * each_bytes and quota.overdraft_files <= sessions * OVERDRAFT_FILES
 
 

@@ -37,7 +37,11 @@ def sizes(world, file):
 
 
 @pytest.mark.parametrize("case", ["new", "with its size set first", "erasure coded"])
-async def test_the_chunks_of_a_stream_double_and_use_all_targets_equally(case, autojump_clock):
+async def test_the_chunks_of_a_stream_double_and_use_all_targets_equally(case, monkeypatch, autojump_clock):
+    async def at_once(function, *arguments):  # the clock would jump ahead of a thread that encodes
+        return function(*arguments)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
     world = World(targets=4, replicas=4, min_ack=3, data=2) if case == "erasure coded" else World()
     async with world.running() as mount:
         world.clients[0].room = m.Room(grows_chunks=True)
@@ -89,6 +93,25 @@ async def test_a_stream_goes_on_after_a_commit_with_large_chunks_at_whole_blocks
 
 
 @pytest.mark.long
+async def test_write_back_keeps_streams_within_a_reservation_below_the_budget(monkeypatch, autojump_clock):
+    monkeypatch.setattr("shoalfs.fs.data.dirty_throttle.LIMIT_BYTES_MIN", 4 * CHUNK)
+    monkeypatch.setattr("shoalfs.fs.data.pool_share.PoolShare.size_bytes", lambda *_: 128 * CHUNK)
+    world = World()
+    async with world.running() as mount:
+        mount.budget.charge(MIB)
+        mount.budget.charge(-MIB)  # its rate allows the whole file
+        world.clients[0].room = m.Room(sharers=1, grows_chunks=True)
+        file = await new_file(world, mount, chunk_bytes=CHUNK)
+        for at in range(0, len(DATA), CHUNK):
+            await file.wait_room()
+            assert mount.reservation.room_bytes(file.committed_inode) >= CHUNK
+            await file.write(at, DATA[at : at + CHUNK])
+            await trio.sleep(0.001)
+        await file.flush(durable=False)
+        assert max(sizes(world, file)) == 8
+        assert mount.budget.limit_bytes > 128 * CHUNK
+
+
 async def test_many_streams_share_the_memory_without_cutting_their_chunks(autojump_clock):
     world = World()
     async with world.running(dirty_bytes=256 * CHUNK) as mount:

@@ -194,6 +194,85 @@ async def test_accepted_bytes_are_kept_when_another_mount_uses_up_the_quota_and_
     assert (await cluster.quotas.get(b"/")).quota.overdraft_bytes == 2 * MIB
 
 
+@pytest.fixture
+def _small_credits(monkeypatch):
+    for module in ("fs.data.reservation", "mds.leader.quota_leases"):
+        monkeypatch.setattr(f"shoalfs.{module}.QUOTA_CREDIT_BYTES", MIB // 4)
+    monkeypatch.setattr("shoalfs.mds.model.quota.OVERDRAFT_WITH_CREDIT_BYTES", MIB // 4)
+    monkeypatch.setattr("shoalfs.fs.data.writeback._PERIOD_S", 600)
+    monkeypatch.setattr("shoalfs.fs.data.reservation._LARGE_CREDIT_S", 600)
+
+
+async def committed_file(client, name, parent=ROOT_INODE):
+    """Its handle."""
+    _, handle = await client.make(name, parent)
+    await client.vfs.files.write(handle, 0, b"x")
+    await client.vfs.files.fsync(handle)
+    return handle
+
+
+@pytest.mark.usefixtures("_small_credits")
+@pytest.mark.parametrize("event", ["first quota", "lowered", "lowered by a new leader", "filled by a rename"])
+async def test_bytes_under_a_large_credit_are_kept_when_the_room_is_gone(cluster, event):
+    async with cluster.client() as one, cluster.client() as other:
+        await leased(one, other)
+        limited = await directory(one, b"d")
+        if event != "first quota":
+            await cluster.quotas.set(b"/d", m.Limits(size_bytes=12 * MIB))
+        handle = await committed_file(one, b"f", limited)
+        await one.vfs.files.write(handle, 0, data := os.urandom(MIB))
+        assert one.data_path.dirty_bytes >= MIB
+        if event == "lowered by a new leader":
+            await cluster.stop_mds()
+            await cluster.start_mds()
+        if event == "filled by a rename":
+            await other.write_file(b"filler", bytes(12 * MIB - 1))
+            await other.vfs.rename(ROOT, ROOT_INODE, b"filler", limited, b"filler", 0)
+        else:
+            await cluster.quotas.set(b"/d", m.Limits(size_bytes=1))
+        await one.close(handle)
+        assert await other.read_file(b"f", limited) == data
+
+
+@pytest.mark.usefixtures("_small_credits")
+@pytest.mark.parametrize("why", ["little room", "soft limit", "old cluster", "moved", "given away", "expired"])
+async def test_a_write_beyond_an_ordinary_credit_waits_without_ample_room(cluster, why, monkeypatch):
+    if why == "old cluster":
+        monkeypatch.setattr(quota_leases, "_takes_large_credits", lambda _: False)
+    if why == "expired":
+        monkeypatch.setattr("shoalfs.fs.data.reservation._LARGE_CREDIT_S", 0)
+    async with cluster.client() as one:
+        await leased(one)
+        limited = await directory(one, b"d")
+        limits = m.Limits(soft_size_bytes=1) if why == "soft limit" else m.Limits(size_bytes=7 * MIB)
+        await cluster.quotas.set(OF_ALICE if why == "given away" else b"/d", limits)
+        ino, handle = await one.make(b"f", limited if why in ("little room", "soft limit") else ROOT_INODE)
+        await one.vfs.files.write(handle, 0, bytes(2 * MIB))
+        if why in ("moved", "given away"):
+            assert one.data_path.dirty_bytes
+            await one.vfs.files.fsync(handle)
+        if why == "moved":
+            await one.vfs.rename(ROOT, ROOT_INODE, b"f", limited, b"f", 0)
+        if why == "given away":
+            await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, uid=ALICE.uid))
+        await one.vfs.files.write(handle, 2 * MIB, bytes(2 * MIB))
+        assert not one.data_path.dirty_bytes
+
+
+@pytest.mark.usefixtures("_small_credits")
+async def test_a_stream_with_a_large_credit_leaves_other_files_their_ordinary_one(cluster):
+    async with cluster.client() as one:
+        await leased(one)
+        limited = await directory(one, b"d")
+        await cluster.quotas.set(b"/d", m.Limits(soft_size_bytes=1))
+        log, shard = await committed_file(one, b"log", limited), await committed_file(one, b"shard")
+        await one.vfs.files.write(shard, 0, bytes(4 * MIB))
+        await one.vfs.files.write(log, 0, bytes(MIB // 8))
+        assert one.data_path.dirty_bytes >= 4 * MIB + MIB // 8
+        await one.vfs.files.write(log, MIB // 8, bytes(MIB // 4))
+        assert one.data_path.dirty_bytes < 4 * MIB + MIB // 8
+
+
 async def test_refused_write_without_a_lease_does_not_land_later(cluster):
     await cluster.quotas.set(b"/", m.Limits(size_bytes=10))
     async with cluster.client() as one:

@@ -3,6 +3,7 @@ does not know: time, the trash, promised changes, and the cost."""
 
 import errno
 import random
+from contextlib import nullcontext
 
 import msgspec
 import pytest
@@ -17,6 +18,7 @@ from shoalfs.mds.model import quota
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import usage as reads
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.context import Context, Quotas
 
 OF_ALICE = m.Account(m.AccountKind.USER, ALICE.uid)
 
@@ -148,7 +150,8 @@ def test_open_file_counts_in_its_quota_after_its_directory_is_gone(md):
 
 def test_promised_files_are_accepted_beyond_the_limit_up_to_the_overdraft(md, monkeypatch):
     monkeypatch.setattr(quota, "OVERDRAFT_FILES", 3)
-    monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 10)
+    monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 4)
+    monkeypatch.setattr(quota, "LARGE_CREDIT_BYTES_MAX", 6)
     md.limit(md.d, files=1, size_bytes=5)
     md.local(b"a", b"1234567")
     empty = md.local(b"b")
@@ -172,7 +175,8 @@ def test_promised_files_are_accepted_beyond_the_limit_up_to_the_overdraft(md, mo
 
 
 def test_a_promised_commit_overdraws_a_quota_also_after_other_sessions_have_ended(md, monkeypatch):
-    monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 10)
+    monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 4)
+    monkeypatch.setattr(quota, "LARGE_CREDIT_BYTES_MAX", 6)
     ino = md.create(b"f", parent=md.d).ino
     md.write_inline(ino, 0, b"x")
     md.limit(md.d, size_bytes=1)
@@ -191,8 +195,19 @@ def test_a_promised_commit_overdraws_a_quota_also_after_other_sessions_have_ende
     assert md.used(md.d) == (21, 1, 0)
 
 
+@pytest.mark.parametrize(("cluster_version", "code"), [(13, errno.EDQUOT), (14, 0)])
+def test_the_overdraft_covers_large_credits_only_in_new_entries(md, monkeypatch, cluster_version, code):
+    monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 1)
+    file = md.create(b"f", parent=md.d)
+    md.limit(md.d, size_bytes=1)
+    context = Context(md.now_ns, md.session, quotas=Quotas.PROMISED, cluster_version=cluster_version)
+    with md.store.write() as txn, refused() if code else nullcontext():
+        quota.check_bytes(txn, context, file, quota.LARGE_CREDIT_BYTES_MAX, lambda: 0)
+
+
 def test_promised_file_is_checked_for_its_last_owner_before_anything_is_written(md, monkeypatch):
     monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 0)
+    monkeypatch.setattr(quota, "LARGE_CREDIT_BYTES_MAX", 0)
     md.limit(OF_ALICE, size_bytes=3)
     with refused():
         md.local(b"f", b"1234", attributes=m.NewAttributes(uid=ALICE.uid))
