@@ -19,6 +19,8 @@ jobs:
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends bzip2 ca-certificates curl git python3
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the test of the upgrade builds the previous release
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -1,8 +1,10 @@
-"""From this release to the next one (tests/harness/daemons/next_release.py), process by process, while programs
-work."""
+"""From this release to the next one (tests/harness/daemons/next_release.py), and from the previous one to this:
+process by process, while programs work."""
 
 import contextlib
 import json
+import os
+import signal
 import stat
 import subprocess
 import sys
@@ -11,11 +13,15 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from harness.daemons import next_release
+from harness.daemons import next_release, previous_release
+from harness.programs import ROOT
 from harness.workloads import data_workload, workload
 from harness.workloads.load import Workload
+from harness.workloads.sharing_job import SharingJob, files_in
 from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.host import processes
+from shoalfs.host.kernel_limits import NO_HOLDER, limits_of
+from shoalfs.version import __version__
 
 OLD, NEW = NEWEST_VERSION, NEWEST_VERSION + 1
 PATIENCE_S = 90.0
@@ -24,11 +30,11 @@ THIS_RELEASE = ""
 
 class Rolling:
     """Three metadata nodes, two chunkservers and two mounts. On the first a program makes, replaces and removes files;
-    on the second one overwrites blocks and reads them back."""
+    on the second one overwrites blocks and reads them back. ``target``: the release to upgrade to."""
 
-    def __init__(self, cluster: Cluster, scratch: Path, stack: contextlib.ExitStack) -> None:
+    def __init__(self, cluster: Cluster, scratch: Path, stack: contextlib.ExitStack, target: str) -> None:
         self.cluster, self.scratch, self._stack = cluster, scratch, stack
-        self.next = next_release.install(scratch / "next")
+        self.next = target
         cluster.up()
         self.second = cluster.mount("second")
         (cluster.point / "names").mkdir()
@@ -109,7 +115,7 @@ class Rolling:
 def rolling(tmp_path):
     require_fuse()
     with contextlib.ExitStack() as stack, Cluster("--mds", "3") as cluster:  # ending the mounts frees hung programs
-        yield Rolling(cluster, tmp_path, stack)
+        yield Rolling(cluster, tmp_path, stack, next_release.install(tmp_path / "next"))
 
 
 def test_node_after_node_is_replaced_and_no_call_fails(rolling: Rolling):
@@ -156,6 +162,7 @@ def test_node_after_node_is_replaced_and_no_call_fails(rolling: Rolling):
     nothing_goes_back(rolling)
     rolling.stop_names()
     nothing_is_lost(rolling)
+    all_nodes_have_the_same_rows(rolling)
 
 
 def mounts_are_replaced(rolling: Rolling) -> None:
@@ -170,8 +177,7 @@ def mounts_are_replaced(rolling: Rolling) -> None:
     (rolling.scratch / "stop").touch()
     wait_until(lambda: "synced" in rolling.report(), "all blocks are synced", PATIENCE_S)
     assert cluster.terminate("second") == 0
-    program = f"import sys; sys.path.insert(0, {rolling.next!r}); from shoalfs.__main__ import main; sys.exit(main())"
-    cluster.mount("second", program=("-c", program))
+    cluster.mount("second", release=rolling.next)
 
 
 def nothing_goes_back(rolling: Rolling) -> None:
@@ -197,8 +203,94 @@ def nothing_is_lost(rolling: Rolling) -> None:
     done = rolling.command(rolling.next, "fsck", "--deep")
     assert done.returncode == 0, done.stdout + done.stderr
 
-    for node in (1, 2, 3):  # each has made the same rows
+
+def all_nodes_have_the_same_rows(rolling: Rolling) -> None:
+    for node in (1, 2, 3):
         rolling.lead(node, rolling.next)
         rows = [json.loads(line) for line in rolling.succeeds(rolling.next, "dump", "-").splitlines()]
         modes = [row["value"]["mode"] for row in rows if isinstance(row.get("value"), dict) and "mode" in row["value"]]
         assert [bool(mode & stat.S_ISVTX) for mode in modes if stat.S_ISFIFO(mode)] == [False, False, True]
+
+
+class FromPrevious(Rolling):
+    """With two further mounts, which have holders, so that the job that they share never stops."""
+
+    HELD = ("left", "right")
+
+    def __init__(self, cluster: Cluster, scratch: Path, stack: contextlib.ExitStack) -> None:
+        super().__init__(cluster, scratch, stack, str(ROOT / "src"))
+        self.previous = previous_release.install()
+        for name in self.HELD:
+            (scratch / name).symlink_to(self.previous)  # what is installed on that mount's machine
+        points = [cluster.mount(name, "holder", release=str(scratch / name)) for name in self.HELD]
+        self.job = SharingJob(*(point / "shared" for point in points))
+        for name in self.HELD:  # a server outlives its holder, and would keep the job waiting
+            stack.callback(self._kill_group, cluster._mounts[name].pid)
+
+    @staticmethod
+    def _kill_group(pid: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(pid, signal.SIGKILL)
+
+    def both_work(self) -> None:
+        super().both_work()
+        self.job.wait_progress()
+
+    def releases(self) -> set[str]:
+        return {one["release"] for one in self.status()["processes"]} - {None}
+
+    def upgrade_mounts(self) -> None:
+        for name in self.HELD:
+            (self.scratch / "installing").symlink_to(self.next)
+            (self.scratch / "installing").rename(self.scratch / name)
+            done = self.command(self.next, "handover", self.cluster.root / name)
+            assert done.returncode == 0, done.stderr
+            self.both_work()
+        mounts_are_replaced(self)
+
+    def upgrade_servers(self) -> None:
+        """The first machine goes back once, with all that it has stored. Each release leads nodes of the other."""
+        for release in (self.next, self.previous, self.next):
+            self.replace("chunkserver-1", release)
+            self.replace("mds-1", release)
+            self.lead(1)
+            self.both_work()
+        self.lead(3)
+        for name in ("mds-2", "chunkserver-2", "mds-3"):
+            self.replace(name, self.next)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(1800)
+@pytest.mark.skipif(NO_HOLDER in limits_of(os.uname().release), reason="NOT RUN: this kernel cannot hand a mount over")
+@pytest.mark.parametrize("first", ["mounts", "servers"])
+def test_previous_release_is_upgraded_under_jobs_that_compare_their_files(first: str, tmp_path: Path):
+    require_fuse()
+    with contextlib.ExitStack() as stack, Cluster("--mds", "3", release=previous_release.install()) as cluster:
+        rolling = FromPrevious(cluster, tmp_path, stack)
+        rolling.both_work()
+        assert rolling.releases() == {previous_release.RELEASE}
+        rolling.succeeds(rolling.previous, "snapshot", "create", "/shared", "before")
+        before = files_in(cluster.point / "shared/.snapshots/before")
+
+        begin, end = (rolling.upgrade_mounts, rolling.upgrade_servers)[:: 1 if first == "mounts" else -1]
+        begin()
+        assert rolling.status()["state"] != "ready"
+        end()
+        wait_until(lambda: rolling.status()["state"] == "ready", "all are new", PATIENCE_S)
+        assert rolling.status()["cluster_version"] == previous_release.CLUSTER_VERSION
+        rolling.succeeds(THIS_RELEASE, "cluster", "upgrade", "finish")
+        assert (rolling.status()["cluster_version"], rolling.releases()) == (NEWEST_VERSION, {__version__})
+        assert "the server speaks protocol" in rolling.command(rolling.previous, "pool", "list").stderr
+
+        for node in (1, 2, 3):
+            rolling.lead(node)
+            rolling.both_work()
+        rolling.stop_names()
+        written, cold = rolling.job.stop(), cluster.mount("cold", release=rolling.next)
+        assert files_in(cold / "shared") == written
+        assert files_in(cold / "shared/.snapshots/before") == before
+        assert not cluster.dead()
+        for name in rolling.HELD:
+            cluster.umount(name)
+        nothing_is_lost(rolling)

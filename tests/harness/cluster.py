@@ -115,10 +115,17 @@ class Cluster:
         self.run("up", self.point, "--state", self.state, "--mkdir", "-d", *self._options)
 
     def mount(
-        self, name: str, options: str = "", program: Sequence[object] = ("-m", "shoalfs"), *, own_pids: bool = False
+        self,
+        name: str,
+        options: str = "",
+        program: Sequence[object] = ("-m", "shoalfs"),
+        *,
+        own_pids: bool = False,
+        release: str = "",
     ) -> Path:
         """One more mount of the same cluster, at a directory of this name. The interpreter runs ``program``.
-        ``own_pids``: in a PID namespace, from which it cannot see the programs that use it."""
+        ``own_pids``: in a PID namespace, from which it cannot see the programs that use it. ``release``: another than
+        the cluster's."""
         point = self.root / name
         point.mkdir(exist_ok=True)
         # A fork would have other memory than a mount has, and not the command line that a holder repeats.
@@ -127,7 +134,7 @@ class Cluster:
         if own_pids:
             command, may_fork = ["unshare", "--pid", "--fork", "--kill-child", *command], False
         log = self.state / "log" / f"{name}.log"
-        self._mounts[name] = start_server(command, log, may_fork=may_fork, release=self._release)
+        self._mounts[name] = start_server(command, log, may_fork=may_fork, release=release or self._release)
         mountpoint.wait_answers(str(point), COMMAND_S)
         return point
 
