@@ -1,7 +1,7 @@
 """Measures all that docs/reference/performance.md shows, in at most an hour, and writes it there.
 
-It needs root, MooseFS, bindfs, git, rsync and an idle machine. Each part is a run of `peers`, whose results are kept in
-.shoal/figures. The pages and the picture are written from all results there, so a part can be repeated by its name.
+It needs root, MooseFS, Ceph, bindfs, git, rsync and an idle machine. Each part is a run of `peers`, whose results are
+kept in .shoal/figures. A part can be run alone, by its name: the tables of the others keep their figures and captions.
 The ceilings of scale.md follow from the page. A row that fails, hangs, or finds no time left is shown as failed,
 and the exit status is then 1.
 
@@ -25,10 +25,13 @@ OUTSIDE_PAGE = ROOT / "docs/reference/programs.md"
 SCALE = ROOT / "docs/reference/scale.md"
 RESULTS = ROOT / ".shoal/figures"
 PARTS = {
-    "everyday": "--only programs,calls --systems shoalfs,moosefs,holder,three,kubernetes,squash,local --seconds 0.75",
+    "everyday": "--only programs,calls --seconds 0.75"
+    " --systems shoalfs,moosefs,cephfs,holder,three,kubernetes,squash,local",
     "ways": "--only ways --systems shoalfs,moosefs,holder --seconds 0.75",
     "node": "--only node --systems shoalfs,moosefs,kubernetes,bindfs,local",
-    "cluster": "--only mounts,shared,ranks,links,cache --systems shoalfs,moosefs",
+    "cluster": "--only mounts,shared,links --systems shoalfs,moosefs",
+    "ranks": "--only ranks --mounts 4 --systems shoalfs,moosefs,cephfs --timeout 600",
+    "cache": "--only cache --systems shoalfs,moosefs,cephfs",
     "options": "--only options --systems shoalfs",
     "million": "--only million --systems shoalfs --timeout 1200",
 }

@@ -11,6 +11,7 @@ from bench.peers.rows import DEFAULTS
 SYSTEMS = {
     "shoalfs": "shoalfs",
     "moosefs": "MooseFS",
+    "cephfs": "CephFS",
     "kubernetes": "Kubernetes",
     "holder": "Holder",
     "three": "Three nodes",
@@ -18,6 +19,7 @@ SYSTEMS = {
     "bindfs": "Pass-through",
     "local": "Local disk",
 }
+RATIOS = {"moosefs": "Ratio", "cephfs": "Ratio to CephFS"}
 CAUSES = {
     "holder": "`holder`",
     "three": "three metadata nodes",
@@ -69,8 +71,12 @@ class Line:
         return times_as_fast(self.unit, ours, theirs) if ours and theirs else None
 
     def cells(self) -> dict[str, str]:
-        found = {SYSTEMS[system]: self.cell(system) for system in self.systems}
-        return dict.fromkeys(("shoalfs", "MooseFS"), "") | {"Ratio": _ratio(self.ratio("shoalfs", "moosefs"))} | found
+        found = {}
+        for system in self.systems:
+            found[SYSTEMS[system]] = self.cell(system)
+            if system in RATIOS:
+                found[RATIOS[system]] = _ratio(self.ratio("shoalfs", system))
+        return found
 
 
 def two_digits(value: float) -> str:
@@ -94,12 +100,18 @@ def lines_of(runs: list[dict]) -> list[Line]:
     return [*map(Line, turns.values())]
 
 
+def _mean(lines: list[Line], system: str, other: str) -> str:
+    ratios = [ratio for line in lines if (ratio := line.ratio(system, other))]
+    of_fewer = f" ({len(ratios)} of {len(lines)})" * (len(ratios) < len(lines))
+    return _ratio(geometric_mean(ratios)) + of_fewer if ratios else FAILED
+
+
 def _with_means(heading: str, lines: list[Line]) -> Table:
     means = {heading: "Geometric mean of the speed, MooseFS = 1"}
     for system in lines[0].systems:
-        ratios = [ratio for line in lines if (ratio := line.ratio(system, "moosefs"))]
-        of_fewer = f" ({len(ratios)} of {len(lines)})" * (len(ratios) < len(lines))
-        means[SYSTEMS[system]] = _ratio(geometric_mean(ratios)) + of_fewer if ratios else FAILED
+        means[SYSTEMS[system]] = _mean(lines, system, "moosefs")
+        if system in RATIOS:
+            means[RATIOS[system]] = _mean(lines, "shoalfs", system)
     return [*({heading: line.title} | line.cells() for line in lines), means]
 
 
@@ -181,8 +193,8 @@ def _slowdowns(lines: list[Line]) -> Table:
     ]
 
 
-# What makes each table of the pages, and from which table of `peers`; None: from all.
-TABLES: dict[str, tuple[Callable[[list[Line]], Table], str | None]] = {
+# What makes each table of the pages, and from which tables of `peers`.
+TABLES: dict[str, tuple[Callable[[list[Line]], Table], str]] = {
     "programs": (lambda lines: _with_means("Seconds", lines), "programs"),
     "calls": (lambda lines: _with_means("Calls per second", lines), "calls"),
     "ways": (lambda lines: _with_means("Files per second", lines), "ways"),
@@ -199,7 +211,7 @@ TABLES: dict[str, tuple[Callable[[list[Line]], Table], str | None]] = {
     "model_links": (_links, "model_links"),
     "mlperf": (_speeds, "mlperf"),
     "options": (_options, "options"),
-    "slowdowns": (_slowdowns, None),
+    "slowdowns": (_slowdowns, "programs calls ways node options"),
 }
 
 
@@ -210,10 +222,15 @@ def _markdown(table: Table) -> str:
     return "\n".join([head, "|---" * len(headings) + "|", *body])
 
 
-def _machine(runs: list[dict]) -> str:
+def _caption(runs: list[dict], lines: list[Line]) -> str:
+    """``runs``: of one release on one machine."""
+    machine, systems = runs[0]["machine"], {system for line in lines for system in line.systems}
+    peers = {name: version for run in runs for name, version in run["peers"].items() if name in systems}
+    versions = ", ".join([f"shoalfs {machine['shoalfs']}", *peers.values()])
     dates = " and ".join(sorted({run["date"] for run in runs}))
-    text = "Measured on {dates} with shoalfs {shoalfs}: {processor}, {cores} cores, Linux {kernel}, CPython {python}."
-    return text.format(dates=dates, **runs[0]["machine"])
+    rounds = min(run["settings"]["rounds"] for run in runs)
+    hardware = "{processor}, {cores} cores, Linux {kernel}, CPython {python}".format(**machine)
+    return f"<sub>{versions}. {dates}, {rounds} turn{'s' * (rounds > 1)}. {hardware}.</sub>"
 
 
 def marked(name: str, text: str) -> str:
@@ -221,20 +238,20 @@ def marked(name: str, text: str) -> str:
 
 
 def missing_from(pages: str) -> list[str]:
-    return [name for name in ("machine", *TABLES) if name not in _MARKED.findall(pages)]
+    return [name for name in TABLES if name not in _MARKED.findall(pages)]
 
 
 def updated(page: str, runs: list[dict]) -> str:
-    """Nothing that stood between markers is kept, so that the page has only figures of these runs."""
-    lines = lines_of(runs)
+    """A table is replaced whole, with its caption. One for which these runs lack results stays as it is."""
 
-    def text_of(name: str) -> str:
-        if name == "machine":
-            return _machine(runs) if runs else NOT_MEASURED
-        make, source = TABLES[name]
-        own = [line for line in lines if source in (None, line.row["table"])]
-        if not own:
-            return NOT_MEASURED
-        return _markdown(table) if (table := make(own)) else "None in the rows that were measured."
+    def block(old: re.Match[str]) -> str:
+        make, names = TABLES[old[1]]
+        sources = set(names.split())
+        own = [run for run in runs if any(turn["table"] in sources for turn in run["results"])]
+        lines = [line for line in lines_of(own) if line.row["table"] in sources]
+        if {line.row["table"] for line in lines} != sources:
+            return old[0]
+        text = _markdown(table) if (table := make(lines)) else "None in the rows that were measured."
+        return marked(old[1], f"{text}\n\n{_caption(own, lines)}")
 
-    return _MARKED.sub(lambda match: marked(match[1], text_of(match[1])), page)
+    return _MARKED.sub(block, page)

@@ -1,7 +1,7 @@
-"""The work of a training cluster on shoalfs, MooseFS and a local disk, with the processor time of each process.
+"""The work of a training cluster on shoalfs, MooseFS, CephFS and a local disk, with each process's CPU time.
 
 The systems take turns. Each is set up in network namespaces, with mounts on other hosts than the servers, and is
-removed afterwards. shoalfs uses TLS; MooseFS does not. Before a cold row, mounts that have seen its files are mounted
+removed afterwards. shoalfs uses TLS; the peers do not. Before a cold row, mounts that have seen its files are mounted
 again; in the table `node` the page cache of this machine is emptied, too. The set-up needs root; the programs run as an
 ordinary user. A row that fails or hangs is reported, the others go on, and the exit status is 1.
 """
@@ -26,6 +26,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.peers import programs, report
+from bench.peers.cephfs import CephFS
 from bench.peers.hosts import Failed
 from bench.peers.measuring import USER, Hung, measure
 from bench.peers.rows import TABLES, Row, Rows, rows
@@ -44,6 +45,7 @@ from bench.peers.systems import (
 PROGRAM = "python -m bench peers"
 CHANGES = ("servers", "copies", "mounts", "mbit", "delay_ms")
 RESTARTS_MAX = 1  # of the mounts of one system, so that it cannot use up the time of the others
+PEERS = {"moosefs": MooseFS, "cephfs": CephFS, "bindfs": PassThrough}
 Maker = Callable[[Roles], System]
 
 
@@ -64,7 +66,7 @@ def parse() -> argparse.Namespace:
         type=names,
         default="shoalfs,moosefs,local",
         metavar="NAME,...",
-        help=f"default: %(default)s; also bindfs, and shoalfs in its configurations: {', '.join(CONFIGURATIONS)}",
+        help=f"default: %(default)s; also cephfs, bindfs, and shoalfs in its configurations: {', '.join(CONFIGURATIONS)}",
     )
     add("--shoal", action="append", default=[], metavar="NAME=PATH", help="a further column: VENV/bin/shoal")
     add("--python", type=os.path.abspath, metavar="PATH", help="VENV/bin/python, with bench/peers/outside.txt")
@@ -94,13 +96,12 @@ def parse() -> argparse.Namespace:
 def chosen_systems(arguments: argparse.Namespace) -> dict[str, Maker]:
     shoal = Path(sys.executable).with_name("shoal")
     known = {name: partial(Shoalfs, shoal, one, arguments.options) for name, one in CONFIGURATIONS.items()}
-    known |= {"moosefs": MooseFS, "bindfs": PassThrough, "local": Local}
+    known |= PEERS | {"local": Local}
     if unknown := set(arguments.systems) - known.keys():
         raise Failed(f"--systems: {min(unknown)}: choose from {', '.join(known)}")
-    if "moosefs" in arguments.systems and not all(map(shutil.which, MooseFS.TOOLS)):
-        raise Failed(f"MooseFS is missing: apt install {MooseFS.PACKAGES}, or use --systems shoalfs,local")
-    if "bindfs" in arguments.systems and not shutil.which("bindfs"):
-        raise Failed("bindfs is missing: apt install bindfs, or leave it out of --systems")
+    for name, peer in PEERS.items():
+        if name in arguments.systems and not all(map(shutil.which, peer.TOOLS)):
+            raise Failed(f"{name} is missing: apt install {peer.PACKAGES}, or leave it out of --systems")
     systems = {name: known[name] for name in arguments.systems}
     for name, _, path in (one.partition("=") for one in arguments.shoal):
         if name in known | systems or not os.path.isfile(path):
@@ -128,7 +129,7 @@ def chosen_rows(arguments: argparse.Namespace, inputs: Path) -> Rows:
 
 
 def can_run(name: str, row: Row) -> bool:
-    if name == "moosefs":
+    if name in ("moosefs", "cephfs"):
         return not row.setup.is_coded and row.table not in ("options", "million", "eviction")
     if name == "bindfs":
         return row.table == "node"
@@ -140,6 +141,7 @@ class Run:
         self.arguments, self.directory = arguments, directory
         self.end_s = time.monotonic() + arguments.stop_after
         self.systems = chosen_systems(arguments)
+        self.peers = {name: peer.version() for name, peer in PEERS.items() if name in self.systems}
         self.rows = chosen_rows(arguments, directory / "inputs")
         self.results: report.Results = {key: {} for key in self.rows}
         self.failures: report.Failures = {}
@@ -212,7 +214,7 @@ class Run:
         print(f"{time.strftime('%X')} {name}: {key}: {outcome}", file=sys.stderr)
         if self.arguments.json:
             settings = {key: vars(self.arguments)[key] for key in ("scale", "seconds", "rounds", "options", *CHANGES)}
-            self.arguments.json.write_text(report.as_json(self.rows, self.results, self.failures, settings))
+            self.arguments.json.write_text(report.as_json(self.rows, self.results, self.failures, settings, self.peers))
 
 
 def _restarted(system: System) -> System | str:

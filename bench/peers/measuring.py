@@ -96,7 +96,7 @@ def _us(before: dict[Clock, float], after: dict[Clock, float], amount: float) ->
     for clock, ran_s in sorted(after.items()):
         times, spent_us = us.setdefault(clock.process, {}), (ran_s - before.get(clock, 0.0)) * 1e6 / amount
         times[clock.kind] = times.get(clock.kind, 0.0) + spent_us
-        nodes += [spent_us] * (clock.process in ("mds", "mfsmaster") and clock.kind == "cpu")
+        nodes += [spent_us] * (clock.process in ("mds", "mfsmaster", "ceph-mds") and clock.kind == "cpu")
     return us | ({"leader": {"cpu": max(nodes)}} if nodes else {})
 
 

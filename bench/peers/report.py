@@ -90,7 +90,11 @@ def _times(result: Result) -> str:
     )
 
 
-def as_json(rows: dict[str, Row], results: Results, failures: Failures, settings: dict[str, object]) -> str:
+def as_json(
+    rows: dict[str, Row], results: Results, failures: Failures, settings: dict[str, object], peers: dict[str, str]
+) -> str:
+    """``peers``: their names with their versions, by system."""
+
     def about(key: str, name: str) -> dict[str, object]:
         row = rows[key]
         found = {"row": key, "system": name, "unit": unit_of(row), "setup": row.setup._asdict()}
@@ -103,7 +107,7 @@ def as_json(rows: dict[str, Row], results: Results, failures: Failures, settings
         for name, rounds in results[key].items():
             found += [about(key, name) | {"value": value_of(row, one)} | one._asdict() for one in rounds]
         found += [about(key, name) | {"failed": why} for (failed, name), why in failures.items() if failed == key]
-    run = {"date": date.today().isoformat(), "machine": machine(), "settings": settings}
+    run = {"date": date.today().isoformat(), "machine": machine(), "peers": peers, "settings": settings}
     return json.dumps(run | {"results": found}, indent=1)
 
 

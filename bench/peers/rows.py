@@ -39,7 +39,7 @@ OPTIONS = {
     "holder": ("`close=commit,holder`", Setup(options="close=commit,holder")),
     "sync": ("`sync`", Setup(options="sync")),
     "memory": ("`memory=256MiB`", Setup(options="memory=256MiB")),
-    "expiry": ("`entry_timeout_ms=250`", Setup(options="entry_timeout_ms=250")),
+    "expiry": ("`entry_timeout_ms=300000`", Setup(options="entry_timeout_ms=300000")),
     "uncached": ("`entry_timeout_ms=0,attr_timeout_ms=0`", Setup(options="entry_timeout_ms=0,attr_timeout_ms=0")),
     "quota": ("a quota", Setup(command="quota set {path} --size 1TiB --files 100M")),
 }

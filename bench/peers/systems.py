@@ -76,6 +76,10 @@ def make_directory(path: Path) -> None:
     path.chmod(0o777)
 
 
+def version_from(*command: str) -> str:
+    return re.findall(r"\d+\.\d+\.\d+", run(*command))[0]
+
+
 def at_once(work: Callable[[Host], object], hosts: Iterable[Host]) -> None:
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(work, hosts))
@@ -152,6 +156,13 @@ class Local(System):
 
 class PassThrough(System):
     """bindfs shows such a directory through FUSE, and does nothing else: no network, encryption or checksums."""
+
+    TOOLS = ("bindfs",)
+    PACKAGES = "bindfs"
+
+    @staticmethod
+    def version() -> str:
+        return f"bindfs {version_from('bindfs', '--version')}"
 
     def mount_on(self, host: Host) -> None:
         host.run("bindfs", "--multithreaded", self.servers[0].disk, host.disk)
@@ -237,6 +248,10 @@ class MooseFS(System):
 
     TOOLS = ("mfsmaster", "mfschunkserver", "mfsmount", "mfssetgoal")
     PACKAGES = "moosefs-master moosefs-chunkserver moosefs-client"
+
+    @staticmethod
+    def version() -> str:
+        return f"MooseFS {version_from('mfsmaster', '-v')}"
 
     def start(self) -> None:
         master = self.metadata[0]

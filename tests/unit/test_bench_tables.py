@@ -4,6 +4,13 @@ import pytest
 
 from harness.programs import ROOT
 
+RUN = {
+    "date": "2027-02-03",
+    "machine": {"shoalfs": "9.1.0", "processor": "Xeon", "cores": 2, "kernel": "6.1", "python": "3.11.2"},
+    "peers": {"moosefs": "MooseFS 3.0.1", "cephfs": "CephFS 16.2.1 with ceph-fuse"},
+    "settings": {"rounds": 3},
+}
+
 
 @pytest.fixture
 def written(monkeypatch):
@@ -11,7 +18,9 @@ def written(monkeypatch):
     from bench.figures import tables
 
     def write(name, results):
-        page = tables.updated(f"before\n{tables.marked(name, '| old | 7 |')}\nafter\n", [{"results": results}])
+        other = RUN | {"date": "2027-02-04", "results": row("million", "epoch", shoalfs=[1])}
+        runs = [RUN | {"results": results}, other]
+        page = tables.updated(f"before\n{tables.marked(name, '| old | 7 |')}\nafter\n", runs)
         head, tail = f"before\n<!-- figures {name} -->\n\n", "\n\n<!-- end -->\nafter\n"
         assert (page.startswith(head), page.endswith(tail)) == (True, True)
         return page[len(head) : -len(tail)].splitlines()
@@ -31,22 +40,30 @@ def row(table, title, unit="calls/s", variant="", **systems):
 
 def test_medians_have_two_digits_and_their_spread(written):
     results = row("shared", "work", shoalfs=[3_310, 2_710, 3_010], moosefs=[1_500])
-    assert written("shared", results)[2:] == ["| work | calls/s | 3,000±10% | 1,500 | 2.0 |"]
+    assert written("shared", results)[2:-2] == ["| work | calls/s | 3,000±10% | 1,500 | 2.0 |"]
 
 
-def test_table_without_results_keeps_no_old_figure(written):
-    assert written("links", row("shared", "work", shoalfs=[1])) == ["Not measured."]
+def test_table_without_results_stays_as_it_is(written):
+    assert written("links", row("shared", "work", shoalfs=[1])) == ["| old | 7 |"]
+    assert written("slowdowns", row("calls", "work", shoalfs=[9], holder=[1])) == ["| old | 7 |"]
+
+
+def test_each_peer_has_a_ratio_and_the_caption_is_of_that_run(written):
+    head, _, line, _, caption = written("ranks", row("ranks", "work", shoalfs=[60], moosefs=[120], cephfs=[20]))
+    assert head.endswith("| shoalfs | MooseFS | Ratio | CephFS | Ratio to CephFS |")
+    assert line.endswith("| 60 | 120 | 0.50 | 20 | 3.0 |")
+    assert "shoalfs 9.1.0, MooseFS 3.0.1, CephFS 16.2.1 with ceph-fuse. 2027-02-03, 3 turns. Xeon" in caption
 
 
 def test_fewer_seconds_are_faster_also_in_the_mean(written):
     results = row("programs", "a", "s", shoalfs=[2], moosefs=[16]) + row("programs", "b", "s", shoalfs=[2], moosefs=[1])
-    first, _, means = written("programs", results)[2:]
-    assert (first, means.endswith("| 2.0 | 1.0 | |")) == ("| a | 2.0 | 16 | 8.0 |", True)
+    first, _, means = written("programs", results)[2:-2]
+    assert (first, means.endswith("| 2.0 | 1.0 | 2.0 |")) == ("| a | 2.0 | 16 | 8.0 |", True)
 
 
 def test_failed_row_is_shown_and_the_mean_says_so(written):
     results = row("calls", "a", shoalfs=[900, None], moosefs=[100]) + row("calls", "b", shoalfs=[300], moosefs=[100])
-    first, _, means = written("calls", results)[2:]
+    first, _, means = written("calls", results)[2:-2]
     assert (first, "| 3.0 (1 of 2) |" in means) == ("| a | failed | 100 | |", True)
 
 
@@ -54,4 +71,5 @@ def test_slowdowns_above_two_are_named_for_each_cause(written):
     results = row("programs", "git", "s", shoalfs=[1], holder=[3], three=[2], squash=[None])
     results += row("options", "create", variant="the defaults", shoalfs=[600])
     results += row("options", "create", variant="`sync`", shoalfs=[20])
-    assert written("slowdowns", results)[2:] == ["| `holder` | git (3.0) |", "| `sync` | create (30) |"]
+    results += [turn for table in ("calls", "ways", "node") for turn in row(table, table, shoalfs=[1], holder=[1])]
+    assert written("slowdowns", results)[2:-2] == ["| `holder` | git (3.0) |", "| `sync` | create (30) |"]
