@@ -69,7 +69,6 @@ nav:
       - Performance: reference/performance.md
       - Inference and MLPerf: reference/programs.md
       - Scale: reference/scale.md
-      - Formats: reference/formats.md
       - Changelog: changelog.md
   - Internals:
       - Architecture: internals/architecture.md
@@ -86,6 +85,8 @@ nav:
       - Chunk store: internals/chunk_store.md
       - Redundancy: internals/redundancy.md
       - Transport: internals/transport.md
+      - Methods: internals/methods.md
+      - Formats: internals/formats.md
       - Testing: internals/testing.md
       - Contributing: contributing.md
       - Design decisions: decisions/README.md

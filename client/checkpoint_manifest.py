@@ -1,4 +1,4 @@
-"""The manifest of a checkpoint: a file in it that lists the others (docs/reference/formats.md).
+"""The manifest of a checkpoint: a file in it that lists the others (docs/internals/formats.md).
 
 Most copies drop extended attributes, and any copy can be interrupted. The manifest identifies the copy of a checkpoint,
 and shows whether all of it has arrived. All functions raise OSError.

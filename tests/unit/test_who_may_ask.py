@@ -1,4 +1,4 @@
-"""Every method and every operation says who may send it, nobody else may, and docs/operations/access.md says the
+"""Every method and every operation says who may send it, nobody else may, and docs/internals/methods.md says the
 same."""
 
 import importlib
@@ -75,7 +75,7 @@ def test_only_operators_see_who_is_connected():
 
 
 def as_documented():
-    """The list in docs/operations/access.md: for each set of senders, what they may send."""
+    """The list in docs/internals/methods.md: for each set of senders, what they may send."""
     found = defaultdict(list)
     for method in methods():
         found[", ".join(sorted(method.roles))].append(method.name)
@@ -88,5 +88,5 @@ def as_documented():
 
 
 def test_the_documentation_has_the_same_list():
-    text = (Path(__file__).parents[2] / "docs/operations/access.md").read_text()
-    assert as_documented() in text, f"docs/operations/access.md must have these lines:\n{as_documented()}"
+    text = (Path(__file__).parents[2] / "docs/internals/methods.md").read_text()
+    assert as_documented() in text, f"docs/internals/methods.md must have these lines:\n{as_documented()}"
