@@ -25,7 +25,7 @@ from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.peers import programs, report
+from bench.peers import programs, report, together
 from bench.peers.cephfs import CephFS
 from bench.peers.hosts import Failed
 from bench.peers.measuring import USER, Hung, measure
@@ -129,6 +129,8 @@ def chosen_rows(arguments: argparse.Namespace, inputs: Path) -> Rows:
 
 
 def can_run(name: str, row: Row) -> bool:
+    if name == "cephfs" and row.program is together.common_log:
+        return False  # with ceph-fuse, simultaneous appends overwrite each other
     if name in ("moosefs", "cephfs"):
         return not row.setup.is_coded and row.table not in ("options", "million", "eviction")
     if name == "bindfs":

@@ -1,7 +1,6 @@
-"""CephFS, set up by the steps of "Manual Deployment" in Ceph's documentation, and mounted with ceph-fuse."""
+"""CephFS, mounted with ceph-fuse. docs/reference/performance.md has the reasons for its settings."""
 
 import json
-import os
 import uuid
 from pathlib import Path
 
@@ -9,7 +8,7 @@ from bench.peers.hosts import NETWORK, Failed, Host, run, wait_for
 from bench.peers.systems import Roles, Setup, System, at_once, version_from
 
 DEVICE_BYTES = 16 << 30
-POOLS = {"metadata": 16, "data": 32}  # their placement groups: the least that Ceph's autoscaler gives them
+POOLS = {"metadata": 16, "data": 32}  # their placement groups
 CAPABILITIES = {
     "mon.": {"mon": "allow *"},
     "client.admin": dict.fromkeys(("mon", "mgr", "osd", "mds"), "allow *"),
@@ -17,7 +16,6 @@ CAPABILITIES = {
     "mds.a": {"mon": "allow profile mds", "mgr": "allow profile mds", "osd": "allow rwx", "mds": "allow *"},
 }
 OF_OSD = {"mon": "allow profile osd", "mgr": "allow profile osd", "osd": "allow *"}
-TUNING = json.loads(os.environ.get("TUNE", "{}"))
 
 
 class CephFS(System):
@@ -47,6 +45,8 @@ class CephFS(System):
         at_once(self._serve_objects, self.servers)
         for pool, groups in POOLS.items():
             self._operate("osd", "pool", "create", pool, groups)
+        if self.setup.copies != "1":
+            self._operate("osd", "pool", "set", "data", "size", self.setup.copies)
         self._operate("fs", "new", "bench", *POOLS)
         wait_for("Ceph's metadata server and placement groups", self._is_ready)
 
@@ -62,11 +62,13 @@ class CephFS(System):
             "crash_dir": home,
             "log_file": f"{home}/$name.log",
             "mon_cluster_log_file": f"{home}/cluster.log",
-            "osd_pool_default_size": self.setup.copies,
+            "osd_pool_default_size": 1,  # for the metadata, of which the other systems have one copy, too
             "osd_pool_default_pg_autoscale_mode": "off",  # no data moves during a row
             "osd_crush_chooseleaf_type": 0,  # the hosts have one name, and one OSD each
             "bluestore_block_size": DEVICE_BYTES,
-            **TUNING,
+            # After an early reply, other mounts may wait for the tick that flushes the journal: 5 s by default.
+            "mds_tick_interval": 0.1,
+            "mds_early_reply": "true" if self.setup.mounts <= 2 else "false",
         }
         self._config.write_text("[global]\n" + "".join(f"{key} = {value}\n" for key, value in settings.items()))
 
