@@ -3,24 +3,23 @@ process by process, while programs work."""
 
 import contextlib
 import json
-import os
-import signal
 import stat
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.daemons import next_release, previous_release
+from harness.faults.held import Held, needs_resend
 from harness.programs import ROOT
 from harness.workloads import data_workload, workload
 from harness.workloads.load import Workload
 from harness.workloads.sharing_job import SharingJob, files_in
 from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.host import processes
-from shoalfs.host.kernel_limits import NO_HOLDER, limits_of
 from shoalfs.version import __version__
 
 OLD, NEW = NEWEST_VERSION, NEWEST_VERSION + 1
@@ -220,17 +219,16 @@ class FromPrevious(Rolling):
     def __init__(self, cluster: Cluster, scratch: Path, stack: contextlib.ExitStack) -> None:
         super().__init__(cluster, scratch, stack, str(ROOT / "src"))
         self.previous = previous_release.install()
-        for name in self.HELD:
-            (scratch / name).symlink_to(self.previous)  # what is installed on that mount's machine
-        points = [cluster.mount(name, "holder", release=str(scratch / name)) for name in self.HELD]
-        self.job = SharingJob(*(point / "shared" for point in points))
-        for name in self.HELD:  # a server outlives its holder, and would keep the job waiting
-            stack.callback(self._kill_group, cluster._mounts[name].pid)
 
-    @staticmethod
-    def _kill_group(pid: int) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(pid, signal.SIGKILL)
+    @contextlib.contextmanager
+    def sharing(self) -> Iterator[None]:
+        """These mounts must end before the cluster: their servers outlive a killed holder, and umount(8) would hang."""
+        with contextlib.ExitStack() as stack:
+            for name in self.HELD:
+                (self.scratch / name).symlink_to(self.previous)  # what is installed on that mount's machine
+                stack.enter_context(Held(self.cluster, name, release=str(self.scratch / name)))
+            self.job = SharingJob(*(self.cluster.root / name / "shared" for name in self.HELD))
+            yield
 
     def both_work(self) -> None:
         super().both_work()
@@ -262,12 +260,15 @@ class FromPrevious(Rolling):
 
 @pytest.mark.release
 @pytest.mark.timeout(1800)
-@pytest.mark.skipif(NO_HOLDER in limits_of(os.uname().release), reason="NOT RUN: this kernel cannot hand a mount over")
+@needs_resend
 @pytest.mark.parametrize("first", ["mounts", "servers"])
 def test_previous_release_is_upgraded_under_jobs_that_compare_their_files(first: str, tmp_path: Path):
     require_fuse()
-    with contextlib.ExitStack() as stack, Cluster("--mds", "3", release=previous_release.install()) as cluster:
-        rolling = FromPrevious(cluster, tmp_path, stack)
+    with (
+        contextlib.ExitStack() as stack,
+        Cluster("--mds", "3", release=previous_release.install()) as cluster,
+        (rolling := FromPrevious(cluster, tmp_path, stack)).sharing(),
+    ):
         rolling.both_work()
         assert rolling.releases() == {previous_release.RELEASE}
         rolling.succeeds(rolling.previous, "snapshot", "create", "/shared", "before")
@@ -291,6 +292,4 @@ def test_previous_release_is_upgraded_under_jobs_that_compare_their_files(first:
         assert files_in(cold / "shared") == written
         assert files_in(cold / "shared/.snapshots/before") == before
         assert not cluster.dead()
-        for name in rolling.HELD:
-            cluster.umount(name)
         nothing_is_lost(rolling)

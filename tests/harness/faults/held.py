@@ -36,11 +36,13 @@ needs_resend = pytest.mark.skipif(not CAN_RESEND, reason="no FUSE_NOTIFY_RESEND"
 class Held:
     """One more mount of ``cluster``. Leaving the block ends whatever is left of it."""
 
-    def __init__(self, cluster: Cluster, name: str = "held", options: str = "", program=("-m", "shoalfs")) -> None:
+    def __init__(
+        self, cluster: Cluster, name: str = "held", options: str = "", program=("-m", "shoalfs"), release: str = ""
+    ) -> None:
         self.cluster, self.name = cluster, name
         self._log_path = cluster.state / "log" / f"{name}.log"
         self._log_path.unlink(missing_ok=True)
-        self.point = cluster.mount(name, f"holder,{options}", program)
+        self.point = cluster.mount(name, f"holder,{options}", program, release=release)
         self._path = status.path_of(StateDir(str(cluster.state)).session_file(str(self.point)))
         self._servers: set[processes.Identity] = set()
         self.wait_serving()
