@@ -66,7 +66,7 @@ def parse() -> argparse.Namespace:
         type=names,
         default="shoalfs,moosefs,local",
         metavar="NAME,...",
-        help=f"default: %(default)s; also cephfs, bindfs, and shoalfs in its configurations: {', '.join(CONFIGURATIONS)}",
+        help=f"default: %(default)s; also cephfs, bindfs, and variants of shoalfs: {', '.join(CONFIGURATIONS)}",
     )
     add("--shoal", action="append", default=[], metavar="NAME=PATH", help="a further column: VENV/bin/shoal")
     add("--python", type=os.path.abspath, metavar="PATH", help="VENV/bin/python, with bench/peers/outside.txt")
