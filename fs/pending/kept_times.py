@@ -28,15 +28,13 @@ class KeptTimes:
 
     def keep_times(self, inode: m.Inode) -> None:
         """Keep these times of a file that is empty or has uncommitted bytes: it still has them after its commit. The
-        leader sets the ctime if this machine's clock has not moved it."""
+        leader sets the ctime if this machine's clock has not moved it, and none is kept yet."""
         if self._sends_times(inode) or not inode.size_bytes:
             return
-        committed, kept = self._cache.inode(inode.ino), self._kept_times_ns.get(inode.ino)
+        mtime_ns, ctime_ns = self._kept_times_ns.get(inode.ino, (inode.mtime_ns, None))
+        committed = self._cache.inode(inode.ino)
         has_moved = committed is not None and inode.ctime_ns > committed.ctime_ns
-        self._kept_times_ns[inode.ino] = (
-            inode.mtime_ns if kept is None else kept[0],
-            inode.ctime_ns if has_moved else None,
-        )
+        self._kept_times_ns[inode.ino] = mtime_ns, inode.ctime_ns if has_moved else ctime_ns
 
     def keep_date(self, ino: InodeId) -> None:
         """The file keeps its times through its commit, as if a program had seen them. An unopened one always does."""

@@ -7,6 +7,7 @@ import mmap
 import os
 import random
 import subprocess
+import time
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
@@ -144,6 +145,7 @@ def test_a_size_that_is_not_filled_is_a_hole_everywhere(patient, mnt):
         for size_bytes in (5_000, 1 << 40):
             file.truncate(size_bytes)
             shown = attributes_of(file.fileno())
+            time.sleep(0.15)  # a commit that comes so late notes the times again
             assert attributes_of(mnt / "d/f") == shown | {"ctime_ns": pytest.approx(shown["ctime_ns"], abs=2)}
             assert (shown["size"], (mnt / "d/f").stat().st_blocks) == (size_bytes, 0)
 
