@@ -11,7 +11,7 @@ from shoalfs.mds.messages.tiers import InodeList
 
 class MakeRoom(Message, frozen=True):
     """The sender has found no room for so many bytes. It repeats the request for as long as it waits.
-    ``is_starved``: it has long been told that space is being freed, and has got none."""
+    ``is_starved``: it has long waited while space was being freed, and has got none."""
 
     session: SessionId
     pool: PoolId
