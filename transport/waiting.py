@@ -1,4 +1,4 @@
-"""What requests wait for. A waiter is resumed in the round that wakes it (`transport/runner.py`).
+"""What requests wait for. A bell or a lock resumes its waiter within the round (`transport/runner.py`).
 
 These work in any task, and can be cancelled like trio's. Unlike trio's they are no checkpoints: if there is nothing to
 wait for, the caller goes on, even if it was cancelled. So an endless loop needs a wait that really happens.
@@ -9,41 +9,17 @@ from math import inf
 
 import trio
 
-from shoalfs.transport.runner import Parked, call_last, is_cancelled, park, wake
+from shoalfs.transport.runner import Parked, call_last, park, wake
 
 
-async def sleep(seconds: float) -> None:
-    await park({}, trio.current_time() + seconds)
-
-
-class Signal:
-    """As trio.Event."""
-
-    __slots__ = ("_is_set", "parked")
-
-    def __init__(self) -> None:
-        self._is_set = False
-        self.parked: Parked = {}
-
-    def is_set(self) -> bool:
-        return self._is_set
-
-    def set(self) -> None:
-        self._is_set = True
-        if self.parked:
-            wake(self.parked)
-
-    async def wait(self) -> None:
-        if not self._is_set:
-            await park(self.parked)
-            if is_cancelled():  # after it was woken: a request whose connection was replaced must not go on
-                await trio.lowlevel.checkpoint()
-
-    async def wait_until(self, deadline: float) -> bool:
-        """Returns whether it is set."""
-        if not self._is_set:
-            await park(self.parked, deadline)
-        return self._is_set
+async def wait_for(event: trio.Event, deadline: float = inf) -> bool:
+    """Returns whether the event is set. A caller that was cancelled after it was woken does not go on: a request whose
+    connection was replaced must not."""
+    if not event.is_set():
+        with trio.move_on_at(deadline):
+            await event.wait()
+        await trio.lowlevel.checkpoint_if_cancelled()
+    return event.is_set()
 
 
 class Bell:

@@ -18,7 +18,6 @@ from shoalfs.base.limits import GET_MANY_BYTES_MAX, GET_MANY_CHUNKS_MAX
 from shoalfs.chunkserver.client.chain import failed
 from shoalfs.chunkserver.client.messages import ChainLink, Put, PutChunk
 from shoalfs.mds.messages import Target
-from shoalfs.transport.waiting import Signal
 from shoalfs.transport.wire.link import size_of
 
 GATHER_MS: Final = 20
@@ -31,7 +30,7 @@ class _Batch:
     puts: list[Put] = field(default_factory=list)
     size_bytes: int = 0
     gathering: trio.CancelScope = field(default_factory=trio.CancelScope)
-    ended: Signal = field(default_factory=Signal)
+    ended: trio.Event = field(default_factory=trio.Event)
     results: Sequence[ChainLink] = ()  # none: each has to be sent by itself
 
     def takes(self, size_bytes: int) -> bool:
@@ -45,14 +44,14 @@ class PutBatcher:
         self._send = send
         # Both by target, and by whether the chunks are to be durable.
         self._gathering: dict[tuple[TargetId, bool], _Batch] = {}
-        self._sent: dict[tuple[TargetId, bool], Signal] = {}  # the end of the last request, until then
+        self._sent: dict[tuple[TargetId, bool], trio.Event] = {}  # the end of the last request, until then
 
     def begin_alone(self, request: PutChunk) -> Callable[[], None] | None:
         """The caller sends this chunk itself, and calls the result at its answer. None: it should wait for others."""
         key = request.target, request.durable
         if key in self._sent or key in self._gathering:
             return None
-        ended = self._sent[key] = Signal()
+        ended = self._sent[key] = trio.Event()
         return partial(self._end, key, ended)
 
     async def put(self, target: Target, request: PutChunk, buffers: Sequence[Buffer]) -> ChainLink | None:
@@ -83,7 +82,7 @@ class PutBatcher:
         finally:
             self._end(key, batch.ended)
 
-    def _end(self, key: tuple[TargetId, bool], ended: Signal) -> None:
+    def _end(self, key: tuple[TargetId, bool], ended: trio.Event) -> None:
         if self._sent.get(key) is ended:
             del self._sent[key]
         ended.set()

@@ -53,7 +53,6 @@ from shoalfs.mds.messages import (
     TargetRegistered,
     without_session,
 )
-from shoalfs.transport.waiting import sleep
 
 BEAT_MS_MIN: Final = 50  # pause between heartbeats when ordered copies are done early
 
@@ -64,7 +63,7 @@ _MEDIA_S: Final = 1.0  # if a disk has not reported its media class by then, the
 
 async def report_absent_targets(leader: LeaderFinder, node: str, targets: TargetSet, after_ms: int = 0) -> NoReturn:
     """Report the targets that are missing or being opened, again and again, because a new leader does not know."""
-    await sleep(after_ms / 1000)
+    await trio.sleep(after_ms / 1000)
     while True:
         if targets.absent:
             try:
@@ -73,7 +72,7 @@ async def report_absent_targets(leader: LeaderFinder, node: str, targets: Target
                     await leader.call(HEARTBEAT, Heartbeat(node, reports))
             except ShoalError as error:
                 _log.info("cannot report missing targets to the metadata service: %s", error)
-        await sleep(ABSENCE_REPORT_MS / 1000)
+        await trio.sleep(ABSENCE_REPORT_MS / 1000)
 
 
 class HeartbeatLoop:
@@ -183,7 +182,7 @@ class HeartbeatLoop:
 
     async def _wait_for_next_beat(self, began: float) -> None:
         """Wait until the next heartbeat is due, or less if there is something to report."""
-        await sleep(BEAT_MS_MIN / 1000)
+        await trio.sleep(BEAT_MS_MIN / 1000)
         with trio.move_on_at(began + self._membership.pause_ms / 1000):
             while not self._membership.has_results and self._targets.keys() == self._scopes.keys():
                 self._something_came = trio.Event()

@@ -18,7 +18,7 @@ from shoalfs.base.limits import CONDITION_TIMEOUT_MS
 from shoalfs.chunkserver.heartbeat.report_state import Condition, ReportState
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.mds.messages import ScrubReport
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.waiting import wait_for
 
 
 class UsageReports:
@@ -28,19 +28,19 @@ class UsageReports:
         self._membership = membership
         self._scrub_report = scrub_report
         self._said: dict[bytes, Condition] = {}  # the last reports; without their inventory once that was sent
-        self._under_way: dict[bytes, Signal] = {}
+        self._under_way: dict[bytes, trio.Event] = {}
 
     async def look(self, targets: Iterable[Target], nursery: trio.Nursery) -> None:
         """Query those that are not being queried yet, and wait for them for a moment. ``nursery`` runs the queries."""
         asked = []
         for target in targets:
             if target.uuid not in self._under_way:
-                self._under_way[target.uuid] = Signal()
+                self._under_way[target.uuid] = trio.Event()
                 asked.append(self._under_way[target.uuid])
                 nursery.start_soon(self._ask, target)
         deadline = trio.current_time() + CONDITION_TIMEOUT_MS / 1000
         for answered in asked:
-            await answered.wait_until(deadline)
+            await wait_for(answered, deadline)
 
     async def _ask(self, target: Target) -> None:
         uuid, epoch = target.uuid, target.epoch

@@ -65,7 +65,7 @@ from shoalfs.chunkserver.target.joined_reads import JoinedReads
 from shoalfs.chunkserver.target.sharing import Sharing
 from shoalfs.mds.messages import Receipt
 from shoalfs.transport.rpc.threads import Threads
-from shoalfs.transport.waiting import Bell, Signal, sleep
+from shoalfs.transport.waiting import Bell
 
 DISK_THREADS_PER_TARGET: Final = 8
 OBJECT_THREADS_PER_TARGET: Final = 32  # an object store answers later than a disk, and any number at a time
@@ -88,7 +88,7 @@ _ALL_SEGMENTS: Final = -1
 class _SyncRound:
     """One sync of one segment, and the requests that wait for it. ``error``: why it failed; set before ``done``."""
 
-    done: Signal = field(default_factory=Signal)
+    done: trio.Event = field(default_factory=trio.Event)
     error: TargetDown | None = None
 
     async def wait(self) -> None:
@@ -226,7 +226,7 @@ class Target:
             await trio.lowlevel.checkpoint()  # the caller of a call that has just ended may make another
             if not any(threads.is_busy for threads in self._all_threads):
                 return True
-            await sleep(_IDLE_POLL_S)
+            await trio.sleep(_IDLE_POLL_S)
         return False
 
     def _check_in_service(self) -> None:
@@ -414,7 +414,7 @@ class Target:
     async def watch_over(self) -> Never:
         """Fail all waiting requests as soon as the disk hangs. Runs until cancelled."""
         while True:
-            await sleep(self._watch.look_s)
+            await trio.sleep(self._watch.look_s)
             late = self._watch.late
             if not late:
                 continue
@@ -478,7 +478,7 @@ class Target:
     async def run_reclaiming(self) -> Never:
         """Free the disk space of deleted chunks, a little at a time. Runs until cancelled."""
         while True:
-            await sleep(SYNC_PERIOD_MS / 1000)
+            await trio.sleep(SYNC_PERIOD_MS / 1000)
             if not self.failed and not self._stopped:
                 try:
                     await self._in_thread(self._store.reclaim_space)

@@ -61,7 +61,6 @@ from shoalfs.chunkserver.target.target_locations import TargetLocations, TargetM
 from shoalfs.chunkserver.target.target_options import TargetOptions, requested
 from shoalfs.mds.messages import BEING_OPENED
 from shoalfs.transport.rpc.service import Call
-from shoalfs.transport.waiting import sleep
 
 _log: Final = logging.getLogger("shoal.chunkserver.target_manager")
 _T = TypeVar("_T")
@@ -261,7 +260,7 @@ class TargetManager:
         with trio.CancelScope() as scope:
             self._searches.add(scope)
             while path in self.targets.dead and not self._ending:
-                await sleep(_SEARCH_S)
+                await trio.sleep(_SEARCH_S)
                 if start.hanging is not None and start.hanging.under_way:
                     continue  # another attempt would only leave another thread behind
                 where = start.options.objects
@@ -412,7 +411,7 @@ class TargetManager:
         with trio.CancelScope(shield=True):
             while not await target.stop() and not self._ending:  # it hangs again; closed now, it would stay locked
                 self.targets.dead[options.path] = target.failed
-                await sleep(target.watch.look_s)
+                await trio.sleep(target.watch.look_s)
             await self._close(target)
         if options.objects is None and not target.failed.startswith(NO_ANSWER):
             self._leave_out(options.path, target.failed)  # one of its last calls has failed

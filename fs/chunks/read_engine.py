@@ -39,7 +39,6 @@ from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import OBJECT_STORE, Extent
 from shoalfs.transport.native import loading
 from shoalfs.transport.rpc.path_state import PathState
-from shoalfs.transport.waiting import Signal, sleep
 
 log = logging.getLogger("shoal.fs.read_engine")
 
@@ -61,7 +60,7 @@ Span: TypeAlias = tuple[Piece, int, int]
 
 @dataclass(slots=True)
 class _Waiter:
-    done: Signal = field(default_factory=Signal)
+    done: trio.Event = field(default_factory=trio.Event)
     result: Result | None = None
 
 
@@ -92,7 +91,7 @@ class ReadEngine:
         self._locating: set[int] = set()  # targets that are being asked where their chunks lie
         self._waiters: dict[int, _Waiter] = {}
         self._tickets = count()
-        self._signalled = Signal()
+        self._signalled = trio.Event()
         if (node_cache := chunks.node_cache) is not None:
             node_cache.on_pause = partial(self.native.set_node_cache, os.fsencode(node_cache.chunks), has_page_cache)
             node_cache.on_pause(0)
@@ -220,7 +219,7 @@ class ReadEngine:
             changed = router.changed
             if self._placement is not None:
                 self._set_map(self.placement())
-            await sleep(_REVIEW_S)  # a switch takes the paths to all servers with it
+            await trio.sleep(_REVIEW_S)  # a switch takes the paths to all servers with it
             await changed.wait()
 
     async def run(self) -> Never:
@@ -257,7 +256,7 @@ class ReadEngine:
 
     async def _look_often(self) -> Never:
         while True:
-            await sleep(_LOOK_S)
+            await trio.sleep(_LOOK_S)
             if self._placement is not None:
                 self.placement()
             self.count()
@@ -273,10 +272,10 @@ class ReadEngine:
     async def _review_while_busy(self) -> Never:
         while True:
             await self._signalled.wait()
-            await sleep(_REVIEW_S)
+            await trio.sleep(_REVIEW_S)
             self._close_links()
             if not self.native.review():
-                self._signalled = Signal()
+                self._signalled = trio.Event()
 
     def _close_links(self) -> None:
         for server, failure in self.native.close_links(IDLE_MS):

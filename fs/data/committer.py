@@ -39,6 +39,7 @@ from itertools import takewhile
 from typing import Final, TypeVar
 
 import msgspec
+import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
@@ -74,7 +75,6 @@ from shoalfs.mds.messages import (
     Patch,
     SetAttr,
 )
-from shoalfs.transport.waiting import Signal
 
 COMMIT_ATTEMPTS_MAX: Final = 8  # a flush fails after so many refusals that no other client's change explains
 
@@ -115,7 +115,7 @@ class Committer:
         self._backlog = backlog
         self._fetcher = fetcher
         self._merger = merger
-        self._in_flight: dict[Unit, Signal] = {}
+        self._in_flight: dict[Unit, trio.Event] = {}
         self._is_over_quota = False  # the last commit of extents was refused with EDQUOT
         self._has_no_room = False  # the last attempt to store written bytes failed for lack of free space
 
@@ -127,7 +127,7 @@ class Committer:
         unit.stored = unit.stored or self.refused.take(unit.payload)
         if unit.stored is not None:
             return
-        self._in_flight[unit] = landed = Signal()
+        self._in_flight[unit] = landed = trio.Event()
         try:
             unit.stored = await self._store(unit.offset_bytes + shift_bytes, unit.payload)
         finally:
@@ -166,7 +166,7 @@ class Committer:
 
     def store_later(self, unit: Unit, queue: StoreQueue, ended: Callable[[Exception | None], None]) -> None:
         """As :meth:`store` without a sync, in the background, for a unit that was just taken."""
-        self._in_flight[unit] = landed = Signal()
+        self._in_flight[unit] = landed = trio.Event()
 
         def done(result: "Stored | Exception | None") -> None:
             del self._in_flight[unit]

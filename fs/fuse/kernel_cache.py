@@ -42,7 +42,6 @@ from shoalfs.fs.fuse.last_pages import LastPages
 from shoalfs.fs.fuse.reads_in_progress import Pause, Reading
 from shoalfs.transport.rpc.threads import Threads
 from shoalfs.transport.runner import Parked, Timer, park, wake
-from shoalfs.transport.waiting import Signal
 
 log = logging.getLogger("shoal.fs.kernel_cache")
 
@@ -97,8 +96,8 @@ class KernelCache:
         self._threads = Threads(math.inf)  # only counts the threads; their callers are bounded
         # Inodes whose pages are to be dropped, with an event for the end. At most one thread handles an inode: several
         # would wait for the same page.
-        self._stale: OrderedDict[InodeId, Signal] = OrderedDict()
-        self._dropping: dict[InodeId, Signal] = {}
+        self._stale: OrderedDict[InodeId, trio.Event] = OrderedDict()
+        self._dropping: dict[InodeId, trio.Event] = {}
         self.stale_tables: tuple[Container[InodeId], ...] = (self._stale, self._dropping)
         self._late: dict[InodeId, Pause] = {}  # inodes whose drop a READ has held up for too long
         self._notified: set[InodeId] = set()  # inodes whose notification has begun
@@ -162,7 +161,7 @@ class KernelCache:
         """Make the kernel request attributes and pages of ``ino`` again, soon."""
         if ino not in self._stale:
             self._on_forgetting(ino)
-            self._stale[ino] = Signal()
+            self._stale[ino] = trio.Event()
             wake(self._idle, 1)
 
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:

@@ -25,7 +25,6 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Part
 from shoalfs.fs.native.read_interface import Reads
 from shoalfs.mds.messages import Inode
-from shoalfs.transport.waiting import sleep
 
 log = logging.getLogger("shoal.fs.native_reads")
 
@@ -87,7 +86,7 @@ class NativeReads:
                     self._offering.add(ino)
                     nursery.start_soon(self._try, ino, missed[ino])
             if missed and len(self._offering) == before:
-                await sleep(_PAUSE_S)
+                await trio.sleep(_PAUSE_S)
 
     async def _try(self, ino: InodeId, offset_bytes: int) -> None:
         """An offer is a hint: if it fails, Python goes on reading, and meets the error itself."""
@@ -101,7 +100,7 @@ class NativeReads:
         if is_offered:
             self._core.files.counters["native_read_offers"] += 1
         else:
-            await sleep(_REFUSED_S)
+            await trio.sleep(_REFUSED_S)
         self._offering.remove(ino)
 
     async def _offer(self, ino: InodeId, offset_bytes: int) -> bool:

@@ -19,7 +19,6 @@ from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.native.interface import Shim
 from shoalfs.transport.rpc import reactor
 from shoalfs.transport.runner import IdleTrio, Parked, park, run_round, start_now, step, wake
-from shoalfs.transport.waiting import sleep
 
 _WORKERS_MAX: Final = 4096  # requests in progress; in an outage all wait, and others must pass them
 _ALL_BUSY_S: Final = 0.005
@@ -65,8 +64,8 @@ class RequestLoop:
                 else:
                     with self._trio.keeping_time():
                         await self._serve(nursery)
-                while not self._idle and not self.ended.is_set() and self._workers == _WORKERS_MAX:
-                    await sleep(_ALL_BUSY_S)
+                while not self._idle and not self.ended.is_set() and self._workers == _WORKERS_MAX:  # noqa: ASYNC110 - rare
+                    await trio.sleep(_ALL_BUSY_S)
         except trio.Cancelled:
             if self._shim.serve(0) == _WAITING:  # its handler is cancelled too, and answers with an error
                 self._begin_request(nursery)

@@ -43,7 +43,7 @@ from shoalfs.fs.meta.snapshot_views import SnapshotViews
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.transport.rpc.server import Reply
-from shoalfs.transport.waiting import Signal, sleep
+from shoalfs.transport.waiting import wait_for
 
 log = logging.getLogger("shoal.fs.metadata_cache")
 
@@ -154,7 +154,7 @@ class MetadataCache:
         self.early = EarlyClaims(cache)
         self.contended = ContendedFiles(clock)
         self.shared = SharedView(cache.shared, self.left_s, lambda: session.has_doubtful, clock)
-        self._asking_to_write: dict[InodeId, Signal] = {}
+        self._asking_to_write: dict[InodeId, trio.Event] = {}
 
     @cached_property
     def _listener(self) -> Listener:
@@ -180,10 +180,10 @@ class MetadataCache:
             self.replies.names.tick()
             self.early.expire(self._clock())
             pause_s = _LOOK_S if has_work else min(max(left_s / _LOOKS_PER_LEASE, _LOOK_S), _IDLE_LOOK_S)
-            due_s, overtaken = trio.current_time() + (min(left_s, pause_s) or _LOOK_S), Signal()
+            due_s, overtaken = trio.current_time() + (min(left_s, pause_s) or _LOOK_S), trio.Event()
             self.replies.on_overtaken = overtaken.set
-            if await overtaken.wait_until(due_s):
-                await sleep(min(due_s - trio.current_time(), _LOOK_S))
+            if await wait_for(overtaken, due_s):
+                await trio.sleep_until(min(due_s, trio.current_time() + _LOOK_S))
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -421,7 +421,7 @@ class MetadataCache:
             return
         if self._cache.is_stuck():
             return
-        self._asking_to_write[ino] = answered = Signal()
+        self._asking_to_write[ino] = answered = trio.Event()
         try:
             with self._cache.ask() as asking:
                 request = m.LeaseWrite(self.session, ino, wanted(), appends=appends, replaces=replaces)

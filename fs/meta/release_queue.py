@@ -15,7 +15,7 @@ from shoalfs.base.errors import SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.mds.messages import RELEASE, Release
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.waiting import wait_for
 
 log = logging.getLogger("shoal.fs.release_queue")
 
@@ -43,9 +43,9 @@ class ReleaseQueue:
         self.tables = (self._pending.keys(), self._sending)  # see `Known` in fs/native/miss_interface.py
         # Inodes with uncommitted steps. Their release waits for those, and would hold up all others in its batch.
         self._changed = changed
-        self._sent = Signal()
-        self._work = Signal()
-        self._hurry = Signal()
+        self._sent = trio.Event()
+        self._work = trio.Event()
+        self._hurry = trio.Event()
 
     def hurry(self) -> None:
         """Another client is about to need what is queued."""
@@ -86,10 +86,10 @@ class ReleaseQueue:
         """Send queued releases until cancelled."""
         while True:
             await self._work.wait()
-            await self._hurry.wait_until(trio.current_time() + _DELAY_S)
-            self._hurry = Signal()
+            await wait_for(self._hurry, trio.current_time() + _DELAY_S)
+            self._hurry = trio.Event()
             await self.send_all(besides=self._changed())
-            self._work = Signal()
+            self._work = trio.Event()
             if self._pending:
                 self._work.set()
 
@@ -111,7 +111,7 @@ class ReleaseQueue:
                 log.warning("cannot report %d closed files: %s", len(batch), error)
             finally:
                 self._sending.clear()
-                sent, self._sent = self._sent, Signal()
+                sent, self._sent = self._sent, trio.Event()
                 sent.set()
             for ino in batch:
                 self._on_sent(ino)

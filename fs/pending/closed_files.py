@@ -37,7 +37,7 @@ from shoalfs.fs.pending.file_record import CLOSED, DONE, OPEN, STORING, FileReco
 from shoalfs.fs.pending.late_closes import LateCloses
 from shoalfs.fs.pending.queue_sender import STEPS_MS, QueueSender
 from shoalfs.mds import messages as m
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.waiting import wait_for
 
 CLOSED_FILES_MAX: Final = 512  # the files of one mount that are closed and not committed; further closes wait for room
 CLOSED_WAITING_BYTES_MAX: Final = 32 * MIB  # their bytes; chunkservers with two cores store them within a second
@@ -69,8 +69,8 @@ class ClosedFiles:
         self._waiting_bytes = 0
         self._nursery: trio.Nursery | None = None
         self._has_ended = False
-        self._work = Signal()
-        self._hurry = Signal()
+        self._work = trio.Event()
+        self._hurry = trio.Event()
         self._due_s = math.inf  # when the waiting records begin; a repeated close does not postpone that
 
     def hurry(self) -> None:
@@ -234,10 +234,10 @@ class ClosedFiles:
                     await self._work.wait()
                     while self._waiting:
                         due_s = self._due_s
-                        if await self._hurry.wait_until(due_s) or due_s == self._due_s:
-                            self._hurry = Signal()
+                        if await wait_for(self._hurry, due_s) or due_s == self._due_s:
+                            self._hurry = trio.Event()
                             self._begin_and_send()
-                    self._work = Signal()
+                    self._work = trio.Event()
         finally:
             self._nursery, self._has_ended = None, True
 

@@ -28,7 +28,6 @@ from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.removed_trees import RemovedTrees
 from shoalfs.fs.pending.sweeps import UNUSED_MAX, Sweeps
 from shoalfs.mds import messages as m
-from shoalfs.transport.waiting import Signal, sleep
 
 ENTRIES_LEASED_MAX: Final = LEASES_PER_SESSION_MAX // 2  # the rest is for open files and directories
 
@@ -56,14 +55,14 @@ class EntryLeases:
         self._closed: set[InodeId] = set()  # the inodes that may be requested again, as after a close
         self._refused: set[InodeId] = set()  # the inodes that may be requested again with recalls
         self._own: set[InodeId] = set()  # the inodes that were made or closed here
-        self._work = Signal()
+        self._work = trio.Event()
         self._trees = RemovedTrees()
         self._sweeps = Sweeps()
         self._listed: InodeId | None = None  # the directory in which the sweep is
         self._next_page: m.ReadDir | None = None  # the request for that directory's next page
-        self._has_ahead = Signal()
+        self._has_ahead = trio.Event()
         self._coming: frozenset[InodeId] = frozenset()  # the entries that are being requested ahead
-        self._came = Signal()
+        self._came = trio.Event()
 
     @property
     def has_room(self) -> bool:
@@ -246,9 +245,9 @@ class EntryLeases:
     async def _ask_ahead(self) -> None:
         while True:
             await self._has_ahead.wait()
-            self._has_ahead = Signal()
+            self._has_ahead = trio.Event()
             while wanted := self._worth(self._entries_ahead(), self._count() if self.has_room else 0):
-                self._coming, self._came = frozenset(wanted), Signal()
+                self._coming, self._came = frozenset(wanted), trio.Event()
                 try:
                     await self._request((), wanted)
                 finally:
@@ -267,9 +266,9 @@ class EntryLeases:
         while True:
             await self._work.wait()
             while self._until_s:
-                await sleep(_LOOK_S)
+                await trio.sleep(_LOOK_S)
                 self._release_due()
-            self._work = Signal()
+            self._work = trio.Event()
 
     def _release_due(self) -> None:
         count = sum(1 for _ in takewhile(trio.current_time().__ge__, self._until_s.values()))

@@ -43,7 +43,6 @@ from shoalfs.fs.pending.step_effects import is_small
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import acl
 from shoalfs.mds.messages.new_files import blank_file
-from shoalfs.transport.waiting import sleep
 
 log = logging.getLogger("shoal.fs.native_creates")
 
@@ -181,7 +180,7 @@ class NativeCreates:
 
     async def _tick(self, wake: int) -> None:
         self._rest = trio.CancelScope()
-        await sleep(_TICK_S)
+        await trio.sleep(_TICK_S)
         if self._has_lost:
             self._drop_caches()
             self._has_lost = False

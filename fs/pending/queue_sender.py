@@ -33,7 +33,7 @@ from shoalfs.fs.pending.kept_times import KeptTimes
 from shoalfs.fs.pending.lost_steps import LostSteps
 from shoalfs.fs.pending.plain_commits import PlainCommits
 from shoalfs.mds import messages as m
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.waiting import wait_for
 
 STEPS_MS: Final = 50  # steps and closed files of this time are sent together, unless a batch is full sooner
 AGAIN_S: Final = 1.0  # the pause after a failed attempt
@@ -77,9 +77,9 @@ class QueueSender:
         self._rejected: tuple[Entry, ShoalError] | None = None  # the entry to send by plain commands, and its refusal
         self._fault: Exception | None = None  # a bug that another task has met; :meth:`run` raises it
         self._failure: tuple[ShoalError, int] | None = None  # the last error, and the first entry that it held up
-        self._work = Signal()
-        self._hurry = Signal()
-        self.progress = Signal()  # is set and replaced by :meth:`wake`
+        self._work = trio.Event()
+        self._hurry = trio.Event()
+        self.progress = trio.Event()  # is set and replaced by :meth:`wake`
 
     def _added(self, is_urgent: bool) -> None:
         self._work.set()
@@ -200,8 +200,8 @@ class QueueSender:
 
     def wake(self) -> None:
         """What tasks wait for may have happened."""
-        if self.progress.parked:
-            progress, self.progress = self.progress, Signal()
+        if self.progress.statistics().tasks_waiting:
+            progress, self.progress = self.progress, trio.Event()
             progress.set()
 
     def fail(self, error: ShoalError, first: int) -> None:
@@ -235,14 +235,14 @@ class QueueSender:
             while True:
                 await self._work.wait()
                 while queue.entries or queue.files or self._must_pause:
-                    await self._hurry.wait_until(trio.current_time() + _PAUSE_S)
+                    await wait_for(self._hurry, trio.current_time() + _PAUSE_S)
                     self._above.each_round()
                     now_s = trio.current_time()
                     for file in [one for one in queue.files.values() if one.state is OPEN and one.due_s <= now_s]:
                         self._request(file, NOTHING)
                     if self._hurry.is_set() or not self._is_sending:
                         await self._send_batch()
-                self._work, self._hurry = Signal(), Signal()
+                self._work, self._hurry = trio.Event(), trio.Event()
         finally:
             self.has_ended = True
             self.wake()
@@ -254,7 +254,7 @@ class QueueSender:
         if self._fault is not None:
             raise self._fault
         if not (self._batch or self._must_pause):
-            self._hurry = Signal()
+            self._hurry = trio.Event()
             batch, has_more = self.queue.next_batch(self._batches.steps_max)
             if not batch:
                 return

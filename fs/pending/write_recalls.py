@@ -36,7 +36,7 @@ from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.queue_sender import AGAIN_S
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.mds import messages as m
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.waiting import wait_for
 
 log = logging.getLogger("shoal.fs.write_recalls")
 
@@ -50,7 +50,7 @@ class _Work:
     """A write-back. It outlasts the request that has started it."""
 
     reply: m.WrittenBack | None = None  # None until the write-back has succeeded
-    ended: Signal = field(default_factory=Signal)
+    ended: trio.Event = field(default_factory=trio.Event)
 
 
 class WriteRecalls:
@@ -88,7 +88,7 @@ class WriteRecalls:
         self._work: dict[tuple[InodeId, int], _Work] = {}  # the write-backs in progress, by inode and serial
         self._waits = 0
         self._was_stuck = False
-        self._running = Signal()
+        self._running = trio.Event()
         self._nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
@@ -135,16 +135,16 @@ class WriteRecalls:
                 if self._cache.has_quotas:
                     self._drop_born_below(one)
         made = self._queue.files.made_in(ino)
-        await self._running.wait()
+        await wait_for(self._running)
         owes_names = self._cache.is_stuck() and self._queue.names_in(ino)
         with trio.move_on_after(_AGAIN_S if owes_names else session.ttl_ms * WRITE_BACK_TTLS / 1000):
             work = self._work.get(key := (ino, request.serial))
             if work is not None and not request.serial:  # the work may be that of an earlier lease
-                await work.ended.wait()
+                await wait_for(work.ended)
                 work = None
             commit = self._commit_everything if ino == m.ALL_WRITES else partial(self._commit_kept, ino, others)
             work = work or await self._start(key, commit)
-            await work.ended.wait()
+            await wait_for(work.ended)
             if work.reply is not None:
                 for one in (ino, *work.reply.released):
                     self._owed.discard(one)

@@ -35,7 +35,6 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.mds import messages as m
-from shoalfs.transport.waiting import sleep
 
 log = logging.getLogger("shoal.fs.access_times")
 
@@ -129,7 +128,7 @@ class AccessTimes:
 
     async def _ask_often(self) -> None:
         while True:
-            await sleep(ASK_S)
+            await trio.sleep(ASK_S)
             self.opened_natively()
 
     def opened_natively(self) -> None:
@@ -149,7 +148,7 @@ class AccessTimes:
 
     async def _count_often(self) -> None:
         while True:
-            await sleep(ASK_S)
+            await trio.sleep(ASK_S)
             await self._send_counts()
             await self._send_cache_hits()
 
@@ -174,7 +173,7 @@ class AccessTimes:
 
     async def _send_often(self) -> None:
         while True:
-            await sleep(SEND_S)
+            await trio.sleep(SEND_S)
             await self.send_all()
 
     async def send_all(self) -> None:
@@ -210,7 +209,7 @@ class AccessTimes:
 
     async def _look_often(self) -> None:
         while True:
-            await sleep(LOOK_S)
+            await trio.sleep(LOOK_S)
             self.read_on()
             unread = self._handles.native.unread_files((self._now_ns() - DAY_NS) // _SECOND_NS)
             for _ in self._handles.invalidator.evict_in_steps(unread):

@@ -34,7 +34,6 @@ from shoalfs.fs.vfs.scan_misses import Directory, Rounds
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.readers import ReaderFetch
 from shoalfs.transport.rpc.connection import Reply
-from shoalfs.transport.waiting import sleep
 
 _IDLE_S: Final = 60.0  # a directory that was not used for so long, and for a round, may be unloaded
 _BOUND_S: Final = 5.0  # the pause between two looks at the free memory
@@ -158,7 +157,7 @@ class LoadedFiles:
 
     async def evict_idle(self) -> Never:
         while True:
-            await sleep(_IDLE_S)
+            await trio.sleep(_IDLE_S)
             self._rounds.advance(self.opens(), self._native.loaded_bytes(), trio.current_time())
             await self.make_room(1)
 

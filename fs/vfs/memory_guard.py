@@ -16,7 +16,6 @@ from shoalfs.base.limits import MIB
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.process import heap
-from shoalfs.transport.waiting import sleep
 
 log = logging.getLogger("shoal.fs.memory_guard")
 
@@ -44,7 +43,7 @@ async def keep_heap_while_writing(files: FileTable, dirty_bytes_max: int) -> Non
             while True:
                 with trio.fail_after(_WRITING_S):
                     await files.pressed()
-                await sleep(_AGAIN_S)
+                await trio.sleep(_AGAIN_S)
         heap.reuse_large_buffers()
         heap.give_back()
 
@@ -64,7 +63,7 @@ class MemoryGuard:
     async def run(self) -> None:
         """Watch until cancelled."""
         while True:
-            await sleep(_LOOK_S)
+            await trio.sleep(_LOOK_S)
             if not self._is_above(_HIGH):
                 continue
             heap.give_back()
@@ -73,7 +72,7 @@ class MemoryGuard:
             with self._files.fetching_singly():
                 while self._is_above(_LOW):
                     self._drop()
-                    await sleep(_AGAIN_S)
+                    await trio.sleep(_AGAIN_S)
 
     def _is_above(self, share: float) -> bool:
         return self._used() > share * self._ceiling_bytes

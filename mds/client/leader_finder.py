@@ -31,7 +31,6 @@ from shoalfs.mds.client.heard_members import heard_members
 from shoalfs.mds.messages.membership import WHO_LEADS, LeaderIs, WhoLeads
 from shoalfs.transport.carriers.tcp import is_everywhere
 from shoalfs.transport.rpc.server import Reply
-from shoalfs.transport.waiting import sleep
 
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
@@ -184,7 +183,7 @@ class LeaderFinder:
     async def learn(self) -> None:
         """Until cancelled, learn of members that have joined. For a client that does not :meth:`watch`."""
         for turn in itertools.count():
-            await sleep(_POLLS_PER_REFRESH * _POLL_MS / 1000)
+            await trio.sleep(_POLLS_PER_REFRESH * _POLL_MS / 1000)
             await self._learn(turn)
 
     async def _learn(self, turn: int) -> None:
@@ -200,7 +199,7 @@ class LeaderFinder:
         busy_polls = 0  # an idle client learns from the question below
         idle_polls = 0
         while True:
-            await sleep(_POLL_MS / 1000)
+            await trio.sleep(_POLL_MS / 1000)
             address = self.address
             if trio.current_time() - self.network.heard_at(address) < _POLL_MS / 1000:
                 busy_polls += 1

@@ -32,7 +32,8 @@ from shoalfs.mds.query.stored_replies import StoredListings, StoredMutated
 from shoalfs.transport.rpc import reactor
 from shoalfs.transport.rpc.connection import Connection
 from shoalfs.transport.rpc.service import Call, Handler, Service
-from shoalfs.transport.waiting import Bell, Signal
+from shoalfs.transport.runner import Parked, park, wake
+from shoalfs.transport.waiting import Bell
 
 # The unit of costs is the time in which one entry of a directory is read.
 REQUEST_COST: Final = 4
@@ -75,7 +76,7 @@ _split_steps: Final = msgspec.msgpack.Decoder(_RawSteps).decode
 class _Waiting:
     client: Connection
     cost: int
-    turn: Signal
+    turn: Parked
 
 
 def _items_in(result: Any) -> int:
@@ -135,7 +136,7 @@ class FairShares:
         if self._waiting:
             self._changed.ring()  # this request may begin a recall
         if client in self._waiting or (is_heavy and self._turn_cost and client not in self._recalled()):
-            waiting = _Waiting(client, BULK_COST if is_bulk_read else cost, Signal())
+            waiting = _Waiting(client, BULK_COST if is_bulk_read else cost, {})
             self._queue.add(waiting, id(client), cost)
             await self._wait(waiting)
         try:
@@ -157,7 +158,8 @@ class FairShares:
         of_client[waiting] = None
         self._changed.ring()
         try:
-            await waiting.turn.wait()
+            await park(waiting.turn)
+            await trio.lowlevel.checkpoint_if_cancelled()  # its connection may have been replaced meanwhile
         finally:
             self._queue.discard(waiting)
             del of_client[waiting]
@@ -215,11 +217,11 @@ class FairShares:
         left = self._turn_cost or TURN_COST_MAX
         while self._queue.items and left > 0:
             waiting = self._queue.pop()
-            waiting.turn.set()
+            wake(waiting.turn)
             left -= waiting.cost
 
     def _release_recalled(self) -> None:
         for client in self._recalled():
             for waiting in self._waiting.get(client, ()):
                 self._queue.discard(waiting)
-                waiting.turn.set()
+                wake(waiting.turn)

@@ -35,6 +35,7 @@ from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 from shoalfs.transport.rpc.service import Call
+from shoalfs.transport.waiting import wait_for
 
 _RESERVED: Final = frozenset({*dentry.DOTS, SNAPSHOTS_NAME})
 _RECALLS_MAX: Final = 3  # for one range; then others take it all the time, and the write is committed at once
@@ -209,9 +210,9 @@ class WriteLeases:
                 session, ino, directory=inode.is_dir, replaces=request.replaces, appends=request.appends
             )
             if request.appends and (shared := coherence.sharing.inodes.get(ino)) is not None:
-                await shared.ready.wait()
+                await wait_for(shared.ready)
         else:
-            await shared.ready.wait()
+            await wait_for(shared.ready)
             for _ in range(_RECALLS_MAX):
                 if holders := _in_the_way(shared, session, wanted):
                     await coherence.sharing.wait_for(session, shared, holders)

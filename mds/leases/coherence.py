@@ -60,7 +60,7 @@ from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.waiting import wait_for
 
 log = logging.getLogger("shoal.mds.coherence")
 
@@ -173,7 +173,7 @@ class Coherence:
         self.turns = LayoutTurns(nursery, self, sessions)
         self._sessions = sessions
         self.is_current = is_current
-        self._ended = Signal()  # is set and replaced when a change ends
+        self._ended = trio.Event()  # is set and replaced when a change ends
         self._grace = Grace(sessions, is_current)
 
     @property
@@ -356,9 +356,9 @@ class Coherence:
         writer = self.table.writer(ino)
         if writer is not None and writer != session:
             with self.holdups.waiting(session, writer, "write", ino), self.needs.waiting(session, lambda: (writer,)):
-                await (recall := self.recall_write(writer, ino)).answered.wait()
+                await wait_for((recall := self.recall_write(writer, ino)).answered)
                 if not self.write_backs.is_free(ino, name):
-                    await recall.done.wait()
+                    await wait_for(recall.done)
         if name and (holders := self.sharing.others(session, ino, name)):
             await self.looks.for_claim(session, holders[0], ino, name)
         if holders := self.sharing.others(session, ino, name):
@@ -416,7 +416,7 @@ class Coherence:
             return m.WriteLeased(granted=False)
         if ino in self.write_backs:
             with self.needs.waiting(session, lambda: filter(None, [self.table.writer(ino)])):
-                await self.write_backs[ino].answered.wait()
+                await wait_for(self.write_backs[ino].answered)
             self._check_current()
             if self.write_backs.is_free(ino):
                 return m.WriteLeased(granted=False)
@@ -441,9 +441,9 @@ class Coherence:
         if (shared := self.sharing.inodes.get(ino)) is not None:
             with self.needs.waiting(session, lambda: filter(None, [self.table.writer(ino)])):
                 if not shared.ready.is_set() and (writer := self.table.writer(ino)) is not None:
-                    await self.recall_write(writer, ino).answered.wait()
+                    await wait_for(self.recall_write(writer, ino).answered)
                 if not self.write_backs.is_free(ino):
-                    await shared.ready.wait()
+                    await wait_for(shared.ready)
         return shared is not None
 
     def restore_writes(self, session: SessionId, inodes: Iterable[InodeId]) -> None:
@@ -508,7 +508,7 @@ class Coherence:
             raise
         return Admission(self, change, commands, self.is_current, touched.inodes.union(dict(touched.names)))
 
-    def _in_the_way(self, session: SessionId, touched: WriteSet) -> Callable[[], Awaitable[None]] | None:
+    def _in_the_way(self, session: SessionId, touched: WriteSet) -> Callable[[], Awaitable[object]] | None:
         """What the mutation has to wait for before it sets its marks."""
         if self._sessions.unreported and self._sessions.in_grace(session):
             return partial(self._grace.wait_for_reports, session)
@@ -519,15 +519,15 @@ class Coherence:
             if (claimed := self.sharing.claimed(session, touched)) is not None:
                 return partial(self.settle, session, *claimed)
             if self.table.blocked(touched):
-                return self._ended.wait
-        return self._ended.wait if self.turns.holds_back(session, touched) else None
+                return partial(wait_for, self._ended)
+        return partial(wait_for, self._ended) if self.turns.holds_back(session, touched) else None
 
     def end(self, change: Change) -> None:
         self.sharing.end(change)
         self.table.end(change)
-        if self._ended.parked:
+        if self._ended.statistics().tasks_waiting:
             self._ended.set()
-            self._ended = Signal()
+            self._ended = trio.Event()
 
     async def wait_settled(self, change: Change, *, or_owed: bool = False) -> None:
         """Return when no other session caches what ``change`` touches, or keeps written bytes of it. ``or_owed``:
@@ -542,15 +542,15 @@ class Coherence:
                 await self._wait_recalled(change)
             for writer, ino, event in pending:
                 with self.holdups.waiting(change.session, writer, "write", ino):
-                    await event.wait()
+                    await wait_for(event)
 
     async def _wait_recalled(self, change: Change) -> None:
-        dropped = Signal()
+        dropped = trio.Event()
         ino = next(iter(change.recalls.values())).subject
         self.contention.recalled(ino, len(change.recalls))
         wait = self.holdups.begin(change.session, change.recalls, "cache", ino)
         self._recall(change, lambda _: dropped.set(), wait)
-        await dropped.wait()
+        await wait_for(dropped)
 
     def _recall(self, change: Change, then: Callable[[Change], None], wait: Waiting | None = None) -> None:
         """Recall the leases of all sessions in ``change``; call ``then`` when all have acknowledged."""

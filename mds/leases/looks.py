@@ -10,12 +10,13 @@ A look for a claimed name makes its holder commit that file, and keep its other 
 from collections.abc import Callable
 from typing import Any, Final
 
+import trio
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Leases
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.waiting import wait_for
 
 _FREE: Final = 4  # looks; each further one needs an entry that the holder has made or removed
 _SAVED_MAX: Final = 256
@@ -29,7 +30,7 @@ def _rights(inode: m.Inode) -> tuple[object, ...]:
 class Looks:
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
-        self._for_claims: dict[tuple[InodeId, bytes], Signal] = {}  # in progress
+        self._for_claims: dict[tuple[InodeId, bytes], trio.Event] = {}  # in progress
         self._left: dict[InodeId, tuple[int, int]] = {}  # looks, and the entries of the directory at the last one
 
     def recalled(self, directory: InodeId) -> None:
@@ -39,9 +40,9 @@ class Looks:
         """One attempt, which all readers of the name share. The claim may outlast it."""
         with self._leases.holdups.waiting(session, holder, "write", directory):
             if (ended := self._for_claims.get((directory, name))) is not None:
-                await ended.wait()
+                await wait_for(ended)
                 return
-            self._for_claims[directory, name] = Signal()
+            self._for_claims[directory, name] = trio.Event()
             self._leases.contention.recalled(directory)
             try:
                 await self._leases.recalls.look(holder, directory, m.Look(name))

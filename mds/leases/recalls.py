@@ -52,7 +52,7 @@ from shoalfs.mds.messages import (
 )
 from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.transport.rpc.server import Connection, Reply
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.waiting import wait_for
 
 RECALLED_PER_MESSAGE_MAX: Final = 4_096  # names and inodes in one invalidation, so that it fits a frame
 RECALL_ATTEMPT_MS: Final = 2_000  # the shortest wait for the acknowledgement of an invalidation
@@ -311,7 +311,7 @@ class Recalls:
     async def look(self, session: SessionId, directory: InodeId, look: Look) -> WrittenBack | None:
         """Query the holder of a directory's write lease, or of claims in it, without retries and without revoking.
         Returns None if it is not connected or the request fails: the caller must then recall the lease."""
-        link, answered, seen = self._links.get(session), Signal(), None
+        link, answered, seen = self._links.get(session), trio.Event(), None
 
         def done(reply: "Reply[WrittenBack] | ShoalError") -> None:
             nonlocal seen
@@ -325,7 +325,7 @@ class Recalls:
             self.sent += 1
             self._looking.append(session)
             try:
-                await answered.wait()
+                await wait_for(answered)
             finally:
                 self._looking.remove(session)
         return seen

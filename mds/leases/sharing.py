@@ -47,7 +47,7 @@ from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet, child_of
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.waiting import wait_for
 
 SHARED_MAX: Final = 4_096  # inodes; further ones are leased and recalled as a whole
 PAUSE_MS: Final = 3_000  # without a change; then a directory's times stand still, and readers get leases
@@ -115,10 +115,10 @@ class Shared:
     is_ending: bool = False  # nor any part
     removing: set[bytes] = field(default_factory=set)  # names that admitted mutations may remove or replace
     times: RunningTimes = field(default_factory=RunningTimes)
-    ready: Signal = field(default_factory=Signal)
-    ended: Signal = field(default_factory=Signal)
+    ready: trio.Event = field(default_factory=trio.Event)
+    ended: trio.Event = field(default_factory=trio.Event)
     calm: trio.Event = field(default_factory=trio.Event)
-    recalling: dict[SessionId, Signal] = field(default_factory=dict)
+    recalling: dict[SessionId, trio.Event] = field(default_factory=dict)
     stuck: set[SessionId] = field(default_factory=set)  # those of them that have said that they cannot commit
 
     @property
@@ -191,7 +191,7 @@ class Sharing:
             with self._leases.needs.waiting(session, lambda: {*claims.members} - {session}):
                 while not (shared.ended.is_set() or shared.is_stuck or self._leases.write_backs.is_free(ino)):
                     with trio.move_on_after(_LOOK_MS / 1000):
-                        await shared.ended.wait()
+                        await wait_for(shared.ended)
 
     async def _last(self, shared: Shared, change: Change) -> None:
         try:
@@ -204,7 +204,7 @@ class Sharing:
             shared.is_ending = True
             while shared.parts.members and not self._leases.is_over:
                 for recalled in [self.recall(shared, member) for member in shared.parts.members]:
-                    await recalled.wait()  # no client needs these parts, so a silent member keeps them
+                    await wait_for(recalled)  # no client needs these parts, so a silent member keeps them
         finally:
             shared.is_closing = shared.is_ending = True
             shared.ready.set()
@@ -238,12 +238,12 @@ class Sharing:
         return set(self._leases.opens_among({shared.ino}) if isinstance(shared.parts, ByteRanges) else ())
 
     async def _recall_partial(self, shared: Shared) -> None:
-        dropped = {session: Signal() for session in shared.leases.sessions | self._openers(shared)}
+        dropped = {session: trio.Event() for session in shared.leases.sessions | self._openers(shared)}
         for session, event in dropped.items():
             partial_leases = {shared.ino} if session in shared.leases.sessions else set()
             self._leases.recalls.push(session, WriteSet(inodes={shared.ino}, directories=partial_leases), event.set)
         for event in dropped.values():
-            await event.wait()
+            await wait_for(event)
         shared.leases = PartialLeases(shared.ino)
 
     async def _stop_times(self, shared: Shared) -> None:
@@ -320,10 +320,10 @@ class Sharing:
                 return name
         return None
 
-    def recall(self, shared: Shared, holder: SessionId) -> Signal:
+    def recall(self, shared: Shared, holder: SessionId) -> trio.Event:
         """Have the holder commit its parts, unless that is under way; the event: they have ended."""
         if holder not in shared.recalling:
-            shared.recalling[holder] = Signal()
+            shared.recalling[holder] = trio.Event()
 
             def done() -> None:
                 shared.parts.drop(holder)
@@ -340,7 +340,7 @@ class Sharing:
         with self._leases.needs.waiting(session, lambda: (holder for holder, done in pending if not done.is_set())):
             for holder, recalled in pending:
                 with self._leases.holdups.waiting(session, holder, "write", shared.ino):
-                    await recalled.wait()
+                    await wait_for(recalled)
 
     # --- mutations ---------------------------------------------------------------------------------------------------
 

@@ -10,19 +10,19 @@ has no recall to wait for.
 
 from dataclasses import dataclass, field
 
+import trio
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
-from shoalfs.transport.waiting import Signal
 
 
 @dataclass(slots=True, eq=False)
 class WriteBack:
     writer: SessionId
     owed: m.OwedNames | None = None
-    answered: Signal = field(default_factory=Signal)  # it is done, or ``owed`` is known
-    done: Signal = field(default_factory=Signal)
+    answered: trio.Event = field(default_factory=trio.Event)  # it is done, or ``owed`` is known
+    done: trio.Event = field(default_factory=trio.Event)
 
 
 class WriteBacks(dict[InodeId, WriteBack]):

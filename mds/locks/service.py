@@ -31,7 +31,7 @@ from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.locks.table import LockTable, Refusal, Wait, restored
 from shoalfs.mds.locks.turns import Turns
 from shoalfs.transport.rpc.service import Call, Service
-from shoalfs.transport.waiting import Signal
+from shoalfs.transport.waiting import wait_for
 
 LOCKS_PER_SESSION_MAX: Final = 262_144  # 256 processes that lock all their 1,024 open files; ENOLCK beyond
 
@@ -82,7 +82,7 @@ class _Parked:
     def __init__(self, wait: Wait) -> None:
         self.wait = wait
         self.outcome: m.LockOutcome | None = None
-        self.ended = Signal()
+        self.ended = trio.Event()
 
     def end(self, outcome: m.LockOutcome) -> None:
         if self.outcome is None:
@@ -327,7 +327,7 @@ class LockService:
                 self.holdups.waiting(request.session, holder, "lock", lock.ino),
                 self._sessions.needs.waiting(request.session, lambda: self._locks.in_the_way(request.session, lock)),
             ):
-                await parked.ended.wait_until(trio.current_time() + LOCK_PARK_MS / 1000)
+                await wait_for(parked.ended, trio.current_time() + LOCK_PARK_MS / 1000)
         finally:
             # Also when the connection is lost: if the lock was granted meanwhile, the client requests it again and has
             # it.

@@ -21,7 +21,6 @@ from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import STALL_TIMEOUT_MS
 from shoalfs.transport.rpc.service import Call
 from shoalfs.transport.runner import Parked, park, wake
-from shoalfs.transport.waiting import sleep
 from shoalfs.transport.wire.link import Link
 
 NOTICE_MS: Final = 250  # a quarter of the shortest timeout of a call
@@ -95,7 +94,7 @@ class Progress:
         while True:
             if not (allows_pauses or self.working or self.is_slow or min(self.frame_since, self._held_since) < inf):
                 await park(self._idle)
-            await sleep(NOTICE_S)
+            await trio.sleep(NOTICE_S)
             self._look(trio.current_time())
             if allows_pauses != self.is_peer_slow():
                 allows_pauses = not allows_pauses

@@ -10,40 +10,41 @@ import trio.testing
 from shoalfs.transport import runner
 from shoalfs.transport.rpc.threads import Threads
 from shoalfs.transport.runner import IdleTrio, Timer, Workers, park, run_round, wake
-from shoalfs.transport.waiting import Bell, Lock, Signal
+from shoalfs.transport.waiting import Bell, Lock, wait_for
 
 
 async def test_waiters_run_in_order_after_the_event_and_before_trio(nursery):
-    workers, signal, seen = Workers(nursery), Signal(), []
+    workers, parked, seen = Workers(nursery), {}, []
 
     async def request(number):
-        await signal.wait()
+        if number < 3:
+            await park(parked)
         seen.append(number)
 
     for number in range(3):
         assert workers.start(request(number))
-    run_round(lambda: (signal.set(), seen.append("event")))
+    run_round(lambda: (wake(parked), seen.append("event")))
     assert workers.start(request(3)) is None
     assert seen == ["event", 0, 1, 2, 3]
     assert len(nursery.child_tasks) == 3
 
 
 async def test_a_request_may_use_all_of_trio_with_its_own_scopes(nursery, autojump_clock):
-    signal, seen, mine = Signal(), [], ContextVar("mine", default=False)
+    parked, seen, mine = {}, [], ContextVar("mine", default=False)
 
     async def request():
         with trio.move_on_after(5):
-            await signal.wait()
+            await park(parked)
             await trio.lowlevel.checkpoint()
             async with trio.open_nursery() as inner:
-                inner.start_soon(Signal().wait)
+                inner.start_soon(Bell().wait)
         seen.append((trio.current_time(), mine.get()))
 
     workers = Workers(nursery)
     mine.set(True)
     with trio.move_on_after(1):
         workers.start(request())
-        run_round(signal.set)
+        run_round(wake, parked)
         await trio.sleep_forever()
     await trio.sleep(9)
     assert seen == [(5, False)]
@@ -51,19 +52,19 @@ async def test_a_request_may_use_all_of_trio_with_its_own_scopes(nursery, autoju
 
 @pytest.mark.parametrize("is_woken", [False, True])
 async def test_a_cancelled_request_stops_and_the_next_is_unaffected(nursery, is_woken):
-    workers, first, second, seen = Workers(nursery), Signal(), Signal(), []
+    workers, first, second, seen = Workers(nursery), trio.Event(), trio.Event(), []
 
-    async def request(signal):
-        await signal.wait()
-        seen.append(signal)
+    async def request(event):
+        await wait_for(event)
+        seen.append(event)
 
     scope = workers.start(request(first))
     run_round(lambda: (is_woken and first.set(), scope.cancel()))
     workers.start(request(second))
     await trio.testing.wait_all_tasks_blocked()
-    run_round(second.set)
+    second.set()
+    await trio.testing.wait_all_tasks_blocked()
     assert seen == [second]
-    assert not first.parked
 
 
 async def test_the_error_of_a_request_goes_to_its_nursery():
@@ -129,7 +130,7 @@ async def test_timers_ring_on_time_and_cancelled_ones_are_dropped(autojump_clock
     for _ in range(1000):
         Timer(5, pytest.fail).callback = None
     assert len(runner._timers.get()._heap) < 100
-    assert not await Signal().wait_until(9)
+    assert not await Bell().wait(9)
     assert [*seen, trio.current_time()] == [3, 7, 9]
 
 
