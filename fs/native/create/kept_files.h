@@ -12,8 +12,8 @@
 
 #include "create/buffered_files.h"
 
-#define KEPT_BYTES_ALL_MAX (BUFFERED_BYTES_ALL_MAX / 4) /* each byte is there twice, and a holder's memory is limited \
-                                                         */
+/* Each byte is there twice, and a holder's memory is limited. */
+#define KEPT_BYTES_ALL_MAX (BUFFERED_BYTES_ALL_MAX / 4)
 
 struct kept_files {
     bool is_on;
