@@ -43,11 +43,11 @@ class _LargeCredit(NamedTuple):
 
 
 class Reservation:
-    """``aside_bytes``: the part that the native extension may use."""
+    """``aside_bytes``: the part that the native extension may use. ``changes``: how often large credits were ended."""
 
     def __init__(self, metadata: Metadata, budget: DirtyThrottle, has_servers: Callable[[PoolId], bool]) -> None:
         self._has_servers = has_servers
-        self.aside_bytes = 0
+        self.aside_bytes = self.changes = 0
         self._metadata = metadata
         self._budget = budget
         self.share: Final = PoolShare(budget, metadata.renew_soon)
@@ -143,13 +143,14 @@ class Reservation:
         """Of a file that is closed; None: of all, because a quota was set."""
         if ino is None:
             self._credits.clear()
-            self._large.clear()
+            self.accounts_changed()
         else:
             self._credits.pop(ino, None)
             self._large.pop(ino, None)
 
     def accounts_changed(self) -> None:
         """A rename or a chown may have moved open files to where there is less room."""
+        self.changes += 1
         self._large.clear()
 
 

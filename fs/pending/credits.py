@@ -21,8 +21,10 @@ class Credits:
         if reservation.credit_bytes(file.ino) >= size_bytes or self._is_new(file, end_bytes):
             return
         drained_bytes, streams = core.files.budget.drained_bytes, core.files.stream_bytes()
-        request = m.LeaseWrite(core.session.session, file.ino, only_credit=True)
+        request, changes = m.LeaseWrite(core.session.session, file.ino, only_credit=True), reservation.changes
         reply = (await core.metadata.read_in_session(m.LEASE_WRITE, request)).body
+        if reservation.changes != changes:  # the reply may be about other accounts or limits
+            reply = replace(reply, large_credit_bytes=0)
         core.handles.registered.add(file.ino)
         reservation.grant(file.ino, reply, drained_bytes, streams)
 
