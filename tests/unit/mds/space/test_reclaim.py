@@ -215,8 +215,10 @@ def test_garbage_that_never_ends_saves_neither_trash_nor_silent_session_from_a_s
         assert bool(leader.state.pressure.trash_wanted_bytes) == is_starved
         assert leader.state.sessions.accepts(md.session)
     leader.state.pressure.spent_trash[1] = 1
-    leader.fill(98)
-    assert all(leader.is_freeing(session=waiter, is_starved=look % 2 == 0) for look in range(30))
+    for look in range(401):
+        assert leader.state.sessions.accepts(md.session)
+        leader.fill(98)
+        assert leader.is_freeing(session=waiter, is_starved=look % 2 == 0)
     assert not leader.state.sessions.accepts(md.session)
 
 
