@@ -60,6 +60,7 @@ from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.transport.runner import Parked, park, wake
 from shoalfs.transport.waiting import wait_for
 
 log = logging.getLogger("shoal.mds.coherence")
@@ -173,7 +174,7 @@ class Coherence:
         self.turns = LayoutTurns(nursery, self, sessions)
         self._sessions = sessions
         self.is_current = is_current
-        self._ended = trio.Event()  # is set and replaced when a change ends
+        self._blocked: Parked = {}  # until a change ends; the oldest tries first, so that none starves
         self._grace = Grace(sessions, is_current)
 
     @property
@@ -519,15 +520,17 @@ class Coherence:
             if (claimed := self.sharing.claimed(session, touched)) is not None:
                 return partial(self.settle, session, *claimed)
             if self.table.blocked(touched):
-                return partial(wait_for, self._ended)
-        return partial(wait_for, self._ended) if self.turns.holds_back(session, touched) else None
+                return self._wait_for_an_end
+        return self._wait_for_an_end if self.turns.holds_back(session, touched) else None
+
+    async def _wait_for_an_end(self) -> None:
+        await park(self._blocked)
+        await trio.lowlevel.checkpoint_if_cancelled()
 
     def end(self, change: Change) -> None:
         self.sharing.end(change)
         self.table.end(change)
-        if self._ended.statistics().tasks_waiting:
-            self._ended.set()
-            self._ended = trio.Event()
+        wake(self._blocked)
 
     async def wait_settled(self, change: Change, *, or_owed: bool = False) -> None:
         """Return when no other session caches what ``change`` touches, or keeps written bytes of it. ``or_owed``:
