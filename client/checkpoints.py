@@ -2,7 +2,7 @@
 
 The steps of publishing, after any of which the process may die and the call be repeated:
 
-1. fsync every file of the staged directory, whichever client wrote it.
+1. fsync every file of the staged directory, whichever client wrote it, and check that its chunks exist.
 2. Write its manifest, and mark the directory. Both have its number and its final name, and count only under that name,
    so a checkpoint that a user renames is never removed here. Release 0.3.0 writes and reads only the mark.
 3. Rename it, and make that durable.

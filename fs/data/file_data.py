@@ -63,7 +63,7 @@ from shoalfs.transport.waiting import Lock
 log = logging.getLogger("shoal.fs.file_data")
 
 _CLONE_COMMANDS_MAX = 16  # the commands of one call, which no signal interrupts
-_NO_ROOM = (errno.EDQUOT, errno.ENOSPC, errno.EFBIG)
+_REFUSALS = (errno.EDQUOT, errno.ENOSPC, errno.EFBIG, errno.EPERM, errno.EACCES, errno.EROFS)
 _LATE_NS = 100_000_000  # bytes written longer ago keep their own time, not that of the commit
 
 
@@ -604,7 +604,7 @@ class FileData(FileView):
                     try:
                         size_bytes = await self._clone_part(request.after(done_bytes), session)
                     except ShoalError as error:
-                        if done_bytes and (isinstance(error, LayoutConflict) or error.errno in _NO_ROOM):
+                        if done_bytes and (isinstance(error, LayoutConflict) or error.errno in _REFUSALS):
                             break
                         raise
                     done_bytes += size_bytes

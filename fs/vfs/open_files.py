@@ -353,7 +353,7 @@ class OpenFiles:
         self._pending.make_step(handle.file)
         await self._pending.commit(handle.file, durable=True)
         await self._pending.sync(handle, handle.file.ino)
-        if not was_dirty:  # otherwise the commit has shown what other clients have written
+        if not was_dirty:  # this makes other clients commit their writes, as a commit of this one does
             await self._attributes.getattr(handle.file.ino)
         handle.check_locks()
 
