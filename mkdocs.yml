@@ -80,6 +80,7 @@ nav:
       - Readers: internals/readers.md
       - Snapshots: internals/snapshots.md
       - Space: internals/space.md
+      - The leader in a large cluster: internals/leader_load.md
       - Native extension: internals/native.md
       - Replicated log: internals/raft.md
       - Chunk store: internals/chunk_store.md
