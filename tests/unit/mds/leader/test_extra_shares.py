@@ -20,7 +20,7 @@ class Site:
         self.leader, self.available_percent, self._now_ms = Reservations(), 50, 0
         self.sessions = Fake(count=mounts, knows=lambda session: True, silent=set(), unreported=set())
         self.budgets = [Fake(used_bytes=0, bytes_max=1024 * MIB) for _ in range(mounts)]
-        self.shares, self.rooms = [*map(PoolShare, self.budgets)], [m.Room()] * mounts
+        self.shares, self.rooms = [PoolShare(one, lambda: None) for one in self.budgets], [m.Room()] * mounts
         for mount in [*range(mounts)] * 2:
             self.renew(mount)
 
