@@ -142,6 +142,11 @@ class Admission(msgspec.Struct):
         return leased, directories
 
 
+async def _wait_in(parked: Parked) -> None:
+    await park(parked)
+    await trio.lowlevel.checkpoint_if_cancelled()  # the request's connection may have been replaced meanwhile
+
+
 class Coherence:
     """``is_over``: there is another leadership, as ``is_current`` says."""
 
@@ -520,12 +525,8 @@ class Coherence:
             if (claimed := self.sharing.claimed(session, touched)) is not None:
                 return partial(self.settle, session, *claimed)
             if self.table.blocked(touched):
-                return self._wait_for_an_end
-        return self._wait_for_an_end if self.turns.holds_back(session, touched) else None
-
-    async def _wait_for_an_end(self) -> None:
-        await park(self._blocked)
-        await trio.lowlevel.checkpoint_if_cancelled()
+                return partial(_wait_in, self._blocked)
+        return partial(_wait_in, self._blocked) if self.turns.holds_back(session, touched) else None
 
     def end(self, change: Change) -> None:
         self.sharing.end(change)

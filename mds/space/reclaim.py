@@ -28,7 +28,7 @@ SHORT_GRACE_MS: Final = 2 * SESSION_TTL_MS  # while a target is filling up, and 
 _LOOK_MS: Final = 100  # all writers of a pool get the same answer for so long
 _LAST_RESORT_MS: Final = 2_000  # compaction has begun by then, if it finds anything
 _STARVED_MS: Final = 1_000  # a writer that is still starved has asked again by then
-_STARVED_PATIENCE_MS: Final = 40_000  # the garbage may yet suffice, and a session that ends loses its writes
+_STARVED_DELAY_MS: Final = 40_000  # the garbage may yet suffice, and a session that ends loses its writes
 _NEW_LEADER_MS: Final = 5_000  # until it has begun its census, and found chunks that no file uses
 _ORPHANS_MAX: Final = 1_000
 
@@ -106,8 +106,8 @@ class Reclaim:
         if is_freeing and now_ms >= self._starved_until_ms.get(pool.id, 0):
             self._stuck_ms.pop(pool.id, None)
             return True
-        patience_ms = _STARVED_PATIENCE_MS if is_freeing else _LAST_RESORT_MS
-        return self._give_up(txn, pool, sharing, request, available_bytes, patience_ms) or is_freeing
+        delay_ms = _STARVED_DELAY_MS if is_freeing else _LAST_RESORT_MS
+        return self._give_up(txn, pool, sharing, request, available_bytes, delay_ms) or is_freeing
 
     def _give_up(
         self,
@@ -116,10 +116,10 @@ class Reclaim:
         sharing: set[PoolId],
         request: MakeRoom,
         available_bytes: int,
-        patience_ms: int,
+        delay_ms: int,
     ) -> bool:
         """As :meth:`_free`, for the kinds after garbage. ``sharing``: the pools on the same targets.
-        ``patience_ms``: with silent sessions, once the trash is spent."""
+        ``delay_ms``: until silent sessions end, once the trash is spent."""
         state, now_ms = self._state, self._now_ms()
         since_ms, last_ms = self._stuck_ms.pop(pool.id, (now_ms, now_ms))
         if available_bytes >= 2 * request.size_bytes and not self._is_nearly_full(pool):
@@ -136,7 +136,7 @@ class Reclaim:
             since_ms = now_ms
         self._stuck_ms[pool.id] = since_ms, now_ms
         state.pressure.last_resort_until_ms = now_ms + _LAST_RESORT_MS
-        has_holders = self._end_silent(txn, request.session, sharing, is_due=now_ms - since_ms >= patience_ms)
+        has_holders = self._end_silent(txn, request.session, sharing, is_due=now_ms - since_ms >= delay_ms)
         if not has_holders:  # the last waste comes in a trickle that never ends, so they would keep their space
             state.pressure.last_resort_pools.update(dict.fromkeys(sharing, now_ms + _LAST_RESORT_MS))
         return has_holders
