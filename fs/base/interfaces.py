@@ -80,7 +80,7 @@ class Metadata(Protocol):
 
     @property
     def room(self) -> Room:
-        """As the leader has last reported it."""
+        """The room for uncommitted writes, as the leader has last reported it."""
 
     async def refresh_map(self) -> ClusterMap:
         """Fetch the current cluster map."""
@@ -134,7 +134,7 @@ class Chunks(Protocol):
 
     @property
     def node_cache(self) -> DiskCache | None:
-        """Readers ask it before any target."""
+        """The cache on this machine's disk, if any. Readers ask it before any target."""
 
     async def put(
         self,

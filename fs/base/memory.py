@@ -35,7 +35,7 @@ _DIRTY, _CACHE, _GETS, _TABLES = 0.15, 0.20, 0.10, 0.30
 
 
 def dirty_bytes_for(room_bytes: int) -> int:
-    """The default of a mount on this machine, or in this container."""
+    """The default limit on a mount's uncommitted bytes, given the free memory of its machine or container."""
     return max(DIRTY_BYTES_DEFAULT, min(room_bytes // 16, DIRTY_BYTES_USUAL_MAX))
 
 
@@ -56,22 +56,27 @@ class Budget:
         return max(PUTS_IN_FLIGHT_MIN, min(self.dirty_bytes // CHUNK_BYTES_DEFAULT // 4, PUTS_IN_FLIGHT_MAX))
 
     def loaded_bytes(self, room_bytes: int) -> int:
-        """Of the files that the native extension has loaded: about 375 bytes each, and their unread inline bytes.
-        ``room_bytes``: the memory that would be free without them."""
+        """The memory limit for the native extension's loaded files: about 375 bytes each, and their unread inline
+        bytes.
+
+        ``room_bytes``: the memory that would be free without them.
+        """
         if self.ceiling_bytes:
             return min(2 * self.cache_bytes, int(_SCANS_BYTES * self.share))
         may_grow = self.cache_bytes >= READ_CACHE_BYTES_DEFAULT
         return max(2 * self.cache_bytes, min(room_bytes // 8, _LOADED_BYTES_MAX) if may_grow else 0)
 
     def extra_cache_bytes(self, room_bytes: int) -> int:
-        """By which the read cache may grow while large chunks are read ahead. ``room_bytes``: the free memory."""
+        """How much the read cache may grow while large chunks are read ahead. ``room_bytes``: the free memory."""
         if self.ceiling_bytes or self.cache_bytes != READ_CACHE_BYTES_DEFAULT:
             return 0
         return min(room_bytes // 16, _EXTRA_CACHE_BYTES_MAX)
 
     def within(self, total_bytes: int, *, outside_bytes: int = 0) -> "Budget":
-        """For a mount without a ceiling, in a container or on a machine with so much memory. A cache of another size
-        than the default is the user's choice, and stays."""
+        """The budget of a mount without a ceiling, in a container or on a machine with so much memory.
+
+        A cache of another size than the default is the user's choice, and stays.
+        """
         if total_bytes >= _ROOMY_BYTES:
             return self
         lowered = self.under(total_bytes, outside_bytes=outside_bytes)
@@ -79,7 +84,7 @@ class Budget:
         return lowered if is_default else replace(lowered, cache_bytes=self.cache_bytes)
 
     def under(self, ceiling_bytes: int, *, outside_bytes: int = 0) -> "Budget":
-        """Lowered to fit the ceiling; nothing is raised. ``outside_bytes`` of it are used outside of this process."""
+        """This budget, lowered to fit the ceiling. ``outside_bytes``: memory that is used outside of this process."""
         ceiling_bytes -= outside_bytes
         free_bytes = ceiling_bytes - _PROGRAM_BYTES
         assert free_bytes > 0, ceiling_bytes

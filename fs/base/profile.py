@@ -146,7 +146,7 @@ class Recording:
         self._add_to_file(ino, took_s, 1)
 
     def add_native(self, kind: str, ino: int, took_s: float, weight: int) -> None:
-        """The same for ``weight`` requests that the native extension has answered."""
+        """As :meth:`add`, for ``weight`` requests that the native extension has answered."""
         self.native_requests[kind].add(took_s, weight)
         self._add_to_file(ino, took_s, weight)
 

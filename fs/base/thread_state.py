@@ -50,7 +50,7 @@ async def off_loop(read: Callable[[], T]) -> T:
 
 
 async def states_of(threads: Collection[int]) -> dict[int, ThreadState]:
-    """UNKNOWN for a thread that /proc hides, and for all if it is of another namespace."""
+    """The state of each thread. It is UNKNOWN if /proc hides the thread, or belongs to another PID namespace."""
     return await off_loop(lambda: {thread: _state(thread) for thread in threads})
 
 

@@ -296,7 +296,7 @@ class ChunkWriter:
                 await settle_all([partial(self._put_round, nursery, *share) for share in by_target.values()])
 
     async def _place(self, each: Sequence[_InRound], owing: ExitStack) -> None:
-        """Give targets to those whose group takes them now."""
+        """Assign targets to each chunk whose placement group has room for it now."""
         pool = self._current().pool(each[0].write.inode.pool)
         digests = await hash_chunks([one.write.payload for one in each], natively=self._natively)
         sequences = [await self._metadata.chunk_sequence() for _ in each]
@@ -393,8 +393,11 @@ class ChunkWriter:
         return parts.values()
 
     async def _store_together(self, batch: Mapping[int, Write], begun: dict[int, PartialChunk]) -> dict[int, Stored]:
-        """One attempt. Returns those that are stored: none if they need fragments or a chain, or a target was full.
-        Those that it has sent in vain are put into ``begun``."""
+        """Try once to store the batch, and return the stored chunks.
+
+        There are none if they need fragments or a chain, or a target was full. Chunks that were sent in vain are put
+        into ``begun``.
+        """
         first = next(iter(batch.values()))
         pool = self._current().pool(first.inode.pool)
         if pool.data > 1 or not self._fans_out:
@@ -443,8 +446,11 @@ class ChunkWriter:
             self._cache.put_written(Run(stored.chunk, 0, memoryview(data)))
 
     def _keep(self, chunk: ChunkId, offset_bytes: int, pieces: Pieces) -> None:
-        """Of larger files the kernel keeps the pages (`fs/fuse/written_pages.py`), but none that two writes share. So
-        their beginning is kept here, too, if it came in small writes, as from tar(1)."""
+        """Cache the written chunk of a small file.
+
+        The kernel keeps the pages of larger files (`fs/fuse/written_pages.py`), but none that two writes share. So the
+        beginning of such a file is cached too, if it came in small writes, as from tar(1).
+        """
         if self._cache is None or pieces.chunk_bytes < _CACHED_BYTES_MIN:
             return
         end_bytes = offset_bytes + pieces.chunk_bytes
@@ -645,13 +651,16 @@ def _batches(writes: Sequence[Write]) -> Iterator[dict[int, Write]]:
 
 
 def _is_of_small_writes(pieces: Pieces) -> bool:
-    """Only these are gathered in bytearrays (`fs/data/dirty_ranges.py`, `fs/native/write/runs.c`)."""
+    """Whether most of the chunk came in small writes.
+
+    Only these are gathered in bytearrays (`fs/data/dirty_ranges.py`, `fs/native/write/runs.c`).
+    """
     gathered_bytes = sum([len(view) for view in pieces.each[0][0] if isinstance(view.obj, bytearray)])
     return not pieces.fragments and 2 * gathered_bytes > pieces.chunk_bytes
 
 
 def _joined(payload: Sequence[memoryview]) -> bytes:
-    """In a buffer that has nothing else. A file that was written with one call is not copied for that."""
+    """The payload as one buffer that holds nothing else. A file that was written with one call is not copied."""
     whole = payload[0].obj
     return (
         whole if len(payload) == 1 and isinstance(whole, bytes) and len(whole) == len(payload[0]) else b"".join(payload)

@@ -110,7 +110,10 @@ class DegradedReads:
         return found
 
     async def _rebuild_part(self, chunk: _Chunk, place: int, start: int, end: int) -> memoryview | None:
-        """None: no further fragment confirms the bytes, so only the hash of the whole one can."""
+        """Rebuild the bytes [start, end) of one fragment.
+
+        None: no further fragment confirms the bytes, so only the hash of the whole one can.
+        """
         first, parts = start - start % BLOCK_BYTES, []
         async with self._part_slots:
             for stripe in chunk.stripes(first, min(block_count(end) * BLOCK_BYTES, chunk.whole[1])):

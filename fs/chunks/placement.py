@@ -208,7 +208,7 @@ class Placement:
         return any(self._is_up(target) for target in targets)
 
     def not_given_up(self, targets: Iterable[TargetId]) -> list[TargetId]:
-        """Without those that are out, and those that an operator drains although they are down."""
+        """The targets, except those that are out, and those that an operator drains although they are down."""
         known = [self._targets[target] for target in targets if self._state(target) is not TargetState.OUT]
         return [target.id for target in known if not (target.state is TargetState.DOWN and target.leaves)]
 

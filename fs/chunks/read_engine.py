@@ -311,7 +311,10 @@ class ReadEngine:
 
 
 def spans_of(extent: Extent, placement: Placement) -> Iterator[Span]:
-    """None if its bytes are in the metadata, or in a pool that the map lacks."""
+    """The ranges of the chunk, or of its fragments, that hold the extent.
+
+    There are none if its bytes are in the metadata, or in a pool that the map lacks.
+    """
     start, end = extent.chunk_offset_bytes, extent.chunk_offset_bytes + extent.length_bytes
     if not extent.fragments:
         if not extent.is_inline:

@@ -25,8 +25,11 @@ class Storable(Protocol):
 
 
 class RefusedChunks:
-    """Those of one file. An append, and the inline bytes, are cut into new units for each attempt, so they are found by
-    their content. ``release`` is :meth:`Discards.add`."""
+    """The stored chunks of one file that a quota has refused.
+
+    An append, and the inline bytes, are cut into new units for each attempt, so they are found by their content.
+    ``release`` is :meth:`Discards.add`.
+    """
 
     __slots__ = ("_by_content", "_chunks", "_release")
 

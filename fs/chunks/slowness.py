@@ -22,8 +22,11 @@ class Done(NamedTuple):
 
 
 class Comparison:
-    """Of reads, or of writes. Servers are compared with those that have the same media, and disks with those of the
-    same media in their server. What is older counts less."""
+    """Compares the speed of targets, either in reads or in writes.
+
+    Servers are compared with those that have the same media, and disks with those of the same media in their server.
+    What is older counts less.
+    """
 
     def __init__(self) -> None:
         self._done: dict[TargetId, Done] = {}
@@ -70,6 +73,6 @@ def _slow_among(peers: Mapping[TargetId, Work], *, is_server: bool) -> list[Slow
 
 
 def slowest(found: Iterable[SlowTarget]) -> tuple[SlowTarget, ...]:
-    """Each once, and as many as a renewal carries."""
+    """The slowest targets and servers, each once, and as many as a renewal carries."""
     worst = {(one.target, one.is_server): one for one in sorted(found, key=lambda one: one.factor)}
     return tuple(sorted(worst.values(), key=lambda one: -one.factor)[:SLOW_REPORTED_MAX])

@@ -22,7 +22,7 @@ from shoalfs.transport.wire.link import buffers_of, size_of
 
 
 class UploadChunks:
-    """As ``chunks``, but each chunk is on disk when its receipt comes."""
+    """Wraps ``chunks`` so that each chunk is on disk when its receipt comes."""
 
     def __init__(self, chunks: Chunks, cache: Cache) -> None:
         self.node_cache = chunks.node_cache

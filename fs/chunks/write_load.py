@@ -31,8 +31,10 @@ _TURNS_LATE_MAX: Final = 96
 
 
 def _resting(peers: Sequence[tuple[Gauge, list[Target]]], now_s: float) -> Iterator[Target]:
-    """The targets of the slow ones; those whose rest is over are measured again. One that is smaller than its peers
-    gets less, and so may be slower by as much."""
+    """The targets of slow peers, which get no chunks for a while and are then measured again.
+
+    A smaller peer gets less data, and so may be slower by as much.
+    """
     rate = typical_rate([gauge.recent for gauge, _ in peers])
     capacities = [max(1, sum(map(attrgetter("capacity_bytes"), own))) for _, own in peers]
     usual_bytes = median_low(capacities or [1])
@@ -81,8 +83,10 @@ class WriteLoad:
         return sum(disk.owed) < disk.window_bytes(size_bytes, 1) and owed_bytes < server.window_bytes(size_bytes, 2)
 
     def is_in_time(self, target: Target) -> bool:
-        """For a server that gets every chunk, so that waiting for it spreads nothing: whether it has lately stored
-        what it owes within _IN_TIME_S."""
+        """Whether the target's server, at its recent speed, stores what it owes within _IN_TIME_S.
+
+        This is for a server that gets every chunk, so that waiting for it would spread no load.
+        """
         server = self._servers[target.address]
         owed_bytes = sum(server.owed)
         return owed_bytes < _UNMEASURED_BYTES or (
@@ -124,7 +128,7 @@ class WriteLoad:
         return self._slow
 
     def take_done(self) -> list[Done]:
-        """Since the last call."""
+        """The work that each target has done since the last call."""
         done = []
         for target in self._targets.values():
             disk, server = self._disks[target.id], self._servers[target.address]

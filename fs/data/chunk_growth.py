@@ -40,8 +40,10 @@ class ChunkGrowth:
         self._epoch = -1
 
     def limit_bytes(self, inode: m.Inode, stream: range, room_bytes: int) -> int:
-        """For the next chunk of this stream; 0: it does not grow. ``inode``: as committed. ``room_bytes``: all files
-        are committed when they have so much."""
+        """The largest size for the next chunk of this stream; 0: it does not grow.
+
+        ``inode``: as committed. ``room_bytes``: all files are committed when they have so much.
+        """
         budget, map_ = self._budget, self._metadata.map
         if not (self._metadata.room.grows_chunks and _may_grow(inode, stream)) or budget.rate < FAST_BYTES_PER_S:
             return 0

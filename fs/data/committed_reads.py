@@ -89,7 +89,7 @@ class CommittedReads:
         return data
 
     def _final_error(self, failures: _Failures, present: _Located, deadline_s: float) -> ShoalError | None:
-        """None: another attempt may succeed."""
+        """The error with which the read fails. None: another attempt may succeed."""
         is_late = trio.current_time() > deadline_s and not self._metadata.outages.is_hard
         linked = present.chunks
         errors = (error for chunk, error in failures.items() if is_late or chunk in linked)

@@ -153,7 +153,7 @@ class Committer:
         return stored
 
     async def store_closed(self, closed: ClosedBytes, *, is_stale: bool) -> None:
-        """Store what is missing of it. ``is_stale``: the leader has refused its chunks."""
+        """Store the units of a close that are not stored yet. ``is_stale``: the leader has refused its chunks."""
         if is_stale:
             await self._give_up_refused(closed.units)
         await self._store_all([*closed.units])
@@ -227,7 +227,7 @@ class Committer:
         return msgspec.structs.replace(closed, is_whole=True, data=bytes(data))
 
     async def wait_streamed(self, units: Iterable[Unit]) -> None:
-        """Wait for those that are being stored in the background."""
+        """Wait for the units that are being stored in the background."""
         for unit in units:
             while (landed := self._in_flight.get(unit)) is not None:
                 await landed.wait()
@@ -305,7 +305,10 @@ class Committer:
             await self._commit_what_fits(units, for_fsync=for_fsync)
 
     async def _commit_what_fits(self, units: tuple[Unit, ...], *, for_fsync: bool) -> None:
-        """Once a quota has refused them together, one at a time, so that the file is short and not empty."""
+        """Commit the units.
+
+        After a quota has refused them, commit them singly, so that the file is short, not empty.
+        """
         if not self._is_over_quota:
             try:
                 await self._commit_extents(units, for_fsync=for_fsync)
@@ -488,7 +491,7 @@ class Committer:
 
 
 async def sync_units(writer: ChunkWriter, units: Iterable[Unit]) -> None:
-    """Sync those that were stored without. One that does not reach enough disks is no longer stored."""
+    """Sync the units that were stored without a sync. One that reaches too few disks no longer counts as stored."""
     volatile = {unit: unit.stored for unit in units if unit.stored is not None and not unit.stored.is_durable}
     if volatile:
         for (unit, before), synced in zip(

@@ -22,12 +22,12 @@ class LastHole:
         self._become(size_bytes, self.taken_bytes)
 
     def fill(self, end_bytes: int) -> None:
-        """The last dirty byte ends there; 0: there is none."""
+        """Drop the size that was set, if the dirty bytes reach it. ``end_bytes``: where they end; 0: there are none."""
         if end_bytes and self.set_bytes is not None and end_bytes >= self.set_bytes:
             self._become(None, self.taken_bytes)
 
     def take(self, end_bytes: int) -> None:
-        """A commit begins, whose bytes end there; 0: it has none."""
+        """Take the size for a commit whose bytes end at ``end_bytes``; 0: it has none."""
         assert self.cost_bytes
         self._become(None, None if end_bytes and end_bytes >= self.end_bytes else self.end_bytes)
 

@@ -23,7 +23,7 @@ class PoolShare:
         self._half_bytes = 0  # of the smallest pool in which that was used
 
     def size_bytes(self, room: m.Room, pool: PoolId, half_bytes: int) -> int:
-        """For a write to the pool, which has twice ``half_bytes`` in reserve."""
+        """This client's share of the pool's reserve, for a write. The whole reserve is twice ``half_bytes``."""
         equal_bytes, budget = half_bytes // room.sharers, self._budget
         is_short = 2 * (budget.used_bytes + CHUNK_BYTES_DEFAULT) > equal_bytes
         if is_short and equal_bytes < min(half_bytes, budget.bytes_max):

@@ -112,7 +112,7 @@ class Reservation:
         self._metadata.limit_buffers()
 
     def stored(self, pool: PoolId) -> None:
-        """One has found room there."""
+        """A chunk has found room outside of the reserves."""
         self._refused.discard(pool)
 
     # --- quotas ------------------------------------------------------------------------------------------------------
@@ -127,8 +127,11 @@ class Reservation:
         return end_bytes - self._budget.drained_bytes - self._budget.used_bytes
 
     def grant(self, ino: InodeId, reply: m.WriteLeased, drained_bytes: int, streams: Mapping[InodeId, int]) -> None:
-        """It was requested when the budget had drained so many bytes, and the ``streams`` had so many uncommitted.
-        Those with large credits leave an ordinary one whole, or each write to a log beside a checkpoint would wait."""
+        """Record the file's new quota credit.
+
+        ``drained_bytes`` and ``streams`` (uncommitted bytes by file) are from the time of the request. Streams with
+        large credits do not use up an ordinary one, or each write to a log beside a checkpoint would wait.
+        """
         limit_bytes = QUOTA_CREDIT_BYTES
         if reply.large_credit_bytes:
             self._large[ino] = _LargeCredit(
@@ -140,7 +143,7 @@ class Reservation:
         self._credits[ino] = drained_bytes + min(limit_bytes, _ALL if reply.room_bytes is None else reply.room_bytes)
 
     def end_credits(self, ino: InodeId | None = None) -> None:
-        """Of a file that is closed; None: of all, because a quota was set."""
+        """End the quota credits of a closed file; with None those of all files, because a quota was set."""
         if ino is None:
             self._credits.clear()
             self.accounts_changed()

@@ -89,7 +89,7 @@ class WriteBack:
         return {file.ino: file.cost_bytes for file in self._streams}
 
     def _follow_reservations(self) -> None:
-        """The largest counts, so that a stream with little room does not hold up the others."""
+        """Cap the budget at the largest reservation, so that a stream with little room does not hold up the others."""
         self.budget.cap(max(self._streams.values(), default=0), self.reservation.aside_bytes)
 
     async def run(self) -> NoReturn:
@@ -169,7 +169,7 @@ class WriteBack:
                 return  # the next attempt meets the error again
 
     def _stored_bytes(self) -> dict[FileData, int]:
-        """Of the files whose first uncommitted bytes are stored."""
+        """For each file that needs write-back, how many of its first uncommitted bytes are stored, if any are."""
         files = filter(self._needs_write_back, self._since)
         return {file: size for file in files if (size := sum([one.payload_bytes for one in file.backlog.stored]))}
 
@@ -228,5 +228,5 @@ class WriteBack:
             raise errors[0]
 
     def _needs_write_back(self, file: FileData) -> bool:
-        """Also the bytes of a call that was cancelled."""
+        """Whether write-back has to commit the file. That includes the bytes of a call that was cancelled."""
         return (bool(file.kept) or not file.kept.pauses) and file not in self._left_waiting

@@ -93,7 +93,7 @@ char *buffer_take(struct buffers *buffers, size_t size)
     return capacity >= MAPPED_BYTES_MIN ? map(capacity) : aligned_alloc(PAGE_BYTES, capacity);
 }
 
-/* The largest go first, each without the lock. */
+/* Frees spare buffers down to this size, the largest first. It releases the lock while it frees one. */
 static void keep_at_most(struct buffers *buffers, size_t bytes)
 {
     for (size_t class = SIZE_CLASSES; class-- && buffers->spare_bytes > bytes;) {

@@ -56,7 +56,7 @@ bool given_has(struct engine *engine, const struct range *of, size_t offset);
 
 /* --- pace.c --- */
 
-/* Brings its measurements up to date. */
+/* Brings the server's measurements up to date. */
 void pace_update(struct server *server, int64_t now_us);
 /* The server owes so many bytes more, or fewer. */
 void pace_begin(struct server *server, size_t bytes, int64_t now_us);
@@ -64,11 +64,11 @@ void pace_end(struct server *server, size_t bytes, int64_t now_us);
 /* A reply of so many bytes had begun after this time. ``was_idle``: the server owed no other. */
 void pace_note_wait(struct target *target, size_t bytes, int64_t wait_us, bool was_idle, int64_t now_us);
 double pace_us_per_byte(const struct engine *engine, const struct server *server);
-/* How much later its replies begin than those of the other targets of its server; 0 unless that is much. */
+/* How much later the target's replies begin than those of its server's other targets; 0 unless that is much. */
 int64_t pace_disk_lag_us(const struct target *target, int64_t now_us);
 /* A server that owes this much is asked for no further readahead. */
 size_t pace_window_bytes(const struct engine *engine, const struct server *server);
-/* Whether the network limits it, and neither a processor nor the wait for a disk. */
+/* Whether the network limits the server, and neither a processor nor the wait for a disk. */
 bool pace_is_of_wire(const struct engine *engine, const struct server *server);
 /* Updates all servers, the typical speed, and ``ahead_bytes``. */
 void pace_survey(struct engine *engine, int64_t now_us);
@@ -89,14 +89,14 @@ void server_enlist(struct engine *engine, struct server *server);
 struct run *server_next_run(const struct engine *engine, struct server *server);
 /* Whether further requests would have to wait for a fetch that is under way. */
 bool server_lacks_links(const struct engine *engine, const struct server *server);
-/* That run, if it should follow the requests on a busy link; otherwise NULL. */
+/* The result of server_next_run(), if it should follow the requests on a busy link; otherwise NULL. */
 struct run *server_next_in_line(const struct engine *engine, struct server *server);
-/* A server with such a run and an idle link, or NULL. Asks Python for the links that are missing. */
+/* A server with a run to request and an idle link, or NULL. Asks Python for the links that are missing. */
 struct server *server_with_work(struct engine *engine);
-/* The next one that Python has to dial, or NULL. */
+/* The next server that Python has to dial, or NULL. */
 struct server *server_begin_dial(struct engine *engine);
 void server_end_dial(struct engine *engine, struct server *server);
-/* Of the server that server_with_work() has returned. */
+/* Takes an idle link of the server that server_with_work() has returned. */
 struct link *link_take(struct engine *engine, struct server *server);
 void link_make_idle(struct engine *engine, struct link *link);
 void link_end(struct engine *engine, struct link *link, int failure);
@@ -119,7 +119,7 @@ void map_free(struct map *map);
 /* --- locations.c --- */
 
 struct location *locations_find(struct engine *engine, const struct run *run);
-/* NULL: it is not offered, or ``location`` is NULL. */
+/* The segment that has this location. NULL: it is not offered, or ``location`` is NULL. */
 struct segment *locations_segment(struct engine *engine, const struct location *location);
 bool locations_have(struct engine *engine, const struct run *run);
 void locations_set(struct engine *engine, const struct location *location);
@@ -161,11 +161,11 @@ struct link *workers_wait(struct engine *engine, int timeout_ms);
 void workers_dismiss(struct engine *engine);
 /* Starts a worker if none is idle and the process's limits allow it, without the lock meanwhile. */
 void workers_reserve(struct engine *engine);
-/* Unlocks. */
+/* The worker begins to read this run from a local disk. Releases the engine's lock. */
 void worker_enter_disk(struct worker *worker, struct run *run);
-/* Takes its run away. */
+/* Takes the run away from a worker that hangs on a disk. */
 void worker_abandon(struct worker *worker);
-/* Locks. False: its run was taken away, and the buffer has been returned. */
+/* Takes the lock again after that read. False: the run was taken away, and the buffer has been returned. */
 bool worker_leave_disk(struct worker *worker, char *buffer, size_t size);
 
 /* --- replies.c: for the thread that has the link --- */
@@ -196,7 +196,7 @@ void request_answer(struct engine *engine, struct request *request);
 void request_free(struct engine *engine, struct request *request);
 /* Takes the lock. False: only Python can read the range. Otherwise a request with ``context`` will be ``finished``. */
 bool engine_fill(struct engine *engine, const struct range *range, struct sink *sink, void *context);
-/* Of api.h; these take the lock. */
+/* These implement ``read`` and ``prefetch`` of api.h. They take the lock. */
 bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, engine_answer answer, void *context);
 void engine_prefetch(struct engine_api *api, const struct range *ranges, size_t count);
 
@@ -212,7 +212,7 @@ unsigned local_give_up(struct engine *engine, int64_t waited_ms);
 
 /* --- engine.c: without the lock --- */
 
-/* NULL, with errno. */
+/* Returns NULL and sets errno if it fails. */
 struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned threads, unsigned cores, int timeout_ms,
                           int wake);
 void engine_keep_neighbours(struct engine *engine, size_t bytes);

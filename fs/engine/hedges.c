@@ -33,7 +33,7 @@ static bool pay(struct engine *engine, size_t bytes, double us_per_byte)
     return true;
 }
 
-/* Until the reply has ended, at the present speed of its server. */
+/* The time until the batch's reply has ended, at the present speed of its server. */
 static double left_us(const struct engine *engine, const struct batch *batch)
 {
     const struct server *server = batch->link->server;
@@ -42,7 +42,7 @@ static double left_us(const struct engine *engine, const struct batch *batch)
     return (double)larger(batch->owed_bytes - delivered, PAGE_BYTES) * pace_us_per_byte(engine, server);
 }
 
-/* False: ``other`` would not help. */
+/* Requests the run from ``other`` as well. False: that would not help. */
 static bool hedge_at(struct engine *engine, const struct batch *batch, struct run *run, const struct target *other,
                      int64_t now_us)
 {

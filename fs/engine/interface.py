@@ -36,10 +36,10 @@ class Windows(Protocol):
         """The readahead, of all streams together, that keeps the servers busy."""
 
     def wide_bytes(self, piece_bytes: int, is_fragment: bool, /) -> int:
-        """The same for chunks or fragments of this size, if they need more; else 0."""
+        """As :meth:`ahead_bytes`, for chunks or fragments of this size if they need more; else 0."""
 
     def wants_extra(self) -> bool:
-        """Whether such were read ahead recently. If so, call :meth:`limit_extra` now and then."""
+        """Whether large chunks were read ahead recently. If so, call :meth:`limit_extra` now and then."""
 
     def limit_extra(self, size_bytes: int, /) -> None:
         """The cache may grow by so much for their readahead. It shrinks here when that has ended."""

@@ -58,7 +58,7 @@ static bool read_pages(int fd, void *buffer, size_t size, uint64_t position)
     return pread(fd, buffer, round_up(size, PAGE_BYTES), (off_t)position) >= (ssize_t)size;
 }
 
-/* Without the lock, as is the next. Gets those of the whole chunk. */
+/* Reads and verifies the block hashes of the whole chunk. This function and the next run without the lock. */
 static bool read_hashes(int fd, const struct location *place, const struct range *at, unsigned char *hashes)
 {
     size_t hashes_bytes = checksum_hashes_bytes(at->chunk_bytes);

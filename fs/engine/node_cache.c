@@ -19,7 +19,7 @@ struct place {
     size_t offset, length; /* the range of the blocks, in the file */
 };
 
-/* Of the range's bytes from ``offset`` on. The rule is that of part_bytes() in Python. */
+/* Where the cache keeps the range's bytes from ``offset`` on. The rule is that of part_bytes() in Python. */
 static struct place place_of(const struct range *of, size_t offset)
 {
     bool is_large_fragment = of->fragment && of->chunk_bytes > CACHE_PART_BYTES / 2;
@@ -30,7 +30,8 @@ static struct place place_of(const struct range *of, size_t offset)
     return (struct place){start, stop, offset - start, smaller(stop, of->offset + of->length) - offset};
 }
 
-/* False also if the page cache has the bytes, as after a fill, or the filesystem cannot read past it. */
+/* Reads with O_DIRECT. False also if the page cache has the bytes, as after a fill, or the filesystem cannot read past
+ * it. */
 static bool read_directly(int fd, const struct place *at, char *buffer)
 {
     uint64_t range[] = {at->offset, at->length / PAGE_BYTES * PAGE_BYTES}, pages[5];
@@ -92,7 +93,7 @@ static char *read_run(struct engine *engine, const char *directory, const struct
     return NULL;
 }
 
-/* Small files share their blocks, which should stay in the page cache. */
+/* Whether the run is for a small read. Small files share their blocks, which should stay in the page cache. */
 static bool is_for_small_read(const struct run *run)
 {
     const struct part *waiter = SLIST_FIRST(&run->waiters);

@@ -99,7 +99,7 @@ static int watch(struct engine *engine, struct link *link)
     return failure;
 }
 
-/* Returns whether it was found late meanwhile. */
+/* Stops watching the link. Returns whether it was found late meanwhile. */
 static bool unwatch(struct link *link)
 {
     bool is_late;
@@ -160,7 +160,7 @@ static void take_batch(struct engine *engine, struct batch *batch, struct run *f
     }
 }
 
-/* Returns its bytes. */
+/* Begins a batch with this run on the link. Returns its size in bytes. */
 static size_t begin_batch(struct engine *engine, struct link *link, struct run *first)
 {
     struct batch *batch = link->batches;
@@ -290,7 +290,7 @@ static void end_pipeline(struct engine *engine, struct link *link, int failure)
     engine->workers.busy_links--;
 }
 
-/* Locks. ``outcome``: as of reply_receive(), and not 0. */
+/* Has the link watched, or ends it after a failure. Takes the lock. ``outcome``: an errno from reply_receive(). */
 static void leave_link(struct engine *engine, struct link *link, int outcome)
 {
     int failure = outcome == EAGAIN ? watch(engine, link) : outcome;

@@ -40,7 +40,7 @@ static int fill(const struct engine *engine, struct link *link, void *buffer, si
 
 /* --- the control: what the payload has for each item -------------------------------------------------------------- */
 
-/* Those from ``offset`` on, if ``hashes`` are the chunk's; otherwise NULL. */
+/* The block hashes from ``offset`` on, if ``hashes`` are the chunk's; otherwise NULL. */
 static const unsigned char *hashes_from(const struct range *at, size_t offset, const unsigned char *hashes,
                                         size_t hashes_bytes)
 {

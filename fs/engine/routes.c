@@ -22,7 +22,7 @@ static size_t bytes_before(const struct server *server, bool is_urgent)
     return server->owed_bytes + (is_urgent ? server->queue.urgent_bytes : server->queue.bytes);
 }
 
-/* Whether ``other`` would deliver so many bytes ``factor`` times sooner than ``one`` would its. */
+/* Whether ``other`` would deliver ``other_bytes`` ``factor`` times sooner than ``one`` would ``one_bytes``. */
 static bool is_sooner(struct engine *engine, const struct target *other, size_t other_bytes, const struct target *one,
                       size_t one_bytes, double factor, int64_t now_us)
 {
@@ -45,9 +45,9 @@ static bool is_slow_fragment(struct engine *engine, const struct range *range, c
            (double)bytes * pace > SLOW_FRAGMENT_US + SLOW_FRAGMENT_FACTOR * typical * (double)rebuilt_bytes(range);
 }
 
-/* Of equal copies the first in the order of Placement.replicas() in fs/chunks/placement.py, which keeps the servers'
- * caches warm. If that may be on a local disk, it is taken in any case. NULL: all are down, avoided, on ``except``,
- * or the target ``except_id``. */
+/* The target to fetch the range from. Among equal copies it is the first in the order of Placement.replicas() in
+ * fs/chunks/placement.py, which keeps the servers' caches warm. If that may be on a local disk, it is taken in any
+ * case. NULL: all are down, avoided, on ``except``, or the target ``except_id``. */
 static struct target *choose(struct engine *engine, const struct range *range, bool is_urgent,
                              const struct server *except, uint32_t except_id, int64_t now_us)
 {
@@ -99,7 +99,7 @@ struct target *routes_other_copy(struct engine *engine, const struct run *run, c
     return choose(engine, &run->at, run->is_urgent, server, except_id, now_us);
 }
 
-/* True: it has ended the run. */
+/* Ends the run of a slow fragment, so that Python computes it. Returns whether it has. */
 static bool leave_slow_fragment(struct engine *engine, struct run *run, const struct target *target,
                                 size_t before_bytes, int64_t now_us)
 {

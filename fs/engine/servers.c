@@ -33,7 +33,7 @@ void server_enlist(struct engine *engine, struct server *server)
     server->is_listed = true;
 }
 
-/* A server that is silent must leave a fetch to the others. */
+/* The most links to one server. A silent server must leave a fetch to the others. */
 static size_t links_max(const struct engine *engine)
 {
     size_t fetches = fetching_max(engine);

@@ -34,7 +34,7 @@
 #define LOCATIONS 16384
 #define HASH_BUCKETS 8192
 #define MISSED_BLOCKS 1024
-#define GIVEN 4096 /* of RUN_BYTES_MAX each */
+#define GIVEN 4096 /* entries of given.c, each for RUN_BYTES_MAX of a chunk */
 #define TROUBLES 1024
 #define HEDGE_SHARE 20 /* the hedges' share of the fetched bytes */
 #define HEDGE_BYTES_MAX (16u << 20) /* what the budget saves up, and begins with */
@@ -97,7 +97,7 @@ struct part {
     struct run *run;
     struct request *request;
     SLIST_ENTRY(part) in_run;
-    uint32_t range; /* which of the request's */
+    uint32_t range; /* an index into the request's ranges */
     uint32_t offset, length; /* in the run */
 };
 
@@ -123,14 +123,14 @@ struct batch {
     uint64_t request_id;
     uint32_t target;
     bool is_pipelined; /* behind another on its link */
-    bool got_block; /* instead of an exact range */
-    bool has_hashes; /* of its only run, so the reply needs none */
+    bool got_block; /* the server has sent a whole block instead of an exact range */
+    bool has_hashes; /* the hashes of its only run are known, so the reply needs none */
     unsigned char hashes[RUN_HASHES_BYTES_MAX];
     size_t count, bytes; /* by run_weight() */
     struct item {
         struct run *run; /* without the lock only its range, sink and place may be used */
         size_t sent_bytes; /* in the reply's payload */
-        const unsigned char *hashes; /* of those; NULL: they are wrong in any case */
+        const unsigned char *hashes; /* the hashes of the sent bytes; NULL: these are wrong in any case */
         char *buffer;
         bool is_in_place; /* its bytes go to the run's place, and it has no buffer */
         bool is_verified;
@@ -152,10 +152,10 @@ struct reply {
     struct frame frame;
     struct batch *batch;
     struct item *item;
-    char *buffer; /* for that */
+    char *buffer; /* receives the bytes of ``item`` */
     const unsigned char *hash_list; /* verified, in the control of a reply to GET; or NULL */
     int64_t awaited_us, wait_us; /* since when, and for how long until it began */
-    int64_t due_ms; /* of the next piece of it */
+    int64_t due_ms; /* the deadline for the next piece of the reply */
 };
 
 enum link_state {
@@ -176,7 +176,7 @@ struct link {
     _Atomic int64_t used_ms;
     LIST_ENTRY(link) in_engine, in_server;
 
-    struct mutex handover; /* from the thread that has it watched to the next; for these four */
+    struct mutex handover; /* guards the next four fields, when one thread leaves the link to another */
     int watched_fd; /* -1: it has never been watched */
     bool is_watched, is_late;
     int64_t watched_until_ms;
@@ -202,7 +202,7 @@ struct server {
     uint32_t number;
     bool is_cut; /* the path is down; only Python's thread uses this */
     size_t owed_bytes; /* the size of the server's batches */
-    _Atomic uint64_t received_bytes; /* ever; workers add to it without the lock */
+    _Atomic uint64_t received_bytes; /* the total so far; workers add to it without the lock */
     struct pace pace;
     struct queue queue;
     LIST_HEAD(, link) idle;
@@ -271,7 +271,7 @@ struct workers {
     struct worker all[WORKERS_MAX];
     int epoll_fd, wake_fd; /* idle workers wait in the first, for the watched links and for the second */
     unsigned count, idle_count;
-    unsigned answering, on_links; /* workers */
+    unsigned answering, on_links; /* how many workers answer requests, and work on links */
     unsigned fetching; /* workers on disks, and ``busy_links`` */
     unsigned busy_links;
     unsigned cores, allowed; /* what bounds them: the process's processors, and the fetches that Python allows */
@@ -293,7 +293,7 @@ struct map {
 struct engine {
     struct engine_api api; /* first, so that a pointer to it is one to the engine */
     struct mutex lock;
-    pthread_cond_t none_idle; /* of the workers, once it is closed */
+    pthread_cond_t none_idle; /* signals that a closed engine has no idle worker left */
     LIST_ENTRY(engine) in_process;
     atomic_uint users; /* Python's object, and the workers */
     bool is_closed;
@@ -324,7 +324,7 @@ struct engine {
         uint64_t key, blocks;
     } given[GIVEN];
     uint64_t given_era; /* a part of each key */
-    atomic_size_t unit_bytes; /* a read fetches whole ones: blocks, or more */
+    atomic_size_t unit_bytes; /* a read fetches whole units of this size: a block, or more */
     uint64_t uses;
     SLIST_HEAD(, run) unused; /* freed by the next engine_unlock() */
     struct buffers buffers;
@@ -416,7 +416,7 @@ static inline bool engine_has_worker(const struct engine *engine)
     return engine->workers.count > engine->workers.hanging;
 }
 
-/* At the next engine_unlock(). */
+/* Has the next engine_unlock() wake Python. */
 static inline void engine_wake_python(struct engine *engine)
 {
     assert_held(&engine->lock);

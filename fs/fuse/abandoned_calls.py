@@ -99,7 +99,10 @@ def _is_change(name: str, request: wire.Request) -> bool:
 
 
 def _is_fenceable(name: str, request: wire.Request) -> bool:
-    """Not the pages that the kernel writes back: they name no caller, and may have the stores of any."""
+    """Whether a fence applies to the request.
+
+    Pages that the kernel writes back are exempt: they name no caller, and may have the stores of any.
+    """
     return _is_change(name, request) and (name != "write" or wire.write_flags(request.body) is not None)
 
 

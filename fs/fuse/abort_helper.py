@@ -27,7 +27,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def command(device: str, holder_pid: int = 0) -> list[str]:
-    """For the mount with this major:minor. Its main thread must start it."""
+    """The helper's command line for the mount with this major:minor. The mount's main thread must start it."""
     return [sys.executable, "-I", "-S", __file__, str(os.getpid()), device.partition(":")[2], str(holder_pid)]
 
 

@@ -35,7 +35,7 @@ class CredentialsCache:
         self._roots: dict[int, Credentials] = {}
 
     def cached(self, pid: int, uid: int, gid: int) -> Credentials | None:
-        """None: that needs :meth:`of`."""
+        """The caller's credentials, if they are known without a wait. None: use :meth:`of`."""
         if uid == 0:
             who = self._roots.get(gid)
             if who is None:

@@ -149,7 +149,11 @@ class JobFence(LossFence):
                 del self._at_risk[job]
 
     async def _lift_ended(self) -> Never:
-        """Slurm gives a requeued job its old number. One look could miss a job whose processes come and go."""
+        """Lift the fences of jobs that two scans in a row have not found, because Slurm gives a requeued job its old
+        number.
+
+        One scan could miss a job whose processes come and go.
+        """
         missed: set[Job] = set()
         while True:
             await next_period(_PROC_S)
@@ -165,7 +169,7 @@ def _names(jobs: Collection[Job]) -> tuple[str, ...]:
 
 
 def _read_job(process: object) -> str:
-    """Empty if it has ended. Raises OSError."""
+    """The name of the process's job; empty if the process has ended. Raises OSError."""
     try:
         return job_of(Path(f"/proc/{process}/cgroup").read_bytes(), ANY_USER)
     except (FileNotFoundError, ProcessLookupError):
@@ -173,7 +177,7 @@ def _read_job(process: object) -> str:
 
 
 def _job_of_thread(thread: int) -> str:
-    """Empty if it is not known."""
+    """The name of the thread's job; empty if it is not known."""
     try:
         return _read_job(thread)
     except OSError:
@@ -181,7 +185,7 @@ def _job_of_thread(thread: int) -> str:
 
 
 def _running_jobs() -> set[str] | None:
-    """None if they are not known."""
+    """The jobs that have a process on this machine; None if /proc cannot be read."""
     try:
         return {_read_job(name) for name in os.listdir("/proc") if name.isdecimal()}
     except OSError:

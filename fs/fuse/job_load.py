@@ -40,7 +40,7 @@ class JobLoad:
             await self._meters.run()
 
     async def _release_killed(self) -> None:
-        """A thread cannot end while one of its requests is held."""
+        """Let the requests of killed threads pass: a thread cannot end while one of its requests is held."""
         while True:
             await next_period(_LOOK_S)
             if threads := set(memoryview(self._native.held_threads()).cast("I")) - {0}:

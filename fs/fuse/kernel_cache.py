@@ -317,7 +317,7 @@ class KernelCache:
                 dropped.set()
 
     async def _wait_for_reads(self, ino: InodeId, start: int = 0, end: float = math.inf) -> None:
-        """For those of these bytes that are in progress now."""
+        """Wait for the READs of this range that are in progress now."""
         while self._is_read_natively(ino):  # noqa: ASYNC110 - its threads wake no task
             await trio.sleep(_POLL_S)
         for read in tuple(self._reads.get(ino, ())):

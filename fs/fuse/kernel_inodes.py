@@ -29,7 +29,7 @@ class KernelInodes(NothingNative):
         self._shim = shim
 
     def admit(self, inode: Inode) -> bool:
-        """Whether the file may be loaded: if the kernel knows it, then as it is now."""
+        """Whether the file may be loaded: the kernel does not know it, or knows its present version."""
         known = self.known.get(inode.ino)
         if known is None:
             return True

@@ -60,8 +60,10 @@ class LastPages:
             del self._readers[next(iter(self._readers))]
 
     async def wait(self, ino: InodeId) -> None:
-        """Until those who have got the last page so far have copied from it. One that is late is only reported:
-        no read can be failed after its reply, and it must not stop the writers."""
+        """Wait until the threads that have got the last page so far have copied from it.
+
+        One that is late is only reported: no read can be failed after its reply, and it must not stop the writers.
+        """
         deadline_s = trio.current_time() + WAIT_S
         for reader in [one for one in self._readers.values() if one.ino == ino]:
             with trio.move_on_at(deadline_s) as limit:
@@ -77,7 +79,10 @@ class LastPages:
                 del self._readers[reader.thread]
 
     async def _may_copy(self, reader: Reader) -> bool:
-        """The reply has made the thread runnable. One that was not seen to sleep for it may wait for any page now."""
+        """Whether the thread may still have to copy from the page.
+
+        The reply has made the thread runnable. One that was not seen to sleep for it may wait for any page now.
+        """
         if (found := await self._reads_of(reader.thread, "RD" if reader.seen.state == "S" else "R")) is None:
             return False
         now, reads = found

@@ -47,7 +47,7 @@ def _timed(name: str, handler: Callable[..., Awaitable[Any]]) -> Callable[..., A
 
 
 def time_prompt(opcode: int, took_s: float) -> None:
-    """For `fs/fuse/prompt_handlers.py`."""
+    """Record the duration of a request that `fs/fuse/prompt_handlers.py` has answered."""
     _requests[_NAMES[opcode]].add(took_s, False)
 
 

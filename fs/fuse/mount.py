@@ -303,7 +303,7 @@ class _Mount:
 
     @property
     def before(self) -> Mounted | None:
-        """None: this process mounts the filesystem."""
+        """What an earlier process has settled with the kernel. None: this process mounts the filesystem."""
         return None if self.held is None else self.held.mounted
 
     def guarding(self) -> AbstractAsyncContextManager[None]:
@@ -526,7 +526,11 @@ async def _collect_stores(mount: _Mount, parts: Parts) -> Literal[True]:
 
 
 async def _run_abort_helper(device: str, holder_pid: int) -> None:
-    """Until cancelled. trio would start it from a worker thread, whose end it would take for that of the process."""
+    """Run the helper until cancelled.
+
+    This uses Popen because trio would start it from a worker thread, and the helper would take the end of that thread
+    for the end of the mount.
+    """
     command, nothing = abort_helper.command(device, holder_pid), subprocess.DEVNULL
     try:
         process = subprocess.Popen(command, stdin=nothing, stdout=nothing, stderr=nothing, cwd="/", process_group=0)  # noqa: ASYNC220 - see above
@@ -580,7 +584,10 @@ def _is_on_top(mountpoint: str, ours: str) -> bool:
 
 
 async def _stays_mounted(mountpoint: str, ours: str) -> bool:
-    """For a connection that has ended. An unmount ends it last, except that ``umount -f`` does so a moment before."""
+    """Whether the filesystem stays mounted after its connection has ended.
+
+    This waits briefly, because ``umount -f`` ends the connection a moment before it unmounts.
+    """
     with trio.move_on_after(_FORCED_UMOUNT_S):
         while _is_on_top(mountpoint, ours):  # noqa: ASYNC110 - once in the life of a mount
             await trio.sleep(_FORCED_UMOUNT_S / 100)

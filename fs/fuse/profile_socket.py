@@ -38,7 +38,7 @@ async def serve(profiler: Profiler, point: str) -> None:
 
 
 async def _answer(profiler: Profiler, link: trio.socket.SocketType) -> None:
-    """The command reports a connection that ends."""
+    """Send a report for each byte received. An error only ends the connection, which the command reports."""
     with link, suppress(OSError, Overloaded), trio.move_on_after(LEASE_S) as lease:
         _, uid, _ = struct.unpack("iII", link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         with profiler.totals_for(uid) as report:

@@ -62,7 +62,7 @@ _TIMED: Final = [name for name, one in vars(Operations).items() if hasattr(one, 
 
 
 def _delayed_s() -> float:
-    """0 in a kernel without these statistics."""
+    """How long this thread has waited for a processor; 0 in a kernel without these statistics."""
     with suppress(OSError), open("/proc/thread-self/schedstat", "rb") as file:
         return int(file.read().split()[1]) / 1e9
     return 0.0
@@ -111,7 +111,7 @@ def _with_misses(core: Core, sources: Sources) -> Sources:
 
 @dataclass
 class _Running:
-    """``job`` None: of the whole mount."""
+    """A profile in progress. ``job`` None: it covers the whole mount."""
 
     began: _Totals
     job: JobThreads | None
@@ -147,7 +147,10 @@ class Profiler:
         calls.owner.read_bytes = lambda: _sources(self._core).chunk_bytes
 
     async def _answer(self, name: bytes, uid: int, thread: int) -> bytes:
-        """The whole mount is only for root and the mount's user, because it shows names of all users' files."""
+        """Answer a read of a profile's attribute.
+
+        Only root and the mount's user may profile the whole mount, because that shows names of all users' files.
+        """
         is_owner, is_job = uid in (0, os.geteuid()), name.startswith(JOB)
         if not (is_owner or is_job):
             raise pyfuse3.FUSEError(errno.EPERM)
@@ -187,7 +190,7 @@ class Profiler:
             self._end(key)
 
     def _begin(self, key: tuple[int, object], job: JobThreads | None, count_max: int) -> bool:
-        """False if the user has ``count_max`` of this kind, or ordinary users have too many together."""
+        """Begin a profile. False: the user has ``count_max`` of this kind, or ordinary users have too many together."""
         own = sum(uid == key[0] and (one.job is None) == (job is None) for (uid, _), one in self._running.items())
         if own >= count_max or (key[0] > 0 and len(self._running) >= _JOBS_MAX):
             return False

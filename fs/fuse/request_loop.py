@@ -73,7 +73,7 @@ class RequestLoop:
         wake(self._idle)
 
     async def _serve(self, nursery: trio.Nursery) -> None:
-        """While the extension receives the requests, and a worker can be had."""
+        """Serve requests for as long as the extension receives them, and a worker is available."""
         for turn in itertools.count():
             await trio.lowlevel.checkpoint()
             self._trio.ring()

@@ -92,7 +92,7 @@ class KeptBuffered(BufferedRecords):
         self._committed_unopened.append(ino)
 
     def before_commit(self) -> None:
-        """Their room in the journal must not be free before the commit."""
+        """Remove the records of committed, unopened files. Their room in the journal must not be free any earlier."""
         if self._committed_unopened:
             with self._records.together():
                 for ino in self._committed_unopened:

@@ -42,7 +42,10 @@ _SLOT: Final = struct.Struct("=QQqII")  # inode, offset, time, position, length;
 
 
 def journal_bytes_for(processors: int, ceiling_bytes: int) -> int:
-    """All files are committed when it is full, so a fast machine needs a larger one. ``ceiling_bytes`` 0: none."""
+    """The size of the journal.
+
+    All files are committed when it is full, so a fast machine needs a larger one. ``ceiling_bytes`` 0: none.
+    """
     return max(
         JOURNAL_BYTES_MIN, min(processors * 8 * MIB, ceiling_bytes // 16 or JOURNAL_BYTES_MAX, JOURNAL_BYTES_MAX)
     )

@@ -94,7 +94,7 @@ class KeptSteps(StepRecords):
             self._lost.remove(ino)
 
     def note_loss_of_all(self) -> Iterable[InodeId]:
-        """A successor does not know since when a handle is open."""
+        """Returns all open inodes, because a successor does not know since when a handle is open."""
         return {*self._handles.open_inodes(), *(one.ino for one in self._handles.directories.read().values())}
 
     def applied(self, op: int, reply: Message) -> None:

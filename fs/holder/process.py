@@ -134,7 +134,7 @@ class _Holder:
     # --- servers -----------------------------------------------------------------------------------------------------
 
     def _fork(self) -> Inheritance | None:
-        """Returns None in the holder."""
+        """Fork a server. Returns its inheritance in the server, and None in the holder."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         holder_pid = os.getpid()
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
@@ -225,7 +225,7 @@ class _Holder:
         return True
 
     def _replace(self) -> Inheritance | None:
-        """Returns None in the holder. Raises ShoalError if it gives up."""
+        """Replace the server that has ended. Returns as :meth:`_fork`. Raises ShoalError if it gives up."""
         ended, was_asked, self._kill_at = self._server, self._kill_at is not None, None
         ended.channel.close()
         if not ended.is_reaped():

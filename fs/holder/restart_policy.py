@@ -35,5 +35,5 @@ class RestartPolicy:
 
     @property
     def pause_s(self) -> float:
-        """Before the next start."""
+        """How long to wait before the next start."""
         return self._failed_starts * _PAUSE_S

@@ -40,7 +40,7 @@ def path_of(session_file_path: str) -> str:
 
 
 def read(path: str) -> Status | None:
-    """None if there is none, or another user has written it. Its holder may have been killed."""
+    """The status in this file; None if there is none, or another user has written it. Its holder may be dead."""
     try:
         with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
             if os.fstat(file.fileno()).st_uid != os.geteuid():
@@ -63,7 +63,7 @@ def write(path: str, status: Status) -> None:
 
 
 def remove(path: str, holder: int) -> None:
-    """Unless it is of a newer mount at the same point."""
+    """Remove the status file, unless it belongs to a newer mount at the same point."""
     with suppress(OSError):
         if (status := read(path)) is not None and status.holder == holder:
             os.unlink(path)

@@ -227,7 +227,7 @@ class ChangingFiles:
                 del self._writes[ino]
 
     def writes(self, ino: InodeId) -> list[Write]:
-        """For :func:`with_writes`."""
+        """The file's WRITEs in progress, for :func:`with_writes`."""
         return [self._writes[ino]] if ino in self._writes else []
 
     async def written(self, ino: InodeId, start: int, end: int) -> None:

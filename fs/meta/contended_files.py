@@ -22,7 +22,10 @@ class ContendedFiles:
         return ino in self._until and self._clock() < self._until[ino][0]
 
     def skips_request(self, ino: InodeId) -> bool:
-        """A write has no lease. After some, the leader may have found that this mount is the only writer."""
+        """Whether a write without a lease should not request one.
+
+        After some writes it does, because the leader may have found that this mount is the only writer.
+        """
         if ino not in self:
             return False
         until_s, writes = self._until[ino]

@@ -37,7 +37,7 @@ class _Directory(Struct):
 
 
 class EarlyClaims:
-    """Without such a request, a claim ends with the commit of its file, or the leader recalls it as unused."""
+    """A claim that no request reports ends with the commit of its file, or the leader recalls it as unused."""
 
     def __init__(self, cache: LeaseCache) -> None:
         self._cache = cache
@@ -46,7 +46,7 @@ class EarlyClaims:
         self._serials = itertools.count(1 + secrets.randbits(62))  # an earlier process may have had the session
 
     def before_lookup(self, parent: InodeId) -> tuple[int, tuple[m.SpentClaim, ...]]:
-        """``claim`` and ``spent`` of the request."""
+        """The fields ``claim`` and ``spent`` for a lookup in this directory."""
         if (directory := self._directories.get(parent)) is None:
             return 0, ()
         if parent in self._held:
@@ -88,7 +88,7 @@ class EarlyClaims:
             directory.spent += (m.SpentClaim(claim.request.claim, ino or InodeId(0)),)
 
     def spent(self, parent: InodeId) -> tuple[m.SpentClaim, ...]:
-        """For each request about the directory, until one has got its reply."""
+        """The spent claims of the directory. Each request about it reports them, until one has got its reply."""
         return self._directories[parent].spent if parent in self._directories else ()
 
     def reported(self, parent: InodeId, spent: tuple[m.SpentClaim, ...]) -> None:
@@ -96,7 +96,10 @@ class EarlyClaims:
             directory.spent = tuple(itertools.filterfalse(spent.__contains__, directory.spent))
 
     def rights_learned(self, ino: InodeId) -> None:
-        """Their size may lack a file of this mount that is not reported yet. Then the next stat asks the leader."""
+        """The directory's rights have arrived.
+
+        If its size may lack an unreported file, the next stat asks the leader.
+        """
         if ino in self._directories and self._directories[ino].spent:
             self._cache.shared.resized(ino, 0, -math.inf)
 

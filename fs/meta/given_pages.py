@@ -166,7 +166,7 @@ class GivenPages:
         return {span.chunk for span in spans if isinstance(span, Extent)}
 
     def mark(self) -> int:
-        """For :meth:`forget_before`."""
+        """A number that stands for this moment, for :meth:`forget_before`."""
         return next(self._serials)
 
     def forget_before(self, mark: int) -> None:

@@ -45,7 +45,7 @@ class LeasedDirectories:
                 del self.leases[directory]
 
     def covers(self, lease: DirectoryLease, ino: InodeId) -> bool:
-        """Of an inode in a directory that still has this lease."""
+        """Whether the lease covers this inode. The inode's directory must still have that lease."""
         return ino not in lease.busy and self.invalidated.get(ino, 0) < lease.number
 
     def invalidate(self, inodes: Iterable[InodeId], names: Iterable[tuple[InodeId, bytes | None]] = ()) -> None:

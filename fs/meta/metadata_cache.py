@@ -562,7 +562,7 @@ class MetadataCache:
         return m.Invalidated(opens)
 
     async def _wait_for_replies(self, overtaken: list[Overtaken], names: Names | None) -> None:
-        """After a longer wait the leader would fence this mount."""
+        """Wait for overtaken replies and expiring names, but not so long that the leader would fence this mount."""
         if not overtaken and not self.replies.names.timeout_s:
             return
         within_s, began_s = self._session.ttl_ms * WRITE_BACK_TTLS / 1000, trio.current_time()

@@ -32,7 +32,7 @@ class MovedNames:
         return ino in self._names
 
     def add(self, request: Rename, moved: Inode) -> bool:
-        """``moved``: as the rename has left it. False: the caller has to end the kernel's entry."""
+        """Record a rename, which has left the inode as ``moved``. False: the caller has to end the kernel's entry."""
         names, now_s, known = self._names, self._clock(), self._known(moved.ino)
         while names and next(iter(names.values()))[1] < now_s:
             names.popitem(last=False)

@@ -81,7 +81,10 @@ class ReaderLeases:
             await self._request(inos)
 
     def are_readers_old(self) -> bool:
-        """A job may read for days under its first leases, while an operator adds and removes readers."""
+        """Whether to fetch the list of readers again.
+
+        A job may read for days under its first leases, while an operator adds and removes readers.
+        """
         return bool(self._table.leases) and trio.current_time() > self._asked_s + _READERS_S
 
     async def update_readers(self) -> None:
@@ -115,7 +118,7 @@ class ReaderLeases:
         return self._table.covers(lease, ino) and ino not in self._cache.writes
 
     async def answer(self, request: object) -> Reply[Any] | None:
-        """None: ask the leader."""
+        """A reader's reply to the request. None: ask the leader."""
         reply: Reply[Any] | None
         if type(request) is m.Lookup and not self._table.leases:
             return None
@@ -188,7 +191,7 @@ class ReaderLeases:
         return Reply(m.FoundMany(tuple(found)), reply.payload)
 
     async def _fetch(self, inos: tuple[InodeId, ...]) -> Reply[m.FetchedMany] | None:
-        """Only for cached inodes: their versions say whether the reader's files are current."""
+        """Fetch files from a reader. Their inodes must be cached: the versions say whether the reader is current."""
         cached = self._cache.inode
         parents = {inode and inode.parent for inode in map(cached, inos)}
         indexes = [lease.index for parent in parents if parent and (lease := self.lease_of(parent))]

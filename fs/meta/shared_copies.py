@@ -25,7 +25,7 @@ class SharedCopies(NoCopies):
         return None if (node := self._node(ino)) is None else self._handles.native.withdraw_shared(node)
 
     def _node(self, ino: InodeId) -> int | None:
-        """None: it is the cluster's root, whose number the kernel uses for a mounted subdirectory."""
+        """The kernel's number of the inode. None for the cluster's root, if a mounted subdirectory has its number."""
         node = self._handles.node_of(ino)
         return node if self._handles.inode_of(node) == ino else None
 

@@ -47,7 +47,7 @@ class Rights(Struct):
         return replace(self.inode, nlink=_UNKNOWN_LINKS, mtime_ns=time_ns, ctime_ns=time_ns)
 
     def leader_time_ns(self, now_s: float) -> tuple[int, int]:
-        """The least and the most that it shows now."""
+        """The earliest and the latest time that the leader's clock may show now."""
         return self.leader_ns + int((now_s - self.received_s) * 1e9), self.leader_ns + int((now_s - self.sent_s) * 1e9)
 
 
@@ -68,7 +68,7 @@ class NoCopies:
         return None
 
     def drop_names(self, names: Sequence[tuple[InodeId, bytes | None]]) -> None:
-        """None: all of that directory."""
+        """Drop these names. The name None stands for all names of its directory."""
 
 
 class SharedInodes:
@@ -112,7 +112,10 @@ class SharedInodes:
         self._offer(ino)
 
     def learn_leased(self, inode: Inode) -> None:
-        """Its rights are leased, but a change has overtaken them. Their recall need not disturb the kernel's names."""
+        """The inode's rights are leased, but a change has overtaken them.
+
+        Their recall need not disturb the kernel's names.
+        """
         if inode.ino not in self._leased and inode.is_dir:
             self._entry(inode.ino)
 
@@ -148,7 +151,10 @@ class SharedInodes:
         return rights.inode
 
     def resized(self, directory: InodeId, entries: int, sent_s: float) -> None:
-        """A mutation that this mount sent at that time has added so many. Only the changes of others may lag."""
+        """A mutation of this mount, sent at ``sent_s``, has added so many entries.
+
+        Only the changes of others may lag.
+        """
         if (rights := self._rights(directory)) is not None:
             self._withdraw(directory)
             rights.is_unsure |= rights.received_s >= sent_s
@@ -160,7 +166,7 @@ class SharedInodes:
     def request(
         self, ino: InodeId, session: SessionId, spent: tuple[SpentClaim, ...] = (), *, with_content: bool = False
     ) -> GetAttr:
-        """With what this mount has answered by itself."""
+        """A GetAttr for the inode, which also reports the stats that this mount has answered by itself."""
         self._withdraw(ino)
         rights = self._rights(ino)
         answered = (0, 0) if rights is None else (rights.inode.version, CONTENDED_READS_MAX - rights.stats_left)
@@ -242,7 +248,7 @@ class SharedInodes:
                     self._leased[ino].names.pop(name, None)
 
     def recalled(self, inos: Iterable[InodeId]) -> None:
-        """The leader names these among the directories of a recall, also files."""
+        """Drop these inodes. A recall lists them among its directories, even if they are files."""
         for ino in self.leased & inos:
             self._withdraw(ino)
             del self._leased[ino]

@@ -58,7 +58,7 @@ class SharedView:
         return self._inodes.rights_of(ino) if ino in self._inodes.leased and self._left_s() else None
 
     def directory(self, ino: InodeId) -> Inode | None:
-        """As :meth:`rights_of`, but of no file: the kernel would take over its outdated size."""
+        """As :meth:`rights_of`, but None for a file: the kernel would take over its outdated size."""
         inode = self.rights_of(ino)
         return inode if inode is not None and inode.is_dir else None
 

@@ -9,7 +9,10 @@ class SnapshotViews:
         self._taken_ns: dict[int, int] = {}
 
     def is_reused(self, top: Inode) -> bool:
-        """``top``: an entry of ``.snapshots``. If so, the caller drops its caches."""
+        """Whether this entry of ``.snapshots`` has the view number of another snapshot.
+
+        If so, the caller drops its caches.
+        """
         view = numbers.parts(top.ino)[0] % numbers.VIEWS_MAX if numbers.is_shown(top.ino) else 0
         before_ns, self._taken_ns[view] = self._taken_ns.get(view, top.atime_ns), top.atime_ns
         return bool(view) and before_ns != top.atime_ns

@@ -59,23 +59,23 @@ class BufferedRecords:
         """The extension may create files there, after the next commit of the records."""
 
     def creator(self, node: int, mapped: m.Credentials) -> None:
-        """Likewise: ids are mapped there, and its files are committed with these credentials."""
+        """Ids are mapped in this directory, and the extension's files there are committed with these credentials."""
 
     def revoked(self, node: int) -> None:
-        """It has no files in this directory any more."""
+        """The extension has no files in this directory any more."""
 
     def taking(self, inos: list[InodeId]) -> AbstractContextManager[None]:
         """Encloses the takeover of these files. The extension creates no more until the next commit of the records."""
         return nullcontext()
 
     def filled(self, buffered: Buffered, inode: m.Inode) -> None:
-        """It has become a pending file, with its bytes. A FileData that it gets later takes these records over."""
+        """The buffered file has become a pending one, with its bytes. A later FileData takes these records over."""
 
     def opened(self, buffered: Buffered, inode: m.Inode) -> None:
-        """Its handle is open."""
+        """The handle of the buffered file is open."""
 
     def committed_unopened(self, ino: InodeId) -> None:
-        """The leader has it, and it has no FileData. :meth:`StepRecords.commit` must follow without an await."""
+        """The leader has the file, which has no FileData. :meth:`StepRecords.commit` must follow without an await."""
 
     def before_commit(self) -> None:
         """Part of :meth:`StepRecords.commit`."""
@@ -91,7 +91,7 @@ class StepRecords:
         """The queue has this entry now."""
 
     def remove(self, number: int) -> None:
-        """It does not have it any more."""
+        """The queue no longer has this entry."""
 
     def sending(self, commands: Iterable[Iterable[int]]) -> None:
         """The next batch has the entries with these numbers. It must leave without an await in between, or a successor

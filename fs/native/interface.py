@@ -182,8 +182,11 @@ class Loading(Misses, Protocol):
         it are current. A file that is there already gets only its bytes back. Without memory nothing is added."""
 
     def not_loaded(self, names: bytes, with_data: bool, /) -> tuple[list[InodeId], int, int]:
-        """Of the payload of a Listing: the inodes that are not loaded, the number of names, and the last
-        cookie. ``with_data``: an inline file is loaded only if its bytes are still there. Raises ValueError."""
+        """Parse the payload of a Listing.
+
+        Returns the inodes that are not loaded, the number of names, and the last cookie. ``with_data``: an inline file
+        is loaded only if its bytes are still there. Raises ValueError.
+        """
 
     def check_opens(self, root_uid: int | None, /) -> None:
         """Ids are mapped, unless ``root_uid`` is None: leave those opens of loaded files to Python for which the
@@ -236,7 +239,7 @@ class Expiring(Protocol):
         """Add one to the age of all names."""
 
     def name_age(self, directory: int, name: bytes | None, /) -> int:
-        """Since the name was last granted, or less. None: any name."""
+        """The age since the name was last granted, or less. ``name`` None: any name."""
 
     def pause_names(self, directory: int, is_paused: bool, /) -> None:
         """Begin or end a time without grants. Returns when no earlier reply is left to write."""
@@ -356,7 +359,7 @@ class Gathering(Protocol):
 
 
 class Shim(Tables, Active, BufferedCopies, Reads, ReaderLinks, Gathering, Metering, Protocol):
-    """All of it, with what ``fuse_shim.c`` and ``entries.c`` have."""
+    """The whole extension: its parts, and the functions of ``fuse_shim.c`` and ``entries.c``."""
 
     def install(
         self,

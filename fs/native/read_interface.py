@@ -30,4 +30,4 @@ class Reads(Protocol):
         """The file and offset of each READ that has found no extents since the last call: read_log.h."""
 
     def read_counts(self) -> tuple[int, int, int]:
-        """Of the READs that were taken here: how many were answered, their bytes, and how many were returned."""
+        """How many READs were answered here, their bytes, and how many were returned to Python."""

@@ -108,7 +108,8 @@ class CacheListener:
 
 
 def _would_drop_writes(request: Message, error: ShoalError) -> bool:
-    """If the file took the error for its own, it would count as refused, or its appends as perhaps applied."""
+    """Whether the file could drop writes if it took this error for its own: it would count as refused, or its appends
+    as perhaps applied."""
     if not isinstance(request, m.CommitInline | m.CommitExtents):
         return isinstance(request, m.SetAttr) and request.size_bytes == 0 and concerns_one_file(error)  # for O_TRUNC
     leaves_inode = isinstance(request, m.CommitExtents) and request.inline_version is not None  # also by an append

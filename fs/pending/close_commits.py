@@ -40,7 +40,10 @@ class CloseCommits:
         self._tasks: dict[FileRecord, trio.CancelScope] = {}
 
     async def commit(self, record: FileRecord, error: ShoalError | None) -> bool:
-        """``error``: with which the leader has refused it. True: it is committed. False: it is ready, or lost."""
+        """Commit a close.
+
+        ``error``: why the leader has refused it. True: it is committed. False: it is ready, or lost.
+        """
         file = self._files.find(record.ino)
         assert file is not None
         with trio.CancelScope() as self._tasks[record]:
@@ -61,7 +64,10 @@ class CloseCommits:
             task.cancel()
 
     async def _store_new(self, record: FileRecord, file: FileData, error: ShoalError | None) -> bool:
-        """False: only the leader knows into which pool it goes, so its content has to follow its creation."""
+        """Store the content of a new file.
+
+        False: only the leader knows into which pool it goes, so its content has to follow its creation.
+        """
         content, is_stale = record.closed, isinstance(error, StaleReceipt | ChunkNotReserved)
         record.refusals = 0 if error is None else record.refusals + 1
         if error is not None and (not is_stale or record.refusals >= COMMIT_ATTEMPTS_MAX):
@@ -78,7 +84,7 @@ class CloseCommits:
         return True
 
     async def _flush(self, record: FileRecord, file: FileData) -> None:
-        """:meth:`send` gets the commands."""
+        """Commit the close through its file, after the file's earlier closes. :meth:`send` gets the commands."""
         content = record.closed
         while self._closes[record.ino][0] is not record:
             await self._sender.progress.wait()

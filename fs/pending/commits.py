@@ -180,7 +180,7 @@ class Commits:
         return True
 
     async def _commit_below(self, first: int) -> None:
-        """Pending files come first, because one may become a complete step meanwhile."""
+        """Commit all that has a lower inode number. Pending files come first: one may become a complete step."""
         self._retire_numbers(first)
         await self.commit_these(ino for ino in self._new_files if ino < first)
         if self._queue.needs_number_below(first):

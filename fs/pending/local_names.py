@@ -139,7 +139,7 @@ class LocalNames:
     # --- removing and renaming ---------------------------------------------------------------------------------------
 
     def begin_unlinks(self, who: m.Credentials, parent: InodeId) -> UnlinkRun | None:
-        """None: each needs :meth:`remove`."""
+        """Begin a run of unlinks in the directory. None: each unlink needs :meth:`remove`."""
         if parent not in self._cache.writes or not self._takes(who) or self._directories.is_wanted(parent):
             return None
         if (directory := self._held(parent)) is None or not (allowed := self._view.allowed(m.Unlink(who, parent, b""))):

@@ -51,7 +51,7 @@ class LostSteps:
             raise _error()
 
     def report(self, handle: Handle, ino: InodeId) -> None:
-        """Raises PosixError(EIO) if this fsync is one that has to."""
+        """Raises PosixError(EIO) if this fsync has to report a loss."""
         seen, handle.losses_seen = handle.losses_seen, self.count
         if ino in self._unreported:
             del self._unreported[ino]

@@ -102,7 +102,7 @@ class _MappedCreators:
                 self.restrict(node)
 
     def restrict(self, node: int) -> None:
-        """The extension must have no files there."""
+        """Let the extension create files in the directory only for the last creator. It must have no files there."""
         if not self._ids.maps_ids:
             return
         who = self._last

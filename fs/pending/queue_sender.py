@@ -355,7 +355,10 @@ class QueueSender:
             file.listener(file, result)
 
     def _refused(self, entry: Entry, error: ShoalError) -> None:
-        """Behind another entry, one that is refused for good stays ready: it will be refused again in its turn."""
+        """Handle a refusal.
+
+        An entry that is refused for good stays ready unless it is the first: it will be refused again in its turn.
+        """
         if isinstance(error, SessionGone) or not _is_for_good(entry, error):
             self._failed(entry, error)
         elif not self.queue.has_up_to(entry.number - 1):

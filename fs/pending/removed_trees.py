@@ -40,7 +40,7 @@ class RemovedTrees:
         return top == self._top
 
     def removed(self, directory: InodeId, now_s: float) -> bool:
-        """Returns as :meth:`listed`."""
+        """A program has removed the directory. Returns whether :meth:`take` has something."""
         before, self._top, self._removed_s = self._top, self._tops.pop(directory, None), now_s
         return self._top not in (None, before)
 

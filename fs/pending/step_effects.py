@@ -31,7 +31,7 @@ def is_name(name: bytes) -> bool:
 
 
 def is_target(target: bytes) -> bool:
-    """Whether a symlink may have it."""
+    """Whether this is a valid target of a symlink."""
     return 0 < len(target) <= PATH_BYTES_MAX and b"\0" not in target
 
 
@@ -105,7 +105,7 @@ def with_attributes(inode: m.Inode, request: m.SetAttr, at_ns: int) -> m.Inode |
 
 
 def written(inode: m.Inode, request: m.CommitInline, at_ns: int) -> m.Inode:
-    """The patches have offsets, which rise. Programs that look for changes rely on a new ctime."""
+    """The inode after this commit, whose patches have rising offsets. Its ctime rises: programs rely on that."""
     end_bytes = request.patches[-1].offset_bytes + len(request.patches[-1].data) if request.patches else 0
     size_bytes, used_bytes = (0, 0) if request.replaces else (inode.size_bytes, inode.used_bytes)
     return replace(

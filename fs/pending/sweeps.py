@@ -32,7 +32,7 @@ class Sweeps:
         self._unused += count
 
     def is_on(self, steps: int, now_s: float) -> bool:
-        """Called whenever a call lacks a lease."""
+        """Whether a sweep is under way. Call this whenever a call lacks a lease."""
         used, self._steps = steps - self._steps, steps
         has_paused = now_s - self._last_s > PAUSE_S * (2 if used else 1)  # using the leases takes as long again
         self._unused, self._last_s = max(0, self._unused - 2 * used), now_s

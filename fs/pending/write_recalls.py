@@ -153,7 +153,7 @@ class WriteRecalls:
         return m.WrittenBack(done=False, progress=self._progress(), owed=self._owed_names(ino)), []
 
     def _owed_names(self, directory: InodeId) -> m.OwedNames | None:
-        """The lease has ended here, so no name is added to these."""
+        """The names that a stuck queue still changes in the directory. Its lease has ended here, so none is added."""
         queue = self._queue
         if not self._cache.is_stuck() or directory in self._cache.writes or not (names := queue.names_in(directory)):
             return None

@@ -209,7 +209,7 @@ class Attributes:
         return seen if self.access_times is None else self.access_times.shown(seen)
 
     def _of_unopened(self, ino: InodeId) -> m.Inode:
-        """Its commit keeps these."""
+        """The attributes of a closed file that has no FileData. Its commit keeps them."""
         inode, closed = self._unopened[ino]
         return self._metadata.shown(replace(inode, size_bytes=closed.size_bytes, used_bytes=closed.size_bytes))
 

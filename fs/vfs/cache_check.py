@@ -37,7 +37,7 @@ class CacheCheck:
         raise AssertionError(f"{SWITCH}: {self._difference}")
 
     def compare(self, recalled: Invalidate | None) -> None:
-        """These (None: all) were invalidated in this step."""
+        """Check the extension's copies. ``recalled``: what was invalidated in this step; None: everything."""
         for difference in self.differences(recalled):
             log.error("%s: %s", SWITCH, difference)
             self._difference = difference
@@ -83,6 +83,9 @@ class CacheCheck:
 
 
 def _compared(attributes: bytes, parts: Part) -> tuple[int, ...]:
-    """Access times change without a recall. A granted directory has files that Python has yet to take over."""
+    """The fields to compare.
+
+    Access times change without a recall. A granted directory has files that Python has yet to take over.
+    """
     ino, size, blocks, _, mtime, ctime, _, mtime_ns, ctime_ns, *rest = wire.ATTR.unpack(attributes)
     return (ino, *rest) if Part.GRANTED in parts else (ino, size, blocks, mtime, mtime_ns, ctime, ctime_ns, *rest)

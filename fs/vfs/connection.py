@@ -135,7 +135,7 @@ class Dispatcher:
         return m.InodeList(tuple(self._handles.open_for_writing().intersection(request.inos)))
 
     async def _list_unfinished(self, call: Call, request: m.InodeList, payload: memoryview) -> m.InodeList:
-        """The same, and the closed ones with changes that are not committed yet."""
+        """As :meth:`_list_written`, and also the closed files with changes that are not committed yet."""
         await self._ledger.wait_restored()
         if self.parts is None:
             return request

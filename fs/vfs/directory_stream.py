@@ -117,7 +117,7 @@ class Listing:
         return self._page.eof and (not entries or entries[-1].cookie == cookie)
 
     def has_attributes(self, cookie: int) -> bool:
-        """Whether those of the entries after ``cookie`` are here, or will be needed."""
+        """Whether the attributes of the entries after ``cookie`` are here, or will be needed."""
         page = self._page
         return self.wants_attributes or not cookie or (page.eof and self._page_after <= cookie)
 
@@ -129,7 +129,7 @@ class Listing:
         self._names_ahead = self._listings.fetch_ahead(self._request(0, True)) if is_large else None
 
     async def names_after(self, cookie: int) -> NamePage:
-        """The page that has them. Raises ShoalError."""
+        """The page with the names after ``cookie``. Raises ShoalError."""
         page, ahead = self._names, self._names_ahead
         if page and page.covers(cookie):
             return page
@@ -231,7 +231,7 @@ class DirectoryStreams:
         return 0 if directory is None or directory.size_bytes > READDIR_ENTRIES_MAX else directory.size_bytes
 
     def _walk(self, who: m.Credentials, predicted: list[InodeId]) -> None:
-        """Fetch these ahead, unless they are here."""
+        """Fetch the listings of these directories ahead, unless they are here."""
         if self._nursery is None or len(self._coming) >= WINDOW:
             return
         room = -1

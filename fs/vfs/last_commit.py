@@ -19,8 +19,11 @@ async def until_stalled(
     backlog: Callable[[], tuple[int, ...]],
     progressed: Callable[[], None] = lambda: None,
 ) -> T | None:
-    """None: the work was cancelled after STALL_S without progress. That is a new minimum of any part of the backlog, so
-    retries do not count."""
+    """Run ``work``.
+
+    None: it was cancelled after STALL_S without progress. Progress is a new minimum of any part of the backlog, so
+    retries do not count.
+    """
 
     async def extend(limit: trio.CancelScope, least: tuple[int, ...]) -> None:
         while True:

@@ -109,7 +109,7 @@ class LoadedFiles:
         return self._native.prefetch_loaded(self._core.handles.node_of(parent), name)
 
     def offer_directory(self, parent: InodeId, name: bytes, ino: InodeId) -> None:
-        """In a tree of small directories their lookups are as many as those of the files."""
+        """Offer a directory's name to the extension: small directories are looked up as often as their files."""
         if (directory := self._core.metadata.known(ino)) is not None:
             access_times = self._access_times
             self._repeats.name(parent, name, directory if access_times is None else access_times.shown(directory))
@@ -117,7 +117,10 @@ class LoadedFiles:
     # --- memory ------------------------------------------------------------------------------------------------------
 
     def is_full(self, share: float = 15 / 16) -> bool:
-        """``share``: of the bound. The rest is for files that programs name, and for pages that have been begun."""
+        """Whether the loaded files take more than this share of the bound.
+
+        The rest is for files that programs name, and for pages that have been begun.
+        """
         return self._native.loaded_bytes() > self._bound() * share
 
     def _is_crowded(self, directory: InodeId) -> bool:
@@ -246,7 +249,10 @@ class LoadedFiles:
     async def _from_reader(
         self, asking: Asking, directories: Collection[InodeId], inos: tuple[InodeId, ...]
     ) -> Reply[PackedFiles] | None:
-        """None: ask the leader. Those that the leases do not cover count as invalidated."""
+        """Fetch the files from a reader.
+
+        None: ask the leader. Files that the leases do not cover count as invalidated.
+        """
         readers = self._core.metadata.readers
         held = [*map(readers.lease_of, directories)]
         if not all(held):

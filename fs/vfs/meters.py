@@ -162,7 +162,7 @@ class Meters:
             await next_period(_LOOK_S)
 
     async def report_last(self) -> None:
-        """So that a short program is counted, too. Its figures are not worth a longer wait."""
+        """Send a last report, so that a short program is counted too. Its figures are not worth a longer wait."""
         self._collect()
         if self._jobs:
             with trio.move_on_after(_LAST_REPORT_S):

@@ -310,7 +310,7 @@ class OpenFiles:
         self._pages.spoiled(ino)
 
     def size_bytes(self, number: int) -> int:
-        """As last known here."""
+        """The size of the handle's file, as last known here."""
         return self._handles.file(number).file.size_bytes
 
     async def read(self, number: int, offset_bytes: int, size_bytes: int, *, fills_pages: bool = False) -> Buffer:

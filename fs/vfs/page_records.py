@@ -74,7 +74,7 @@ class PageRecords:
             excess_bytes -= kept[given]
 
     async def _try(self, work: Callable[[GivenPages], Awaitable[None]], given: GivenPages) -> None:
-        """What fails is still due at the next look."""
+        """Run the work, and only log a failure: the work is still due at the next check."""
         try:
             await work(given)
         except ShoalError as error:

@@ -48,7 +48,7 @@ class PrefetchedFiles:
         self._chunks_credit = self.PAGE_FILES  # files whose chunks may come along
 
     def use(self, ino: InodeId) -> bool:
-        """A program opens the file. Returns whether it was among these."""
+        """A program opens the file. Returns whether it was prefetched."""
         if is_hit := self.forget(ino):
             self._chunks_credit = min(_CHUNKS_CREDIT_MAX, self._chunks_credit + _CHUNKS_PER_HIT)
         return is_hit

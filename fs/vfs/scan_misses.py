@@ -61,8 +61,11 @@ class Directory:
         self.lacks_data = False
 
     def name_missed(self, *, exists: bool) -> bool:
-        """Returns whether to list it. Several names that do not exist mean that a program fills it: once it is listed,
-        new names need no request. It may be too large for that, or change all the time, so the threshold rises."""
+        """Returns whether to list the directory.
+
+        Several names that do not exist mean that a program fills it: once it is listed, new names need no request. It
+        may be too large for that, or change all the time, so the threshold rises.
+        """
         self.names_missed += 1 if exists else _NAMES_MISSED // 2
         if is_due := self.names_missed >= self.names_threshold:
             self.names_missed, self.names_threshold = 0, 4 * self.names_threshold

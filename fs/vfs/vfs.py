@@ -140,7 +140,7 @@ class Vfs:
         return self.attributes.seen(removed)
 
     def rmdir_now(self, who: m.Credentials, parent: InodeId, name: bytes) -> bool:
-        """False: that needs :meth:`rmdir`."""
+        """Remove the directory without a wait. False: use :meth:`rmdir`."""
         if (removed := self._pending.remove_now(m.Rmdir(who, parent, name))) is not None:
             self.files.removed(removed)
         return removed is not None

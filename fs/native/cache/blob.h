@@ -9,7 +9,7 @@ struct blob {
     atomic_uint references;
     const char *bytes;
     size_t size;
-    PyObject *owner; /* of the bytes; NULL: they follow. With one, the last reference needs the interpreter's lock */
+    PyObject *owner; /* owns the bytes, and is released under the interpreter's lock; NULL: the bytes follow */
     char copy[];
 };
 

@@ -17,7 +17,7 @@ struct listed_entry {
     struct fuse_attr attr;
 };
 
-/* Of an Inode. False: an exception is set. */
+/* Fills ``attr`` from an Inode. False: an exception is set. */
 bool attributes_parse(PyObject *inode, struct fuse_attr *attr);
 
 /* Parses one entry of pack_entries(). False: an exception is set. */

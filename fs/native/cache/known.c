@@ -19,7 +19,7 @@ static bool conclude(PyObject *key, bool holds)
     return holds;
 }
 
-/* 0 after a failure. */
+/* The value of a numeric field of the lease; 0 after a failure. */
 static uint64_t number_in(PyObject *lease, const char *field)
 {
     PyObject *value = PyObject_GetAttrString(lease, field);

@@ -158,7 +158,7 @@ static PyObject *load(PyObject *module, PyObject *args)
     Py_RETURN_NONE;
 }
 
-/* To a bytearray, since there may be a million. After a failure ``*nodes`` is NULL. */
+/* Appends the number to a bytearray, since there may be a million. After a failure ``*nodes`` is NULL. */
 static void append_node(PyObject **nodes, uint64_t node)
 {
     Py_ssize_t size = PyByteArray_GET_SIZE(*nodes);

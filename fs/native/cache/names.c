@@ -6,7 +6,7 @@
 
 #define SHOWN_MARGIN_S 2 /* for rounding, and because the kernel counts from when the program runs again */
 
-/* Negative: only Python knows (show_outsiders() in fs/native/interface.py). */
+/* The owner that this caller sees. Negative: only Python knows (show_outsiders() in fs/native/interface.py). */
 static int64_t shown_owner(const struct session *session, const struct request *request,
                            const struct inode_record *inode)
 {

@@ -5,7 +5,8 @@
 #include "core/session.h"
 #include "create/granted.h"
 
-/* Those of a granted directory come from describe(), because they must include the files that are created in it. */
+/* Offers the attributes, except those of a granted directory. These come from describe(), because they must include the
+ * files that are created in it. */
 static void put_attributes(struct session *session, uint64_t node, const struct fuse_attr *attr)
 {
     if (!granted_find(&session->makes.grants, node))

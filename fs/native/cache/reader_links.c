@@ -168,7 +168,7 @@ void link_close(struct misses *misses, struct reader_link *link)
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-/* NULL: an exception is set. */
+/* Closes the link at this place, and returns it. NULL: an exception is set. */
 static struct reader_link *emptied(PyObject *module, unsigned place)
 {
     struct misses *misses = &session_of(module)->misses;

@@ -9,7 +9,7 @@
 
 #include "cache/state.h"
 
-/* The one that should answer first. NULL: none has room. */
+/* The link that should answer first. NULL: none has room. */
 struct reader_link *links_choose(struct misses *misses);
 /* Queues the request, until links_flush(). */
 void link_ask(struct reader_link *link, struct miss *miss, uint64_t index);

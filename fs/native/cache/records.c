@@ -126,7 +126,7 @@ void inode_offer_attributes(struct records *records, uint64_t node, const struct
     mutex_unlock(&records->lock);
 }
 
-/* As Python dates them: an unlink is a step, which has its time already, and a new file always raises the ctime. */
+/* The times follow Python's rule: an unlink is a step, which has its time already; a new file raises the ctime. */
 uint64_t inode_count_entry(struct records *records, uint64_t node, int change, uint64_t at_ns)
 {
     struct inode_record *inode = inode_with(records, node, ANY_ATTRIBUTES);

@@ -68,7 +68,7 @@ struct directory {
     uint64_t node;
     struct name_list offered, loaded; /* the latter in the order of a listing */
     size_t loaded_count;
-    /* Use, all of them: */
+    /* Handlers write all the following fields ("use"): */
     TAILQ_ENTRY(directory) in_order; /* while it has loaded files */
     _Atomic double used_s;
     atomic_size_t data_bytes; /* the bytes of its loaded files */

@@ -126,7 +126,7 @@ struct opens {
     atomic_ullong held; /* Invariant: the sum of the records' opens, unless opens are refused */
     atomic_bool are_refused;
     bool maps_ids; /* the leader does not accept the kernel's permission checks */
-    int64_t root_uid; /* then the owner of root's files; negative: unknown */
+    int64_t root_uid; /* with ``maps_ids``, the owner of root's files; negative: unknown */
     struct outsiders { /* show_outsiders() in fs/native/interface.py */
         bool are_shown;
         size_t count;
@@ -149,5 +149,5 @@ struct unloaded {
         struct node_table nodes;
         uint32_t until_s;
     } older, newer;
-    struct node_table references; /* where it reports no opens (fs/fuse/kernel_inodes.py) */
+    struct node_table references; /* the kernel's references, if it reports no opens (fs/fuse/kernel_inodes.py) */
 };

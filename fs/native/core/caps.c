@@ -161,7 +161,7 @@ static void note_use(struct load *load, const struct request *request, struct ca
         user_note(load, USES_BYTES, request->header.nodeid, caller, opcode == FUSE_FLUSH ? 0 : request->now_s);
 }
 
-/* False: it goes on, also if there is no memory to keep it. */
+/* Holds the request back if a cap demands that. False: it goes on, also if there is no memory to keep it. */
 static bool hold(struct load *load, const struct request *request, struct caller *caller, struct cost cost)
 {
     uint32_t opcode = request->header.opcode;
@@ -171,7 +171,7 @@ static bool hold(struct load *load, const struct request *request, struct caller
 
     if (!is_capped(caller->group) && !request_writes_back(request))
         note_use(load, request, caller);
-    if (opcode == FUSE_FSYNC) /* msync(2) waits here for its pages, which could not */
+    if (opcode == FUSE_FSYNC) /* msync(2) waits here, because the WRITEs of its pages are never held */
         charge.cost.amounts[OF_BYTES] = 1;
     if (!concerns(&charge, OF_BYTES) && !concerns(&charge, OF_CHANGES))
         return false;

@@ -115,7 +115,8 @@ static bool offer(const struct fuse_in_header *header, const void *body, size_t 
     return true;
 }
 
-/* False: it is for libfuse. Python first takes over the new files that the request concerns, and the writes. */
+/* Answers the request, or offers it to Python. False: it is for libfuse. Python first takes over the new files that the
+ * request concerns, and the writes. */
 static bool dispatch(struct session *session, struct request *request, const void *message)
 {
     if (session->device.fd >= 0 && !serve_has_declined(session, message) &&

@@ -3,7 +3,7 @@
 
 #include "core/session.h"
 
-/* Of one that is all zeros. */
+/* Initializes a session that is all zeros. */
 void session_init(struct session *session);
 
 /* Answers what waits with EIO, ends the threads, and frees everything. Another session may follow. */

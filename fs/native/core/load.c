@@ -14,7 +14,7 @@
 #define MAPPER_IDLE_S 3600.0 /* stores make no request. It holds for half of the groups, to leave room for new ones */
 #define READER_STACK_BYTES (256 << 10)
 
-/* Those of the open, in the requests that have them. */
+/* The flags of open(2), if the request has them; otherwise 0. */
 static uint32_t open_flags(const struct request *request)
 {
     struct fuse_read_in transfer; /* a WRITE has its size and these flags in the same places */
@@ -116,12 +116,12 @@ static struct caller *caller_of(struct load *load, uint32_t thread, uint32_t uid
     if (found->used_s > 0 && !found->group)
         join(load, found, "");
     *found = (struct caller){.thread = thread, .uid = uid};
-    if (!found->thread) /* of another PID namespace, or the kernel's own */
+    if (!found->thread) /* the thread is in another PID namespace, or is the kernel's own */
         join(load, found, "");
     return found;
 }
 
-/* NULL: no user of the file is known. */
+/* The caller for which the file's written-back pages count. NULL: no user of the file is known. */
 static struct caller *mapper_of(struct load *load, uint64_t node)
 {
     struct user *set = users_of(load, MAY_MAP, node), *last = NULL;
@@ -137,7 +137,7 @@ static struct caller *mapper_of(struct load *load, uint64_t node)
     return mapper;
 }
 
-/* That of its last request; root if it has made none. */
+/* The user of the thread's last request; root if it has made none. */
 static uint32_t uid_of(const struct load *load, uint32_t thread)
 {
     const struct caller *set = load->callers[thread % LOAD_SETS], *last = NULL;
@@ -246,7 +246,7 @@ void load_reply(struct load *load, uint64_t unique, size_t size)
     mutex_unlock(&load->lock);
 }
 
-/* Empty if the thread has ended, or /proc hides it. */
+/* Reads the thread's cgroup into ``text``, which is empty if the thread has ended, or /proc hides it. */
 static void read_cgroup(uint32_t thread, char text[CGROUP_BYTES])
 {
     ssize_t size = 0;
@@ -261,7 +261,8 @@ static void read_cgroup(uint32_t thread, char text[CGROUP_BYTES])
     text[size > 0 ? size : 0] = 0;
 }
 
-/* It lasts as long as the process, like ``load``: to wait for its end would be to wait for /proc. */
+/* The thread that reads cgroups. It lasts as long as the process, like ``load``: to wait for its end would be to wait
+ * for /proc. */
 static void *read_cgroups(void *argument)
 {
     struct load *load = argument;

@@ -15,7 +15,7 @@
 
 struct cost {
     uint32_t amounts[RESOURCES];
-    bool closes_new_file; /* whose change was counted at its open */
+    bool closes_new_file; /* the file's change was counted at its open */
 };
 
 /* Call once for each request that was read, under the lock. NULL: no program has made it. Fills ``cost``. */

@@ -40,7 +40,7 @@ struct caller {
     double used_s, asked_s; /* the time of its last request, 0 in a free record; when its cgroup was last asked for */
     uint32_t served; /* the thread for which it reads ahead; 0: none */
     bool is_ending; /* the thread is being killed */
-    bool may_map; /* for its group, while it has none */
+    bool may_map; /* stands for the group's ``may_map``, while the thread has no group */
     bool has_created; /* the thread has created a file, or truncated one by opening it, since its last FLUSH */
     bool has_changed_name; /* the thread's last request has changed a name */
     uint64_t node; /* the node of that request */
@@ -58,7 +58,7 @@ enum use {
 struct user {
     uint64_t node;
     double at_s; /* 0: the record is free */
-    struct group *group; /* NULL: that of ``caller``, as long as that is of ``thread`` */
+    struct group *group; /* NULL: use the group of ``caller``, if that is still the record of ``thread`` */
     struct caller *caller;
     uint32_t thread;
 };
@@ -67,7 +67,7 @@ struct user {
 struct written {
     uint64_t node;
     const struct caller *writer;
-    bool is_committed; /* within its call */
+    bool is_committed; /* the write was committed within its call */
 };
 
 struct begun {

@@ -10,7 +10,7 @@
 #include "transport/native/constants.h"
 #include "transport/native/threads.h"
 
-/* Of one receiver, in a cache line of its own. */
+/* The state of one receiver, in a cache line of its own. */
 struct section {
     _Alignas(64) atomic_uint phase; /* odd: the thread is inside */
     _Atomic uint64_t nodes[2]; /* the inodes that it works on */
@@ -18,7 +18,7 @@ struct section {
 
 struct sections {
     struct section of[RECEIVERS_MAX];
-    unsigned count; /* in use; only for Python's thread */
+    unsigned count; /* how many sections are in use; only for Python's thread */
     atomic_bool has_waiter;
     struct mutex lock; /* only for the condition */
     pthread_cond_t left;

@@ -13,7 +13,7 @@ struct user *users_of(struct load *load, enum use use, uint64_t node);
 /* ``now_s`` 0: the use has ended. */
 void user_note(struct load *load, enum use use, uint64_t node, struct caller *caller, double now_s);
 
-/* NULL: it is not known, or not yet. */
+/* The group of this user. NULL: it is not known, or not yet. */
 struct group *user_group(struct user *user);
 
 /* The group is about to be freed. */

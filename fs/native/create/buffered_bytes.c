@@ -6,7 +6,7 @@
 #include "core/reply.h"
 #include "core/session.h"
 
-/* Not for a handle with O_APPEND: its writes pass the page cache, so the pages of a mapping would get old. */
+/* Declines a handle with O_APPEND: its writes bypass the page cache, so the pages of a mapping would get old. */
 bool read_buffered(struct session *session, struct request *request)
 {
     struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid);

@@ -12,7 +12,7 @@
 #include <sys/queue.h>
 
 #define BUFFERED_FILES_MAX 256 /* a power of two */
-#define BUFFERED_BYTES_MAX (1024 * 1024) /* of one file; Python takes over a longer one */
+#define BUFFERED_BYTES_MAX (1024 * 1024) /* the limit for one file; Python takes over a longer one */
 #define BUFFERED_BYTES_ALL_MAX (16 * 1024 * 1024)
 #define BUFFERED_SLOT(node) ((node) & (BUFFERED_FILES_MAX - 1))
 
@@ -25,9 +25,9 @@ struct buffered_file {
     char *data;
     size_t room;
     struct buffered_name *entry; /* among the names of its directory; NULL: that is not granted any more */
-    bool is_mapped; /* as its directory was */
+    bool is_mapped; /* ids were mapped in its directory */
     uint32_t first_uid;
-    size_t kept_slot; /* of its copy */
+    size_t kept_slot; /* the slot of its copy (kept_files.h) */
     bool flushed; /* it is among the closed files: a close has returned since its last write, or it keeps its place */
     bool flushed_empty; /* it had no bytes at that close */
     bool was_read; /* through its handle */
@@ -36,8 +36,8 @@ struct buffered_file {
     /* The rest is copied for a successor (kept_files.h). */
     uint64_t parent, node, handle;
     uint64_t unique; /* the kernel's number of the last request that must not be applied twice */
-    uint32_t mode, umask, flags, uid, gid; /* of the request */
-    uint32_t first_mode, first_gid; /* of the file, with what it inherits from its directory */
+    uint32_t mode, umask, flags, uid, gid; /* the values in the request */
+    uint32_t first_mode, first_gid; /* the new file's mode and group, with what it inherits from its directory */
     bool closed;
     int64_t made_ns, written_ns; /* CLOCK_REALTIME; written_ns 0: never */
     int64_t directory_ns; /* the mtime and ctime that it gave its directory */
@@ -46,12 +46,12 @@ struct buffered_file {
     int64_t set_atime_ns, set_mtime_ns;
     int64_t changed_ns; /* when one was set last; 0: never */
     bool unused;
-    size_t size; /* of the data */
+    size_t size; /* the length of ``data`` */
     size_t length;
     char name[NAME_MAX]; /* not NUL-terminated */
     /* These are zero in a copy of 0.6.0. */
     bool keeps_place; /* it was opened again, moved or unmapped, and stays among the closed files when written */
-    uint32_t opcode; /* of ``unique``; 0: CREATE */
+    uint32_t opcode; /* the operation of the request ``unique``; 0: CREATE */
     uint32_t hole_before, hole_after;
     uint64_t origin; /* the directory from which it was moved; 0: none */
     int64_t origin_ns; /* the mtime and ctime that this gave that directory */
@@ -71,7 +71,7 @@ struct buffered_files {
 /* Whether the slot for this inode number is free. It is for consecutive numbers, up to BUFFERED_FILES_MAX of them. */
 bool buffered_files_has_room(const struct buffered_files *files, uint64_t node);
 
-/* Then Python gets the LOOKUP before a CREATE, and makes room. */
+/* Whether there is little room left. Then Python gets the LOOKUP before a CREATE, and makes room. */
 bool buffered_files_are_crowded(const struct buffered_files *files);
 
 /* Adds an open file; NULL: there is no memory. The caller fills in the rest. */
@@ -83,7 +83,7 @@ struct buffered_file *buffered_files_find(const struct buffered_files *files, ui
 /* Makes room for a file of this size. False: a limit is reached, or there is no memory. */
 bool buffered_files_reserve(struct buffered_files *files, struct buffered_file *file, size_t size);
 
-/* It counts as open again: only a duplicate of its descriptor was closed, as shells do before they write. */
+/* The file counts as open again: only a duplicate of its descriptor was closed, as shells do before they write. */
 void buffered_files_reopen(struct buffered_files *files, struct buffered_file *file);
 
 /* A close returns. The file takes its place behind those that were closed before, until its next write. */

@@ -6,7 +6,7 @@
 #include "core/session.h"
 #include "create/granted.h"
 
-/* Not the name of snapshots, which exists although no listing has it. */
+/* As granted_parse(), but refuses SNAPSHOTS_NAME, which exists although no listing has it. */
 static bool parse_name(const char *bytes, size_t size, size_t *length)
 {
     return granted_parse(bytes, size, length) && strcmp(bytes, SNAPSHOTS_NAME) != 0;

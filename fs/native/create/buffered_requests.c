@@ -99,7 +99,7 @@ bool set_buffered(struct session *session, struct request *request)
     return keep_changed(&session->makes.kept, file, &changed) && describe_buffered(session, request);
 }
 
-/* It has none of the attributes that the kernel requests before a write or a permission check. */
+/* A buffered file has none of the attributes that the kernel requests before a write or a permission check. */
 bool deny_attribute_of_buffered(struct session *session, struct request *request)
 {
     const char *name = request->body + sizeof(struct fuse_getxattr_in);

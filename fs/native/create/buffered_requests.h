@@ -6,7 +6,7 @@
 #include "core/request.h"
 #include "create/buffered_files.h"
 
-#define WAITING_FLAGS (O_DIRECT | O_SYNC | O_DSYNC) /* of opens that are Python's */
+#define WAITING_FLAGS (O_DIRECT | O_SYNC | O_DSYNC) /* an open with one of these is left to Python */
 
 handler describe_buffered; /* GETATTR */
 handler set_buffered; /* SETATTR */

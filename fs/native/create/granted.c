@@ -4,7 +4,7 @@
 #include "core/request.h"
 #include "core/session.h"
 
-#define GRANTED_NAMES_MAX (1 << 20) /* of one directory; beyond this, Python creates its files */
+#define GRANTED_NAMES_MAX (1 << 20) /* names in one directory; beyond this, Python creates its files */
 
 struct grant *granted_find(const struct node_table *grants, uint64_t node)
 {

@@ -18,7 +18,7 @@ struct buffered_name {
 
 struct grant {
     uint64_t node;
-    int64_t gid; /* of new files; negative: that of their creator */
+    int64_t gid; /* the group of new files; negative: that of their creator */
     int32_t permitted; /* the permission bits that its default access control list allows; negative: it has none */
     uint64_t kind; /* a new file inherits the same from all directories of one kind; 0: it is like no other */
     bool is_mapped; /* files are created for one caller only, and get another owner */
@@ -26,7 +26,7 @@ struct grant {
     uint32_t caller_gid, owner_uid, owner_gid;
     char *acl; /* its own list; owned */
     size_t acl_size;
-    uint32_t small_files; /* that were closed here since Python last took over an open one */
+    uint32_t small_files; /* how many files were closed here since Python last took over an open one */
     bool over; /* no more creates or negative lookups are answered */
     struct hash_table names;
 };

@@ -83,7 +83,7 @@ bool keep_bytes(struct kept_files *kept, const struct buffered_file *file, size_
     return write_whole(kept, data, size, data_at(kept, slot) + (off_t)offset);
 }
 
-/* Of a slot whose file is no longer here. */
+/* Drops the copy in a slot whose file is no longer here. */
 static bool drop_copy(struct kept_files *kept, size_t slot)
 {
     static const uint64_t no_parent = 0;

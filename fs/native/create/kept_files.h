@@ -19,10 +19,10 @@ struct kept_files {
     bool is_on;
     bool is_behind; /* Python has yet to commit its records */
     int fd;
-    off_t start; /* of the part of the memfd that is used here */
+    off_t start; /* the offset of the part of the memfd that is used here */
     struct {
         bool has_copy;
-        uint32_t size; /* of the data that was ever written to the slot */
+        uint32_t size; /* the size of the data that was ever written to the slot */
         uint64_t node; /* whose copy it has; 0: a predecessor's */
     } slots[BUFFERED_FILES_MAX];
     size_t resident_bytes; /* the sum of these sizes */

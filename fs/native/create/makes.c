@@ -76,7 +76,8 @@ static void begin_file(struct buffered_file *file, const struct fuse_in_header *
     file->directory_ns = file->made_ns = present_ns();
 }
 
-/* NULL: Python has to keep the file. Its name may then stay without a file, and Python answers for it. */
+/* Adds a buffered file. NULL: Python has to keep the file. Its name may then stay without a file, and Python answers
+ * for it. */
 static struct buffered_file *add_file(struct session *session, struct grant *grant, const struct fuse_in_header *header,
                                       const struct fuse_create_in *asked, const char *bytes, uint64_t node)
 {

@@ -63,7 +63,7 @@ enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint
     return IN_CHUNKS;
 }
 
-/* Chunks grow along a file, so those behind the usual window count too. */
+/* engine_wide_bytes() at this offset. Chunks grow along a file, so those behind the usual window count too. */
 static uint64_t wide_bytes(const struct engine_api *engine, const struct contents *file, uint64_t offset)
 {
     size_t here = contents_search(file, offset), later = contents_search(file, offset + engine->ahead_bytes);

@@ -32,7 +32,7 @@ struct in_flight {
 struct reads {
     struct engine_api *engine; /* NULL: no READ is taken */
     PyObject *engine_object; /* owned; keeps ``engine`` alive */
-    size_t extents_max; /* offered ones, of all files */
+    size_t extents_max; /* the limit on offered extents, for all files together */
     struct streams streams;
     struct read_log log;
     struct in_flight in_flight;

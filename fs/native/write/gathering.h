@@ -14,7 +14,7 @@
 void gathering_init(struct gathering *gathering);
 
 handler write_permitted; /* WRITE */
-/* Carry out what it has decided: the first before the reply, the second after it. */
+/* These carry out what write_permitted() has decided: the first before the reply, the second after it. */
 void gathering_record(const struct request *request);
 void gathering_copy(struct gathering *gathering, const struct request *request);
 

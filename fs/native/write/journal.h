@@ -23,8 +23,8 @@ struct journal_slot {
 /* Under the gathering's lock. */
 struct journal {
     Py_buffer memory; /* ``buf`` NULL: there is no holder */
-    size_t size, entry_min; /* of the bytes; the least that a write takes of them */
-    size_t position; /* of the next write */
+    size_t size, entry_min; /* the room for bytes, and the least that a write takes of it */
+    size_t position; /* where the next write goes */
 };
 
 static inline bool journal_has_room(const struct journal *journal, size_t size)

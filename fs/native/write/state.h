@@ -18,15 +18,15 @@ struct write_permit {
 struct gathering {
     PyObject *ask, *take; /* owned, and only for Python's thread; see on_writes() in interface.py */
 
-    struct mutex lock; /* of the rest. Only Python's thread changes the permits, so it reads them without */
+    struct mutex lock; /* guards the other fields. Only Python's thread changes the permits, and reads them unlocked */
     pthread_cond_t copied;
     struct write_permit permits[GATHERED_HANDLES_MAX];
     struct write_run runs[GATHERED_RUNS_MAX];
     size_t permit_count, run_count;
     size_t bytes, bytes_max,
-        bytes_due; /* in the runs; no write is accepted from the second on; the third wakes Python */
+        bytes_due; /* bytes in the runs: now, at which no more writes are accepted, and at which Python is woken */
     int wake; /* an eventfd; -1: none */
     bool has_woken;
-    unsigned turn, copies[2]; /* under way: [turn] into these runs, the others into those that Python is taking */
+    unsigned turn, copies[2]; /* copies under way: [turn] into these runs, the others into those that Python takes */
     struct journal journal;
 };
