@@ -92,7 +92,6 @@ async def test_a_stream_goes_on_after_a_commit_with_large_chunks_at_whole_blocks
         assert world.service.read_back(file.ino) == DATA
 
 
-@pytest.mark.long
 async def test_write_back_keeps_streams_within_a_reservation_below_the_budget(monkeypatch, autojump_clock):
     monkeypatch.setattr("shoalfs.fs.data.dirty_throttle.LIMIT_BYTES_MIN", 4 * CHUNK)
     monkeypatch.setattr("shoalfs.fs.data.pool_share.PoolShare.size_bytes", lambda *_: 128 * CHUNK)
@@ -112,6 +111,7 @@ async def test_write_back_keeps_streams_within_a_reservation_below_the_budget(mo
         assert mount.budget.limit_bytes > 128 * CHUNK
 
 
+@pytest.mark.long
 async def test_many_streams_share_the_memory_without_cutting_their_chunks(autojump_clock):
     world = World()
     async with world.running(dirty_bytes=256 * CHUNK) as mount:

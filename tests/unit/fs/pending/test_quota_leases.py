@@ -273,6 +273,22 @@ async def test_a_stream_with_a_large_credit_leaves_other_files_their_ordinary_on
         assert one.data_path.dirty_bytes < 4 * MIB + MIB // 8
 
 
+@pytest.mark.usefixtures("_small_credits")
+async def test_a_large_credit_is_not_taken_if_accounts_change_before_its_reply(cluster, monkeypatch):
+    async with cluster.client() as one:
+        await leased(one)
+        await cluster.quotas.set(OF_ALICE, m.Limits(size_bytes=MIB))
+        credit = quota_leases.QuotaLeases.credit
+
+        def overtaken(*arguments):
+            one.data_path.reservation.accounts_changed()
+            return credit(*arguments)
+
+        monkeypatch.setattr(quota_leases.QuotaLeases, "credit", overtaken)
+        await one.vfs.files.write(await committed_file(one, b"f"), 0, bytes(2 * MIB))
+        assert not one.data_path.dirty_bytes
+
+
 async def test_refused_write_without_a_lease_does_not_land_later(cluster):
     await cluster.quotas.set(b"/", m.Limits(size_bytes=10))
     async with cluster.client() as one:
