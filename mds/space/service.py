@@ -29,6 +29,7 @@ from shoalfs.transport.rpc.service import Call, Service
 log = logging.getLogger("shoal.mds.space")
 
 CENSUS_ROWS_PER_S: Final = 5_000
+CENSUS_DELAY_MS_MAX: Final = 60_000  # from the end of one to the next, while the log never pauses
 
 _HURRIED_ROWS: Final = 10_000
 _REST_S: Final = 1.0
@@ -45,6 +46,8 @@ class _Leadership:
     compaction: Compaction
     census: Census | None = None  # the last complete one
     counted_index: int = -1  # of the log, when that began
+    seen_index: int = -1  # of the log, at the last look
+    census_due_ms: int = 0  # then the next one begins without a pause in the log
 
 
 class SpaceService:
@@ -123,10 +126,14 @@ class SpaceService:
         await next_period(_REST_S * (1 + self._state.sessions.count // 50))
 
     async def _count(self) -> None:
-        """Take a census, if anything has changed since the last one."""
+        """Take a census, if anything has changed since the last one. It takes a twentieth of the thread, and changes
+        outdate it at once, so it waits for a pause in them unless space is short."""
         own, state, now_ms = self._now(), self._state, self._clock.now_ms
         with self._store.read() as txn:
-            if (applied := load_applied(txn).index) == own.counted_index:
+            applied = load_applied(txn).index
+            has_paused, own.seen_index = applied == own.seen_index, applied
+            is_urgent = now_ms() >= own.census_due_ms or state.nearly_full or state.pressure.is_on(now_ms())
+            if applied == own.counted_index or not (has_paused or is_urgent):
                 return
             index = state.map_index(txn)
         if not deletion_guard.all_heard(index, state.targets):
@@ -137,6 +144,7 @@ class SpaceService:
         rows += await self._paced(
             find_candidates(self._store.read, lambda ino: own.compaction.candidates.add(ino, now_ms()))
         )
+        own.census_due_ms = now_ms() + CENSUS_DELAY_MS_MAX
         await trio.sleep_until(began_s + max(_REST_S, rows / CENSUS_ROWS_PER_S))
 
     async def _paced(self, work: Rows) -> int:

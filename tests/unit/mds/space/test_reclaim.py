@@ -9,6 +9,7 @@ from shoalfs.base.errors import ChunkNotReserved
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB, TARGET_DOWN_MS, reserve_bytes
 from shoalfs.mds import messages as m
+from shoalfs.mds.leader.background_plan import Clock
 from shoalfs.mds.leader.heartbeats import Heartbeats
 from shoalfs.mds.messages.heartbeat import encoded_ids
 from shoalfs.mds.messages.pool_space import Space
@@ -17,7 +18,7 @@ from shoalfs.mds.redundancy import deletion_guard
 from shoalfs.mds.redundancy.trash_reclaim import next_step
 from shoalfs.mds.space.reclaim import SHORT_GRACE_MS, Reclaim
 from shoalfs.mds.space.reserve_budget import ReserveBudget
-from shoalfs.mds.space.service import SpaceService
+from shoalfs.mds.space.service import CENSUS_DELAY_MS_MAX, SpaceService
 from shoalfs.mds.store.keys import U64_MAX
 from unit.mds.leader.test_garbage import GRACE_MS, Desk
 
@@ -291,3 +292,24 @@ def test_trash_is_not_purged_again_when_other_garbage_hides_its_own(leader, monk
     with md.store.read() as txn:
         asked = txn, leader.state.map_index(txn), leader.state.targets, (0, 0), [1]
         assert [next_step(*asked, purged_bytes=size).inos for size in (0, 1 << 50)] == [(ino,), ()]
+
+
+async def test_census_waits_for_a_pause_a_minute_or_a_lack_of_space(leader, autojump_clock):
+    clock, md = Clock(lambda: leader.now_ms, lambda: 0), leader.md
+    service = SpaceService(md.store, leader.state, clock, None, lambda: 1, SimpleNamespace(add=lambda *_: None))
+    names = (b"%d" % number for number in range(9))
+
+    async def counts(*, after_change=True):
+        before = service._now().census
+        if after_change:
+            md.create(next(names))
+        leader.fill(10)
+        await service._count()
+        return service._now().census is not before
+
+    assert [await counts(), await counts(), await counts()] == [True, False, False]
+    assert [await counts(after_change=False), await counts(after_change=False)] == [True, False]
+    leader.now_ms += CENSUS_DELAY_MS_MAX
+    assert [await counts(), await counts()] == [True, False]
+    leader.state.pressure.until_ms = leader.now_ms + 1
+    assert [await counts(), await counts()] == [True, True]
