@@ -316,7 +316,8 @@ static PyObject *cap_group(PyObject *module, PyObject *args)
     if (group >= LOAD_GROUPS || caps[0] > LIMITS_MAX || caps[1] > LIMITS_MAX)
         return PyErr_Format(PyExc_ValueError, "there is no group %u, or no cap %u or %u", group, caps[0], caps[1]);
     mutex_lock(&load->lock);
-    memcpy(load->groups[group].caps, caps, sizeof caps);
+    for (size_t i = 0; i < GROUP_CAPS; i++) /* of a memcpy, GCC 14 warns that it overflows the lock */
+        load->groups[group].caps[i] = caps[i];
     mutex_unlock(&load->lock);
     Py_RETURN_NONE;
 }
