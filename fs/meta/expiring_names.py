@@ -7,7 +7,8 @@ could deadlock. Waiting needs neither the lock nor the kernel. To keep it rare:
 * a recall waits only if the kernel has lately got one of its names (`fs/native/cache/expiring.h`);
 * then the directory is *paused*: the kernel gets no cacheable names of it, so that further recalls find none. If many
   directories are paused, all are;
-* one wait serves for all names that the kernel had got before it, so removing a tree does not wait for each directory.
+* one wait serves for all names that the kernel had got before it, so removing a tree does not wait for each directory;
+* such a wait also runs in the background while the kernel has names, so no recall waits for one that has expired.
 
 The kernel counts a timeout from when it installs the reply. So a wait begins when the threads that got names have run.
 """
@@ -68,7 +69,7 @@ class ExpiringNames:
         self._inherited: _Pause | None = None  # any recall may concern one of those (`fs/meta/moved_names.py`)
         self._ticks = 0
         self._expired_tick = -math.inf  # the kernel has no name that it got before this one
-        self._expiring: tuple[int, _Pause] | None = None  # the next such tick, and the wait for it; nothing is paused
+        self._expiring: dict[int, _Pause] = {}  # the next such ticks, each with the wait for it; nothing is paused
         self._moved_tick = -math.inf  # when a cached name last changed its directory
 
     def start(
@@ -101,6 +102,11 @@ class ExpiringNames:
             for node in [node for node, pause in self._paused.items() if pause.resume_tick <= self._ticks]:
                 del self._paused[node]
                 self._native.pause_names(node, False)
+            knows_threads = self._inherited is None or self._ticks > RECENT_TICKS
+            if knows_threads and not self._expiring and self._may_have(_ALL, None):
+                self._native.pause_names(_ALL, True)  # returns when the replies with earlier names are written
+                self._native.pause_names(_ALL, False)
+                self._begin_expiry({})
 
     def expire_all(self) -> None:
         """Names may have lost their lease without a recall. Each :meth:`wait_out` includes them from now on."""
@@ -114,8 +120,7 @@ class ExpiringNames:
             return
         asked = [(_ALL, None)] if names is None else [(self._node_of(directory), name) for directory, name in names]
         self._note_expiry()
-        age_max = min(RECENT_TICKS, self._ticks - self._expired_tick)
-        pauses = {self._pause(node) for node, name in asked if self._native.name_age(node, name) <= age_max}
+        pauses = {self._pause(node) for node, name in asked if self._may_have(node, name)}
         pauses.update(filter(None, (self._paused.get(_ALL), self._inherited)))
         limit_s = trio.current_time() + within_s
         while pauses:
@@ -137,6 +142,9 @@ class ExpiringNames:
         if not (is_leased and self._native.grant_names(thread, self._node_of(new[0]), [new[1]])):
             await self.wait_out([old], within_s)
 
+    def _may_have(self, node: int, name: bytes | None) -> bool:
+        return self._native.name_age(node, name) <= min(RECENT_TICKS, self._ticks - self._expired_tick)
+
     def _pause(self, node: int) -> _Pause:
         if (pause := self._paused.get(node) or self._paused.get(_ALL)) is not None:
             return pause
@@ -147,14 +155,19 @@ class ExpiringNames:
         threads = self._native.threads_with_names(_ALL if self._ticks - self._moved_tick <= RECENT_TICKS else node)
         followed = {thread: self._follow(thread) for thread in threads}
         pause = self._paused[node] = _Pause(self._ticks + PAUSE_TICKS, [*followed.values()])
-        if self._expiring is None:
-            in_flight = [followed.get(one) or self._follow(one) for one in self._native.threads_with_names(_ALL)]
-            self._expiring = self._ticks, _Pause(0, in_flight)
+        if self._ticks not in self._expiring:
+            self._begin_expiry(followed)
         return pause
 
+    def _begin_expiry(self, followed: dict[int, Callable[[], bool]]) -> None:
+        """Begin the wait for all names from before this tick. Their replies must have been written."""
+        in_flight = [followed.get(one) or self._follow(one) for one in self._native.threads_with_names(_ALL)]
+        self._expiring[self._ticks] = _Pause(0, in_flight)
+
     def _note_expiry(self) -> None:
-        if self._expiring is not None and self._left_s(self._expiring[1], math.inf) <= 0:
-            self._expired_tick, self._expiring = self._expiring[0], None
+        if ended := [tick for tick, wait in self._expiring.items() if self._left_s(wait, math.inf) <= 0]:
+            self._expired_tick = max(ended)
+            self._expiring = {tick: wait for tick, wait in self._expiring.items() if tick > self._expired_tick}
 
     def _left_s(self, pause: _Pause, limit_s: float) -> float:
         if pause.left_s is None:

@@ -31,6 +31,11 @@ class Mount:
         for _ in range(count):
             self.names.tick()
 
+    async def idle(self, ticks):
+        for _ in range(ticks):
+            await trio.sleep(0.1)
+            self.names.tick()
+
     async def waited(self, names):
         began = trio.current_time()
         await self.names.wait_out(names, WITHIN_S)
@@ -60,6 +65,40 @@ async def test_recall_of_other_or_old_name_does_not_wait(autojump_clock):
     mount.tick(RECENT_TICKS + 1)
     assert await mount.waited(None) == 0
     assert mount.grant() == TIMEOUT_S
+
+
+async def test_recall_of_name_that_has_expired_neither_waits_nor_pauses(autojump_clock):
+    mount = Mount()
+    mount.grant()
+    for _ in range(8):
+        await mount.idle(1)
+        assert mount.grant(THERE) == TIMEOUT_S
+    assert await mount.waited([(HERE, None)]) == 0
+    assert mount.grant() == TIMEOUT_S
+    assert await mount.waited([(THERE, None)]) == TIMEOUT_S
+
+
+@pytest.mark.parametrize("late_ticks", [0, 1, 7, 30])
+async def test_recall_never_returns_before_the_name_has_expired(autojump_clock, late_ticks):
+    for idle_ticks in range(late_ticks + 10):
+        mount = Mount()
+        mount.grant(THERE)
+        await mount.idle(2)
+        mount.grant()
+        mount.runs_at = trio.current_time() + late_ticks / 10
+        await mount.idle(idle_ticks)
+        await mount.waited([(HERE, b"a")])
+        assert trio.current_time() >= mount.runs_at + TIMEOUT_S - 1e-6
+
+
+async def test_one_wait_serves_for_names_that_the_background_wait_lacks(autojump_clock):
+    mount = Mount()
+    mount.grant(99)
+    await mount.idle(1)
+    mount.grant(HERE)
+    mount.grant(THERE)
+    await mount.idle(1)
+    assert [await mount.waited([(directory, None)]) for directory in (HERE, THERE)] == [TIMEOUT_S, 0]
 
 
 async def test_timeout_stays_within_the_lease(autojump_clock):
@@ -138,6 +177,12 @@ async def test_names_that_lose_their_lease_delay_any_wait(autojump_clock):
 async def test_successor_waits_for_names_of_its_predecessor(autojump_clock):
     assert await Mount(is_inherited=True).waited([(HERE, b"any")]) == TIMEOUT_S
     assert await Mount(is_inherited=True).waited([]) == TIMEOUT_S, "one may have been moved under the lease of an inode"
+
+
+async def test_successor_does_not_assume_that_threads_of_its_predecessor_have_run(autojump_clock):
+    mount = Mount(is_inherited=True)
+    await mount.idle(RECENT_TICKS)
+    assert await mount.waited([(HERE, b"any")]) == TIMEOUT_S
 
 
 def test_kernel_timeout_never_ends_early():
