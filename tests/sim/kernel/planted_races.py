@@ -94,6 +94,14 @@ def a_recall_does_not_wait_for_names_to_expire(patch: Patch) -> None:
     patch.setattr(ExpiringNames, "wait_out", _nothing)
 
 
+@mistake("expiring_unused", "^b'.'", 0)
+def names_count_as_expired_at_the_next_tick(patch: Patch) -> None:
+    def begin_expiry(self: ExpiringNames, followed: object) -> None:
+        self._expired_tick = self._ticks
+
+    patch.setattr(ExpiringNames, "_begin_expiry", begin_expiry)
+
+
 @mistake("expiring_rename", "^b'.'", 0)
 def a_renamed_name_keeps_its_timeout_unnoticed(patch: Patch) -> None:
     patch.setattr(ExpiringNames, "moved", _nothing)

@@ -252,6 +252,17 @@ class RaceWorld(FileWorld):
             await self._race(self._change_name, self._lookup, self._list, rounds=3)
             await trio.sleep(PAUSE_TICKS / 10 + 1)
 
+    async def expiring_unused(self) -> None:
+        """A name changes at about the time when it expires in a kernel that has stopped using it."""
+        for _ in range(6):
+            reader, changer = self.chance.sample(self.kernels, 2)
+            await trio.sleep(PAUSE_TICKS / 10 + 1)
+            await self._lookup(reader)
+            await trio.sleep(self.chance.choice((0.2, 0.8)) * self.chance.uniform(0.5, 1))
+            await self._change_name(changer)
+            for kernel in (reader, changer):
+                await self._lookup(kernel)
+
     async def expiring_rename(self) -> None:
         """One mount renames a name that its kernel has cached, and the other removes the new name before it expires."""
         (old, new, _), directory = _NAMES, self._directory
@@ -464,6 +475,7 @@ RACES = (
     "names",
     "open_names",
     "expiring_names",
+    "expiring_unused",
     "expiring_rename",
     "poll",
     "chmods",
