@@ -131,7 +131,7 @@ class EntryLeases:
             self._closed.update(self._until_s.keys() - self._cache.writes)
             self._closed.difference_update(needed)
             self._keep(needed)
-            entries = dict.fromkeys(chain(self._entries_from(needed, directory), listed))
+            entries = dict.fromkeys(chain(self._entries_from(needed, directory), listed, self._refused_with(needed)))
             wanted = self._worth(chain(entries, self._entries_ahead()), count)
             self._sweeps.recalled(len(needed) + len(wanted))
             await self._request(needed, wanted, recalls=True, is_sweep=True)
@@ -160,6 +160,10 @@ class EntryLeases:
         start = next((inos.index(ino) for ino in needed if ino != directory and ino in inos), 0)
         return chain(islice(inos, start, None), islice(inos, start))
 
+    def _refused_with(self, needed: Collection[InodeId]) -> tuple[InodeId, ...]:
+        """If a call needs a lease that was refused for lack of a recall, the other such leases are recalled with it."""
+        return () if self._refused.isdisjoint(needed) else tuple(self._refused)
+
     async def _ask(self, needed: Collection[InodeId], directory: InodeId) -> None:
         known = self._cache.inode(directory) if directory in needed else None
         is_small = (
@@ -168,7 +172,7 @@ class EntryLeases:
             and directory not in self._cache.shared.claimable
         )
         recalls = self._directories.is_eager and (is_small or directory in self._cache.writes)
-        again = tuple(self._refused) if recalls and not self._refused.isdisjoint(needed) else ()
+        again = self._refused_with(needed) if recalls else ()
         self._closed.update(again)
         count = self._count() - len(needed)
         if count <= 0 or not self.has_room or (self._until_s.keys() & needed) - self._closed or self._in_use(needed):

@@ -70,6 +70,30 @@ async def test_only_the_first_calls_wait_for_the_leader(mounts, monkeypatch, cal
         assert {inode and (inode.uid, inode.nlink) for inode in found} == {expected}
 
 
+@pytest.mark.parametrize("is_sweep", [False, True])
+async def test_leases_that_were_refused_ahead_are_recalled_together(mounts, monkeypatch, is_sweep):  # noqa: F811
+    """As for the directories that are listed ahead of `rm -r`."""
+    monkeypatch.setattr(write_leases, "CLOSED_BYTES_MAX", 100)
+    monkeypatch.setattr(entry_leases, "RECALLED_ENTRIES_MAX", FILES)
+    monkeypatch.setattr(write_leases, "RECALLED_ENTRIES_MAX", FILES)
+    monkeypatch.setattr(entry_leases, "_HELD_S", 3600.0)
+    monkeypatch.setattr(entry_leases.EntryLeases, "_count", lambda self: UNUSED_MAX)
+    monkeypatch.setattr(Sweeps, "is_on", lambda self, steps, now_s: is_sweep)
+    async with mounts() as (one, two):
+        tops = await read_tree(two, 3)
+        inos = [*tops]
+        for top in tops:
+            inos += [entry.inode.ino for entry in await entries(two, top)]
+            await entries(one, top)
+            await one.vfs.attributes.getattr(top)
+        leases = one.pending._entries
+        await leases._request((), tuple(inos))
+        sent = counted(one)
+        await leases.ask((tops[0],), tops[0])
+        assert sent.count("mds.lease_free") == 1
+        assert one.parts.core.cache.writes.issuperset(inos)
+
+
 async def test_large_file_that_is_open_elsewhere_is_not_recalled_ahead(mounts):  # noqa: F811
     async with mounts() as (one, two):
         closed, opened = [await two.write_file(name, b"data") for name in (b"closed", b"open")]
