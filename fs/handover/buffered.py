@@ -41,6 +41,7 @@ class KeptBuffered(BufferedRecords):
         # The files of the last commit that had any. Their copies are left if the process was killed just after it.
         self._last_taken = Table[int, list[InodeId]](records, "taken", int, list[InodeId])
         self._taken: list[InodeId] = []  # since the last commit
+        self._awaits_commit = False
         self._left = [
             (Buffered(*file), unique, op) for unique, op, file in native.keep_buffered(fd, OPENS_BYTES, first_handle)
         ]
@@ -51,11 +52,11 @@ class KeptBuffered(BufferedRecords):
 
     def granted(self, node: int, directory: m.Inode) -> None:
         self._granted.put(node, directory)
-        self._records.after_commit = self._committed
+        self._awaits_commit = True
 
     def creator(self, node: int, mapped: m.Credentials) -> None:
         self._creators.put(node, mapped)
-        self._records.after_commit = self._committed
+        self._awaits_commit = True
 
     def revoked(self, node: int) -> None:
         self._creators.remove(node)
@@ -65,13 +66,15 @@ class KeptBuffered(BufferedRecords):
     def taking(self, inos: list[InodeId]) -> Iterator[None]:
         self._taken += inos
         self._last_taken.put(0, self._taken)
-        self._records.after_commit = self._committed
+        self._awaits_commit = True
         with self._records.together():
             yield
 
-    def _committed(self) -> None:
-        self._taken = []
-        self._native.buffered_recorded()
+    def committed(self) -> None:
+        """The records were committed. The extension may have waited for that."""
+        if self._awaits_commit:
+            self._awaits_commit, self._taken = False, []
+            self._native.buffered_recorded()
 
     def filled(self, buffered: Buffered, inode: m.Inode) -> None:
         if buffered.data or buffered.hole_end_bytes:

@@ -154,7 +154,7 @@ class KeptFile(FileData):
         if self._kept.ledger.applied_before(requests.APPEND) is not None:
             return -1
         await self._flush_first()
-        requests.current().is_appending = lambda: self._committer.is_landing
+        requests.current().appends_by = self._committer
         return await super().append(data)
 
     async def _flush_first(self) -> None:

@@ -11,11 +11,12 @@ import enum
 import mmap
 import os
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.handover import requests
+from shoalfs.fs.handover.locks import LockRecords
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle, OpenHandles
 from shoalfs.fs.native.interface import Tables
@@ -81,7 +82,7 @@ class NativeOpens:
 
 
 class KeptHandles(OpenHandles):
-    """``on_locks_lost`` gets the files on which locks were lost."""
+    """The open handles, and what a loss has done to them, recorded for a successor."""
 
     def __init__(self, native: Tables, records: Records, opens_fd: int, takeovers: int) -> None:
         super().__init__(native=native, on_watched=self._record_watched, _next=first_number(takeovers))
@@ -91,7 +92,7 @@ class KeptHandles(OpenHandles):
         self.fenced = Table[int, None](records, "fenced", int, None)
         self.has_lost = Table[int, bool](records, "has_lost", int, bool)  # one row, once accepted changes were lost
         self.natively = NativeOpens(opens_fd)
-        self.on_locks_lost: Callable[[set[InodeId]], None] = lambda inos: None
+        self.locks = LockRecords(records)
         self._loss_table = Table[InodeId, Loss](records, "loss", InodeId, Loss)
         self.losses = self._loss_table.read()
         self._watched_table = Table[InodeId, None](records, "watched", InodeId, None)
@@ -135,6 +136,14 @@ class KeptHandles(OpenHandles):
 
     def lose(self, inos: Iterable[InodeId], *, fences_writers: bool = True) -> None:
         gone = set(inos)
+        self._fence(gone, fences_writers=fences_writers)
+        self.locks.lost(gone)
+
+    def inherit_losses(self, inos: Iterable[InodeId]) -> None:
+        """A predecessor has lost locks on these files. Later locks stay, and writers that it has not fenced go on."""
+        self._fence(set(inos), fences_writers=False)
+
+    def _fence(self, gone: set[InodeId], *, fences_writers: bool) -> None:
         super().lose(gone, fences_writers=fences_writers)
         for number, handle in self._files.items():
             if handle.lost and handle.write:
@@ -142,7 +151,6 @@ class KeptHandles(OpenHandles):
         self.fenced.commit()  # before the records of the locks go, from which a successor would learn of the loss
         for ino in gone:
             self.record_loss(ino, Loss.LOCKS)
-        self.on_locks_lost(gone)
 
     def unhold(self, ino: InodeId) -> bool:
         is_last = super().unhold(ino)

@@ -22,6 +22,8 @@ import struct
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
+import trio
+
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import KIB, MIB
@@ -71,13 +73,13 @@ def _spacing_bytes(limit_bytes: int) -> int:
 
 
 class Journal:
-    """``fd``: the memfd. ``on_full`` is called when the room is used up, and for each write that finds none."""
+    """``fd``: the memfd. ``full`` wakes its tasks when the room is used up, and for each write that finds none."""
 
     def __init__(self, records: Records, fd: int, size_bytes: int = JOURNAL_BYTES_MIN) -> None:
         self._table = Table[int, Entry](records, "write", int, Entry)
         self._fd = fd
         self.size_bytes: Final = size_bytes
-        self.on_full: Callable[[], None] = lambda: None
+        self.full = trio.lowlevel.ParkingLot()
         self._last_look = -1  # the mark at the last :meth:`give_back`
         # By serial number, which a move does not change. Invariant: none is empty; positions rise within each.
         self._entries: dict[InodeId, dict[int, _Placed]] = {}
@@ -171,7 +173,7 @@ class Journal:
         position = self._next_position()
         if position + len(data) > self._limit_bytes or os.pwrite(self._fd, data, position) < len(data):
             self._end_bytes = max(position, self._limit_bytes)
-            self.on_full()
+            self.full.unpark_all()
             return False
         return True
 
@@ -267,7 +269,7 @@ class Journal:
         self._serial += 1
         self._end_bytes = max(self._end_bytes, position + max(entry.length_bytes, self._entry_bytes_min))
         if self._end_bytes >= self._limit_bytes:
-            self.on_full()
+            self.full.unpark_all()
 
     def mark(self) -> int:
         """Stands for all writes so far."""

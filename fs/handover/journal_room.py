@@ -26,17 +26,14 @@ class JournalRoom:
     def __init__(self, journal: Journal, find: Callable[[InodeId], FileData | None]) -> None:
         self._journal = journal
         self._find = find
-        self._full = trio.Event()
         self._committing: dict[FileData, trio.Event] = {}
-        journal.on_full = lambda: self._full.set()
 
     async def run(self) -> Never:
         journal = self._journal
         async with trio.open_nursery() as nursery:
             while True:
                 while journal.has_room:
-                    self._full = trio.Event()
-                    await self._full.wait()
+                    await journal.full.park()
                 if not journal.is_sparse:
                     await self._commit_files(nursery)
                 if not journal.has_room:

@@ -33,14 +33,27 @@ class _Owned(NamedTuple):
     handles: tuple[int, ...]  # the handles through which the locks were set
 
 
+class LockRecords:
+    """``owners``: those with a row in ``table``, from :meth:`KeptLocks.restore` on."""
+
+    def __init__(self, records: Records) -> None:
+        self.table = Table[_Owner, _Owned](records, "lock", _Owner, _Owned)
+        self.owners: set[_Owner] = set()
+
+    def lost(self, inos: set[InodeId]) -> None:
+        for owner in [owner for owner in self.owners if owner[0] in inos]:
+            self.owners.remove(owner)
+            self.table.remove(owner)
+        self.table.commit()
+
+
 class KeptLocks:
     """Stands between ``file_locks`` and the session's locks."""
 
-    def __init__(self, records: Records, client: SessionLocks, files: OpenFiles) -> None:
+    def __init__(self, records: LockRecords, client: SessionLocks, files: OpenFiles) -> None:
         self.file_locks = FileLocks(self, files)
         self._client = client
-        self._table = Table[_Owner, _Owned](records, "lock", _Owner, _Owned)
-        self._owners: set[_Owner] = set()  # the owners with a record
+        self._table, self._owners = records.table, records.owners
 
     def restore(self) -> None:
         for (ino, owner, flock), owned in self._table.read().items():
@@ -48,12 +61,6 @@ class KeptLocks:
             self._client.inherit(ino, owner, owned.locks, flock=flock)
             if owned.handles:
                 self.file_locks.handles[ino, owner].update(owned.handles)
-
-    def lost(self, inos: set[InodeId]) -> None:
-        for owner in [owner for owner in self._owners if owner[0] in inos]:
-            self._owners.remove(owner)
-            self._table.remove(owner)
-        self._table.commit()
 
     def holds(self, ino: InodeId, owner: int, *, flock: bool) -> bool:
         return self._client.holds(ino, owner, flock=flock)

@@ -27,15 +27,16 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Records:
-    """``fd``: the memfd, which is empty for the first process."""
+    """``fd``: the memfd, which is empty for the first process. ``committed`` is called after each :meth:`commit` that
+    had changes."""
 
-    def __init__(self, fd: int) -> None:
+    def __init__(self, fd: int, committed: Callable[[], None] = lambda: None) -> None:
         self._environment = lmdb.open(
             f"/proc/self/fd/{fd}", map_size=_MAP_BYTES, subdir=False, lock=False, sync=False, metasync=False
         )
         self._changes: dict[bytes, bytes | None] = {}
         self._is_together = False
-        self.after_commit: Callable[[], None] | None = None  # is called once
+        self._committed = committed
 
     def change(self, key: bytes, value: bytes | None) -> None:
         self._changes[key] = value
@@ -54,9 +55,7 @@ class Records:
             return
         self.write(self._changes)
         self._changes.clear()
-        if (after := self.after_commit) is not None:
-            self.after_commit = None
-            after()
+        self._committed()
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
         """Commit only these changes."""

@@ -11,7 +11,7 @@ range is to contain.
 """
 
 import errno
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -21,6 +21,7 @@ import trio
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import SessionId
+from shoalfs.fs.data.committer import Committer
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.mds.messages import FOOTPRINTS, Command, Op, Outcome
 
@@ -39,10 +40,10 @@ class _Sent(NamedTuple):
 
 @dataclass(slots=True)
 class Request:
-    """A request of the kernel in progress. ``is_appending``: whether the command that leaves now appends its bytes."""
+    """A request of the kernel in progress. ``appends_by``: the committer of the file to which it appends."""
 
     unique: int
-    is_appending: Callable[[], bool] = bool
+    appends_by: Committer | None = None
     recorded: list[int] = field(default_factory=list)  # the operations whose outcomes are kept until the reply
 
 
@@ -131,7 +132,7 @@ class Requests:
             return  # they will be refused
         for command in commands:
             request = Request(0) if command.op == Op.STEPS else current()  # steps are of earlier calls
-            op = APPEND if request.is_appending() else command.op
+            op = APPEND if request.appends_by and request.appends_by.is_landing else command.op
             sent = _Sent(command.seq, request.unique if op == APPEND or op in _ONCE else 0, op)
             self._sent[command.slot] = sent
             self._slots.put(command.slot, sent)

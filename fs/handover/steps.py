@@ -16,7 +16,15 @@ from shoalfs.base.method import Message
 from shoalfs.fs.handover.handles import KeptHandles
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import Requests
-from shoalfs.fs.meta.step_records import Inherited, Recorded, RecordedClose, RecordedFile, RecordedStep, StepRecords
+from shoalfs.fs.meta.step_records import (
+    BufferedRecords,
+    Inherited,
+    Recorded,
+    RecordedClose,
+    RecordedFile,
+    RecordedStep,
+    StepRecords,
+)
 from shoalfs.mds.client.slots import STEPS_SLOTS
 from shoalfs.mds.messages import Stepped
 
@@ -31,7 +39,8 @@ class KeptSteps(StepRecords):
 
     are_kept = True
 
-    def __init__(self, records: Records, requests: Requests, handles: KeptHandles) -> None:
+    def __init__(self, records: Records, requests: Requests, handles: KeptHandles, buffered: BufferedRecords) -> None:
+        self.buffered = buffered
         self.unreleased = Table[InodeId, bool](records, "closed", InodeId, bool)
         self._entries = Table[int, _Entry](records, "step", int, _Entry)
         self._closes = Table[int, InodeId](records, "close", int, InodeId)  # entries, too

@@ -40,7 +40,7 @@ from shoalfs.fs.handover.steps import KeptSteps
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.new_inodes import with_attributes
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
-from shoalfs.fs.meta.step_records import RecordedFile
+from shoalfs.fs.meta.step_records import BufferedRecords, RecordedFile
 from shoalfs.fs.native.interface import BufferedCopies, Tables
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.parts import Handover, Parts
@@ -107,7 +107,8 @@ class Succession(Handover):
     ) -> None:
         self.last_directory_handle = first_number(inheritance.takeovers)
         self.inheritance = inheritance
-        self._records = records = Records(inheritance.memory.records)
+        self._buffered: KeptBuffered | None = None
+        self._records = records = Records(inheritance.memory.records, self._committed)
         self.requests = Requests(records)
         self.handles = KeptHandles(native, records, inheritance.memory.opens, inheritance.takeovers)
         journal = Journal(records, inheritance.memory.journal, journal_bytes)
@@ -115,18 +116,21 @@ class Succession(Handover):
         self._mounts = Table[int, Mounted](records, "mount", int, Mounted)
         self.keeps_names = Table[int, bool](records, "keeps names", int, bool)  # see `fs/fuse/name_caching.py`
         self.fenced_jobs = Table[int, list[tuple[int, str]]](records, "jobs", int, list[tuple[int, str]])  # one row
-        self.steps: KeptSteps = KeptSteps(records, self.requests, self.handles)
         if copies is not None:
             first_handle = first_number(inheritance.takeovers)
-            self.steps.buffered = buffered = KeptBuffered(
-                records, self.files, copies, inheritance.memory.opens, first_handle
-            )
-            buffered.take_left(self.steps)
+            self._buffered = KeptBuffered(records, self.files, copies, inheritance.memory.opens, first_handle)
+        self.steps: KeptSteps = KeptSteps(records, self.requests, self.handles, self._buffered or BufferedRecords())
+        if self._buffered is not None:
+            self._buffered.take_left(self.steps)
         self.mounted = self._mounts.read().get(0)
         self._unclaimed: dict[int, Callable[[], None]] = {}  # releases each inherited handle, by its request
         self._is_guarded = self.mounted is not None
         self._inherited: list[InodeId] = []  # each is held once more, until the leader knows that it is open
         self._nursery: trio.Nursery
+
+    def _committed(self) -> None:
+        if self._buffered is not None:
+            self._buffered.committed()
 
     def make_file(self, core: Core, services: Services, inode: Inode) -> FileData:
         return KeptFile(services, inode, self.files, core)
@@ -192,12 +196,11 @@ class Succession(Handover):
         self._inherited = list({*handles.open_inodes(), *journal.inodes})
         for ino in self._inherited:
             handles.hold(ino)
-        locks = KeptLocks(self._records, core.session.locks, parts.vfs.files)
+        locks = KeptLocks(handles.locks, core.session.locks, parts.vfs.files)
         locks.restore()
         with self._records.together():  # the queue is removed from the records, and added again
             self._restore_steps()
         self._restore_losses()
-        handles.on_locks_lost = locks.lost
         if self.requests.is_lost:
             parts.pending.session_lost()
             core.files.lose_all(SessionGone())
@@ -264,7 +267,7 @@ class Succession(Handover):
                 file.refuse(lost_before())
             else:
                 unlocked.append(ino)
-        self.handles.lose(unlocked, fences_writers=False)  # some were opened after the loss
+        self.handles.inherit_losses(unlocked)
 
     async def _give_memory_back(self) -> None:
         while True:
