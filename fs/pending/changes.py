@@ -109,6 +109,7 @@ class PendingChanges:
             take_all=self.end_native_creates,
             hurry_closes=lambda: self._closes.hurry(),
             begin_closes=lambda: self._closes.begin(),
+            close_answered=lambda record, result: self._closes.answered(record, result),
             each_round=lambda: self._recalls.release_if_stuck(),
         )
         self._sender = sender = QueueSender(core, above)

@@ -171,7 +171,7 @@ class ClosedFiles:
                 self._queue.record(new)
 
     def _append(self, record: FileRecord, content: ClosedBytes) -> None:
-        record.content, record.listener = content, self._answered
+        record.content = content
         if record.state is OPEN:
             self._queue.place(record)
         if self._waiting_bytes + content.size_bytes > PUT_MANY_BYTES_MAX or len(self._waiting) >= _GROUP_FILES:
@@ -202,7 +202,7 @@ class ClosedFiles:
 
     def _forget(self, record: FileRecord) -> None:
         ino, size_bytes = record.ino, record.closed.size_bytes
-        record.content = record.listener = None
+        record.content = None
         del self._all[record]
         self._of[ino].remove(record)
         if not self._of[ino]:
@@ -287,7 +287,8 @@ class ClosedFiles:
             self._finish(record)
             self._sender.wake()
 
-    def _answered(self, record: FileRecord, result: Result) -> None:
+    def answered(self, record: FileRecord, result: Result) -> None:
+        """The step of a closed file has this outcome, or the file is lost."""
         if isinstance(result, ShoalError) and record.state is DONE:
             self._commits.cancel(record)
             if (file := self._files.find(record.ino)) is not None:

@@ -9,7 +9,6 @@ the states.
 import enum
 import errno
 import stat
-from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -86,7 +85,6 @@ class Entry(msgspec.Struct, eq=False, gc=False):
 
 class FileRecord(Entry, eq=False, gc=True):
     state: State = OPEN
-    listener: Callable[["FileRecord", Result], None] | None = None  # gets each outcome, and the error of a loss
     creation: Creation = Creation.OVER
 
     # While the file is pending:

@@ -53,6 +53,7 @@ class SenderCalls(NamedTuple):
     take_all: Callable[[], None]  # takes over all its files, and stops it from creating more
     hurry_closes: Callable[[], None]  # the closed files are needed soon
     begin_closes: Callable[[], object]  # a task is about to send the closed files
+    close_answered: Callable[[FileRecord, Result], None]  # gets each outcome of a record with content, and its loss
     each_round: Callable[[], None]  # is called regularly while the queue is not empty
 
 
@@ -71,6 +72,7 @@ class QueueSender:
         self._records = core.records
         self._files = core.files
         self._above = above
+        self._awaited: dict[FileRecord, tuple[Held, list[Result]]] = {}  # the open files that :meth:`_create` waits for
         self._batch: Batch | None = None  # the batch that was sent and has no reply yet
         self._is_sending = False  # a task is in :meth:`_attempt`
         self._must_pause = False  # the last attempt has failed
@@ -131,24 +133,28 @@ class QueueSender:
     async def _create(self, files: Sequence[FileRecord], held: Held) -> list[Result]:
         """Returns the results for the files that were open."""
         results: list[Result] = []
-
-        def listen(file: FileRecord, result: Result) -> None:
-            file.listener = None
-            results.append(result)
-            if isinstance(result, m.Created) and held is NOTHING:
-                self._files.created(result.inode)
-
+        awaited = held, results
         for file in files:
             if file.state is OPEN:
                 self._request(file, held)
-                file.listener = listen
+                self._awaited[file] = awaited
         try:
             await self.wait_committed(max(map(attrgetter("number"), files)))
         finally:
             for file in files:
-                if file.listener is listen:
-                    file.listener = None
+                if self._awaited.get(file) is awaited:
+                    del self._awaited[file]
         return results
+
+    def _report(self, file: FileRecord, result: Result) -> None:
+        """Pass an outcome, or the error of a loss, to the close or the call that waits for it."""
+        if file.content is not None:
+            self._above.close_answered(file, result)
+        elif (awaited := self._awaited.pop(file, None)) is not None:
+            held, results = awaited
+            results.append(result)
+            if isinstance(result, m.Created) and held is NOTHING:
+                self._files.created(result.inode)
 
     def _request(self, file: FileRecord, held: Held) -> None:
         if held is NOTHING:
@@ -343,7 +349,7 @@ class QueueSender:
         result: Result
         if file.is_pending:
             result = m.Created(self.queue.created(file, _created(outcome.body).inode), created=True)
-            if file.listener is None:
+            if file.content is None and file not in self._awaited:
                 self._files.created(result.inode)
             self.times.created(file.request)
             self._batches.created(file)
@@ -351,8 +357,7 @@ class QueueSender:
             file.move(STORING)
         else:
             self.queue.remove(file)
-        if file.listener is not None:
-            file.listener(file, result)
+        self._report(file, result)
 
     def _refused(self, entry: Entry, error: ShoalError) -> None:
         """Handle a refusal.
@@ -384,8 +389,7 @@ class QueueSender:
                 self._batches.refused(entry.request, error)
             else:
                 log.warning("inode %d: cannot commit its create yet: %s", entry.ino, error)
-        if entry.listener is not None:
-            entry.listener(entry, error)
+        self._report(entry, error)
 
     def lose_all(self, error: ShoalError) -> None:
         """No entry can be applied any more; a batch without a reply may have been. Open files are lost with the
@@ -407,8 +411,8 @@ class QueueSender:
         for entry in entries:
             queue.remove(entry)
         for entry in entries:
-            if isinstance(entry, FileRecord) and entry.listener is not None:
-                entry.listener(entry, error)
+            if isinstance(entry, FileRecord):
+                self._report(entry, error)
         self._records.commit()
         self.wake()
 
