@@ -55,6 +55,7 @@ from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.handover.journal import journal_bytes_for
 from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Succession
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.mappings import Mappings
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.protocol import InitFlags
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
@@ -207,7 +208,7 @@ async def run(
     held = None if inheritance is None else takeover.succeed(inheritance, options.journal_bytes)
     shim = loader.shim
     inodes = KernelInodes(shim) if options.no_open else None
-    handles = held.handles if held else OpenHandles(inodes or shim)
+    handles = held.handles if held else OpenHandles(inodes or shim, mappings=Mappings(is_recording=True))
     kernel = KernelCache(handles.invalidator.contents, shim.is_reading, reports_opens=not options.no_open)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
@@ -385,7 +386,6 @@ def _handlers(
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
     operations = Operations(vfs, locks, credentials, kernel, root, timeouts, mapped, written, known, always=always)
-    vfs.outsiders.on_seen = loader.shim.show_outsiders
     if known is not None:
         loader.shim.refuse_opens()
     shared = None if (mount.before or options.table).no_lock else locks

@@ -18,6 +18,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.handover import requests
 from shoalfs.fs.handover.locks import LockRecords
 from shoalfs.fs.handover.records import Records, Table
+from shoalfs.fs.meta.mappings import Mappings
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle, OpenHandles
 from shoalfs.fs.native.interface import Tables
 from shoalfs.mds.messages import Credentials, Inode
@@ -85,7 +86,10 @@ class KeptHandles(OpenHandles):
     """The open handles, and what a loss has done to them, recorded for a successor."""
 
     def __init__(self, native: Tables, records: Records, opens_fd: int, takeovers: int) -> None:
-        super().__init__(native=native, on_watched=self._record_watched, _next=first_number(takeovers))
+        mappings = Mappings(is_recording=True)
+        super().__init__(
+            native=native, mappings=mappings, on_watched=self._record_watched, _next=first_number(takeovers)
+        )
         self.files = Table[int, OpenFile](records, "file", int, OpenFile)
         self.directories = Table[int, OpenDirectory](records, "directory", int, OpenDirectory)
         # The handles in ``files`` that a lost lock has fenced.

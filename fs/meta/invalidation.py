@@ -90,8 +90,8 @@ class Invalidator:
 
 
 class Recalls:
-    """Ends all copies, the kernel's included. ``on_open_file``: :meth:`ChangingFiles.recalled`. The results are for
-    :meth:`RepliesInFlight.wait`."""
+    """Ends all copies, the kernel's included. ``on_open_file``: :meth:`ChangingFiles.recalled`. ``before`` and
+    ``check``: see :class:`CacheCalls`. The results are for :meth:`RepliesInFlight.wait`."""
 
     def __init__(
         self,
@@ -100,9 +100,11 @@ class Recalls:
         kernel: Kernel,
         replies: RepliesInFlight,
         on_open_file: Callable[[InodeId, Inode | None], None],
+        before: Callable[[], None],
+        check: Callable[[Invalidate | None], None],
     ) -> None:
-        self.check: Callable[[Invalidate | None], None] = lambda recalled: None  # see `fs/vfs/cache_check.py`
-        self.before_recall: Callable[[], None] = lambda: None  # see `fs/vfs/access_times.py`
+        self._before = before
+        self._check = check
         self._cache = cache
         self._handles = handles
         self._kernel = kernel
@@ -111,13 +113,13 @@ class Recalls:
 
     async def recall(self, request: Invalidate) -> list[Overtaken]:
         """Another client is about to change these."""
-        self.before_recall()
+        self._before()
         before = {ino: self._cache.inode(ino) for ino in request.inodes}
         directories = {directory for directory, name in request.names if name != WHOLE_FILE}.union(request.directories)
         directories = {one for one in directories if one not in self._cache.shared.leased}
         self._cache.shared.recalled(request.directories)
         self._cache.drop(request.names, request.inodes, request.directories)
-        self.check(request)
+        self._check(request)
         held = [ino for ino in before if ino in self._handles.held]
         for ino in held:
             self._on_open_file(ino, before[ino])
@@ -135,7 +137,7 @@ class Recalls:
         """The leases have ended, or may have."""
         before = {ino: self._cache.inode(ino) for ino in self._cache.inodes()}
         self._cache.drop_all()
-        self.check(None)
+        self._check(None)
         for ino in tuple(self._handles.held):
             self._on_open_file(ino, before.get(ino))
         return self._replies.invalidate([*before, *map(InodeId, self._handles.native.take_shown())], None)

@@ -1,13 +1,16 @@
-"""Mappings: the files whose pages in the kernel may hold stores that this mount has not received. Pure.
+"""Mappings: the files whose pages in the kernel may hold stores that this mount has not received.
 
 FUSE reports neither mmap(2) nor a store. But a writable shared mapping needs a handle for reading and writing, which
 the kernel releases only after it has written all pages back.
 """
 
+import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+
+import trio
 
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.fs.data.file_data import FileData
@@ -16,11 +19,10 @@ from shoalfs.fs.meta.given_pages import GivenPages
 
 @dataclass(slots=True)
 class Mappings:
-    """``on_recorded`` is called with the memory of each record in ``given``. None: nothing is recorded, because this
-    client has no kernel, or cannot recognise its WRITEs of pages."""
+    """``is_recording`` False: ``given`` stays empty, because this client has no kernel, or cannot recognise its WRITEs
+    of pages. Otherwise `fs/vfs/page_records.py` must be running."""
 
-    on_recorded: Callable[[int], None] | None = None
-    on_garbage: Callable[[], None] = lambda: None  # see ``GivenPages.holds_garbage``
+    is_recording: bool = False
     given: dict[InodeId, GivenPages] = field(default_factory=dict)  # the pages of the files in ``_handles``
     fenced: dict[int, InodeId] = field(default_factory=dict)  # those handles that a lost lock has fenced, by number
     # Handles for reading and writing. Invariant: no zero entries.
@@ -30,12 +32,24 @@ class Mappings:
     # Writes of pages in progress, in the order of their numbers.
     _writes: dict[int, InodeId] = field(default_factory=dict)
     _writes_begun: int = 0
+    _work: trio.Event = field(default_factory=trio.Event)  # see :meth:`wait_work`
+    _bytes_to_work: float = math.inf
+
+    async def wait_work(self, grown_bytes: float) -> None:
+        """Return when new records in ``given`` have taken so much memory, or one holds garbage. For one task."""
+        self._work, self._bytes_to_work = trio.Event(), grown_bytes
+        await self._work.wait()
+
+    def _recorded(self, size_bytes: int) -> None:
+        self._bytes_to_work -= size_bytes
+        if self._bytes_to_work <= 0:
+            self._work.set()
 
     def add_handle(self, file: FileData, *, has_pages: bool) -> None:
         """``has_pages``: the kernel may have current pages of the file."""
         self._handles[file.ino] += 1
-        if self.on_recorded is not None and file.ino not in self.given:
-            self.given[file.ino] = given = GivenPages(file, self.on_recorded)
+        if self.is_recording and file.ino not in self.given:
+            self.given[file.ino] = given = GivenPages(file, self._recorded)
             if has_pages:
                 given.note_whole()
 
@@ -54,13 +68,13 @@ class Mappings:
                 given.holds_garbage = True
                 needed |= found
         if needed:
-            self.on_garbage()
+            self._work.set()
         return needed
 
     def compacted(self, ino: InodeId) -> None:
         if (given := self.given.get(ino)) is not None:
             given.holds_garbage = True
-            self.on_garbage()
+            self._work.set()
 
     def is_mappable(self, ino: InodeId) -> bool:
         return ino in self._handles

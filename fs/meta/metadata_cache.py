@@ -36,14 +36,13 @@ from shoalfs.fs.meta.listed_entries import ListedEntries
 from shoalfs.fs.meta.moved_names import MovedNames
 from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, Effects, added_entries, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.meta.reader_leases import ReaderLeases
+from shoalfs.fs.meta.reader_leases import MissedReply, ReaderLeases
 from shoalfs.fs.meta.replies_in_flight import Overtaken
 from shoalfs.fs.meta.shared_view import SharedView
 from shoalfs.fs.meta.snapshot_views import SnapshotViews
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.transport.rpc.server import Reply
-from shoalfs.transport.waiting import wait_for
 
 log = logging.getLogger("shoal.fs.metadata_cache")
 
@@ -101,11 +100,20 @@ class Listener(Protocol):
         """Leases on the directory (None: on all) are about to end."""
 
 
+class CacheCalls(NamedTuple):
+    """What the cache needs of the parts above it, and of the native extension."""
+
+    listener: Callable[[], Listener]  # returns the listener, which is built on the cache
+    looked_up: Callable[[m.Lookup, m.LookedUp], None]  # gets each name that had to be requested, and the result
+    # The outcome of an operation that the mount's previous process has applied for the current request, if any.
+    applied_before: Callable[[int], bytes | None]
+    before_recall: Callable[[], None]  # the extension's records are about to end, with the reads that they show
+    after_recall: Callable[[m.Invalidate | None], None]  # these copies have just ended; None: all
+    missed_reply: MissedReply
+
+
 class MetadataCache:
-    """See the module. :meth:`run` must be running. ``listener`` returns the listener, which is built on this object.
-    ``looked_up`` gets the directory and the result of each name that had to be requested. ``applied_before`` returns
-    the outcome of an operation that the mount's previous process has applied for the current request, if there is
-    one."""
+    """See the module. :meth:`run` must be running."""
 
     session: SessionId = forwarded("_session.session")
     map: m.ClusterMap = forwarded("_session.map")
@@ -123,9 +131,7 @@ class MetadataCache:
         cache: LeaseCache,
         handles: OpenHandles,
         changing: ChangingFiles,
-        listener: Callable[[], Listener],
-        looked_up: Callable[[m.Lookup, m.LookedUp], None],
-        applied_before: Callable[[int], bytes | None],
+        above: CacheCalls,
         clock: Callable[[], float],
     ) -> None:
         self.outages, self.renew_soon = session.outages, session.renew_soon
@@ -133,7 +139,9 @@ class MetadataCache:
         self._views = SnapshotViews()
         self.hits = 0  # requests answered from the cache
         self.replies = changing.replies
-        self.recalls = Recalls(cache, handles, changing.kernel, self.replies, changing.recalled)
+        self.recalls = Recalls(
+            cache, handles, changing.kernel, self.replies, changing.recalled, above.before_recall, above.after_recall
+        )
         # Whether writes to the file need not be committed at once: the leader recalls the lease before others see it.
         self.has_write_lease: Callable[[InodeId], bool] = cache.writes.__contains__
         self.cached_name = cache.name
@@ -143,13 +151,13 @@ class MetadataCache:
         self._handles = handles
         self._changing = changing
         self._kernel = changing.kernel
-        self._get_listener = listener
-        self._looked_up = looked_up
-        self._applied_before = applied_before
+        self._get_listener = above.listener
+        self._looked_up = above.looked_up
+        self._applied_before = above.applied_before
         self._clock = clock
         self._used: set[InodeId] = set()
         self._valid = False  # Invariant: if False, nothing is kept, here or in the kernel
-        self.readers = ReaderLeases(session, cache, self.left_s)
+        self.readers = ReaderLeases(session, cache, self.left_s, above.missed_reply)
         self.moved = MovedNames(self.known, self.left_s, clock)
         self.early = EarlyClaims(cache)
         self.contended = ContendedFiles(clock)
@@ -180,9 +188,8 @@ class MetadataCache:
             self.replies.names.tick()
             self.early.expire(self._clock())
             pause_s = _LOOK_S if has_work else min(max(left_s / _LOOKS_PER_LEASE, _LOOK_S), _IDLE_LOOK_S)
-            due_s, overtaken = trio.current_time() + (min(left_s, pause_s) or _LOOK_S), trio.Event()
-            self.replies.on_overtaken = overtaken.set
-            if await wait_for(overtaken, due_s):
+            due_s = trio.current_time() + (min(left_s, pause_s) or _LOOK_S)
+            if await self.replies.wait_overtaken(due_s):
                 await trio.sleep_until(min(due_s, trio.current_time() + _LOOK_S))
 
     # --- reading -----------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import msgspec
 import trio
@@ -40,12 +40,16 @@ _REFUSED_S: Final = 300.0  # the time after which a restricted client asks again
 _NOT_STORED: Final = frozenset({b".", b"..", SNAPSHOTS_NAME})
 _NO_PAYLOAD: Final = memoryview(b"")
 
+MissedReply: TypeAlias = Callable[[InodeId, bytes], tuple[object, bytes, bytes] | None]
+
 
 class ReaderLeases:
     """``left_s``: of the lease clock. ``answers``: how many requests readers have answered. ``missed_reply``: as in
     `fs/native/miss_interface.py`."""
 
-    def __init__(self, session: MdsClient, cache: LeaseCache, left_s: Callable[[], float]) -> None:
+    def __init__(
+        self, session: MdsClient, cache: LeaseCache, left_s: Callable[[], float], missed_reply: MissedReply
+    ) -> None:
         self._session = session
         self._cache = cache
         self._table = cache.directories
@@ -53,7 +57,7 @@ class ReaderLeases:
         self._refused_until = self._asked_s = 0.0
         self._misses = Counter[InodeId]()
         self.answers = 0
-        self.missed_reply: Callable[[InodeId, bytes], tuple[object, bytes, bytes] | None] = lambda parent, name: None
+        self._missed_reply = missed_reply
 
     def missed(self, directory: InodeId) -> bool:
         """A program reads there what is not cached. Returns whether to request the lease. One that is refused or
@@ -167,7 +171,7 @@ class ReaderLeases:
 
     def _of_extension(self, lease: DirectoryLease, request: m.Lookup) -> Reply[m.Fetched] | None:
         """The reply that the mount's extension has just got for this name, and has left to Python."""
-        if (missed := self.missed_reply(request.parent, request.name)) is not None and missed[0] is lease:
+        if (missed := self._missed_reply(request.parent, request.name)) is not None and missed[0] is lease:
             with suppress(msgspec.DecodeError):  # Python's own request reports that
                 return Reply(_FETCHED.decode(missed[1]), memoryview(missed[2]))
         return None

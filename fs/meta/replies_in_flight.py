@@ -27,6 +27,7 @@ from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.base.thread_state import UNKNOWN
 from shoalfs.fs.meta.expiring_names import ExpiringNames
 from shoalfs.fs.native.interface import Threads
+from shoalfs.transport.waiting import wait_for
 
 THREADS_MAX: Final = 16_384
 TRACKED_S: Final = 30.0
@@ -60,7 +61,7 @@ class Overtaken:
 class RepliesInFlight:
     """A thread waits for one reply at a time, so this keeps the last of each. The native extension records its own
     replies, and all threads' requests. :meth:`repeat_invalidations` must be called soon after
-    ``on_overtaken``, and until none is left."""
+    :meth:`wait_overtaken` has returned True, and until none is left."""
 
     def __init__(self, kernel: Kernel, threads: Threads, clock: Callable[[], float]) -> None:
         self._kernel = kernel
@@ -70,7 +71,7 @@ class RepliesInFlight:
         self._unconditional: dict[InodeId, list[_Reply]] = {}  # the unconditional replies, by inode
         self._listings: dict[int, _Reply] = {}  # by the handle of an open directory
         self._overtaken: list[Overtaken] = []
-        self.on_overtaken: Callable[[], None] = lambda: None
+        self._more_overtaken = trio.Event()
         self._followed: list[_Reply] = []  # replies with expiring names, until they are installed
         self.names = ExpiringNames(threads, self._follow, lambda: self._look_at(self._followed))
 
@@ -135,8 +136,13 @@ class RepliesInFlight:
         overtaken = [one for one in concerned if one.inodes or one.has_names]
         self._overtaken += overtaken
         if overtaken:
-            self.on_overtaken()
+            self._more_overtaken.set()
         return overtaken
+
+    async def wait_overtaken(self, due_s: float) -> bool:
+        """Wait until an invalidation overtakes a reply. False: none has until ``due_s``. For one task."""
+        self._more_overtaken = trio.Event()
+        return await wait_for(self._more_overtaken, due_s)
 
     async def wait(self, overtaken: list[Overtaken], within_s: float) -> None:
         """Return when these invalidations have been repeated. After ``within_s`` they are left to the background."""

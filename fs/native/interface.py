@@ -192,6 +192,11 @@ class Loading(Misses, Protocol):
         """Ids are mapped, unless ``root_uid`` is None: leave those opens of loaded files to Python for which the
         kernel's check may not be the leader's. ``root_uid``: the owner of root's files, or NO_USER."""
 
+    def show_outsiders(self, uids: tuple[int, ...], /) -> None:
+        """Python shows some inodes of NOBODY as an outsider's (`fs/vfs/outsiders.py`). So until the next check_opens(),
+        the attributes of NOBODY's inodes are left to Python, except for those of loaded files: with a mark they are
+        shown as they are, and without one as the caller's, if that is one of these at most OUTSIDERS_MAX users."""
+
     def load_fetched(
         self,
         parent: int,
@@ -421,11 +426,6 @@ class Shim(Tables, Active, BufferedCopies, Reads, ReaderLinks, Gathering, Meteri
 
     def keep_names(self, entry_s: float, attr_s: float, /) -> None:
         """Set how long the kernel may cache the extension's replies, within the leases. 0: not at all."""
-
-    def show_outsiders(self, uids: tuple[int, ...], /) -> None:
-        """Python shows some inodes of NOBODY as an outsider's (`fs/vfs/outsiders.py`). So until the next check_opens(),
-        the attributes of NOBODY's inodes are left to Python, except for those of loaded files: with a mark they are
-        shown as they are, and without one as the caller's, if that is one of these at most OUTSIDERS_MAX users."""
 
     def refuse_opens(self) -> None:
         """Make the kernel send no OPEN and RELEASE for files; a program that changes something gets EROFS. The handle

@@ -47,7 +47,7 @@ _UNSENT_MAX: Final = 262_144  # reads to be sent while the leader does not respo
 
 
 class AccessTimes:
-    """``notes``: whether the reads of this mount are recorded."""
+    """``notes``: whether the reads of this mount are recorded. :meth:`opened_natively` must precede each recall."""
 
     def __init__(
         self, core: Core, pending: PendingChanges, *, notes: bool, now_ns: Callable[[], int] = time.time_ns
@@ -66,7 +66,6 @@ class AccessTimes:
         self.unsent = self._unsent.keys()
         self._uncounted: set[InodeId] = set()
         self._cache_hits: set[InodeId] = set()
-        core.metadata.recalls.before_recall = self.opened_natively
 
     def opened(self, inode: m.Inode, flags: int, *, keeps_pages: bool) -> None:
         """A program has opened the file. ``keeps_pages``: the kernel may read without a request. Then it does not

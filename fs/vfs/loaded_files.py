@@ -83,7 +83,6 @@ class LoadedFiles:
         self._unnamed: deque[InodeId] = deque()
         self.all_opens = native.opened
         self.expect_opens = native.expect_opens
-        core.metadata.readers.missed_reply = native.missed_reply
         native.share_known(self._known())
 
     def _known(self) -> Known:

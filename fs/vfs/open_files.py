@@ -155,7 +155,7 @@ class OpenFiles:
         if flags & os.O_ACCMODE == os.O_RDONLY and file.has_uncommitted_hole:
             await file.flush(durable=False)  # SEEK_HOLE would, and `tar` fails if the ctime moves while it reads
         ino, mappings, before = file.ino, self._handles.mappings, file.foreign_changes
-        is_recorded = flags & os.O_ACCMODE == os.O_RDWR and mappings.on_recorded is not None
+        is_recorded = flags & os.O_ACCMODE == os.O_RDWR and mappings.is_recording
         if keep and is_recorded and ino not in self._given:
             keep = file.committed_inode.extents <= _RECORDED_EXTENTS_MAX
             if keep:

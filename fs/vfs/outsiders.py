@@ -28,10 +28,8 @@ class Outsiders:
     """``on_seen`` gets the latest users that are outside all grants: when the first inode is shown as an outsider's
     under the present grants, and whenever these users change."""
 
-    on_seen: Callable[[tuple[int, ...]], None]
-
-    def __init__(self, ids: IdMapping) -> None:
-        self.on_seen = lambda uids: None
+    def __init__(self, ids: IdMapping, on_seen: Callable[[tuple[int, ...]], None]) -> None:
+        self._on_seen = on_seen
         self._ids = ids
         self._owners: OrderedDict[InodeId, int] = OrderedDict()
         self._seen: tuple[int, ...] = ()
@@ -62,4 +60,4 @@ class Outsiders:
             seen = (uid, *seen[: OUTSIDERS_MAX - 1])
         if (seen, self._ids.serials) != (self._seen, self._seen_under):
             self._seen, self._seen_under = seen, self._ids.serials
-            self.on_seen(seen)
+            self._on_seen(seen)

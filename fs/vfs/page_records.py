@@ -30,35 +30,22 @@ _SETTLE_BYTES: Final = 16 * MIB
 
 
 class PageRecords:
-    """Pages are recorded from its creation on; :meth:`run` must be running. ``collect``: :meth:`MappedPages.collect`.
-    ``share``: of the bounds."""
+    """:meth:`run` must be running. ``collect``: :meth:`MappedPages.collect`. ``share``: of the bounds."""
 
     def __init__(self, handles: OpenHandles, collect: Callable[[InodeId], Awaitable[bool]], share: float = 1.0) -> None:
+        self._mappings = handles.mappings
         self._given = handles.mappings.given
         self._collect = collect
         self._share = share
-        self._new_bytes = 0
-        self._grown = trio.Event()
         self._renew_s = WeakKeyDictionary[GivenPages, float]()
         self._busy: set[GivenPages] = set()
-        handles.mappings.on_recorded = self._recorded
-        handles.mappings.on_garbage = self._wake
-
-    def _wake(self) -> None:
-        self._grown.set()
-
-    def _recorded(self, size_bytes: int) -> None:
-        self._new_bytes += size_bytes
-        if self._new_bytes >= _SETTLE_BYTES * self._share:
-            self._grown.set()
 
     async def run(self) -> Never:
         async with trio.open_nursery() as nursery:
             while True:
                 with trio.move_on_after(LOOK_S):
-                    await self._grown.wait()
+                    await self._mappings.wait_work(_SETTLE_BYTES * self._share)
                 self._look(nursery)
-                self._new_bytes, self._grown = 0, trio.Event()
         raise AssertionError
 
     def _look(self, nursery: trio.Nursery) -> None:

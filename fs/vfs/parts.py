@@ -26,7 +26,7 @@ from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.fetched_files import FetchedFiles
 from shoalfs.fs.meta.lease_table import LeaseCache
-from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.meta.metadata_cache import CacheCalls, MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.meta.release_queue import ReleaseQueue
@@ -44,12 +44,13 @@ from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 from shoalfs.fs.vfs.loaded_files import LoadedFiles
 from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.fs.vfs.open_files import OpenFiles
+from shoalfs.fs.vfs.outsiders import Outsiders
 from shoalfs.fs.vfs.prefetched_files import SCAN_BYTES_MAX, PrefetchedFiles
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.fs.vfs.write_gathering import WriteGathering
 from shoalfs.mds.client.session import MdsClient
-from shoalfs.mds.messages import Inode
+from shoalfs.mds.messages import Inode, Invalidate
 
 log = logging.getLogger("shoal.fs.parts")
 
@@ -110,7 +111,7 @@ class Parts:
         self._handover = handover or Handover()
         self.compacts_for_others = options.has_page_cache and not options.is_read_only  # a mount, and not a job
         self._has_page_cache = options.has_page_cache
-        self.core: Core = self._make_core(session, chunks, handles, kernel, options, engine)
+        self.core: Core = self._make_core(session, chunks, handles, kernel, options, native, engine)
         core = self.core
         if options.has_page_cache:  # clients without a kernel check the permissions of cached files with their own ids
             session.ids.enable(lambda root_uid: None if native is None else native.check_opens(root_uid))
@@ -142,7 +143,10 @@ class Parts:
         self._files: OpenFiles = OpenFiles(core, self.pending, attributes, self._scans, self._opens)
         self.gathering: WriteGathering = WriteGathering(core, self.pending, self._files)  # only a real mount runs it
         self._listings = DirectoryStreams(core, self.pending, self._handover.last_directory_handle)
-        self.vfs: Vfs = Vfs(core, self.pending, attributes, self._files, self._listings, self._scans)
+        outsiders = Outsiders(session.ids, lambda uids: None if native is None else native.show_outsiders(uids))
+        self.vfs: Vfs = Vfs(core, self.pending, attributes, self._files, self._listings, self._scans, outsiders)
+        check = CacheCheck(core, lambda inode: attributes.view(self.pending.listener.peek(inode)))
+        self._check = check if os.environ.get(SWITCH) == "1" else None
 
     def _make_loaded(
         self, attributes: Attributes, native: Active | None, options: PartOptions
@@ -159,6 +163,7 @@ class Parts:
         handles: OpenHandles,
         kernel: Kernel,
         options: PartOptions,
+        native: Active | None,
         engine: ReadEngine,
     ) -> Core:
         share, clock = options.budget.share, options.clock or partial(time.clock_gettime, time.CLOCK_BOOTTIME)
@@ -178,16 +183,15 @@ class Parts:
         )
         replies = RepliesInFlight(kernel, handles.native, clock)
         changing = ChangingFiles(kernel, handles, replies, lambda ino: self.core.files.find(ino), self._drain)
-        metadata = MetadataCache(
-            session,
-            cache,
-            handles,
-            changing,
+        above = CacheCalls(
             listener=lambda: self.pending.listener,
             looked_up=lambda request, found: self._scans.looked_up(request, found),
             applied_before=self._handover.applied_before,
-            clock=clock,
+            before_recall=self._before_recall,
+            after_recall=self._after_recall,
+            missed_reply=(lambda directory, name: None) if native is None else native.missed_reply,
         )
+        metadata = MetadataCache(session, cache, handles, changing, above, clock)
         files = FileTable(
             metadata,
             chunks,
@@ -210,6 +214,14 @@ class Parts:
             session, cache, metadata, files, handles, releases, pages, kernel, fetched, changing, records, self._drain
         )
 
+    def _before_recall(self) -> None:
+        if self._access_times is not None:
+            self._access_times.opened_natively()
+
+    def _after_recall(self, recalled: Invalidate | None) -> None:
+        if self._check is not None:
+            self._check.compare(recalled)
+
     def _drain(self, ino: InodeId | None) -> None:
         self.pending.drain(ino)
 
@@ -225,10 +237,8 @@ class Parts:
         async with trio.open_nursery() as nursery:
             for part in (core.metadata, core.files, core.releases, self.pending, self._scans, self._listings):
                 nursery.start_soon(part.run)
-            if os.environ.get(SWITCH) == "1":
-                check = CacheCheck(core, lambda inode: self.vfs.attributes.view(self.pending.listener.peek(inode)))
-                core.metadata.recalls.check = check.compare
-                nursery.start_soon(check.run)
+            if self._check is not None:
+                nursery.start_soon(self._check.run)
             if self._has_page_cache:
                 nursery.start_soon(self.vfs.attributes.poll_unleased)
             if self._access_times is not None:

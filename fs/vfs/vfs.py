@@ -47,6 +47,7 @@ class Vfs:
         files: OpenFiles,
         listings: DirectoryStreams,
         scans: DirectoryLoader,
+        outsiders: Outsiders,
     ) -> None:
         self.files = files
         self.attributes = attributes
@@ -56,7 +57,7 @@ class Vfs:
         self.xattrs = Xattrs(core.metadata, pending, derived, attributes.seen, files.commit_written)
         self.repeats = RepeatedAnswers(core.handles, attributes)
         self.still = StillDirectories(core.metadata)
-        self.outsiders = Outsiders(core.session.ids)
+        self.outsiders = outsiders
         self.begin_unlinks = pending.begin_unlinks
         self.fetch_named = scans.fetch_named
         self.replies = core.metadata.replies

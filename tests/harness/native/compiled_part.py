@@ -296,6 +296,9 @@ class CompiledPart:
     def share_known(self, known: Known, /) -> None:
         self.known = known
 
+    def show_outsiders(self, uids: tuple[int, ...], /) -> None:
+        pass
+
     def expect_opens(self) -> None:
         self.unopened = 0
 

@@ -33,6 +33,7 @@ class Mapper:
     def __init__(self, client):
         self.client, self.files = client, client.vfs.files
         self.mapped = MappedPages(client.handles, client.kernel, self.files)
+        client.handles.mappings.is_recording = True
         self.records = PageRecords(client.handles, self.mapped.collect)
 
     async def open(self):
