@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 import trio
 
@@ -43,9 +43,19 @@ FILES_KEPT_MAX: Final = 16_384  # closed files whose extents are remembered
 INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # the bytes of small files, open or closed; beyond, closed files are dropped
 
 
+class TableCalls(NamedTuple):
+    """What the table needs of the parts above it. The defaults suit a client without a kernel or a holder."""
+
+    is_open: Callable[[InodeId], bool] = lambda ino: False  # open files are never dropped
+    make: Callable[[Services, Inode], FileData] = FileData
+    fence: LossFence = LossFence()
+
+
+_NOTHING_ABOVE: Final = TableCalls()
+
+
 class FileTable:
-    """``counters`` are for operators: see docs/internals/data_path.md. ``is_open``: whether a file is open; such files
-    are never dropped. ``make`` makes the data of a file.
+    """``counters`` are for operators: see docs/internals/data_path.md.
 
     ``has_page_cache``: the kernel keeps what programs have read, so the read cache need not. It drops what they have
     written to small files when it sees the new mtime, so the read cache keeps that."""
@@ -58,19 +68,18 @@ class FileTable:
         engine: ReadEngine,
         *,
         replication: Replication = "fanout",
-        is_open: Callable[[InodeId], bool] = lambda ino: False,
-        make: Callable[[Services, Inode], FileData] = FileData,
+        above: TableCalls = _NOTHING_ABOVE,
         has_page_cache: bool = False,
     ) -> None:
-        self.engine, self.fence = engine, LossFence()
+        self.engine, self.fence = engine, above.fence
         self._gets, self._share = budget.gets, budget.share
-        self._make = make
+        self._make = above.make
         self.counters: Counter[str] = engine.counters
         self.readahead = Readahead(self.counters, budget.cache_bytes, engine)
         self._merger = MergeQueue(self.counters)
         self._bad_replicas = BadReplicaReports(metadata)
         self._files: OrderedDict[InodeId, FileData] = OrderedDict()  # least recently used first
-        self._is_open = is_open
+        self._is_open = above.is_open
         self._inline_bytes = 0  # the inline bytes of all files here
         self._crowded = trio.Event()
         files_max, bytes_max = int(FILES_KEPT_MAX * budget.share), int(INLINE_KEPT_BYTES_MAX * budget.share)

@@ -16,13 +16,13 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS
 from shoalfs.fs.fuse.readdirplus import Timeouts
-from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire

@@ -24,7 +24,6 @@ from shoalfs.fs.base.loss_fence import ANY_USER, CALL, LossFence
 from shoalfs.fs.base.thread_state import off_loop
 from shoalfs.fs.fuse.abandoned_calls import request_of
 from shoalfs.fs.handover.succession import Succession
-from shoalfs.fs.vfs.meters import Meters
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.process.shared_timer import next_period
 
@@ -63,13 +62,15 @@ def losers(uid: int, at_risk: Collection[Job]) -> set[Job]:
 
 
 class JobFence(LossFence):
-    """:meth:`run` must be running. ``held`` None: there is no holder."""
+    """:meth:`run` must be running. ``parts`` returns the parts, which are built on the fence. ``count_changes`` calls
+    :meth:`changed` for the latest changes. ``held`` None: there is no holder."""
 
-    def __init__(self, mountpoint: str, parts: Parts, meters: Meters, held: Succession | None) -> None:
+    def __init__(
+        self, mountpoint: str, parts: Callable[[], Parts], count_changes: Callable[[], None], held: Succession | None
+    ) -> None:
         self._remedy = f"check their files, then run `shoal acknowledge {shlex.quote(mountpoint)}`"
-        self._core = parts.core
-        self._pending = parts.pending
-        self._meters = meters
+        self._parts = parts
+        self._count_changes = count_changes
         self._kept = None if held is None else held.fenced_jobs
         self._fenced = set() if self._kept is None else {Job(*one) for one in self._kept.read().get(0, ())}
         self.is_up = bool(self._fenced)
@@ -83,14 +84,15 @@ class JobFence(LossFence):
         self._at_risk[_UNKNOWN if name == OTHERS else Job(uid, name)] = self._round
 
     def lost(self, users: Collection[int]) -> None:
-        self._meters.exchange()  # it calls :meth:`changed` for the latest changes
-        if not users or self._core.session.ids.maps_ids:
+        self._count_changes()
+        core = self._parts().core
+        if not users or core.session.ids.maps_ids:
             users = (ANY_USER,)  # mapped ids are not those of the callers
         if new := {job for uid in users for job in losers(uid, self._at_risk)} - self._fenced:
             self.losses += 1
             self._set(self._fenced | new)
-            self._pending.hold_back_native_creates()
-            trio.lowlevel.current_trio_token().run_sync_soon(self._core.drain, None)  # the loss may be within a drain
+            self._parts().pending.hold_back_native_creates()
+            trio.lowlevel.current_trio_token().run_sync_soon(core.drain, None)  # the loss may be within a drain
             log.error("%s lost changes, so further ones get EIO: %s", ", ".join(_names(new)), self._remedy)
 
     async def admit(self, thread: int, uid: int) -> None:
@@ -129,7 +131,7 @@ class JobFence(LossFence):
         self._fenced, self.is_up = fenced, bool(fenced)
         if self._kept is not None:
             self._kept.put_now({0: sorted(fenced)})
-        self._core.session.renew_soon()
+        self._parts().core.session.renew_soon()
 
     async def run(self, changing_users: Callable[[], Collection[int]]) -> Never:
         """Until cancelled. ``changing_users``: those with a change that has not been answered."""
@@ -143,7 +145,7 @@ class JobFence(LossFence):
         raise AssertionError
 
     async def _clear(self, idle: dict[Job, int], changing_users: Collection[int]) -> None:
-        await self._pending.wait_accepted(partial(next_period, _LOOK_S))
+        await self._parts().pending.wait_accepted(partial(next_period, _LOOK_S))
         for job, last in idle.items():
             if self._at_risk[job] == last and job.uid not in changing_users:
                 del self._at_risk[job]

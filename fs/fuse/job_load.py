@@ -24,7 +24,8 @@ class JobLoad:
     def __init__(self, native: Metering, meters: Meters, fence: LossFence) -> None:
         self._fence = fence
         self._native = native
-        self._meters = meters
+        self.meters = meters
+        self._is_counting = False
         self._caps = {meters.client: 0}  # the extension's numbers of the limits that concern this mount
 
     async def run(self) -> None:
@@ -34,10 +35,10 @@ class JobLoad:
         except OSError as error:
             log.error("jobs are neither counted nor limited: %s: raise the limits of this process", error.strerror)
             return
-        self._meters.exchange = self._exchange
+        self._is_counting = True
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._release_killed)
-            await self._meters.run()
+            await self.meters.run(self.exchange)
 
     async def _release_killed(self) -> None:
         """Let the requests of killed threads pass: a thread cannot end while one of its requests is held."""
@@ -49,8 +50,11 @@ class JobLoad:
                         if fate is Fate.KILLED:
                             self._native.release_thread(thread)
 
-    def _exchange(self) -> None:
-        meters, jobs, users = self._meters, {}, dict[str, str]()
+    def exchange(self) -> None:
+        """Give the extension's counts to the meters and the fence, and the limits to the extension."""
+        if not self._is_counting:
+            return
+        meters, jobs, users = self.meters, {}, dict[str, str]()
         for group, uid, cgroup, counts in self._native.take_load():
             jobs[group] = OTHERS if cgroup is None else job_of(cgroup, uid)
             meters.add(jobs[group], uid, load := Load(*counts))

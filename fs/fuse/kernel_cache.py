@@ -82,6 +82,7 @@ class KernelCache:
         self,
         on_forgetting: Callable[[InodeId], None] = lambda ino: None,
         is_read_natively: Callable[[InodeId], bool] = lambda ino: False,
+        spare: Callable[[int, bool], None] = lambda node, begins: None,
         *,
         reports_opens: bool = True,
     ) -> None:
@@ -89,7 +90,7 @@ class KernelCache:
         self._reports_opens = reports_opens
         self.keeps_names = False
         self.has_epochs = False  # known from INIT, because trying one would detach mounts
-        self.spare: Callable[[int, bool], None] = lambda node, begins: None  # see :meth:`Metering.spare`
+        self._spare = spare  # see :meth:`Metering.spare`
         self.last_pages = LastPages(self.reads_of)
         self._is_read_natively = is_read_natively
         self._fd = -1  # Invariant: if not -1, it is the /dev/fuse of this mount, and open
@@ -361,11 +362,11 @@ class KernelCache:
 
     def _notify_pages(self, node: int, code: int, *body: bytes | memoryview) -> None:
         """A request that waits under a limit must not keep these pages locked."""
-        self.spare(node, True)
+        self._spare(node, True)
         try:
             self._notify(code, *body)
         finally:
-            self.spare(node, False)
+            self._spare(node, False)
 
     def _notify(self, code: int, *body: bytes | memoryview) -> None:
         """Raises OSError."""

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import trio
 
@@ -29,7 +29,9 @@ from shoalfs.base.machine_memory import room_bytes, total_bytes
 from shoalfs.base.machine_processors import processors
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
+from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.memory import Budget, dirty_bytes_for
+from shoalfs.fs.base.root import Root
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.fuse import abort_helper, metrics, name_caching, outage_log, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
@@ -50,7 +52,7 @@ from shoalfs.fs.fuse.profiler import Profiler
 from shoalfs.fs.fuse.prompt_handlers import PromptOps
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages
-from shoalfs.fs.fuse.root_inode import Root, find_root
+from shoalfs.fs.fuse.root_inode import find_root
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.handover.journal import journal_bytes_for
 from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Succession
@@ -209,13 +211,16 @@ async def run(
     shim = loader.shim
     inodes = KernelInodes(shim) if options.no_open else None
     handles = held.handles if held else OpenHandles(inodes or shim, mappings=Mappings(is_recording=True))
-    kernel = KernelCache(handles.invalidator.contents, shim.is_reading, reports_opens=not options.no_open)
+    kernel = KernelCache(handles.invalidator.contents, shim.is_reading, shim.spare, reports_opens=not options.no_open)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
+    fence = LossFence()
+    if options.table.after_loss == "fence":
+        fence = JobFence(options.mountpoint, lambda: connection.parts, lambda: load.exchange(), held)
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         engine = ReadEngine(session, chunks, options.budget, has_page_cache=True)
-        of_parts = replace(options.of_parts, admit=inodes.admit if inodes else None)
+        of_parts = replace(options.of_parts, admit=inodes.admit if inodes else None, fence=fence)
         return Parts(session, chunks, handles, kernel, of_parts, shim, held, engine=engine)
 
     losses = LossReport(options.mountpoint, options.session_file_path)
@@ -240,8 +245,9 @@ async def run(
                     is_hard=True,
                 ),
             ) as connection:
+                load: JobLoad = JobLoad(shim, connection.meters, fence)
                 with REGISTRY.reading(partial(metrics.of_mount, connection.parts, options.budget.dirty_bytes)):
-                    await _serve(_Mount(options, handles, kernel, held, end, losses, task_status), connection)
+                    await _serve(_Mount(options, handles, kernel, held, end, losses, task_status), connection, load)
         if held is not None:
             held.ended()
 
@@ -311,7 +317,13 @@ class _Mount:
         return nullcontext() if self.held is None else self.held.guarding()
 
 
-async def _serve(mount: _Mount, connection: Connection) -> None:
+class _Handlers(NamedTuple):
+    operations: Operations  # for pyfuse3
+    native: NativeOps  # for the requests that the native extension passes on
+    make_prompt: Callable[[Callable[[], None]], PromptOps] | None  # takes ``make_way``. None: there are no bursts
+
+
+async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
     """Run the parts; at the end, stop them in the order that the module describes."""
     options, handles, kernel, held = mount.options, mount.handles, mount.kernel, mount.held
     budget, parts, core = options.budget, connection.parts, connection.parts.core
@@ -319,15 +331,12 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
     if isinstance(handles.native, KernelInodes):
         known = KnownFiles(vfs.files, vfs.attributes, handles, pages, core.changing, handles.native)
     written = WrittenPages(options.mountpoint, core, handles, vfs.attributes)
-    if options.table.after_loss == "fence":
-        core.files.fence = JobFence(options.mountpoint, parts, connection.meters, held)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)
         nursery.start_soon(mount.losses.watch, parts)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
-        kernel.spare = loader.shim.spare
-        nursery.start_soon(JobLoad(loader.shim, connection.meters, core.files.fence).run)
+        nursery.start_soon(load.run)
         nursery.start_soon(outage_log.run, core.session.outages, options.mountpoint, options.session_file_path)
         nursery.start_soon(PageRecords(handles, MappedPages(handles, kernel, vfs.files).collect, budget.share).run)
         if known is not None:
@@ -346,16 +355,17 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                     locks = held.restore(parts, nursery)
                     await held.commit_steps()
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
-                operations, native = _handlers(mount, parts, root, locks, known, written, nursery)
+                handlers = _handlers(mount, parts, root, locks, known, written, nursery)
+                operations, native, _ = handlers
                 kept = None if held is None else held.files
                 nursery.start_soon(parts.gathering.run, loader.shim, kept)
                 nursery.start_soon(NativeMisses(loader.shim, core, parts.missed_natively).run, root.ino)
-                profiler = Profiler(operations, native.handlers, root, core, connection.meters)
+                profiler = Profiler(operations, native.handlers, root, core, load)
                 profiler.offer(connection.calls)
                 if options.table.read_only and os.geteuid() == 0:
                     nursery.start_soon(profile_socket.serve, profiler, options.mountpoint)
                 async with _reading_natively(options, core):
-                    await _answer_kernel(mount, parts, root, operations, native, written)
+                    await _answer_kernel(mount, parts, root, handlers, written)
         finally:
             await mount.losses.commit_last(parts)
             with trio.move_on_after(_REPORT_AT_END_S):
@@ -377,8 +387,8 @@ def _handlers(
     known: KnownFiles | None,
     written: WrittenPages,
     nursery: trio.Nursery,
-) -> tuple[Operations, NativeOps]:
-    """The handlers for pyfuse3, and for the native extension. ``nursery`` watches the requests that wait."""
+) -> _Handlers:
+    """``nursery`` watches the requests that wait."""
     options, kernel, vfs = mount.options, mount.kernel, parts.vfs
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.table.sync else 0
@@ -410,17 +420,15 @@ def _handlers(
         nursery.start_soon(abandoned.answer_within, options.waits.answer_s)
     if mount.held is not None:
         takeover.record_requests(mount.held, operations, native, vfs.listings)
-    elif known is None:
-        timed = metrics.time_prompt if REGISTRY.is_timing else None
-        native.prompt = PromptOps(loader.shim, vfs, fence, credentials, pages, root, timed)
-    return operations, native
+    timed = metrics.time_prompt if REGISTRY.is_timing else None
+    make_prompt = partial(PromptOps, loader.shim, vfs, fence, credentials, pages, root, timed)
+    return _Handlers(operations, native, make_prompt if mount.held is None and known is None else None)
 
 
-async def _answer_kernel(
-    mount: _Mount, parts: Parts, root: Root, operations: Operations, native: NativeOps, written: WrittenPages
-) -> None:
+async def _answer_kernel(mount: _Mount, parts: Parts, root: Root, handlers: _Handlers, written: WrittenPages) -> None:
     """Answer requests of the kernel until the filesystem is unmounted, from outside or because of ``mount.end``."""
     options, kernel, held, before, core = mount.options, mount.kernel, mount.held, mount.before, parts.core
+    operations, native, make_prompt = handlers
     if REGISTRY.is_timing:
         metrics.time_handlers(operations)
     mount.end.defer()
@@ -429,13 +437,10 @@ async def _answer_kernel(
     try:
         descriptor = _fuse_descriptor() if resumed is None else resumed.descriptor
         loop = request_loop.install(descriptor, loader.shim)
-        if native.prompt is not None:
-            native.prompt.make_way = loop.make_way
         if resumed is None:
             kernel.attach(descriptor, root.node)
         core.cache.shared.withdraw_all()  # they were offered under the cluster's numbers
-        mount.handles.node_of = int if root == Root() else root.node  # the former is several times as fast
-        mount.handles.inode_of = root.to_inode
+        mount.handles.mount_at(root)
 
         async def begun() -> None:
             await operations.begun.wait()
@@ -453,7 +458,8 @@ async def _answer_kernel(
             log.info("%s is mounted", options.mountpoint)
 
         async with mount.guarding():
-            await _serve_kernel(mount, ours, native.running(), begun, loop.ended, parts)
+            prompt = None if make_prompt is None else make_prompt(loop.make_way)
+            await _serve_kernel(mount, ours, native.running(prompt), begun, loop.ended, parts)
     finally:
         with trio.CancelScope(shield=True):
             await kernel.detach()

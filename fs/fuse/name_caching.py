@@ -9,9 +9,9 @@ import logging
 import struct
 from typing import Final
 
+from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.readdirplus import Timeouts
-from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.handover.succession import Succession
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.expiring_names import TIMEOUT_MS_MAX

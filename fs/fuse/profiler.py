@@ -36,16 +36,16 @@ from shoalfs.fs.base.profile import (
     SlowFile,
     Sources,
 )
+from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.contended_files import ask_contended
 from shoalfs.fs.fuse.handlers import Operations
+from shoalfs.fs.fuse.job_load import JobLoad
 from shoalfs.fs.fuse.job_threads import JobThreads
 from shoalfs.fs.fuse.raw_handlers import Handler
-from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.protocol import Opcode, Request
 from shoalfs.fs.vfs.connection import Dispatcher
-from shoalfs.fs.vfs.meters import Meters
 from shoalfs.mds.messages import OBJECT_STORE
 from shoalfs.mds.messages.insight import PROFILE_MS, RECORD_PROFILE, Profiled
 from shoalfs.transport.rpc.service import Call
@@ -82,14 +82,14 @@ class _Totals:
     main_s: float = field(default_factory=thread_time)
 
     @classmethod
-    def now(cls, core: Core, meters: Meters) -> "_Totals":
-        meters.exchange()
+    def now(cls, core: Core, load: JobLoad) -> "_Totals":
+        load.exchange()
         shim = loader.shim
         native = shim.opened() + shim.looked_up() + shim.made() + shim.found_bare() + shim.read_counts()[0]
         native += shim.loaded_counts()[0] + core.files.counters["native_writes"]
         called = {method: (sum(timing.counts), timing.total_s) for method, timing in REGISTRY.called.items()}
         usage, sources = resource.getrusage(resource.RUSAGE_SELF), _with_misses(core, _sources(core))
-        return cls(monotonic(), usage, native, called, sources, dict(meters.held_s))
+        return cls(monotonic(), usage, native, called, sources, dict(load.meters.held_s))
 
 
 def _sources(core: Core) -> Sources:
@@ -123,9 +123,9 @@ class Profiler:
     """``native``: the handlers of requests that pyfuse3 does not know, by opcode."""
 
     def __init__(
-        self, operations: Operations, native: dict[int, Handler], root: Root, core: Core, meters: Meters
+        self, operations: Operations, native: dict[int, Handler], root: Root, core: Core, load: JobLoad
     ) -> None:
-        self._meters = meters
+        self._load = load
         self._operations = operations
         self._native = native
         self._root = root
@@ -144,7 +144,6 @@ class Profiler:
 
         vars(self._operations)["getxattr"] = getxattr
         calls.service.add(RECORD_PROFILE, self._answer_leader)
-        calls.owner.read_bytes = lambda: _sources(self._core).chunk_bytes
 
     async def _answer(self, name: bytes, uid: int, thread: int) -> bytes:
         """Answer a read of a profile's attribute.
@@ -197,7 +196,7 @@ class Profiler:
         if not self._running:
             self._wrap()
         self._take_trace(LEASE_S)
-        self._running[key] = _Running(_Totals.now(self._core, self._meters), job, until_s=monotonic() + LEASE_S)
+        self._running[key] = _Running(_Totals.now(self._core, self._load), job, until_s=monotonic() + LEASE_S)
         return True
 
     def _end(self, key: tuple[int, object]) -> None:
@@ -209,7 +208,7 @@ class Profiler:
         self._take_trace(LEASE_S)
         if running.job is not None:
             await running.job.settle()
-        now, began, recording = _Totals.now(self._core, self._meters), running.began, running.recording
+        now, began, recording = _Totals.now(self._core, self._load), running.began, running.recording
         before = {method: began.called.get(method, (0, 0.0)) for method in now.called}
         slowest = recording.slowest(FILES_SHOWN_MAX if with_files else 0)
         paths = await self._paths_for(slowest, is_owner=is_owner)

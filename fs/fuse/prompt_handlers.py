@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Part
-from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import RawRequest, Shim
 from shoalfs.fs.native.protocol import Opcode
@@ -36,7 +36,8 @@ class _Listed(NamedTuple):
 
 
 class PromptOps:
-    """For mounts that count no references of the kernel. ``timed`` gets the opcode and the duration of each request."""
+    """For mounts that count no references of the kernel. ``timed`` gets the opcode and the duration of each request.
+    ``make_way``: :meth:`RequestLoop.make_way`."""
 
     def __init__(
         self,
@@ -46,7 +47,8 @@ class PromptOps:
         credentials: CredentialsCache,
         pages: DirectoryPages,
         root: Root,
-        timed: Callable[[int, float], None] | None = None,
+        timed: Callable[[int, float], None] | None,
+        make_way: Callable[[], None],
     ) -> None:
         self._shim = shim
         self._vfs = vfs
@@ -63,7 +65,7 @@ class PromptOps:
             Opcode.RMDIR: self._rmdir,
         }
         self.opcodes: Final = frozenset({_UNLINK, *self._handlers})
-        self.make_way: Callable[[], None] = lambda: None  # of the RequestLoop
+        self._make_way = make_way
         self._left_s = BURST_S
         self._listed: _Listed | None = None  # None between bursts
 
@@ -78,7 +80,7 @@ class PromptOps:
         self._listed, self._left_s = None, until_s - perf_counter()
         if self._left_s <= 0:
             self._left_s = BURST_S
-            self.make_way()
+            self._make_way()
         return request is not first
 
     def _one(self, request: RawRequest) -> RawRequest | None:

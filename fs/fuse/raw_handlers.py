@@ -17,10 +17,10 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base import fetch_ioctl
 from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
-from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Shim
@@ -100,8 +100,8 @@ class NativeOps:
         if locks is not None:
             self._handlers |= {Opcode.GETLK: self._getlk, Opcode.SETLK: self._setlk, Opcode.SETLKW: self._setlkw}
         self.flags = _FLAGS if locks is None else _FLAGS | _LOCK_FLAGS  # for the reply to INIT
-        self.prompt: PromptOps | None = None  # tried first
         self._workers: Workers  # set within :meth:`running`
+        self._prompt: PromptOps | None = None  # likewise
         # Requests that are not answered yet. Invariant: a request is in here until its answer.
         self._open: set[int] = set()
         # Requests that a signal may end, with their cancel scopes. The others are short, and an interrupted program
@@ -114,13 +114,14 @@ class NativeOps:
         return self._handlers
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
+    async def running(self, prompt: "PromptOps | None" = None) -> AsyncIterator[None]:
         """Accept requests while the block runs. Those that are open at its end are answered with EIO, also if it is
-        cancelled."""
+        cancelled. ``prompt`` is tried first."""
+        self._prompt = prompt
         try:
             async with trio.open_nursery() as nursery:
                 self._workers = Workers(nursery)
-                opcodes = bytes([*self._handlers, Opcode.INTERRUPT, *(self.prompt.opcodes if self.prompt else ())])
+                opcodes = bytes([*self._handlers, Opcode.INTERRUPT, *(prompt.opcodes if prompt else ())])
                 self._shim.install(self._take, opcodes, self.flags, _BACKGROUND_MAX)
                 try:
                     yield
@@ -143,8 +144,8 @@ class NativeOps:
 
     def _take(self, opcode: int, unique: int, ino: int, uid: int, gid: int, pid: int, body: bytes) -> bool:
         """Called by the native extension. False: the request is not handled here."""
-        if self.prompt is not None and opcode in self.prompt.opcodes:
-            is_answered = self.prompt.answer((opcode, unique, ino, uid, gid, pid, body))
+        if self._prompt is not None and opcode in self._prompt.opcodes:
+            is_answered = self._prompt.answer((opcode, unique, ino, uid, gid, pid, body))
             if is_answered or opcode not in self._handlers:
                 return is_answered
         if opcode == Opcode.INTERRUPT:

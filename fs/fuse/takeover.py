@@ -14,11 +14,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from shoalfs.base.errors import UserError
+from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.kernel_cache import KernelCache, resend_requests
 from shoalfs.fs.fuse.raw_handlers import Handler, NativeOps
-from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.handover.handles import OpenDirectory
 from shoalfs.fs.handover.requests import RESENT
 from shoalfs.fs.handover.succession import Inheritance, Mounted, Succession

@@ -21,6 +21,7 @@ from msgspec import Struct
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.tally import Counting, Tally
+from shoalfs.fs.base.root import Root
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.invalidation import Invalidator
 from shoalfs.fs.meta.mappings import Mappings
@@ -64,9 +65,7 @@ class OpenHandles:
     instead of another handle."""
 
     native: Tables = field(default_factory=NothingNative)
-    node_of: Callable[[InodeId], int] = int  # the kernel's number of an inode
     mappings: Mappings = field(default_factory=Mappings)
-    inode_of: Callable[[int], InodeId] = InodeId
     on_watched: Callable[[InodeId], None] = lambda ino: None  # see :meth:`ChangingFiles.watch`
     reported_max: int | None = None  # see `fs/fuse/no_open.py`
     invalidator: Invalidator = field(init=False)
@@ -89,12 +88,18 @@ class OpenHandles:
     _lost: set[InodeId] = field(default_factory=set)
 
     def __post_init__(self) -> None:
+        self.mount_at(Root())
         self.invalidator = Invalidator(self)
         self.has: Callable[[int], bool] = self._files.__contains__
         self.file: Callable[[int], FileHandle] = self._files.__getitem__
         # The open inodes, without native opens: of a file with only these, all that is kept could be fetched again.
         self.held: Collection[InodeId] = self._held.keys()
         self.is_held: Callable[[InodeId], bool] = self._held.__contains__
+
+    def mount_at(self, root: Root) -> None:
+        """From now on ``node_of`` and ``inode_of`` translate between the cluster's numbers and those of the kernel."""
+        self.node_of: Callable[[InodeId], int] = int if root == Root() else root.node  # int is several times as fast
+        self.inode_of = root.to_inode
 
     def add_native_opens(self, ino: InodeId, count: int) -> None:
         self._held[ino] = self._held.get(ino, 0) + count

@@ -79,13 +79,19 @@ class Dispatcher:
             on_locks_lost=self._lose_locks,
             is_pending=lambda ino: self.parts.pending.is_private(ino) if self.parts else False,
             is_leased=lambda ino: self.parts.pending.is_leased(ino) if self.parts else False,
-            read_bytes=lambda: Sources.counted(self.parts.core.files.counters).chunk_bytes if self.parts else 0,
+            read_bytes=self._read_bytes,
             slow=lambda: self.parts.core.files.slow_targets.report() if self.parts else (),
             reserves=lambda: self.parts.reserves if self.parts else False,
             extra=lambda: self.parts.core.files.reservation.report_extra() if self.parts else (0, 0),
             fenced=lambda: self.parts.core.files.fence.names() if self.parts else (),
             lost=lambda: self.parts.pending.counts.lost if self.parts else 0,
         )
+
+    def _read_bytes(self) -> int:
+        if self.parts is None:
+            return 0
+        self.parts.core.files.engine.count()
+        return Sources.counted(self.parts.core.files.counters).chunk_bytes
 
     def _lose_locks(self, inos: Iterable[InodeId]) -> None:
         if self.parts:

@@ -116,15 +116,14 @@ class Meter:
 
 
 class Meters:
-    """:meth:`run` must be running. ``rates``: as in Shares. ``exchange`` is called regularly and when these change, to
-    apply them and to add what was counted elsewhere. ``held_s``: by limit, for how long it has held calls in all."""
+    """:meth:`run` must be running. ``rates``: as in Shares. ``held_s``: by limit, for how long it has held
+    calls in all."""
 
     def __init__(self, session: MdsClient, name: str) -> None:
         self._session = session
         self.client = client_of(name)
         self.rates: dict[str, tuple[float, float]] = {}
         self.buckets: dict[tuple[str, int], Bucket] = {}
-        self.exchange: Callable[[], None] = lambda: None
         self.held_s: dict[str, float] = {}
         self.has_asked = trio.Event()  # the limits were requested at least once
         self._meters: dict[str, Meter] = {}  # the meters of this process, or of the access keys that were used
@@ -148,16 +147,20 @@ class Meters:
             self._held[limit][resource] += held_s
             self.held_s[limit] = self.held_s.get(limit, 0) + held_s
 
-    async def run(self) -> None:
-        """Until cancelled. An idle client sends one empty report, and then none."""
+    async def run(self, exchange: Callable[[], None] = lambda: None) -> None:
+        """Until cancelled. An idle client sends one empty report, and then none. ``exchange`` is called regularly and
+        when ``rates`` change, to apply them and to add what was counted elsewhere."""
         was_busy = True
         while True:
+            exchange()
             self._collect()
             if not (was_busy or self._jobs or self._held):
                 self._since_s = trio.current_time()
             elif trio.current_time() >= self._due_s:
-                was_busy = bool(self._jobs or self._held)
+                was_busy, rates = bool(self._jobs or self._held), self.rates
                 await self._report()
+                if self.rates != rates:
+                    exchange()
                 self.has_asked.set()
             await next_period(_LOOK_S)
 
@@ -169,7 +172,6 @@ class Meters:
                 await self._report()
 
     def _collect(self) -> None:
-        self.exchange()
         for meter in self._meters.values():
             self.add(meter.job, meter.uid, meter.take())
 
@@ -202,4 +204,3 @@ class Meters:
                     self.buckets[name, resource], bucket.rate = bucket, rate
         for bucket in before.values():
             bucket.rate = 0
-        self.exchange()

@@ -17,11 +17,12 @@ from shoalfs.base.errors import SessionGone
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import SCAN_CHUNK_BYTES_MAX
 from shoalfs.fs.base.interfaces import Chunks, Kernel
+from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.data.file_data import FileData, Services
-from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.data.file_table import FileTable, TableCalls
 from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.fetched_files import FetchedFiles
@@ -70,6 +71,7 @@ class PartOptions:
     admit: Callable[[Inode], bool] | None = None  # only without ``reports_opens``: see LoadedFiles
     clock: Callable[[], float] | None = None  # the clock of leases; None: the same as `boot_time`
     is_read_only: bool = False
+    fence: LossFence = field(default_factory=LossFence)
 
 
 class Handover:
@@ -192,16 +194,7 @@ class Parts:
             missed_reply=(lambda directory, name: None) if native is None else native.missed_reply,
         )
         metadata = MetadataCache(session, cache, handles, changing, above, clock)
-        files = FileTable(
-            metadata,
-            chunks,
-            options.budget,
-            engine,
-            replication=options.replication,
-            is_open=handles.is_held if options.reports_opens else lambda ino: False,
-            make=lambda services, inode: self._handover.make_file(self.core, services, inode),
-            has_page_cache=options.has_page_cache,
-        )
+        files = self._make_files(metadata, chunks, handles, options, engine)
         releases = ReleaseQueue(
             metadata, self._handover.release_queued, self._release_sent, lambda: self.pending.stepped
         )
@@ -212,6 +205,24 @@ class Parts:
         records = self._handover.steps
         return Core(
             session, cache, metadata, files, handles, releases, pages, kernel, fetched, changing, records, self._drain
+        )
+
+    def _make_files(
+        self, metadata: MetadataCache, chunks: Chunks, handles: OpenHandles, options: PartOptions, engine: ReadEngine
+    ) -> FileTable:
+        above = TableCalls(
+            is_open=handles.is_held if options.reports_opens else lambda ino: False,
+            make=lambda services, inode: self._handover.make_file(self.core, services, inode),
+            fence=options.fence,
+        )
+        return FileTable(
+            metadata,
+            chunks,
+            options.budget,
+            engine,
+            replication=options.replication,
+            above=above,
+            has_page_cache=options.has_page_cache,
         )
 
     def _before_recall(self) -> None:

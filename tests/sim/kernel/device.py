@@ -19,12 +19,12 @@ import pytest
 import trio
 
 from harness.in_process.expiring_table import ExpiringTable
+from shoalfs.fs.base.root import Root
 from shoalfs.fs.base.thread_state import UNKNOWN, ThreadState
 from shoalfs.fs.fuse import handlers, kernel_cache
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
-from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.parts import Parts

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse import name_caching
 from shoalfs.fs.fuse.kernel_cache import KernelCache
-from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.process.config import MountTable
 from shoalfs.process.system import memory_file

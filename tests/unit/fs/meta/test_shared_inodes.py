@@ -7,7 +7,7 @@ import pytest
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import CONTENDED_READS_MAX
-from shoalfs.fs.fuse.root_inode import Root
+from shoalfs.fs.base.root import Root
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.shared_copies import SharedCopies
 from shoalfs.fs.meta.shared_inodes import Rights, SharedInodes
@@ -74,7 +74,9 @@ def test_a_name_ends_before_this_mount_changes_it(shared, native):
 
 
 def test_the_root_of_the_cluster_is_not_shown_as_a_mounted_subdirectory(native):
-    shared = SharedInodes(SharedCopies(OpenHandles(native, Root(INO).node, inode_of=Root(INO).inode)))
+    handles = OpenHandles(native)
+    handles.mount_at(Root(INO))
+    shared = SharedInodes(SharedCopies(handles))
     shared.learn_rights(rights(ROOT_INODE))
     assert not native.shared
     shared.learn_rights(rights())
