@@ -11,7 +11,7 @@ import os
 import stat
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -146,7 +146,7 @@ class NodeCache:
     def __init__(self, paths: CachePaths, network: Network, permits: Permits) -> None:
         self.chunks, self.address = paths.chunks, paths.address
         self.missed_bytes: Counter[TargetId] = Counter()  # returned, but fetched by the server first
-        self.on_pause: Callable[[int], None] = lambda pause_ms: None  # the server takes no misses for so long
+        self._paused = trio.lowlevel.ParkingLot()
         self._paths = paths
         self._network = network
         self._permits = permits
@@ -159,6 +159,11 @@ class NodeCache:
     def takes_misses(self) -> bool:
         """Whether the server is worth asking now."""
         return trio.current_time() >= self._asks_at
+
+    async def next_pause_s(self) -> float:
+        """Wait until the server fails. Returns for how long it takes no misses from now on."""
+        await self._paused.park()
+        return max(0.0, self._asks_at - trio.current_time())
 
     def _requests(self, target: TargetId, wanted: Wanted, start: int, end: int, is_fragment: bool) -> list[GetChunk]:
         """One for each part that has some of the bytes [start, end)."""
@@ -256,7 +261,7 @@ class NodeCache:
             return
         pause_s = _HUNG_PAUSE_S if isinstance(error, DeadlineExceeded) else _PAUSE_S
         self._asks_at = trio.current_time() + pause_s
-        self.on_pause(round(1000 * pause_s))
+        self._paused.unpark_all()
         if not isinstance(error, TargetFull) and str(error) != self._last_failure:
             self._last_failure = str(error)
             log.warning("cache %s: %s: reading from the chunkservers meanwhile", self._paths.top, error)

@@ -10,7 +10,7 @@ import logging
 import os
 from array import array
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -65,13 +65,24 @@ class _Waiter:
 
 
 class ReadEngine:
-    """:meth:`run` must be running. ``has_page_cache``: the kernel keeps what programs have read."""
+    """:meth:`run` must be running. ``has_page_cache``: the kernel keeps what programs have read.
+    ``read_ahead_end``: that of a mount's extension, which reads ahead through this engine."""
 
     has_threads = True  # so writes may use some too; a simulation's stand-in has none
 
-    def __init__(self, session: MdsClient, chunks: ChunkClient, budget: Budget, *, has_page_cache: bool) -> None:
+    def __init__(
+        self,
+        session: MdsClient,
+        chunks: ChunkClient,
+        budget: Budget,
+        *,
+        has_page_cache: bool,
+        read_ahead_end: Callable[[int, int], int] = lambda ino, offset_bytes: 0,
+    ) -> None:
         module = load_module()
         self.counters: Counter[str] = Counter()
+        self.read_ahead_end = read_ahead_end
+        self._has_page_cache = has_page_cache
         self._session = session
         self._chunks = chunks
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -86,6 +97,7 @@ class ReadEngine:
         self._placement: Placement | None = None
         self._salt = session.session
         self._servers: dict[_Server, int] = {}  # the engine's numbers, in their order
+        self._server_at: dict[PathState, int] = {}  # the same by path
         self._paths: dict[int, int] = {}  # how many paths each target has
         self._groups = array("I")
         self._locating: set[int] = set()  # targets that are being asked where their chunks lie
@@ -93,8 +105,7 @@ class ReadEngine:
         self._tickets = count()
         self._signalled = trio.Event()
         if (node_cache := chunks.node_cache) is not None:
-            node_cache.on_pause = partial(self.native.set_node_cache, os.fsencode(node_cache.chunks), has_page_cache)
-            node_cache.on_pause(0)
+            self.native.set_node_cache(os.fsencode(node_cache.chunks), has_page_cache, 0)
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -206,12 +217,21 @@ class ReadEngine:
             if path is None:  # it stands in only while no path is known
                 self.native.set_cut(server, bool(self._chunks.router.working(address)))
             else:
-                path.read_so_far = partial(self._work_of, server)
+                self._server_at[path] = server
                 self.native.set_cut(server, bool(path.failure))
 
-    def _work_of(self, server: int) -> Work:
+    def work_on(self, path: PathState) -> Work:
+        """All that the engine has done on this path, over connections of its own."""
+        if (server := self._server_at.get(path)) is None:
+            return Work()
         size_bytes, busy_us = self.native.work_of(server)
         return Work(size_bytes, busy_us / 1e6)
+
+    async def _follow_node_cache(self) -> None:
+        """While the cache server takes no misses, the engine passes none to it."""
+        while (cache := self._chunks.node_cache) is not None:
+            pause_ms = round(1000 * await cache.next_pause_s())
+            self.native.set_node_cache(os.fsencode(cache.chunks), self._has_page_cache, pause_ms)
 
     async def _follow_paths(self) -> Never:
         router = self._chunks.router
@@ -229,6 +249,7 @@ class ReadEngine:
                 nursery.start_soon(self._local.run)
                 nursery.start_soon(self._look_often)
                 nursery.start_soon(self._follow_paths)
+                nursery.start_soon(self._follow_node_cache)
                 nursery.start_soon(self._review_while_busy)
                 while True:
                     await trio.lowlevel.wait_readable(self._wake)

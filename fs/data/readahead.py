@@ -25,7 +25,6 @@ _FOLLOWED_MAX: Final = 64  # the files that are followed at a time
 _COLD_IN_FLIGHT: Final = COLD_READAHEAD_BYTES_MAX // CHUNK_BYTES_DEFAULT
 
 _Range: TypeAlias = tuple[FileData, int, int]
-_NativeEnd: TypeAlias = Callable[[int, int], int]  # `read_ahead_end` of a mount's extension
 
 
 class Readahead:
@@ -34,7 +33,6 @@ class Readahead:
         self._counters = counters
         self._cache_bytes = cache_bytes
         self._engine = engine
-        self.native_end: _NativeEnd | None = None
         self._followed: dict[int, int] = {}  # how far each inode was followed
         self._fitting = max(_IN_FLIGHT_MIN, min(PREFETCHES_IN_FLIGHT_MAX, cache_bytes // CHUNK_BYTES_DEFAULT))
         self._wide_steps = 0  # the steps of the widest window that is queued
@@ -71,7 +69,7 @@ class Readahead:
     def _follow(self, ino: int, offset: int, end: int) -> tuple[int, int]:
         """A mount's extension leaves single reads of a stream to Python, such as those of a slow or lost fragment. Its
         window has more of these, so Python goes through that too."""
-        until = 0 if self.native_end is None else self.native_end(ino, offset)
+        until = self._engine.read_ahead_end(ino, offset)
         if not until:
             return end, end
         before = self._followed.pop(ino, 0)

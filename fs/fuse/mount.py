@@ -219,7 +219,7 @@ async def run(
         fence = JobFence(options.mountpoint, lambda: connection.parts, lambda: load.exchange(), held)
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
-        engine = ReadEngine(session, chunks, options.budget, has_page_cache=True)
+        engine = ReadEngine(session, chunks, options.budget, has_page_cache=True, read_ahead_end=shim.read_ahead_end)
         of_parts = replace(options.of_parts, admit=inodes.admit if inodes else None, fence=fence)
         return Parts(session, chunks, handles, kernel, of_parts, shim, held, engine=engine)
 

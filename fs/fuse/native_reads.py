@@ -56,7 +56,6 @@ class NativeReads:
         """``share``: the part of PIECES_MAX that may be used."""
         returned, seen = (os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC) for _ in range(2))
         self._native.begin_reads(self._engine.native, int(PIECES_MAX * share), returned, seen)
-        self._core.files.readahead.native_end = self._native.read_ahead_end
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_seen, seen, nursery)

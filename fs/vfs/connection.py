@@ -13,6 +13,7 @@ import trio
 from shoalfs.base.errors import Overloaded
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Nothing
+from shoalfs.base.speeds import Work
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import PUT, PUT_CHAIN, PUT_MANY
 from shoalfs.chunkserver.client.node_cache import CachePaths, NodeCache
@@ -27,6 +28,7 @@ from shoalfs.mds.messages.change_log import LIST_UNFINISHED
 from shoalfs.mds.messages.space import COMPACT, FORGET_EXTENTS, LIST_NEEDED, Compact, Compacted
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.rpc.path_state import PathState
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 
@@ -86,6 +88,9 @@ class Dispatcher:
             fenced=lambda: self.parts.core.files.fence.names() if self.parts else (),
             lost=lambda: self.parts.pending.counts.lost if self.parts else 0,
         )
+
+    def read_on(self, path: PathState) -> Work:
+        return self.parts.core.files.engine.work_on(path) if self.parts else Work()
 
     def _read_bytes(self) -> int:
         if self.parts is None:
@@ -163,8 +168,9 @@ async def connect(
     """``name`` names the connections, ``label`` the session, both for operators. Raises ShoalError if no metadata node
     responds within the timeout of ``start``."""
     hello, calls = Hello(PROTOCOL_VERSION, cluster.id, m.CLIENT, name), Dispatcher(handles, start.ledger)
+    puts = PUT, PUT_MANY, PUT_CHAIN
     async with (
-        open_network(cluster.carriers, hello, calls.service, parallel=(PUT, PUT_MANY, PUT_CHAIN)) as network,
+        open_network(cluster.carriers, hello, calls.service, parallel=puts, read_on=calls.read_on) as network,
         open_session(network, cluster.nodes, label, owner=calls.owner, start=start) as session,
     ):
         cache = NodeCache(CachePaths(cluster.cache), network, session.permits) if cluster.cache else None

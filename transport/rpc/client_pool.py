@@ -40,7 +40,7 @@ from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.bare_link import Bare, bare
 from shoalfs.transport.rdma.negotiation import Dialled
 from shoalfs.transport.rpc.connection import Connection, Reply
-from shoalfs.transport.rpc.path_state import PathState
+from shoalfs.transport.rpc.path_state import PathState, ReadOn, nothing_read
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.router import Dial, Router
 from shoalfs.transport.rpc.server_paths import ServerPaths
@@ -94,6 +94,7 @@ class Network:
         service: Service,
         chance: Callable[[], float],
         parallel: Collection[AnyMethod],
+        read_on: ReadOn = nothing_read,
     ) -> None:
         self._parallel = frozenset(method.number for method in parallel)
         self._further_max = min(processors() // _PROCESSORS_EACH, PARALLEL_MAX) - 1
@@ -105,7 +106,7 @@ class Network:
         self._chance = chance
         self._room = PayloadBudget(PAYLOAD_IN_FLIGHT_BYTES_MAX)
         self._peers: dict[str, _Peer] = {}  # Invariant: at most CONNECTIONS_MAX
-        self.router = Router(carriers, nursery, hello.role, partial(self._open, hello))
+        self.router = Router(carriers, nursery, hello.role, partial(self._open, hello), read_on)
 
     @cached_property
     def for_reads(self) -> "Network":
@@ -382,12 +383,13 @@ async def open_network(
     *,
     chance: Callable[[], float] = _RANDOM.random,
     parallel: Collection[AnyMethod] = (),
+    read_on: ReadOn = nothing_read,
 ) -> AsyncIterator[Network]:
     """A :class:`Network` for the ``with`` block. ``service`` answers requests over the connections that this side
     dialled (a server's push); by default it has no methods for that. ``chance`` spreads the backoffs. Calls of
     the ``parallel`` methods may use further connections."""
     async with trio.open_nursery() as nursery:
         try:
-            yield Network(carriers, hello, nursery, service or Service(), chance, parallel)
+            yield Network(carriers, hello, nursery, service or Service(), chance, parallel, read_on)
         finally:
             nursery.cancel_scope.cancel()

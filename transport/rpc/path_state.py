@@ -4,7 +4,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import Final
+from typing import Final, TypeAlias
 
 import trio
 
@@ -24,10 +24,17 @@ _LOSS_HALF_LIFE_S: Final = 1.0
 _REST_S_MIN: Final = 5.0  # a path that was not chosen for so long is measured again
 
 
-class PathState:
-    """``read_so_far``: all that the read engine has done on it, over connections of its own."""
+ReadOn: TypeAlias = Callable[["PathState"], Work]
+"""Returns all that the process's read engine has done on a path, over connections of its own."""
 
-    def __init__(self, path: Path) -> None:
+
+def nothing_read(path: "PathState") -> Work:
+    """The :data:`ReadOn` of a process without a read engine."""
+    return Work()
+
+
+class PathState:
+    def __init__(self, path: Path, read_on: ReadOn = nothing_read) -> None:
         self.path = path
         self.failure = ""  # why it is down; empty if it is not
         self.cause = ""  # the same for operators, as in PathReport
@@ -46,7 +53,7 @@ class PathState:
         self._seen_read = Work()
         self.tokens: deque[bytes] = deque(maxlen=ABANDONED_MAX)  # of its newest connections
         self.gauge = Gauge()
-        self.read_so_far: Callable[[], Work] = Work
+        self._read_on = read_on
         self.lately = (Work(), Work())  # of calls, and of the read engine
         self._read = Work()
         self._sockets: dict[Connection, socket.socket] = {}
@@ -55,6 +62,9 @@ class PathState:
     def connection(self) -> Connection | None:
         """The oldest one that takes all requests."""
         return next((one for one in self._sockets if not (one.ended or one.is_for_reads)), None)
+
+    def read_so_far(self) -> Work:
+        return self._read_on(self)
 
     def connections(self) -> list[Connection]:
         """The open ones."""

@@ -28,7 +28,7 @@ from shoalfs.transport.rdma.fallback import RDMA_REST_MS
 from shoalfs.transport.rdma.negotiation import Dialled
 from shoalfs.transport.rpc.connection import Connection
 from shoalfs.transport.rpc.connection_limit import NO_ROOM
-from shoalfs.transport.rpc.path_state import PathState
+from shoalfs.transport.rpc.path_state import PathState, ReadOn
 from shoalfs.transport.rpc.server_paths import RETRY_S, ServerPaths
 from shoalfs.transport.wire.link import Link
 from shoalfs.transport.wire.link_status import FIND_HOSTS, TOKEN_BYTES, FindHosts
@@ -55,13 +55,14 @@ class Router:
     """``several``: the servers with more than one path, by address. ``changed`` is set, and replaced, when a path has
     come up or gone down. ``role``: of this process. ``opener`` makes the connections on further paths."""
 
-    def __init__(self, carriers: Carriers, nursery: trio.Nursery, role: str, opener: Open) -> None:
+    def __init__(self, carriers: Carriers, nursery: trio.Nursery, role: str, opener: Open, read_on: ReadOn) -> None:
         self.several: dict[str, ServerPaths] = {}
         self.changed = trio.Event()
         self._carriers = carriers
         self._nursery = nursery
         self._role = role
         self._open = opener
+        self._read_on = read_on
         self._servers: dict[str, ServerPaths] = {}  # Invariant: at most CONNECTIONS_MAX
         self._nodes: dict[str, Connection] = {}  # the newest to each metadata node
         self._further: set[Connection] = set()  # those that it has made itself, to use all paths
@@ -117,7 +118,7 @@ class Router:
         if address not in self._servers:
             if len(self._servers) >= CONNECTIONS_MAX:
                 self.several.pop(self._servers.pop(next(iter(self._servers))).address, None)
-            self._servers[address] = ServerPaths(address, self._carriers, self._changed)
+            self._servers[address] = ServerPaths(address, self._carriers, self._changed, self._read_on)
         return self._servers[address]
 
     def _changed(self) -> None:

@@ -22,7 +22,7 @@ from shoalfs.transport.carriers.local_ports import Path, device_to_bind, is_chos
 from shoalfs.transport.carriers.packet_probe import LOSSY_PACKETS, PacketProbe
 from shoalfs.transport.carriers.tcp import address_of, host_and_port, ip_of
 from shoalfs.transport.rpc.connection import Connection
-from shoalfs.transport.rpc.path_state import PathState, soonest
+from shoalfs.transport.rpc.path_state import PathState, ReadOn, soonest
 from shoalfs.transport.wire.link import Link
 from shoalfs.transport.wire.link_status import (
     ABANDONED_MAX,
@@ -61,7 +61,7 @@ class ServerPaths:
     """``states`` is empty if the only path is the one that ``address`` names. ``on_change`` is called when a path has
     come up or gone down."""
 
-    def __init__(self, address: str, carriers: Carriers, on_change: Callable[[], None]) -> None:
+    def __init__(self, address: str, carriers: Carriers, on_change: Callable[[], None], read_on: ReadOn) -> None:
         self.address = address
         self.first, self._port = host_and_port(address.removeprefix("tcp:"))
         self.hosts = carriers.known.of(self.first)
@@ -74,6 +74,7 @@ class ServerPaths:
         self._answered = trio.lowlevel.ParkingLot()  # is woken when a measured call has ended
         self._carriers = carriers
         self._on_change = on_change
+        self._read_on = read_on
         self._abandoned: deque[bytes] = deque(maxlen=ABANDONED_MAX)
         self._reported: dict[Connection, tuple[PathReport, ...]] = {}
 
@@ -93,7 +94,7 @@ class ServerPaths:
         paths = [path for path in paths if path.local or path.host not in near][:NETWORK_PATHS_MAX]
         if [path.host for path in paths] == [self.first] and not self.is_confined:
             paths = []
-        before, self.states = self.states, [kept.get(path) or PathState(path) for path in paths]
+        before, self.states = self.states, [kept.get(path) or PathState(path, self._read_on) for path in paths]
         for state in before:
             if state not in self.states:
                 self._close(state, "this path is no longer used")

@@ -8,6 +8,7 @@ from typing import Final
 import trio
 
 from shoalfs.base.limits import BLOCK_BYTES, MIB
+from shoalfs.base.speeds import Work
 from shoalfs.fs.chunks.block_cache import WRITTEN_SHARE, Cache, PieceId, Run
 from shoalfs.fs.chunks.placement import Placement
 
@@ -48,6 +49,12 @@ class NoEngine:
 
     def count(self):
         pass
+
+    def read_ahead_end(self, ino, offset_bytes):
+        return 0
+
+    def work_on(self, path):
+        return Work()
 
     def take_done(self):
         return []

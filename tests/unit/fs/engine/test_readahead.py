@@ -136,7 +136,7 @@ async def test_python_fetches_in_the_order_of_the_file(nursery):
         await trio.sleep_forever()
 
     inode, committed = SimpleNamespace(size_bytes=SIZE), SimpleNamespace(prefetch=prefetch, wide_bytes=lambda _: 0)
-    engine = SimpleNamespace(native=SimpleNamespace(ahead_bytes=lambda: 96 * MIB))
+    engine = SimpleNamespace(native=SimpleNamespace(ahead_bytes=lambda: 96 * MIB), read_ahead_end=lambda _, at: 0)
     readahead = Readahead(Counter(), 256 * MIB, engine)
     nursery.start_soon(readahead.run)
     await trio.testing.wait_all_tasks_blocked()
@@ -153,8 +153,8 @@ async def test_python_goes_once_through_the_window_of_a_stream_whose_reads_it_ge
         fetched.append((start // MIB, end // MIB))
 
     inode, committed = SimpleNamespace(size_bytes=SIZE), SimpleNamespace(prefetch=prefetch, wide_bytes=lambda _: 0)
-    readahead = Readahead(Counter(), 256 * MIB, SimpleNamespace(native=SimpleNamespace(ahead_bytes=lambda: 0)))
-    readahead.native_end = lambda _, offset: ends[offset]
+    engine = SimpleNamespace(native=SimpleNamespace(ahead_bytes=lambda: 0), read_ahead_end=lambda _, at: ends[at])
+    readahead = Readahead(Counter(), 256 * MIB, engine)
     nursery.start_soon(readahead.run)
     for at in ends:
         readahead.note(SimpleNamespace(ino=1, committed_inode=inode, committed=committed), at, at + MIB, 0, 0)
