@@ -76,7 +76,7 @@ def of_mount(parts: Parts, dirty_limit_bytes: int) -> Iterator[Family]:
     files.engine.count()
     events = Counter(write_backs_failed=0)
     events.update(files.counters)
-    native = {"open": shim.opened(), "lookup": shim.looked_up(), "create": shim.made(), "xattr": shim.found_bare()}
+    native = {"open": shim.opened(), "lookup": shim.looked_up(), "create": shim.created(), "xattr": shim.found_bare()}
     native["read"], native_bytes, _ = shim.read_counts()
     native["write"] = events.pop("native_writes", 0)
     lookups, first_opens = shim.loaded_counts()

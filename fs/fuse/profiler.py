@@ -85,7 +85,7 @@ class _Totals:
     def now(cls, core: Core, load: JobLoad) -> "_Totals":
         load.exchange()
         shim = loader.shim
-        native = shim.opened() + shim.looked_up() + shim.made() + shim.found_bare() + shim.read_counts()[0]
+        native = shim.opened() + shim.looked_up() + shim.created() + shim.found_bare() + shim.read_counts()[0]
         native += shim.loaded_counts()[0] + core.files.counters["native_writes"]
         called = {method: (sum(timing.counts), timing.total_s) for method, timing in REGISTRY.called.items()}
         usage, sources = resource.getrusage(resource.RUSAGE_SELF), _with_misses(core, _sources(core))

@@ -134,7 +134,7 @@ class NativeOps:
                     self._shim.looked_up() + self._shim.loaded_counts()[0],
                     self._shim.opened(),
                     self._shim.found_bare(),
-                    self._shim.made(),
+                    self._shim.created(),
                 ),
             )
             self._last()

@@ -82,7 +82,7 @@ class Buffered(NamedTuple):
     was_read: bool  # through its handle
     origin_node: int  # the directory from which it was moved; 0: none
     origin_ns: int
-    mapped: m.Credentials | None = None  # added by Python: see :meth:`Creates.make_only_for`
+    mapped: m.Credentials | None = None  # added by Python: see :meth:`Creates.create_only_for`
 
     def request(self, parent: InodeId, data: bytes = b"") -> m.Create:
         """What the file has become. The kernel has allowed it, so the leader need not know the user's groups."""
@@ -267,14 +267,14 @@ class Threads(Expiring, Protocol):
 
 
 class Creates(Protocol):
-    """``makes.c`` and ``buffered_handover.c``."""
+    """``creates.c`` and ``buffered_handover.c``."""
 
     def on_buffered(self, take: Callable[[int, bool], None], /) -> None:
         """Register take(node, over). It is called before Python gets a request that concerns files created here: one
         file, all files of a directory, or all files (0). It must call take_buffered(). over: the extension creates no
         more files in that directory until it is granted again."""
 
-    def make_in(
+    def create_in(
         self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, kind: int = 0, /
     ) -> bool:
         """From now on the extension creates files in this directory. names: all that exist in the directory or may
@@ -283,14 +283,14 @@ class Creates(Protocol):
         before each create. kind: unless it is 0, the extension renames its files to directories of the same kind.
         False if the table is full, or the directory is granted already."""
 
-    def make_only_for(self, node: int, uid: int, gid: int, owner: int, group: int, /) -> None:
+    def create_only_for(self, node: int, uid: int, gid: int, owner: int, group: int, /) -> None:
         """In this directory, create files only for the caller with this uid (or NO_USER) and gid. They are shown with
         this owner and group, which only Python changes."""
 
     def may_exist(self, node: int, name: bytes, /) -> None:
         """Record that the name may exist in this directory, if that is granted."""
 
-    def make_no_more(self, node: int, /) -> None:
+    def create_no_more(self, node: int, /) -> None:
         """End the grant of this directory. The caller must take over the files created there."""
 
     def describe(self, node: int, attributes: bytes, /) -> None:
@@ -443,7 +443,7 @@ class Shim(Tables, Active, BufferedCopies, Reads, ReaderLinks, Gathering, Meteri
     def looked_up(self) -> int:
         """How many lookups the extension has answered."""
 
-    def made(self) -> int:
+    def created(self) -> int:
         """How many files the extension has created."""
 
     def found_bare(self) -> int:

@@ -1,4 +1,4 @@
-"""NativeCreates: lets the native extension create files in some directories (`fs/native/create/makes.h`), and takes
+"""NativeCreates: lets the native extension create files in some directories (`fs/native/create/creates.h`), and takes
 them over.
 
 In a directory under a write lease of this mount, programs create, write and close files without any Python code. The
@@ -64,7 +64,7 @@ class Extension(NamedTuple):
 
 
 def _inherited(directory: m.Inode) -> tuple[int, int]:
-    """The group and the permission bits for :meth:`Creates.make_in`."""
+    """The group and the permission bits for :meth:`Creates.create_in`."""
     gid = directory.gid if directory.mode & stat.S_ISGID else NOT_INHERITED
     return gid, acl.permission_bits(acl.decode(directory.default_acl)) if directory.default_acl else NOT_INHERITED
 
@@ -110,10 +110,10 @@ class _MappedCreators:
         if who is not None and mapped is not None:
             self._admitted[node], self.mapped[node] = who, mapped
             self._records.creator(node, mapped)
-            self._native.make_only_for(node, who.uid, who.gid, mapped.uid, mapped.gid)
+            self._native.create_only_for(node, who.uid, who.gid, mapped.uid, mapped.gid)
         else:
             self._admitted.pop(node, None)
-            self._native.make_only_for(node, NO_USER, 0, 0, 0)
+            self._native.create_only_for(node, NO_USER, 0, 0, 0)
 
     def forget(self, node: int) -> None:
         self._admitted.pop(node, None)
@@ -265,7 +265,7 @@ class NativeCreates:
         names = self._view.names_in(directory)
         takes_steps = self._directories.takes_steps and self._session.takes_steps and is_small(inode)
         kind = _kind(inode) if takes_steps and not self._session.ids.maps_ids else 0
-        if names is not None and self._native.make_in(node, names, *_inherited(inode), inode.acl, kind):
+        if names is not None and self._native.create_in(node, names, *_inherited(inode), inode.acl, kind):
             self._granted[node] = inode
             self._records.granted(node, inode)
             self._creators.restrict(node)
@@ -291,7 +291,7 @@ class NativeCreates:
         for node in nodes:
             if node in self._granted:
                 self.take_over(self._granted[node].ino)
-                self._native.make_no_more(node)
+                self._native.create_no_more(node)
                 del self._granted[node]
                 self._records.revoked(node)
                 self._creators.forget(node)

@@ -9,7 +9,7 @@
  * files that are created in it. */
 static void put_attributes(struct session *session, uint64_t node, const struct fuse_attr *attr)
 {
-    if (!granted_find(&session->makes.grants, node))
+    if (!granted_find(&session->creates.grants, node))
         inode_offer_attributes(&session->records, node, attr, PART_ATTRIBUTES);
 }
 

@@ -50,7 +50,7 @@
 #include "core/session.h"
 #include "core/trace.h"
 #include "create/buffered_handover.h"
-#include "create/makes.h"
+#include "create/creates.h"
 #include "read/reads.h"
 #include "write/gathering.h"
 
@@ -304,7 +304,7 @@ static PyObject *reply_and_peek(PyObject *module, PyObject *args)
     send_reply(&session->device, unique, 0, body, (size_t)length);
     next = serve_next(session, unique, NEXT_REQUEST_S, &size);
     Py_END_ALLOW_THREADS
-    if (!next || !is_taken(next) || size > BEFORE_DATA || session->makes.files.count ||
+    if (!next || !is_taken(next) || size > BEFORE_DATA || session->creates.files.count ||
         session->gathering.permit_count || lease_now_s() >= session->leases.until_s)
         Py_RETURN_NONE;
     return fields_of(next, next + 1, size);
@@ -363,7 +363,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         loaded_replies_methods,
         buffered_handover_methods,
         kept_files_methods,
-        makes_methods,
+        creates_methods,
         names_methods,
         offers_methods,
         opens_methods,

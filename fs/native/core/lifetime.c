@@ -10,7 +10,7 @@
 #include "core/caps.h"
 #include "core/receivers.h"
 #include "core/serve.h"
-#include "create/makes.h"
+#include "create/creates.h"
 #include "read/in_flight.h"
 #include "read/reads.h"
 #include "write/gathering.h"
@@ -30,7 +30,7 @@ void session_init(struct session *session)
     in_flight_init(&session->reads.in_flight, &session->device);
     gathering_init(&session->gathering);
     misses_init(&session->misses);
-    makes_init(&session->makes);
+    creates_init(&session->creates);
     unloaded_clear(&session->unloaded);
 }
 
@@ -43,7 +43,7 @@ void session_end(struct session *session)
     /* No other thread is left. */
     session->device.fd = -1;
     session->leases = (struct lease_clock){0};
-    makes_end(session);
+    creates_end(session);
     gathering_end(&session->gathering);
     opens_end(&session->opens);
     records_clear(&session->records);

@@ -13,7 +13,7 @@
 #include "create/buffered_bytes.h"
 #include "create/buffered_names.h"
 #include "create/buffered_requests.h"
-#include "create/makes.h"
+#include "create/creates.h"
 #include "read/in_flight.h"
 #include "write/gathering.h"
 
@@ -91,7 +91,7 @@ static const struct request_kind kinds[] = {
     [FUSE_SETLKW] = {.concerns = ITS_FILE},
     [FUSE_ACCESS] = {.concerns = ITS_FILE},
     [FUSE_CREATE] =
-        {.for_new_files = make_here, .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_create_in), CHANGES, WAITED_FOR},
+        {.for_new_files = create_here, .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_create_in), CHANGES, WAITED_FOR},
     [FUSE_INTERRUPT] = {.concerns = NO_FILE},
     [FUSE_IOCTL] = {.unlocked = deny_ioctl, .concerns = ITS_FILE},
     [FUSE_POLL] = {.concerns = ITS_FILE},

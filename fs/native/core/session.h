@@ -34,7 +34,7 @@ struct session {
 
     /* Only for Python's thread. */
     struct serving serving;
-    struct makes makes;
+    struct creates creates;
     struct unloaded unloaded;
     struct known known;
     struct misses misses;

@@ -9,7 +9,7 @@
 /* Declines a handle with O_APPEND: its writes bypass the page cache, so the pages of a mapping would get old. */
 bool read_buffered(struct session *session, struct request *request)
 {
-    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid);
+    struct buffered_file *file = buffered_files_find(&session->creates.files, request->header.nodeid);
     struct fuse_read_in asked;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
@@ -54,15 +54,15 @@ static void extend_run(struct buffered_file *file, size_t start, size_t end)
 
 bool write_buffered(struct session *session, struct request *request)
 {
-    struct makes *makes = &session->makes;
-    struct buffered_file *file = buffered_files_find(&makes->files, request->header.nodeid), changed;
+    struct creates *creates = &session->creates;
+    struct buffered_file *file = buffered_files_find(&creates->files, request->header.nodeid), changed;
     struct fuse_write_in asked;
     const char *data = request->body + sizeof asked;
     bool kept_place = file && file->keeps_place;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || asked.size != request->size - sizeof asked)
         return false;
-    if (!may_write(file, &asked) || !buffered_files_reserve(&makes->files, file, asked.offset + asked.size))
+    if (!may_write(file, &asked) || !buffered_files_reserve(&creates->files, file, asked.offset + asked.size))
         return false;
     if (asked.offset > file->size)
         memset(file->data + file->size, 0, asked.offset - file->size);
@@ -73,13 +73,14 @@ bool write_buffered(struct session *session, struct request *request)
         changed.opcode = FUSE_WRITE;
     }
     changed.keeps_place |= asked.write_flags & FUSE_WRITE_CACHE; /* this may be a munmap(2), which counts as a close */
-    if (!keep_bytes(&makes->kept, file, asked.offset, data, asked.size) || !keep_changed(&makes->kept, file, &changed))
+    if (!keep_bytes(&creates->kept, file, asked.offset, data, asked.size) ||
+        !keep_changed(&creates->kept, file, &changed))
         return false;
     memcpy(file->data + asked.offset, data, asked.size);
     if (!kept_place)
-        buffered_files_reopen(&makes->files, file);
+        buffered_files_reopen(&creates->files, file);
     if (asked.write_flags & FUSE_WRITE_CACHE)
-        buffered_files_flush(&session->makes.files, file);
+        buffered_files_flush(&session->creates.files, file);
     request->reply.write.size = asked.size;
     return reply_with(request, &request->reply.write, sizeof request->reply.write);
 }
@@ -88,28 +89,28 @@ bool resize_buffered(struct session *session, struct buffered_file *file, uint64
 {
     struct buffered_file changed;
 
-    if (!may_change(file, handle, 0, size) || !buffered_files_reserve(&session->makes.files, file, size))
+    if (!may_change(file, handle, 0, size) || !buffered_files_reserve(&session->creates.files, file, size))
         return false;
     changed = *file;
     buffered_file_resize(&changed, size);
-    if (!keep_changed(&session->makes.kept, file, &changed))
+    if (!keep_changed(&session->creates.kept, file, &changed))
         return false;
     if (!file->keeps_place)
-        buffered_files_reopen(&session->makes.files, file);
+        buffered_files_reopen(&session->creates.files, file);
     return true;
 }
 
 /* The room of a buffer is a part of the mount's reservation. */
 bool allocate_buffered(struct session *session, struct request *request)
 {
-    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid);
+    struct buffered_file *file = buffered_files_find(&session->creates.files, request->header.nodeid);
     struct fuse_fallocate_in asked;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
     if (asked.mode & ~(uint32_t)FALLOC_FL_KEEP_SIZE || !may_change(file, asked.fh, asked.offset, asked.length))
         return false;
-    if (!buffered_files_reserve(&session->makes.files, file, asked.offset + asked.length) ||
+    if (!buffered_files_reserve(&session->creates.files, file, asked.offset + asked.length) ||
         !resize_buffered(session, file, asked.fh, MAX(file->size, asked.mode ? 0 : asked.offset + asked.length)))
         return false;
     notify_attributes(&session->device, file->node);

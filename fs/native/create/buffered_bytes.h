@@ -1,4 +1,4 @@
-/* Reads and changes the bytes of a file that is buffered here (makes.h). Each function returns false for any other
+/* Reads and changes the bytes of a file that is buffered here (creates.h). Each function returns false for any other
  * file, and for a change that the buffer cannot represent.
  */
 #pragma once

@@ -1,5 +1,5 @@
-/* The files created here that Python has not taken over yet (makes.h). Each is in the list of open or of closed files,
- * and is found by its inode number. */
+/* The files created here that Python has not taken over yet (creates.h). Each is in the list of open or of closed
+ * files, and is found by its inode number. */
 #pragma once
 
 #include "core/lease_clock.h"

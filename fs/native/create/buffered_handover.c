@@ -6,21 +6,21 @@
 
 void hand_over_concerned(struct session *session, const struct request *request)
 {
-    struct makes *makes = &session->makes;
+    struct creates *creates = &session->creates;
     uint64_t node;
     struct grant *grant;
     struct buffered_file *file;
     PyObject *done;
 
-    if ((!makes->grants.count && !makes->files.count) || !concerned(session, request, &node))
+    if ((!creates->grants.count && !creates->files.count) || !concerned(session, request, &node))
         return;
-    grant = granted_find(&makes->grants, node);
-    file = buffered_files_find(&makes->files, node);
+    grant = granted_find(&creates->grants, node);
+    file = buffered_files_find(&creates->files, node);
     if (file)
         file->synced = request->header.opcode == FUSE_FSYNC;
     assert_not_held(&session->records.lock);
-    done =
-        PyObject_CallFunction(makes->taker, "KO", (unsigned long long)node, grant && grant->over ? Py_True : Py_False);
+    done = PyObject_CallFunction(creates->taker, "KO", (unsigned long long)node,
+                                 grant && grant->over ? Py_True : Py_False);
     if (!done) {
         PyErr_Print();
         Py_FatalError("buffered files cannot be taken over");
@@ -36,7 +36,7 @@ static PyObject *on_buffered(PyObject *module, PyObject *args)
 
     if (!PyArg_ParseTuple(args, "O", &take))
         return NULL;
-    Py_XSETREF(session_of(module)->makes.taker, Py_NewRef(take));
+    Py_XSETREF(session_of(module)->creates.taker, Py_NewRef(take));
     Py_RETURN_NONE;
 }
 
@@ -66,9 +66,9 @@ PyObject *buffered_tuple(const struct buffered_file *file)
 }
 
 /* Appends the file to the list, and removes it here. False: an exception is set, and the file stays. */
-static bool hand_over(struct makes *makes, PyObject *list, struct buffered_file *file)
+static bool hand_over(struct creates *creates, PyObject *list, struct buffered_file *file)
 {
-    struct grant *grant = granted_find(&makes->grants, file->parent);
+    struct grant *grant = granted_find(&creates->grants, file->parent);
     PyObject *one = buffered_tuple(file);
     bool is_appended = one && !PyList_Append(list, one);
 
@@ -79,8 +79,8 @@ static bool hand_over(struct makes *makes, PyObject *list, struct buffered_file 
         grant->small_files = file->closed ? grant->small_files + 1 : 0;
     if (file->entry)
         file->entry->file = NULL; /* the name stays, and Python answers for it */
-    makes->kept.is_behind = true;
-    buffered_files_remove(&makes->files, file);
+    creates->kept.is_behind = true;
+    buffered_files_remove(&creates->files, file);
     return true;
 }
 
@@ -91,41 +91,41 @@ static bool is_meant(const struct buffered_file *file, uint64_t node)
 
 /* The closed files in their order, at most the given number. If open files are taken by their age, a
  * young one that was closed last stays until its release, and once more: its program may not be done with it. */
-static bool hand_over_closed(struct makes *makes, PyObject *list, Py_ssize_t limit, int64_t before_ns)
+static bool hand_over_closed(struct creates *creates, PyObject *list, Py_ssize_t limit, int64_t before_ns)
 {
-    struct buffered_file *last = TAILQ_LAST(&makes->files.closed, buffered_list);
+    struct buffered_file *last = TAILQ_LAST(&creates->files.closed, buffered_list);
 
     if (last && !(last->closed && last->was_spared) && before_ns && last->made_ns >= before_ns) {
         last->was_spared = last->closed;
         last = TAILQ_PREV(last, buffered_list, link);
     }
     for (bool is_done = !last; !is_done && PyList_GET_SIZE(list) < limit;) {
-        struct buffered_file *file = TAILQ_FIRST(&makes->files.closed);
+        struct buffered_file *file = TAILQ_FIRST(&creates->files.closed);
 
         is_done = file == last;
-        if (!hand_over(makes, list, file))
+        if (!hand_over(creates, list, file))
             return false;
     }
     return true;
 }
 
 /* The open files that are meant, and were created before the given time. */
-static bool hand_over_open(struct makes *makes, PyObject *list, uint64_t node, int64_t before_ns)
+static bool hand_over_open(struct creates *creates, PyObject *list, uint64_t node, int64_t before_ns)
 {
-    for (struct buffered_file *file = TAILQ_FIRST(&makes->files.open), *next; file; file = next) {
+    for (struct buffered_file *file = TAILQ_FIRST(&creates->files.open), *next; file; file = next) {
         next = TAILQ_NEXT(file, link);
-        if (is_meant(file, node) && file->made_ns < before_ns && !hand_over(makes, list, file))
+        if (is_meant(file, node) && file->made_ns < before_ns && !hand_over(creates, list, file))
             return false;
     }
     return true;
 }
 
-static PyObject *take(struct makes *makes, uint64_t node, Py_ssize_t closed_max, int64_t open_before_ns)
+static PyObject *take(struct creates *creates, uint64_t node, Py_ssize_t closed_max, int64_t open_before_ns)
 {
     PyObject *list = PyList_New(0);
 
-    if (list && !(hand_over_closed(makes, list, closed_max, open_before_ns) &&
-                  hand_over_open(makes, list, node, open_before_ns)))
+    if (list && !(hand_over_closed(creates, list, closed_max, open_before_ns) &&
+                  hand_over_open(creates, list, node, open_before_ns)))
         Py_CLEAR(list);
     return list;
 }
@@ -134,7 +134,7 @@ static PyObject *take_buffered(PyObject *module, PyObject *args)
 {
     unsigned long long node;
 
-    return PyArg_ParseTuple(args, "K", &node) ? take(&session_of(module)->makes, node, PY_SSIZE_T_MAX, INT64_MAX)
+    return PyArg_ParseTuple(args, "K", &node) ? take(&session_of(module)->creates, node, PY_SSIZE_T_MAX, INT64_MAX)
                                               : NULL;
 }
 
@@ -144,7 +144,7 @@ static PyObject *take_closed(PyObject *module, PyObject *args)
     long long before_ns;
 
     return PyArg_ParseTuple(args, "nL", &limit, &before_ns)
-               ? take(&session_of(module)->makes, ALL_FILES, limit, before_ns)
+               ? take(&session_of(module)->creates, ALL_FILES, limit, before_ns)
                : NULL;
 }
 

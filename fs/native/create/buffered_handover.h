@@ -1,4 +1,4 @@
-/* Gives the files that were created locally to Python (makes.h): those that it asks for, and those that a request
+/* Gives the files that were created locally to Python (creates.h): those that it asks for, and those that a request
  * concerns.
  */
 #pragma once

@@ -23,7 +23,7 @@ bool lookup_here(struct session *session, struct request *request)
         return false;
     name = granted_name(grant, request->body, length);
     if (!name)
-        return !buffered_files_are_crowded(&session->makes.files) && reply_entry(request, &session->leases, NULL);
+        return !buffered_files_are_crowded(&session->creates.files) && reply_entry(request, &session->leases, NULL);
     if (!name->file || request->header.uid != name->file->uid) /* others may see another owner (fs/vfs/outsiders.py) */
         return false;
     buffered_file_describe(name->file, &attr);
@@ -53,7 +53,7 @@ static bool may_move(const struct buffered_file *file, const struct grant *from,
 static bool rename_to(struct session *session, const struct request *request, struct buffered_file *file,
                       struct grant *to, struct buffered_name *name)
 {
-    struct grant *from = granted_find(&session->makes.grants, file->parent);
+    struct grant *from = granted_find(&session->creates.grants, file->parent);
     struct buffered_file changed = *file;
 
     changed.parent = to->node;
@@ -67,7 +67,7 @@ static bool rename_to(struct session *session, const struct request *request, st
         changed.origin = from->node;
         changed.origin_ns = changed.directory_ns;
     }
-    if (!keep_changed(&session->makes.kept, file, &changed))
+    if (!keep_changed(&session->creates.kept, file, &changed))
         return false;
     granted_forget(from, file->entry);
     name->file = file;
@@ -75,7 +75,7 @@ static bool rename_to(struct session *session, const struct request *request, st
     if (from != to) {
         file->origin_ns = (int64_t)inode_count_entry(&session->records, from->node, -1, (uint64_t)file->origin_ns);
         notify_attributes(&session->device, from->node);
-        buffered_files_flush(&session->makes.files, file);
+        buffered_files_flush(&session->creates.files, file);
     }
     show_in_directory(session, file, from != to);
     return true;
@@ -98,7 +98,7 @@ bool rename_buffered(struct session *session, struct request *request)
     to = granted_now(session, request, asked.newdir);
     if (!file || !to || request->header.uid != file->uid || buffered_files_is_passed(file) || !may_move(file, from, to))
         return false;
-    if (session->makes.kept.is_on && session->makes.kept.is_behind)
+    if (session->creates.kept.is_on && session->creates.kept.is_behind)
         return false;
     bytes += length + 1;
     if (!parse_name(bytes, (size_t)(end - bytes), &length) || granted_name(to, bytes, length))

@@ -1,4 +1,4 @@
-/* Looks up and changes the names of the files that are buffered here (makes.h). */
+/* Looks up and changes the names of the files that are buffered here (creates.h). */
 #pragma once
 
 #include "core/request.h"

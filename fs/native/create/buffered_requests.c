@@ -19,7 +19,7 @@
 
 bool describe_buffered(struct session *session, struct request *request)
 {
-    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid);
+    struct buffered_file *file = buffered_files_find(&session->creates.files, request->header.nodeid);
     bool is_setattr = request->header.opcode == FUSE_SETATTR;
     struct fuse_attr attr = {0};
 
@@ -85,7 +85,7 @@ static bool is_ftruncate(const struct fuse_setattr_in *asked)
 
 bool set_buffered(struct session *session, struct request *request)
 {
-    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid), changed;
+    struct buffered_file *file = buffered_files_find(&session->creates.files, request->header.nodeid), changed;
     struct fuse_setattr_in asked;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
@@ -96,7 +96,7 @@ bool set_buffered(struct session *session, struct request *request)
         return false;
     changed = *file;
     set_attributes(&changed, &asked);
-    return keep_changed(&session->makes.kept, file, &changed) && describe_buffered(session, request);
+    return keep_changed(&session->creates.kept, file, &changed) && describe_buffered(session, request);
 }
 
 /* A buffered file has none of the attributes that the kernel requests before a write or a permission check. */
@@ -107,7 +107,7 @@ bool deny_attribute_of_buffered(struct session *session, struct request *request
     if (request->size < sizeof(struct fuse_getxattr_in) ||
         !memchr(name, 0, request->size - sizeof(struct fuse_getxattr_in)))
         return false;
-    if (!buffered_files_find(&session->makes.files, request->header.nodeid) || strncmp(name, "security.", 9) ||
+    if (!buffered_files_find(&session->creates.files, request->header.nodeid) || strncmp(name, "security.", 9) ||
         !name[9])
         return false;
     return reply_error(request, ENODATA);
@@ -115,11 +115,11 @@ bool deny_attribute_of_buffered(struct session *session, struct request *request
 
 void give_handle(struct session *session, struct buffered_file *file, uint32_t flags)
 {
-    const struct grant *grant = granted_find(&session->makes.grants, file->parent);
+    const struct grant *grant = granted_find(&session->creates.grants, file->parent);
     bool expects_small = grant->small_files >= SMALL_FILES_MIN && (flags & (O_ACCMODE | O_APPEND)) == O_WRONLY;
 
     file->flags = flags | (expects_small ? O_DIRECT : 0);
-    file->handle = BUFFERED_HERE | (session->makes.first_handle + ++session->makes.handles);
+    file->handle = BUFFERED_HERE | (session->creates.first_handle + ++session->creates.handles);
     file->closed = false;
 }
 
@@ -146,7 +146,7 @@ static bool may_open(const struct fuse_in_header *header, const struct buffered_
 
 bool open_buffered(struct session *session, struct request *request)
 {
-    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid), changed;
+    struct buffered_file *file = buffered_files_find(&session->creates.files, request->header.nodeid), changed;
     struct fuse_open_in asked;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || !granted_now(session, request, file->parent))
@@ -161,13 +161,13 @@ bool open_buffered(struct session *session, struct request *request)
     changed.unique = request->header.unique;
     changed.opcode = FUSE_OPEN;
     request->reply.open = describe_handle(&changed);
-    return keep_changed(&session->makes.kept, file, &changed) &&
+    return keep_changed(&session->creates.kept, file, &changed) &&
            reply_with(request, &request->reply.open, sizeof request->reply.open);
 }
 
 bool close_buffered(struct session *session, struct request *request)
 {
-    struct buffered_file *file = buffered_files_find(&session->makes.files, request->header.nodeid);
+    struct buffered_file *file = buffered_files_find(&session->creates.files, request->header.nodeid);
     uint64_t handle; /* the first field of FLUSH and RELEASE */
 
     if (!file || !request_argument(request, &handle, sizeof handle))
@@ -176,10 +176,10 @@ bool close_buffered(struct session *session, struct request *request)
         return false;
     if (request->header.opcode == FUSE_RELEASE) {
         file->closed = true;
-        if (!keep_file(&session->makes.kept, file))
+        if (!keep_file(&session->creates.kept, file))
             return file->closed = false;
         file->was_read = false;
     }
-    buffered_files_flush(&session->makes.files, file);
+    buffered_files_flush(&session->creates.files, file);
     return reply_with(request, NULL, 0);
 }

@@ -1,4 +1,4 @@
-/* Answers requests about a file that was created locally and that Python has not taken over yet (makes.h). Each
+/* Answers requests about a file that was created locally and that Python has not taken over yet (creates.h). Each
  * handler returns false for any other file, and for all that is unusual.
  */
 #pragma once

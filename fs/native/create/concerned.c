@@ -39,14 +39,14 @@ static void note_rename(struct session *session, const void *body, const char *n
     if (!end)
         return;
     memcpy(&directory, body, sizeof directory); /* the first field of both requests */
-    may_appear(session, granted_find(&session->makes.grants, directory), end + 1, size - (size_t)(end + 1 - names));
+    may_appear(session, granted_find(&session->creates.grants, directory), end + 1, size - (size_t)(end + 1 - names));
 }
 
 bool concerned(struct session *session, const struct request *request, uint64_t *node)
 {
     const struct request_kind *kind = request->kind;
-    struct grant *grant = granted_find(&session->makes.grants, request->header.nodeid);
-    bool is_made = buffered_files_find(&session->makes.files, request->header.nodeid);
+    struct grant *grant = granted_find(&session->creates.grants, request->header.nodeid);
+    bool is_made = buffered_files_find(&session->creates.files, request->header.nodeid);
     size_t name_at = Py_MIN(kind->name_at, request->size);
     size_t size = request->size - name_at;
     const char *name = request->body + name_at;

@@ -1,4 +1,4 @@
-/* Finds the files created here that a request concerns (makes.h). */
+/* Finds the files created here that a request concerns (creates.h). */
 #pragma once
 
 #include "core/request.h"

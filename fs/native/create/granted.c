@@ -13,14 +13,14 @@ struct grant *granted_find(const struct node_table *grants, uint64_t node)
 
 struct grant *granted_now(struct session *session, const struct request *request, uint64_t node)
 {
-    struct grant *grant = granted_find(&session->makes.grants, node);
+    struct grant *grant = granted_find(&session->creates.grants, node);
 
     return grant && !grant->over && request->left_s > 0 ? grant : NULL;
 }
 
 struct grant *granted_add(struct session *session, uint64_t node)
 {
-    struct node_table *grants = &session->makes.grants;
+    struct node_table *grants = &session->creates.grants;
     struct grant *grant = granted_find(grants, node) ? NULL : node_table_put(grants, node);
 
     if (grant)
@@ -48,7 +48,7 @@ void granted_end(struct session *session, struct grant *grant)
     granted_stop(session, grant);
     hash_table_clear(&grant->names, free_name);
     free(grant->acl);
-    node_table_take_out(&session->makes.grants, grant);
+    node_table_take_out(&session->creates.grants, grant);
 }
 
 static uint64_t name_hash(const struct hash_link *link)

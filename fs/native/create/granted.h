@@ -1,5 +1,5 @@
-/* Directories in which files are created without a request to Python (makes.h), each with every name that exists in it
- * or may exist. Their attributes are in their records, as PART_GRANTED. Only for Python's thread. */
+/* Directories in which files are created without a request to Python (creates.h), each with every name that exists in
+ * it or may exist. Their attributes are in their records, as PART_GRANTED. Only for Python's thread. */
 #pragma once
 
 #include "core/hash_table.h"

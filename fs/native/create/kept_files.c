@@ -135,23 +135,23 @@ static bool append_left(struct kept_files *kept, size_t slot, struct buffered_fi
 
 static PyObject *keep_buffered(PyObject *module, PyObject *args)
 {
-    struct makes *makes = &session_of(module)->makes;
+    struct creates *creates = &session_of(module)->creates;
     struct buffered_file *file;
     long long start;
     PyObject *left;
 
-    if (!PyArg_ParseTuple(args, "iLK", &makes->kept.fd, &start, &makes->first_handle))
+    if (!PyArg_ParseTuple(args, "iLK", &creates->kept.fd, &start, &creates->first_handle))
         return NULL;
-    makes->kept.start = start;
-    makes->kept.is_on = makes->kept.is_behind = true;
-    makes->files.limit_bytes = makes->files.bytes_max = KEPT_BYTES_ALL_MAX;
+    creates->kept.start = start;
+    creates->kept.is_on = creates->kept.is_behind = true;
+    creates->files.limit_bytes = creates->files.bytes_max = KEPT_BYTES_ALL_MAX;
     file = calloc(1, COPIED_FROM + COPY_BYTES + BUFFERED_BYTES_MAX);
     if (!file)
         return PyErr_NoMemory();
     file->data = (char *)file + COPIED_FROM + COPY_BYTES;
     left = PyList_New(0);
     for (size_t slot = 0; left && slot < BUFFERED_FILES_MAX; slot++)
-        if (!append_left(&makes->kept, slot, file, left))
+        if (!append_left(&creates->kept, slot, file, left))
             Py_CLEAR(left);
     free(file);
     return left;
@@ -159,12 +159,12 @@ static PyObject *keep_buffered(PyObject *module, PyObject *args)
 
 static PyObject *buffered_recorded(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    struct makes *makes = &session_of(module)->makes;
+    struct creates *creates = &session_of(module)->creates;
 
     for (size_t slot = BUFFERED_FILES_MAX; slot--;)
-        if (!buffered_files_find(&makes->files, makes->kept.slots[slot].node) && !drop_copy(&makes->kept, slot))
+        if (!buffered_files_find(&creates->files, creates->kept.slots[slot].node) && !drop_copy(&creates->kept, slot))
             return PyErr_SetFromErrno(PyExc_OSError);
-    makes->kept.is_behind = false;
+    creates->kept.is_behind = false;
     Py_RETURN_NONE;
 }
 

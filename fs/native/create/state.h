@@ -8,12 +8,12 @@
 #include "create/buffered_files.h"
 
 /* Only for Python's thread, so there is no lock. */
-struct makes {
+struct creates {
     struct node_table grants;
     struct buffered_files files;
     struct kept_files kept;
     uint64_t next, end; /* reserved inode numbers */
     unsigned long long first_handle;
-    uint64_t handles, made; /* how many were opened, and created */
+    uint64_t handles, created; /* how many were opened, and created */
     PyObject *taker; /* owned; takes files over. NULL: no directory is granted */
 };

@@ -1,4 +1,4 @@
-"""What the native extension does by itself (fs/native/cache/records.h, create/makes.h), in Python: for tests
+"""What the native extension does by itself (fs/native/cache/records.h, create/creates.h), in Python: for tests
 and simulations without a kernel. shim_driver.py tests the real one."""
 
 import os
@@ -413,7 +413,7 @@ class CompiledPart:
     def on_buffered(self, take: Callable[[int, bool], None], /) -> None:
         self.take = take
 
-    def make_in(self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, kind: int, /) -> bool:
+    def create_in(self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, kind: int, /) -> bool:
         if node in self.granted:
             return False
         self.attributes.pop(node, None)
@@ -424,7 +424,7 @@ class CompiledPart:
         if node in self.granted:
             self.granted[node].names.add(name)
 
-    def make_no_more(self, node: int, /) -> None:
+    def create_no_more(self, node: int, /) -> None:
         self.granted.pop(node, None)
 
     def describe(self, node: int, attributes: bytes, /) -> None:

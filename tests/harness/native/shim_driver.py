@@ -15,7 +15,7 @@ import threading
 import time
 
 from harness.native.shim_driver_caps import check_caps, check_load
-from harness.native.shim_driver_makes import check_makes
+from harness.native.shim_driver_creates import check_creates
 from harness.native.shim_driver_names import (
     Asker,
     check_bare,
@@ -314,7 +314,7 @@ def main(path: str) -> None:
     check_askers(shim, session)
     check_table(shim, session)
     check_serving(shim, session)
-    check_makes(shim, session)
+    check_creates(shim, session)
 
     # What waits to be received is refused, or the kernel would wait for it as long as anybody has the descriptor.
     shim.offer(7, True)

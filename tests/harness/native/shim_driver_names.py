@@ -6,7 +6,7 @@ import struct
 import time
 from types import SimpleNamespace
 
-from harness.native.shim_driver_makes import CREATE, UNLINK, create_body
+from harness.native.shim_driver_creates import CREATE, UNLINK, create_body
 from harness.native.shim_session import (
     ATTR,
     ENTRY,
@@ -150,7 +150,7 @@ def _check_names_made(shim, asker: Asker) -> None:
     shim.offer_name(1, b"directory", attributes(50))
     shim.offer_name(50, b"new", b"")
     shim.on_buffered(lambda node, over: shim.take_buffered(node) and None)
-    shim.make_in(50, [], -1, -1, b"")
+    shim.create_in(50, [], -1, -1, b"")
     shim.give_numbers(70_000, 1)
     assert asker.lookup(1, b"directory") is None, "it has not been described"
     shim.offer_attributes(50, attributes(51))
@@ -163,7 +163,7 @@ def _check_names_made(shim, asker: Asker) -> None:
     (size,) = struct.unpack_from("=Q", asker.lookup(1, b"directory")[2], 8)
     assert size == struct.unpack_from("=Q", attributes(50), 8)[0] + 1
     shim.take_buffered(0)
-    shim.make_no_more(50)
+    shim.create_no_more(50)
     assert asker.lookup(1, b"directory") is None
     shim.give_numbers(0, 0)
     shim.invalidate(None, None, Part.ATTRIBUTES)
@@ -315,7 +315,7 @@ def check_bursts(shim, session: Session) -> None:
     stays(UNLINK, b"leases have expired\0")
     shim.believe_until(FOREVER_S)
     shim.on_buffered(lambda node, over: None)
-    assert shim.make_in(7, [], -1, -1, b"")
+    assert shim.create_in(7, [], -1, -1, b"")
     shim.give_numbers(500, 1)
     stays(CREATE, create_body(b"new"))
     session.ask(CREATE, 10, create_body(b"new"))

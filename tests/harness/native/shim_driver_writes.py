@@ -12,7 +12,7 @@ import struct
 import sys
 
 from harness.native.engine_checks import until
-from harness.native.shim_driver_makes import FORGET, FSYNC, WRITE, write_body
+from harness.native.shim_driver_creates import FORGET, FSYNC, WRITE, write_body
 from harness.native.shim_session import FOREVER_S, GETATTR, LOOKUP, Buf, attributes, begun, load
 from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import Records

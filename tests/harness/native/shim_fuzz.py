@@ -14,7 +14,7 @@ import struct
 import sys
 from collections import Counter
 
-from harness.native import shim_driver_makes as k
+from harness.native import shim_driver_creates as k
 from harness.native import shim_driver_shared
 from harness.native.shim_driver_reads import load_file
 from harness.native.shim_session import (
@@ -99,9 +99,9 @@ class Fuzzer:
             lambda: shim_driver_shared.offer(shim, node),
             lambda: shim.withdraw_shared(node),
             lambda: shim.invalidate([node], (), Part.XATTRS),
-            lambda: shim.make_in(node, [name], -1, -1, b""),
-            lambda: shim.make_no_more(node) or shim.make_in(node, [], -1, -1, b""),
-            lambda: shim.make_no_more(node),
+            lambda: shim.create_in(node, [name], -1, -1, b""),
+            lambda: shim.create_no_more(node) or shim.create_in(node, [], -1, -1, b""),
+            lambda: shim.create_no_more(node),
             lambda: shim.describe(node, attributes(node)),
             lambda: shim.give_numbers(self.next_number, 1_000),
             lambda: self._check(shim.take_closed(3, 0)),

@@ -39,7 +39,7 @@ class Shim:
     def loaded_counts(self):
         return 0, 0
 
-    def made(self):
+    def created(self):
         return 0
 
     def found_bare(self):

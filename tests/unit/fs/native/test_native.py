@@ -18,7 +18,7 @@ from harness.native import (
     shim_driver_writes,
     shim_fuzz,
 )
-from harness.native import shim_driver_makes as kernel
+from harness.native import shim_driver_creates as kernel
 from harness.native.sanitizers import MEMORY, THREADS, environment_of, flags_of
 from shoalfs.fs.native import loader
 from shoalfs.transport.native.compile import EXTENSIONS, MOUNT, READ_ENGINE

@@ -17,12 +17,12 @@
 #include "create/granted.h"
 #include "create/state.h"
 
-handler make_here; /* CREATE */
+handler create_here; /* CREATE */
 handler answer_attribute_here; /* GETXATTR of such a directory, or of a file in it */
 
-void makes_init(struct makes *makes);
+void creates_init(struct creates *creates);
 
 /* Call when the session ends. Python has taken over all files before. */
-void makes_end(struct session *session);
+void creates_end(struct session *session);
 
-extern PyMethodDef makes_methods[];
+extern PyMethodDef creates_methods[];

@@ -1,5 +1,5 @@
 """Files that the native extension makes, as the kernel sees it and as Python does: the part of shim_driver.py for
-fs/native/create/makes.h."""
+fs/native/create/creates.h."""
 
 import errno
 import os
@@ -127,17 +127,17 @@ class Maker:
         return list(self.concerned)
 
 
-def check_makes(shim, session) -> None:
+def check_creates(shim, session) -> None:
     maker = Maker(shim, session)
     shim.believe_until(_FOREVER_S)
     shim.keep_names(30.0, 20.0)
     assert maker.create(b"f") is None, "not granted"
-    assert shim.make_in(DIRECTORY, [b"old", b"doubtful"], -1, -1, b"") is True
-    assert shim.make_in(DIRECTORY, [], -1, -1, b"") is False, "it is"
+    assert shim.create_in(DIRECTORY, [b"old", b"doubtful"], -1, -1, b"") is True
+    assert shim.create_in(DIRECTORY, [], -1, -1, b"") is False, "it is"
     assert maker.create(b"f") is None, "no numbers"
     _check_names(maker)
-    shim.make_no_more(DIRECTORY)
-    shim.make_in(DIRECTORY, [b"old"], -1, -1, b"")
+    shim.create_no_more(DIRECTORY)
+    shim.create_in(DIRECTORY, [b"old"], -1, -1, b"")
     shim.give_numbers(FIRST, COUNT)
     _check_one_file(maker)
     _check_what_is_not_made(maker)
@@ -146,7 +146,7 @@ def check_makes(shim, session) -> None:
     _check_directory(maker)
     _check_what_is_concerned(maker)
     _check_bounds(maker)
-    shim.make_no_more(DIRECTORY)
+    shim.create_no_more(DIRECTORY)
     _check_history(maker)
     _check_copies(maker)
     _check_any_calls(maker)
@@ -173,9 +173,9 @@ def _check_copies(maker: Maker) -> None:
     """Under a holder a successor finds each file as the last reply has left it, until Python has recorded it."""
     shim, fd = maker.shim, memory_file("copies")
     shim.take_buffered(ALL)
-    shim.make_no_more(DIRECTORY)
+    shim.create_no_more(DIRECTORY)
     assert shim.keep_buffered(fd, 4096, 0) == []
-    shim.make_in(DIRECTORY, [], -1, -1, b"")
+    shim.create_in(DIRECTORY, [], -1, -1, b"")
     shim.give_numbers(FIRST + COUNT, COUNT)
     assert maker.create(b"early") is None, "the directory is not recorded"
     shim.buffered_recorded()
@@ -202,7 +202,7 @@ def _check_copies(maker: Maker) -> None:
             assert maker.ask(WRITE, write_body(handle, at, bytes([count]) * 10_000), node)
         taken = shim.take_buffered(ALL)
     assert shim.keep_buffered(fd, 4096, 0) == [(4000, CREATE, file) for file in taken]
-    shim.make_no_more(DIRECTORY)
+    shim.create_no_more(DIRECTORY)
     os.close(fd)
 
 
@@ -211,7 +211,7 @@ def _check_any_calls(maker: Maker) -> None:
     rng, shim, fd = random.Random(3), maker.shim, memory_file("copies")
     shim.keep_buffered(fd, 0, 0)
     shim.give_numbers(FIRST + 4 * COUNT, COUNT)
-    assert all(shim.make_in(node, [], -1, -1, b"", 9) for node in (DIRECTORY, ELSEWHERE))
+    assert all(shim.create_in(node, [], -1, -1, b"", 9) for node in (DIRECTORY, ELSEWHERE))
     answered = Counter()
     for number in range(400):
         shim.buffered_recorded()
@@ -244,7 +244,7 @@ def _check_any_calls(maker: Maker) -> None:
             assert one.origin_node == (0 if parent == DIRECTORY else DIRECTORY)
     assert all(answered[opcode] > 100 for opcode in calls), answered
     for node in (DIRECTORY, ELSEWHERE):
-        shim.make_no_more(node)
+        shim.create_no_more(node)
     os.close(fd)
 
 
@@ -314,16 +314,16 @@ def _check_what_is_not_made(maker: Maker) -> None:
         assert maker.create(name) is None, name
     assert maker.ask(CREATE, b"short") is None
     assert maker.ask(CREATE, create_body(b"f")[:-1]) is None, "no end"
-    maker.shim.make_no_more(DIRECTORY)
-    maker.shim.make_in(DIRECTORY, [], 77, 0o750, b"a list")
+    maker.shim.create_no_more(DIRECTORY)
+    maker.shim.create_in(DIRECTORY, [], 77, 0o750, b"a list")
     _, _, inherited = maker.create(b"inherits", mode=0o100666, umask=0o77)
     assert ATTR.unpack(inherited)[9:13] == (0o100640, 1, OWNER, 77)
     for size, answer in ((4096, (0, b"a list")), (5, None)):
         assert maker.ask(GETXATTR, struct.pack("=II", size, 0) + b"system.posix_acl_access\0") == answer
     assert maker.ask(GETXATTR, struct.pack("=II", 4096, 0) + b"system.posix_acl_default\0") is None
     maker.shim.take_buffered(ALL)
-    maker.shim.make_no_more(DIRECTORY)
-    maker.shim.make_in(DIRECTORY, [b"old"], -1, -1, b"")
+    maker.shim.create_no_more(DIRECTORY)
+    maker.shim.create_in(DIRECTORY, [b"old"], -1, -1, b"")
     maker.shim.believe_until(time.clock_gettime(time.CLOCK_BOOTTIME) - 0.001)
     assert maker.create(b"late") is None
     maker.shim.believe_until(_FOREVER_S)
@@ -506,8 +506,8 @@ def _check_what_is_concerned(maker: Maker) -> None:
         assert maker.asks_for(opcode, bytes(88)) == [(DIRECTORY, True)], opcode
         assert maker.create(b"after%d" % opcode) is None, "not before it is granted again"
         assert maker.ask(LOOKUP, b"after%d\0" % opcode) is None
-        maker.shim.make_no_more(DIRECTORY)
-        assert maker.shim.make_in(DIRECTORY, [b"old"], -1, -1, b"")
+        maker.shim.create_no_more(DIRECTORY)
+        assert maker.shim.create_in(DIRECTORY, [b"old"], -1, -1, b"")
     for number, (opcode, body) in enumerate(
         (
             (RMDIR, b"d\0"),
@@ -575,18 +575,18 @@ def _check_bounds(maker: Maker) -> None:
     assert sum(len(one[12]) for one in shim.take_buffered(ALL)) == 16 << 20
     assert maker.create(b"room again") is not None
     shim.take_buffered(ALL)
-    granted = [node for node in range(1_000, 1_400) if shim.make_in(node, [], -1, -1, b"")]
+    granted = [node for node in range(1_000, 1_400) if shim.create_in(node, [], -1, -1, b"")]
     assert len(granted) == 319
     for node in granted:
-        shim.make_no_more(node)
+        shim.create_no_more(node)
     for wrong in ((1, [5], 0), (1, 5, 0), (1, ["text"], 0)):
         try:
-            shim.make_in(*wrong, -1, b"")
+            shim.create_in(*wrong, -1, b"")
         except TypeError:
             continue
         raise AssertionError(f"taken: {wrong!r}")
-    assert shim.make_in(1, [b"a", b"a"], -1, -1, b"") is True
-    shim.make_no_more(1)
+    assert shim.create_in(1, [b"a", b"a"], -1, -1, b"") is True
+    shim.create_no_more(1)
 
 
 def _check_history(maker: Maker) -> None:
@@ -610,12 +610,12 @@ def _check_history(maker: Maker) -> None:
             shim.give_numbers(number, 1_000)
         elif what < 0.004:
             names = [b"h%d" % rng.randrange(3_000) for _ in range(rng.randrange(1_500))]
-            if shim.make_in(parent, names, -1, -1, b""):
+            if shim.create_in(parent, names, -1, -1, b""):
                 assert parent not in granted
                 granted[parent] = set(names)
         elif what < 0.005:
             check(shim.take_buffered(parent))
-            shim.make_no_more(parent)
+            shim.create_no_more(parent)
             granted.pop(parent, None)
             assert not [one for one in files.values() if one[0] == parent]
         elif what < 0.3:
@@ -650,4 +650,4 @@ def _check_history(maker: Maker) -> None:
     check(shim.take_buffered(ALL))
     assert not files
     for parent in granted:
-        shim.make_no_more(parent)
+        shim.create_no_more(parent)

@@ -1,4 +1,4 @@
-#include "create/makes.h"
+#include "create/creates.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -81,22 +81,22 @@ static void begin_file(struct buffered_file *file, const struct fuse_in_header *
 static struct buffered_file *add_file(struct session *session, struct grant *grant, const struct fuse_in_header *header,
                                       const struct fuse_create_in *asked, const char *bytes, uint64_t node)
 {
-    struct makes *makes = &session->makes;
+    struct creates *creates = &session->creates;
     struct buffered_file *file;
     struct buffered_name *name;
 
-    if (makes->kept.is_on && (makes->kept.is_behind || header->unique & UNIQUE_RESENT))
+    if (creates->kept.is_on && (creates->kept.is_behind || header->unique & UNIQUE_RESENT))
         return NULL;
-    if (!is_plain(asked) || !serve_is_able(&session->serving) || !buffered_files_has_room(&makes->files, node))
+    if (!is_plain(asked) || !serve_is_able(&session->serving) || !buffered_files_has_room(&creates->files, node))
         return NULL;
     name = granted_note(session, grant, bytes, strlen(bytes));
-    file = name && !name->file ? buffered_files_add(&makes->files, node, bytes, name->length) : NULL;
+    file = name && !name->file ? buffered_files_add(&creates->files, node, bytes, name->length) : NULL;
     if (!file)
         return NULL;
     begin_file(file, header, asked, grant);
     give_handle(session, file, asked->flags);
-    if (!keep_new_file(&makes->kept, file)) {
-        buffered_files_remove(&makes->files, file);
+    if (!keep_new_file(&creates->kept, file)) {
+        buffered_files_remove(&creates->files, file);
         return NULL;
     }
     name->file = file;
@@ -104,10 +104,10 @@ static struct buffered_file *add_file(struct session *session, struct grant *gra
     return file;
 }
 
-bool make_here(struct session *session, struct request *request)
+bool create_here(struct session *session, struct request *request)
 {
     struct grant *grant = granted_now(session, request, request->header.nodeid);
-    struct makes *makes = &session->makes;
+    struct creates *creates = &session->creates;
     struct fuse_create_in asked;
     struct buffered_file *file;
     const char *bytes;
@@ -118,34 +118,35 @@ bool make_here(struct session *session, struct request *request)
     bytes = request->body + sizeof asked;
     if (!granted_parse(bytes, request->size - sizeof asked, &length) || granted_name(grant, bytes, length))
         return false;
-    file = makes->next < makes->end ? add_file(session, grant, &request->header, &asked, bytes, makes->next) : NULL;
+    file =
+        creates->next < creates->end ? add_file(session, grant, &request->header, &asked, bytes, creates->next) : NULL;
     if (!file)
         return false;
-    makes->made++;
-    makes->next++;
+    creates->created++;
+    creates->next++;
     show_in_directory(session, file, 1);
     return reply_created(session, request, file);
 }
 
-void makes_init(struct makes *makes)
+void creates_init(struct creates *creates)
 {
-    makes->grants = (struct node_table){.entry_size = sizeof(struct grant), .count_max = GRANTS_MAX};
-    makes->files.limit_bytes = makes->files.bytes_max = BUFFERED_BYTES_ALL_MAX;
-    makes->files.wake = -1;
-    TAILQ_INIT(&makes->files.open);
-    TAILQ_INIT(&makes->files.closed);
+    creates->grants = (struct node_table){.entry_size = sizeof(struct grant), .count_max = GRANTS_MAX};
+    creates->files.limit_bytes = creates->files.bytes_max = BUFFERED_BYTES_ALL_MAX;
+    creates->files.wake = -1;
+    TAILQ_INIT(&creates->files.open);
+    TAILQ_INIT(&creates->files.closed);
 }
 
-void makes_end(struct session *session)
+void creates_end(struct session *session)
 {
-    struct makes *makes = &session->makes;
+    struct creates *creates = &session->creates;
 
-    while (makes->grants.count)
-        granted_end(session, node_table_next(&makes->grants, NULL));
-    node_table_clear(&makes->grants);
-    makes->end = makes->next;
-    makes->kept.is_on = false;
-    Py_CLEAR(makes->taker);
+    while (creates->grants.count)
+        granted_end(session, node_table_next(&creates->grants, NULL));
+    node_table_clear(&creates->grants);
+    creates->end = creates->next;
+    creates->kept.is_on = false;
+    Py_CLEAR(creates->taker);
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
@@ -166,7 +167,7 @@ static bool note_names(struct session *session, struct grant *grant, PyObject *n
     return done;
 }
 
-static PyObject *make_in(PyObject *module, PyObject *args)
+static PyObject *create_in(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
     unsigned long long node, kind = 0;
@@ -179,10 +180,10 @@ static PyObject *make_in(PyObject *module, PyObject *args)
 
     if (!PyArg_ParseTuple(args, "KOLiy#|K", &node, &names, &gid, &permitted, &acl, &acl_size, &kind))
         return NULL;
-    grant = session->makes.taker ? granted_add(session, node) : NULL;
+    grant = session->creates.taker ? granted_add(session, node) : NULL;
     if (!grant)
         Py_RETURN_FALSE;
-    session->makes.kept.is_behind = true;
+    session->creates.kept.is_behind = true;
     grant->kind = kind;
     grant->gid = gid;
     grant->permitted = permitted;
@@ -206,15 +207,15 @@ static PyObject *may_exist(PyObject *module, PyObject *args)
 
     if (!PyArg_ParseTuple(args, "Ky#", &node, &bytes, &length))
         return NULL;
-    grant = granted_find(&session->makes.grants, node);
+    grant = granted_find(&session->creates.grants, node);
     if (grant && !grant->over)
         granted_note(session, grant, bytes, (size_t)length); /* a full table ends the grant */
     Py_RETURN_NONE;
 }
 
-static PyObject *make_only_for(PyObject *module, PyObject *args)
+static PyObject *create_only_for(PyObject *module, PyObject *args)
 {
-    struct makes *makes = &session_of(module)->makes;
+    struct creates *creates = &session_of(module)->creates;
     unsigned long long node;
     long long uid;
     unsigned int gid, owner, group;
@@ -222,10 +223,10 @@ static PyObject *make_only_for(PyObject *module, PyObject *args)
 
     if (!PyArg_ParseTuple(args, "KLIII", &node, &uid, &gid, &owner, &group))
         return NULL;
-    grant = granted_find(&makes->grants, node);
+    grant = granted_find(&creates->grants, node);
     if (!grant)
         Py_RETURN_NONE;
-    makes->kept.is_behind |= uid >= 0;
+    creates->kept.is_behind |= uid >= 0;
     grant->is_mapped = true;
     grant->caller_uid = uid;
     grant->caller_gid = gid;
@@ -234,7 +235,7 @@ static PyObject *make_only_for(PyObject *module, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static PyObject *make_no_more(PyObject *module, PyObject *args)
+static PyObject *create_no_more(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
     unsigned long long node;
@@ -242,7 +243,7 @@ static PyObject *make_no_more(PyObject *module, PyObject *args)
 
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
-    grant = granted_find(&session->makes.grants, node);
+    grant = granted_find(&session->creates.grants, node);
     if (grant)
         granted_end(session, grant);
     Py_RETURN_NONE;
@@ -262,7 +263,7 @@ static PyObject *describe_granted(PyObject *module, PyObject *args)
     if (size != sizeof attr)
         return PyErr_Format(PyExc_ValueError, "attributes: a struct fuse_attr");
     memcpy(&attr, attributes, sizeof attr);
-    grant = granted_find(&session->makes.grants, node);
+    grant = granted_find(&session->creates.grants, node);
     if (grant && !grant->over)
         inode_offer_attributes(&session->records, node, &attr, PART_GRANTED);
     Py_RETURN_NONE;
@@ -270,19 +271,19 @@ static PyObject *describe_granted(PyObject *module, PyObject *args)
 
 static PyObject *give_numbers(PyObject *module, PyObject *args)
 {
-    struct makes *makes = &session_of(module)->makes;
+    struct creates *creates = &session_of(module)->creates;
     unsigned long long first, count;
 
     if (!PyArg_ParseTuple(args, "KK", &first, &count))
         return NULL;
-    makes->next = first;
-    makes->end = first + count;
+    creates->next = first;
+    creates->end = first + count;
     Py_RETURN_NONE;
 }
 
 static PyObject *limit_buffered(PyObject *module, PyObject *args)
 {
-    struct buffered_files *files = &session_of(module)->makes.files;
+    struct buffered_files *files = &session_of(module)->creates.files;
     unsigned long long bytes_max;
 
     if (!PyArg_ParseTuple(args, "K", &bytes_max))
@@ -293,35 +294,36 @@ static PyObject *limit_buffered(PyObject *module, PyObject *args)
 
 static PyObject *numbers_left(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    struct makes *makes = &session_of(module)->makes;
+    struct creates *creates = &session_of(module)->creates;
 
-    return PyLong_FromUnsignedLongLong(makes->end - makes->next);
+    return PyLong_FromUnsignedLongLong(creates->end - creates->next);
 }
 
 static PyObject *wake_at_close(PyObject *module, PyObject *args)
 {
-    struct makes *makes = &session_of(module)->makes;
+    struct creates *creates = &session_of(module)->creates;
 
-    return PyArg_ParseTuple(args, "i", &makes->files.wake) ? PyBool_FromLong(TAILQ_EMPTY(&makes->files.closed)) : NULL;
+    return PyArg_ParseTuple(args, "i", &creates->files.wake) ? PyBool_FromLong(TAILQ_EMPTY(&creates->files.closed))
+                                                             : NULL;
 }
 
-static PyObject *made(PyObject *module, PyObject *Py_UNUSED(args))
+static PyObject *created(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    struct makes *makes = &session_of(module)->makes;
+    struct creates *creates = &session_of(module)->creates;
 
-    return PyLong_FromUnsignedLongLong(makes->made);
+    return PyLong_FromUnsignedLongLong(creates->created);
 }
 
-PyMethodDef makes_methods[] = {
-    {"make_in", make_in, METH_VARARGS, NULL},
+PyMethodDef creates_methods[] = {
+    {"create_in", create_in, METH_VARARGS, NULL},
     {"may_exist", may_exist, METH_VARARGS, NULL},
-    {"make_only_for", make_only_for, METH_VARARGS, NULL},
-    {"make_no_more", make_no_more, METH_VARARGS, NULL},
+    {"create_only_for", create_only_for, METH_VARARGS, NULL},
+    {"create_no_more", create_no_more, METH_VARARGS, NULL},
     {"describe", describe_granted, METH_VARARGS, NULL},
     {"give_numbers", give_numbers, METH_VARARGS, NULL},
     {"limit_buffered", limit_buffered, METH_VARARGS, NULL},
     {"numbers_left", numbers_left, METH_NOARGS, NULL},
     {"wake_at_close", wake_at_close, METH_VARARGS, NULL},
-    {"made", made, METH_NOARGS, NULL},
+    {"created", created, METH_NOARGS, NULL},
     {0},
 };
