@@ -97,7 +97,7 @@ class ReadEngine:
         self._placement: Placement | None = None
         self._salt = session.session
         self._servers: dict[_Server, int] = {}  # the engine's numbers, in their order
-        self._server_at: dict[PathState, int] = {}  # the same by path
+        self._server_at: dict[PathState, int] = {}  # the engine's number of each path
         self._paths: dict[int, int] = {}  # how many paths each target has
         self._groups = array("I")
         self._locating: set[int] = set()  # targets that are being asked where their chunks lie

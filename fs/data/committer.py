@@ -101,8 +101,9 @@ class Committer:
         refused: RefusedChunks,
         reservation: Reservation,
     ) -> None:
-        self.session = NO_SESSION  # under which the bytes were written; set by the holder of the file's lock
-        self.is_promised = False  # the writes have returned, so they may use the reserves; set likewise
+        # The task that has the file's lock sets these two.
+        self.session = NO_SESSION  # the session under which the bytes were written
+        self.is_promised = False  # the writes have returned, so they may use the reserves
         self.opener = Opener()
         self.refused = refused
         self._reservation = reservation

@@ -42,7 +42,7 @@ class DirtyThrottle:
         self.bytes_max = bytes_max
         self.limit_bytes = min(bytes_max, LIMIT_BYTES_MIN)
         self._cap_bytes = self._stop_bytes = bytes_max  # Invariant: the second is more than half of the first
-        self.used_bytes = 0  # of all files
+        self.used_bytes = 0  # the dirty bytes of all files
         self.aside_bytes = 0
         self._counted_bytes = 0  # the used ones that are not set aside
         self.drained_bytes = 0  # since the start

@@ -318,8 +318,8 @@ class _Mount:
 
 
 class _Handlers(NamedTuple):
-    operations: Operations  # for pyfuse3
-    native: NativeOps  # for the requests that the native extension passes on
+    operations: Operations  # handles the requests that pyfuse3 knows
+    native: NativeOps  # handles the requests that the native extension passes on
     make_prompt: Callable[[Callable[[], None]], PromptOps] | None  # takes ``make_way``. None: there are no bursts
 
 

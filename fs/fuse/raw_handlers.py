@@ -101,7 +101,7 @@ class NativeOps:
             self._handlers |= {Opcode.GETLK: self._getlk, Opcode.SETLK: self._setlk, Opcode.SETLKW: self._setlkw}
         self.flags = _FLAGS if locks is None else _FLAGS | _LOCK_FLAGS  # for the reply to INIT
         self._workers: Workers  # set within :meth:`running`
-        self._prompt: PromptOps | None = None  # likewise
+        self._prompt: PromptOps | None = None  # also set by :meth:`running`
         # Requests that are not answered yet. Invariant: a request is in here until its answer.
         self._open: set[int] = set()
         # Requests that a signal may end, with their cancel scopes. The others are short, and an interrupted program

@@ -75,7 +75,7 @@ class Buffered(NamedTuple):
     directory_ns: int
     is_flushed: bool  # it has a place among the closed files, although its handle may not be released
     is_synced: bool  # it is taken over for an fsync
-    offset_bytes: int  # of the run
+    offset_bytes: int  # where the run of written bytes begins
     hole_end_bytes: int  # its size, if it ends with a hole; else 0
     keeps_place: bool  # a later close may not take another place
     is_flushed_empty: bool  # all its bytes were written after the close that gave it the place

@@ -19,7 +19,7 @@ from shoalfs.mds.messages import Extent, Inode, Pool
 
 TAIL_BYTES: Final = 256 * KIB  # a tail is merged each time the file has grown by so much
 TAIL_BYTES_MAX: Final = 4 * TAIL_BYTES  # if merging fails or lags, writes go into chunks again, and get their errors
-TAIL_PIECES_MAX: Final = 4 * MERGED_EXTENTS_MAX  # likewise
+TAIL_PIECES_MAX: Final = 4 * MERGED_EXTENTS_MAX  # the same bound, in extents
 
 
 def is_as_durable(voters: int, pool: Pool) -> bool:
