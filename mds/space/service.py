@@ -132,10 +132,12 @@ class SpaceService:
         with self._store.read() as txn:
             applied = load_applied(txn).index
             has_paused, own.seen_index = applied == own.seen_index, applied
-            is_urgent = now_ms() >= own.census_due_ms or state.nearly_full or state.pressure.is_on(now_ms())
-            if applied == own.counted_index or not (has_paused or is_urgent):
+            if applied == own.counted_index:
                 return
             index = state.map_index(txn)
+        is_due = has_paused or now_ms() >= own.census_due_ms or state.pressure.is_on(now_ms())
+        if not (is_due or deletion_guard.is_space_short(index, state.targets)):
+            return
         if not deletion_guard.all_heard(index, state.targets):
             return
         census, began_s = Census(index, state.targets, now_ms()), trio.current_time()

@@ -297,13 +297,13 @@ def test_trash_is_not_purged_again_when_other_garbage_hides_its_own(leader, monk
 async def test_census_waits_for_a_pause_a_minute_or_a_lack_of_space(leader, autojump_clock):
     clock, md = Clock(lambda: leader.now_ms, lambda: 0), leader.md
     service = SpaceService(md.store, leader.state, clock, None, lambda: 1, SimpleNamespace(add=lambda *_: None))
-    names = (b"%d" % number for number in range(9))
+    names = (b"%d" % number for number in range(99))
 
-    async def counts(*, after_change=True):
+    async def counts(percent=10, *, after_change=True):
         before = service._now().census
         if after_change:
             md.create(next(names))
-        leader.fill(10)
+        leader.fill(percent)
         await service._count()
         return service._now().census is not before
 
@@ -311,5 +311,6 @@ async def test_census_waits_for_a_pause_a_minute_or_a_lack_of_space(leader, auto
     assert [await counts(after_change=False), await counts(after_change=False)] == [True, False]
     leader.now_ms += CENSUS_DELAY_MS_MAX
     assert [await counts(), await counts()] == [True, False]
+    assert [await counts(90), await counts(90), await counts()] == [True, True, False]
     leader.state.pressure.until_ms = leader.now_ms + 1
     assert [await counts(), await counts()] == [True, True]
