@@ -29,6 +29,7 @@ TIMEOUT_MS_MAX: Final = 250
 RECENT_TICKS: Final = 55
 PAUSE_TICKS: Final = 100
 PAUSED_MAX: Final = 8  # directories
+BACKGROUND_THREADS_MAX: Final = 64  # with more, only a recall begins a wait
 _ALL: Final = 0  # stands for all directories
 _COARSE: Final = 6  # CLOCK_MONOTONIC_COARSE
 _MARGIN_JIFFIES: Final = 3  # the kernel rounds a timeout up, and keeps the name for its last jiffy
@@ -103,10 +104,14 @@ class ExpiringNames:
                 del self._paused[node]
                 self._native.pause_names(node, False)
             knows_threads = self._inherited is None or self._ticks > RECENT_TICKS
-            if knows_threads and not self._expiring and self._may_have(_ALL, None):
+            if knows_threads and not self._expiring and self._may_have(_ALL, None) and self._has_few_threads():
                 self._native.pause_names(_ALL, True)  # returns when the replies with earlier names are written
                 self._native.pause_names(_ALL, False)
                 self._begin_expiry({})
+
+    def _has_few_threads(self) -> bool:
+        """Each wait reads the state of every thread whose last request has got a name, also if it sleeps since."""
+        return len(self._native.threads_with_names(_ALL)) <= BACKGROUND_THREADS_MAX
 
     def expire_all(self) -> None:
         """Names may have lost their lease without a recall. Each :meth:`wait_out` includes them from now on."""

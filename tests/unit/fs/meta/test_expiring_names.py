@@ -6,7 +6,14 @@ import pytest
 import trio
 
 from harness.in_process.expiring_table import ExpiringTable
-from shoalfs.fs.meta.expiring_names import PAUSE_TICKS, PAUSED_MAX, RECENT_TICKS, ExpiringNames, after_kernel_timeout
+from shoalfs.fs.meta.expiring_names import (
+    BACKGROUND_THREADS_MAX,
+    PAUSE_TICKS,
+    PAUSED_MAX,
+    RECENT_TICKS,
+    ExpiringNames,
+    after_kernel_timeout,
+)
 
 TIMEOUT_S, WITHIN_S, LEASED_S = 0.25, 4.0, 16.0
 HERE, THERE, THREAD = 10, 11, 77
@@ -99,6 +106,15 @@ async def test_one_wait_serves_for_names_that_the_background_wait_lacks(autojump
     mount.grant(THERE)
     await mount.idle(1)
     assert [await mount.waited([(directory, None)]) for directory in (HERE, THERE)] == [TIMEOUT_S, 0]
+
+
+@pytest.mark.parametrize(("more", "waited_s"), [(0, 0), (1, TIMEOUT_S)])
+async def test_many_threads_are_not_followed_in_the_background(autojump_clock, more, waited_s):
+    mount = Mount()
+    for thread in range(1, 1 + BACKGROUND_THREADS_MAX + more):
+        mount.names.grant(thread, HERE, [b"a"], LEASED_S)
+    await mount.idle(10)
+    assert await mount.waited([(HERE, b"a")]) == waited_s
 
 
 async def test_timeout_stays_within_the_lease(autojump_clock):
