@@ -71,6 +71,21 @@ def _hold_back(changer: Changer) -> trio.Event:
     return go
 
 
+def _refusals(changer: Changer) -> list[str]:
+    """Gets the text of each step that the leader refuses from now on."""
+    session, refused = changer.mount.session, []
+    real = session.take_steps
+
+    async def take_steps(*arguments: Any) -> Any:
+        reply = await real(*arguments)
+        answers = [answer for answer in reply[0] if isinstance(answer, m.Stepped)]
+        refused.extend(outcome.text for answer in answers for outcome in answer.outcomes if outcome.code)
+        return reply
+
+    session.take_steps = take_steps
+    return refused
+
+
 def _take_name(world: StepWorld, directory: Node, name: bytes) -> int:
     """Give the name to a new symlink without a recall, which no request does. Returns its inode."""
     changes = {
@@ -241,9 +256,11 @@ async def _has_bytes(looker: Looker, file: Node, data: bytes) -> None:
 
 @directed
 async def a_file_gets_its_names_before_its_chunks_are_stored(world: StepWorld) -> None:
+    """The mount repeats a refused step in its turn, so only the refusal shows that one was sent before its file."""
     changer, looker, top = await _begin(world)
     inner = await changer.mkdir(top, b"d")
     await changer.sync()
+    refused = _refusals(changer)
     file = await changer.create(top, b"a", LARGE)
     await changer.link(file, top, b"b")
     await changer.remove(top, b"a")
@@ -254,6 +271,8 @@ async def a_file_gets_its_names_before_its_chunks_are_stored(world: StepWorld) -
     await looker.stat(changer.tree, file)
     await _has_bytes(looker, file, LARGE)
     await _has_bytes(changer, file, LARGE)
+    if refused:
+        raise Broken(f"the leader has refused steps: {refused}")
 
 
 @directed

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any
 
+from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.fs.pending.batches import Batches
 from shoalfs.fs.pending.cache_listener import CacheListener
@@ -184,6 +185,7 @@ def what_was_refused_stays_cached(patch: Patch) -> None:
         self._losses.add({ino for entry in entries for ino in entry.inodes}, len(entries))
 
     patch.setattr(Batches, "lost", lost)
+    patch.setattr(MetadataCache, "drop_everything", lambda self: None)  # the attempt by plain commands calls it, too
 
 
 @found_by(histories.a_step_is_refused)

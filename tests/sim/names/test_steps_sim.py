@@ -8,13 +8,13 @@ import trio
 
 from shoalfs.fs.pending import queue_sender
 from sim.broken import Broken
-from sim.hunt import searches_for
 from sim.leases.file_world import CAUSES, play
 from sim.names.directed_steps import DIRECTED, PAUSE_S
 from sim.names.name_world import LARGE
 from sim.names.planted_steps import MISTAKES
 from sim.names.step_trees import Node, Tree
 from sim.names.step_world import Changer, EagerStepWorld, StepWorld, simulate_steps
+from sim.patch_check import CheckedPatch
 from sim.seeds import seeds
 
 SECONDS = 10.0
@@ -60,13 +60,14 @@ def test_a_directed_history_passes(name: str, seed: int, no_timer: None):
     play(StepWorld, DIRECTED[name], seed)
 
 
-@searches_for(**{name: plant for name, (plant, *_) in MISTAKES.items()})
+@pytest.mark.long
 @pytest.mark.parametrize("name", MISTAKES)
-def test_a_planted_mistake_is_found(name: str, no_timer: None, monkeypatch: pytest.MonkeyPatch):
+def test_a_planted_mistake_is_found(name: str, no_timer: None):
     plant, script = MISTAKES[name]
-    plant(monkeypatch)
-    with pytest.raises(Broken):
-        play(StepWorld, script)
+    with CheckedPatch() as patch:
+        plant(patch)
+        with pytest.raises(Broken):
+            play(StepWorld, script)
 
 
 # --- the checker -----------------------------------------------------------------------------------------------------
