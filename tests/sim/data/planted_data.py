@@ -460,12 +460,12 @@ def a_move_does_not_sync(stack: ExitStack) -> None:
     stack.enter_context(patch.object(ChunkWriter, "sync", sync))
 
 
-@bug(*_MOVES)
+@bug("adjacent extents", *_MOVES)
 def a_move_joins_extents_in_the_wrong_order(stack: ExitStack) -> None:
-    def make(store: Any) -> Any:
-        return lambda self, inode, offset, payload, **options: store(self, inode, offset, payload[::-1], **options)
+    def make(read: Any) -> Any:
+        return lambda self, run: read(self, run._replace(pieces=run.pieces[::-1]))
 
-    replaced(stack, ChunkWriter, "store", make)
+    replaced(stack, ExtentMover, "_read", make)
 
 
 def _with_moved_garbage(stack: ExitStack, instead: Callable[[Any, Any, Any], None]) -> None:

@@ -12,6 +12,7 @@ from sim.broken import Broken
 from sim.data import data_moves, data_run
 from sim.data.data_spaces import PARTS, explore_part
 from sim.data.data_world import DataWorld
+from sim.data.data_writer import WRITE_BYTES
 from sim.data.planted_data import BUGS
 from sim.hunt import searches_for
 from sim.raft.planted import planted
@@ -34,11 +35,23 @@ def many_leaving(seed: int) -> None:
     world.check()
 
 
+def adjacent_extents(seed: int) -> None:
+    """A move without faults makes one chunk of three extents."""
+    history = data_moves.MoveHistory(seed, "safe copies")
+    world = history.world
+    group = world.md.map().groups[0]
+    for slot in range(3):
+        world.write(group, set(group.targets), slot * WRITE_BYTES)
+    assert history.move_all(history.cold, 0) == [3 * WRITE_BYTES]
+    assert len(world.extents()) == 1
+
+
 WORLDS: dict[str, Callable[[int], Any]] = {
     **{pool: partial(data_run.history, pool=pool) for pool in data_run.POOLS},
     **{part: lambda seed, part=part: explore_part(part) for part in PARTS},
     **{f"moves, {pool}": partial(data_moves.history, pool=pool) for pool in data_run.POOLS},
     "many leaving": many_leaving,
+    "adjacent extents": adjacent_extents,
 }
 
 
@@ -81,3 +94,12 @@ def test_without_a_bug_the_exploration_finds_nothing(part: str) -> None:
 
 def test_without_a_bug_the_only_copy_is_found_among_many_leaving() -> None:
     many_leaving(0)
+
+
+def test_without_a_bug_a_move_joins_extents_in_order() -> None:
+    adjacent_extents(0)
+
+
+def test_extents_joined_in_the_wrong_order_are_found() -> None:
+    with planted(BUGS["a_move_joins_extents_in_the_wrong_order"]), pytest.raises(Broken, match="changed the bytes"):
+        adjacent_extents(0)
