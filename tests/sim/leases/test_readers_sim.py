@@ -1,5 +1,8 @@
 """No reader gives an old answer, whatever its state; and the checker finds planted mistakes."""
 
+import os
+from unittest.mock import patch
+
 import pytest
 import trio
 
@@ -11,6 +14,7 @@ from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.directory_leases import DirectoryLeases
 from shoalfs.mds.readers import service
+from sim.broken import Broken
 from sim.hunt import hunt, replacing, searches_for
 from sim.leases.reader_world import simulate
 from sim.seeds import seeds
@@ -23,7 +27,6 @@ _invalidate, _directories_of = LeasedDirectories.invalidate, directory_grants._d
 MISTAKES = {
     "a read below the index": (service, "has_applied", lambda txn, index: True),
     "nothing is split off": (DirectoryLeases, "split_off", lambda self, inos: None),
-    "busy inodes are covered": (DirectoryLeases, "busy_in", lambda self, directory: []),
     "one directory of a hard link": (directory_grants, "_directories_of", lambda *both: _directories_of(*both)[:1]),
     "recalled inodes are covered": (LeasedDirectories, "covers", lambda self, lease, ino: ino not in lease.busy),
     "recalled names are covered": (
@@ -76,6 +79,62 @@ def test_a_repeated_create_recalls_what_readers_have_served_meanwhile(monkeypatc
         assert (await reader.linux.stat(ino)).size_bytes == len(DATA)
 
     run_job(3, script)
+
+
+async def fill_directory(job):
+    for number in range(20):
+        await job.ranks[0].put(f"d/{number}")
+    await trio.sleep(6)
+
+
+async def lease_directory(rank):
+    directory, readers = (await rank.stat("d")).ino, rank.mount.metadata.readers
+    await readers.lease([directory])
+    assert readers.lease_of(directory)
+
+
+async def lease_during_a_write(job):
+    """The write lease is older than the directory lease, and only its holder knows the file's size."""
+    _, writer, reader = job.ranks
+    await fill_directory(job)
+    descriptor = await writer.linux.open(await writer.name("d/0"), os.O_WRONLY)
+    await writer.linux.write(descriptor, len(DATA), DATA)
+    assert writer.linux.inode_of(descriptor) in job.coherence.table._writers
+    await lease_directory(reader)
+    if (size_bytes := (await reader.stat("d/0")).size_bytes) != 2 * len(DATA):
+        raise Broken(f"an old size is seen: {size_bytes}")
+
+
+async def lease_during_a_change(job):
+    """The directory is leased after the recalls for a chmod, and before the chmod is applied."""
+    _, changer, reader = job.ranks
+    await fill_directory(job)
+    ino, held = await changer.find("d/0"), []
+    async with trio.open_nursery() as nursery:
+        with patch.object(MdsService, "_submit", lambda *arguments: held.append(arguments)):
+            nursery.start_soon(changer.linux.chmod, ino, 0o400)
+            await trio.sleep(0.5)
+        assert ino in job.coherence.table._changing_inodes
+        await lease_directory(reader)
+        nursery.start_soon(reader.stat, "d/0")
+        await trio.sleep(0.1)
+        for arguments in held:
+            MdsService._submit(*arguments)
+    if (mode := (await reader.stat("d/0")).mode & 0o777) != 0o400:
+        raise Broken(f"an old mode is seen: {mode:o}")
+
+
+@pytest.mark.parametrize("script", [lease_during_a_write, lease_during_a_change])
+def test_a_directory_lease_leaves_out_busy_inodes(script):
+    run_job(3, script)
+
+
+@pytest.mark.parametrize("script", [lease_during_a_write, lease_during_a_change])
+def test_a_lease_that_covers_busy_inodes_is_found(script, monkeypatch):
+    """Random histories seldom show this mistake."""
+    monkeypatch.setattr(DirectoryLeases, "busy_in", lambda self, directory: [])
+    with pytest.raises(Broken, match="an old"):
+        run_job(3, script)
 
 
 @searches_for(**{name: replacing(*patch) for name, patch in MISTAKES.items()})
