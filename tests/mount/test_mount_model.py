@@ -161,7 +161,11 @@ def test_random_calls_give_the_results_of_a_local_directory(cluster, patient, mn
 
 
 @pytest.mark.parametrize(
-    "seeds", [pytest.param((2, 5, 8), id="few"), pytest.param(range(10, 30), id="many", marks=pytest.mark.release)]
+    "seeds",
+    [
+        pytest.param((2, 5, 8), id="few"),
+        *(pytest.param(range(at, at + 5), id=f"from {at}", marks=pytest.mark.release) for at in range(10, 30, 5)),
+    ],
 )
 @pytest.mark.timeout(1800)
 def test_random_calls_give_the_same_results_with_tiny_limits(fresh, tmp_path, seeds):
