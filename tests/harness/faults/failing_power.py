@@ -41,6 +41,7 @@ class FailingMachine:
         self._disks = [top / "system", top / "data"]
         self._commands = commands.Commands(program=[__file__])
         self._installation = ""
+        self._options = "nouuid" if filesystem == "xfs" else ""  # a copy of an image is mounted beside its original
         self._turn = filesystem == "xfs"  # so that at each step each disk flushes its journal on one of the two
         for disk in self._disks:
             disk.mkdir(parents=True)
@@ -114,7 +115,7 @@ class FailingMachine:
             if run("losetup", "-j", image).stdout:  # the mount namespace of a test beside this one has the old device
                 run("cp", "--sparse=always", image, f"{image}.new")
                 os.replace(f"{image}.new", image)
-            mount_image(image, disk)
+            mount_image(image, disk, self._options)
 
     def _unmount(self) -> None:
         """A process has left the list of its network before it has closed all its files."""
