@@ -64,6 +64,7 @@ def test_files_move_to_s3_and_are_read_from_there(tiered: Cluster):
     tiered.run("fsck", "--deep", "--state", tiered.state)
 
 
+@pytest.mark.release
 def test_without_s3_only_cold_reads_fail_and_within_the_limit(tiered: Cluster, swift: Swift):
     cold, hot = os.urandom(600_000), os.urandom(3 * MIB)
     names = [f"cold/{number}" for number in range(100)]
@@ -94,6 +95,7 @@ def test_without_s3_only_cold_reads_fail_and_within_the_limit(tiered: Cluster, s
     tiered.umount("reader")
 
 
+@pytest.mark.release
 def test_a_server_with_an_s3_that_hangs_starts_and_serves_its_disks(tiered: Cluster, swift: Swift):
     hot = os.urandom(3 * MIB)
     (tiered.point / "hot").write_bytes(hot)

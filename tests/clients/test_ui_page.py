@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
 from playwright.sync_api import Page, expect
 
 from harness.browser import chromium
@@ -46,6 +47,7 @@ def set_on_leader(cluster: Cluster, **keys: int) -> None:
     os.kill(cluster.records()[0].process.pid, signal.SIGHUP)
 
 
+@pytest.mark.release
 def test_failures_turn_the_page_red_and_repair_shows_progress():
     with opened("--nodes", "3") as (cluster, page):
         for number in range(200):

@@ -213,6 +213,7 @@ def bulk(rows, direction: str) -> int:
 
 
 @pytest.mark.timeout(800)
+@pytest.mark.release
 def test_a_cluster_over_verbs(cluster, capfd):
     point, hashes = cluster.point, {}
     cluster.start("mds")
