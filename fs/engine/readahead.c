@@ -10,8 +10,9 @@
  * of a file were all much longer than the read that begins a new one, as much as the shortest of them is fetched at
  * once, and no more until that is used up.
  *
- * Large chunks put neighbouring bytes on the same few servers, so they need a wider window. It is earned by a *sweep*,
- * which reads nearly all that it passes: one stream, or the threads of a loader that take one tensor after another.
+ * A *sweep* reads most of what it passes: one stream, or the threads of a loader that take one tensor after another.
+ * Their streams are short, so the sweep earns the shared window for them. Large chunks put neighbouring bytes on the
+ * same few servers, so there it earns a wider one.
  */
 #include "readahead.h"
 
@@ -28,7 +29,7 @@
 #define LEARNT_FROM 3 /* streams */
 #define SWEEP_REACH_BYTES (128u << 20) /* reads that are further from its front are not its own */
 #define SWEEP_PROVEN_BYTES (8u << 20)
-#define SWEEP_GROWTH 16 /* the growth of a sweep that began with its file */
+#define SWEEP_GROWTH 16 /* the growth of a sweep of large chunks that began with its file */
 
 static uint64_t least(uint64_t one, uint64_t other)
 {
@@ -158,12 +159,13 @@ static struct sweep *sweep_of(struct streams *streams, const struct reading *rea
 /* The stream at the front of a sweep reads ahead for all of it. */
 static void widen(struct advice *advice, struct sweep *sweep, const struct reading *read)
 {
-    uint64_t length = sweep->front - sweep->first, window = (uint64_t)(sweep->share * (double)read->wide_bytes);
+    uint64_t length = sweep->front - sweep->first;
+    uint64_t window = (uint64_t)(sweep->share * (double)most(read->wide_bytes, read->shared_bytes));
 
-    if (!window || read->cold_bytes || read->end < sweep->front || sweep->bytes < length - length / 4)
+    if (!window || read->cold_bytes || read->end < sweep->front || sweep->bytes < length - length / 3)
         return;
     if (!read->is_certain)
-        window = least(window, sweep->first < PROVEN_BYTES ? SWEEP_GROWTH * length : length);
+        window = least(window, read->wide_bytes && sweep->first < PROVEN_BYTES ? SWEEP_GROWTH * length : length);
     if (window <= READAHEAD_BYTES_MAX)
         return;
     sweep->asked = *advice->asked = most(sweep->asked, *advice->asked);

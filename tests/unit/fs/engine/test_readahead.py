@@ -120,6 +120,19 @@ def test_threads_that_take_tensors_in_turn_get_the_wide_window():
     assert max((reader.read(at * MIB, MIB) or (0, 0))[1] for at in offsets) == (128 + 208) * MIB
 
 
+def test_threads_that_copy_mapped_tensors_in_order_get_the_shared_window():
+    """The loader has touched each tensor before, so the kernel has the pages around their beginnings."""
+    reader = Reader(48 * MIB)
+    offsets = [first + at for first in range(0, 256, 8) for at in (3, 4, 1, 2, 5, 6)]
+    assert max((reader.read(at * MIB, MIB) or (0, 0))[1] for at in offsets) == (254 + 48) * MIB
+
+
+def test_reads_that_leave_out_half_earn_no_sweep():
+    reader = Reader(48 * MIB)
+    for at in (at for at in range(4, 2_000) if at % 8 >= 4):
+        assert (reader.read(at * MIB, MIB) or (0, 0))[1] <= (at + 8) * MIB
+
+
 def test_scattered_reads_of_large_chunks_fetch_no_more_ahead():
     starts = random.Random(1).sample(range(1, 8_000), 300)
     every_other_tensor = [at for at in range(4, 2_000) if at % 8 >= 4]
