@@ -66,7 +66,7 @@ def test_registering_and_opening_a_session_read_no_whole_map(large):
     assert len(cluster.index().member_of(other.id)) >= placement.PGS_PER_TARGET
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_pools_are_made_in_short_steps_and_leave_numbers_for_more(large):
     cluster, _ = large
     for request in (m.CreatePool("two", 2), m.CreatePool("coded", 6, 4), m.CreatePool("three", 3)):
