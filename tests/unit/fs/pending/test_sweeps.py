@@ -77,6 +77,7 @@ async def test_leases_that_were_refused_ahead_are_recalled_together(mounts, monk
     monkeypatch.setattr(entry_leases, "RECALLED_ENTRIES_MAX", FILES)
     monkeypatch.setattr(write_leases, "RECALLED_ENTRIES_MAX", FILES)
     monkeypatch.setattr(entry_leases, "_HELD_S", 3600.0)
+    monkeypatch.setattr(directory_leases, "_BUSY_S", 0.0)  # a busy writer would keep its directories from being cached
     monkeypatch.setattr(entry_leases.EntryLeases, "_count", lambda self: UNUSED_MAX)
     monkeypatch.setattr(Sweeps, "is_on", lambda self, steps, now_s: is_sweep)
     async with mounts() as (one, two):
