@@ -46,6 +46,12 @@ def parent_of(reach: Reach, directory: m.Inode) -> m.LookedUp | None:
     return None if parent is None or reach.covering(parent) else m.LookedUp(_blank(parent))
 
 
+def ways(reach: Reach, directory: InodeId) -> list[InodeId]:
+    """The directories in this one that are granted, or lead to a grant."""
+    found = map(reach.find, _above(reach) | reach.restricted.by_root.keys())
+    return [inode.ino for inode in found if inode is not None and inode.parent == directory != inode.ino]
+
+
 def _above(reach: Reach) -> set[InodeId]:
     found: set[InodeId] = set()
     for root in reach.restricted.by_root:

@@ -3,22 +3,26 @@
 A client can be restricted if its certificate is for the role `client` and no other: with another role its holder could
 claim that role in its hello. Each request checks whether grants have changed, so a change holds from the next one
 on. Other peers pay one comparison.
+
+The rules read the store, which lacks the steps that mounts have not committed. So a request first waits for those that
+could change its rule's decision: a rename on the way to a grant, or a chmod where ids are mapped.
 """
 
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from shoalfs.base.errors import BadMessage, NotAllowed
-from shoalfs.base.ids import SessionId
+from shoalfs.base.errors import BadMessage, NotAllowed, NotLeader
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import ENTRY_COMMANDS_MAX
 from shoalfs.base.method import AnyMethod
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, replies
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
-from shoalfs.mds.grants.requests import FOR_ALL, RULES, Answered
+from shoalfs.mds.grants.requests import FOR_ALL, RULES, Answered, deciding_inodes
 from shoalfs.mds.leader.background_plan import Readable
 from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.leases.sharing import ATTRIBUTES
 from shoalfs.mds.model.access import grants
 from shoalfs.mds.ops.session.open_session import SESSIONS_MAX
 from shoalfs.mds.query import reads
@@ -71,8 +75,28 @@ class Guard:
         await self._leading()
         if self._is_known_unrestricted(call.connection.client_name):
             return await handler(call, request, payload)
+        if (subject := _subject_of(request)) is not None:
+            await self._settle(call, request.session, *subject)
         request, finish = self._admit(method, call, request)
         return finish(request.reply if isinstance(request, Answered) else await handler(call, request, payload))
+
+    async def _settle(self, call: Call, session: SessionId, ino: InodeId, name: bytes | None) -> None:
+        """Writers that have nothing to do with the client's grants keep their leases. Raises NotLeader."""
+        coherence = self._state.coherence
+        assert coherence is not None, "this node leads"
+        if not coherence.must_settle(session, ino, name):
+            return
+        with self._store.read() as txn:
+            restricted = self._restricted(txn, call.connection.client_name)
+            deciding = [] if restricted is None else deciding_inodes(Reach(txn, restricted), ino)
+        if not any(coherence.must_settle(session, one, None) for one in deciding):
+            return
+        if session:
+            self._sessions.check(session, call.connection.proved)
+        await coherence.settle(session, ino, name)
+        await self._leading()
+        if self._state.coherence is not coherence:
+            raise NotLeader  # the writers are not known any more
 
     def _is_known_unrestricted(self, name: str) -> bool:
         rows = self._state.map_rows
@@ -139,6 +163,17 @@ class Guard:
             return result  # it has no inode of a grant
         with self._store.read() as txn:
             return replies.adjusted(reach_in(txn), method, request, reply), payload
+
+
+def _subject_of(request: object) -> tuple[InodeId, bytes | None] | None:
+    """What a rule may read of the names and rights in the store, as the arguments of :meth:`Coherence.settle`."""
+    if isinstance(request, m.Lookup):
+        return request.parent, request.name
+    if isinstance(request, m.LookupMany) and request.items:
+        return request.items[0]
+    if isinstance(request, m.ReadDir):
+        return request.ino, None
+    return (request.ino, ATTRIBUTES) if isinstance(request, m.Open) else None
 
 
 def _same(result: Any) -> Any:

@@ -39,6 +39,16 @@ class Answered(NamedTuple):
     reply: Message
 
 
+def deciding_inodes(reach: Reach, subject: InodeId) -> list[InodeId]:
+    """Another session can change a rule's decision about ``subject`` by a step only if it has the write leases of that
+    and of one of these. Empty: the handler decides, and waits for writers itself."""
+    if (inode := reach.find(subject)) is None:
+        return []
+    if (grant := reach.covering(inode)) is None:
+        return above.ways(reach, subject)
+    return [subject] if grant.maps_ids and inode.is_file else []
+
+
 def _as_caller(reach: Reach, ino: InodeId, request: Any, *, writes: bool = False, needs: int = 0) -> Any:
     grant = reach.require(ino, writes=writes, needs=needs)
     if grant.maps_ids and hasattr(request, "who"):

@@ -8,6 +8,7 @@ import random
 import re
 import shutil
 import subprocess
+from pathlib import PurePath
 
 import pytest
 
@@ -313,6 +314,48 @@ def test_names_do_not_cross_the_border_of_a_granted_directory(site, top):
     (top / "team").rename(top / "renamed")
     with site.connect(name, inside(top, "renamed")) as client:
         assert (client.read("came/large"), client.read("sub/inner")) == (LARGE, b"team")
+
+
+@pytest.mark.parametrize("moved", ["way", "way/team"])
+@pytest.mark.parametrize("call", ["stat", "stat_many", "scandir"])
+def test_renamed_way_to_a_grant_is_seen_at_once(site, top, moved, call):
+    """The other mount renames by itself, and commits that later."""
+    name = site.machine()
+    (top / "way/team").mkdir(parents=True)
+    site.allow(name, inside(top, "way/team"))
+    old, new = top / moved, (top / moved).with_name("renamed")
+    with site.connect(name) as client:
+
+        def is_seen(path):
+            path = PurePath("/", path.relative_to(site.whole))
+            if call == "scandir":
+                return path.name in [entry.name for entry in client.scandir(path.parent)]
+            if call == "stat_many":
+                return not isinstance(client.stat_many([path])[0], OSError)
+            return not code(client.stat, path)
+
+        for _ in range(3):
+            for _ in range(15):
+                old.rename(new)
+                new.rename(old)
+            old.rename(new)
+            assert not is_seen(old)
+            new.rename(old)
+            assert is_seen(old)
+
+
+def test_mapped_ids_open_a_file_by_the_mode_that_another_mount_has_just_set(site, top):
+    name = site.machine()
+    site.allow(name, inside(top), "--squash", "root")
+    with site.connect(name, inside(top)) as client:
+        for number in range(6):
+            path, is_readable = top / f"team/{number}", number % 2
+            path.write_bytes(LARGE[:100])
+            path.chmod(0o600 if is_readable else 0o644)
+            with open(path) as file:
+                os.fsync(file.fileno())
+            path.chmod(0o644 if is_readable else 0o600)
+            assert code(client.read, path.name) == (0 if is_readable else errno.EACCES)
 
 
 def test_commands_list_what_holds_and_refuse_bad_input(site, top):
