@@ -5,7 +5,8 @@ claim that role in its hello. Each request checks whether grants have changed, s
 on. Other peers pay one comparison.
 
 The rules read the store, which lacks the steps that mounts have not committed. So a request first waits for those that
-could change its rule's decision: a rename on the way to a grant, or a chmod where ids are mapped.
+could change its rule's decision: a rename on the way to a grant, a chmod where ids are mapped, or the creation of a
+file that a handle names.
 """
 
 from collections.abc import Awaitable, Callable
@@ -19,10 +20,9 @@ from shoalfs.base.method import AnyMethod
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, replies
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
-from shoalfs.mds.grants.requests import FOR_ALL, RULES, Answered, deciding_inodes
+from shoalfs.mds.grants.requests import FOR_ALL, RULES, Answered, deciding_inodes, subject_of
 from shoalfs.mds.leader.background_plan import Readable
 from shoalfs.mds.leader.state import LeaderState
-from shoalfs.mds.leases.sharing import ATTRIBUTES
 from shoalfs.mds.model.access import grants
 from shoalfs.mds.ops.session.open_session import SESSIONS_MAX
 from shoalfs.mds.query import reads
@@ -37,16 +37,23 @@ ReachIn = Callable[[ReadTxn], Reach]
 
 
 class Guard:
-    """``leading`` returns when this node may answer; ``leads`` says whether it may now."""
+    """``leading`` returns when this node may answer; ``leads`` says whether it may now. ``recall_creator`` returns
+    when the file of a handle is stored, if another session has created it."""
 
     def __init__(
-        self, store: Readable, state: LeaderState, leading: Callable[[], Awaitable[None]], leads: Callable[[], bool]
+        self,
+        store: Readable,
+        state: LeaderState,
+        leading: Callable[[], Awaitable[None]],
+        leads: Callable[[], bool],
+        recall_creator: Callable[[Call, m.GetAttr], Awaitable[None]],
     ) -> None:
         self._store = store
         self._state = state
         self._sessions = state.sessions
         self._leading = leading
         self._leads = leads
+        self._recall_creator = recall_creator
         self._used: dict[SessionId, set[int]] = {}
         self._applied: dict[SessionId, tuple[int, ...] | None] = {}  # as in its last renewal; no keys but those above
         self._known: dict[str, RestrictedClient | None] = {}  # as of ``_changes``
@@ -75,25 +82,34 @@ class Guard:
         await self._leading()
         if self._is_known_unrestricted(call.connection.client_name):
             return await handler(call, request, payload)
-        if (subject := _subject_of(request)) is not None:
-            await self._settle(call, request.session, *subject)
+        if isinstance(request, m.GetAttr) and request.is_by_handle:
+            await self._recall_creator(call, request)
+        elif (subject := subject_of(request)) is not None:
+            await self._settle(call, request.session, subject)
         request, finish = self._admit(method, call, request)
         return finish(request.reply if isinstance(request, Answered) else await handler(call, request, payload))
 
-    async def _settle(self, call: Call, session: SessionId, ino: InodeId, name: bytes | None) -> None:
-        """Writers that have nothing to do with the client's grants keep their leases. Raises NotLeader."""
+    async def _settle(self, call: Call, session: SessionId, subject: InodeId) -> None:
+        """Only a writer that could have changed the decision is recalled. The wait does not depend on the name that is
+        asked for, or it would show which names exist. Raises NotLeader."""
         coherence = self._state.coherence
         assert coherence is not None, "this node leads"
-        if not coherence.must_settle(session, ino, name):
+        if not coherence.must_settle(session, subject, None):
             return
         with self._store.read() as txn:
             restricted = self._restricted(txn, call.connection.client_name)
-            deciding = [] if restricted is None else deciding_inodes(Reach(txn, restricted), ino)
-        if not any(coherence.must_settle(session, one, None) for one in deciding):
+            deciding = [] if restricted is None else deciding_inodes(Reach(txn, restricted), subject)
+
+        def has_same_writer(ino: InodeId) -> bool:
+            return coherence.table.writer(subject) == coherence.table.writer(ino) not in (None, session)
+
+        if not deciding or not (self._sessions.in_grace(session) or any(map(has_same_writer, deciding))):
             return
         if session:
             self._sessions.check(session, call.connection.proved)
-        await coherence.settle(session, ino, name)
+        await coherence.settle(session, subject)
+        for ino in filter(has_same_writer, deciding):  # the writer is stuck, and may owe a rename
+            await coherence.settle(session, ino, None)
         await self._leading()
         if self._state.coherence is not coherence:
             raise NotLeader  # the writers are not known any more
@@ -163,17 +179,6 @@ class Guard:
             return result  # it has no inode of a grant
         with self._store.read() as txn:
             return replies.adjusted(reach_in(txn), method, request, reply), payload
-
-
-def _subject_of(request: object) -> tuple[InodeId, bytes | None] | None:
-    """What a rule may read of the names and rights in the store, as the arguments of :meth:`Coherence.settle`."""
-    if isinstance(request, m.Lookup):
-        return request.parent, request.name
-    if isinstance(request, m.LookupMany) and request.items:
-        return request.items[0]
-    if isinstance(request, m.ReadDir):
-        return request.ino, None
-    return (request.ino, ATTRIBUTES) if isinstance(request, m.Open) else None
 
 
 def _same(result: Any) -> Any:

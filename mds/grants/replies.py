@@ -19,6 +19,7 @@ from shoalfs.mds.messages.change_log import ChangePage
 from shoalfs.mds.messages.grants import Grant, PermittedChunks
 from shoalfs.mds.model.access import ids
 from shoalfs.mds.model.access.grants import load_policy
+from shoalfs.mds.model.permission import WRITE
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
 
@@ -48,6 +49,8 @@ def adjusted(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
         reply = m.FetchedMany(tuple([_with_permits(reach, item) for item in reply.items]))
     if not reach.restricted.maps_ids:
         return reply
+    if isinstance(reply, m.WriteLeased):
+        reach.require(request.ino, needs=WRITE)  # the recall may have brought a chmod, which would refuse the commit
     if isinstance(reply, ChangePage):
         grant = reach.require(request.ino)
         return replace(

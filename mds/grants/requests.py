@@ -39,9 +39,19 @@ class Answered(NamedTuple):
     reply: Message
 
 
+def subject_of(request: object) -> InodeId | None:
+    """The inode by whose stored names or rights the request's rule may answer it."""
+    if isinstance(request, m.LookupMany):
+        return request.items[0][0] if request.items else None
+    if isinstance(request, m.Lookup):
+        return request.parent
+    return request.ino if isinstance(request, m.ReadDir | m.Open) else None
+
+
 def deciding_inodes(reach: Reach, subject: InodeId) -> list[InodeId]:
     """Another session can change a rule's decision about ``subject`` by a step only if it has the write leases of that
-    and of one of these. Empty: the handler decides, and waits for writers itself."""
+    and of one of these. The rights of a covered directory need none: a mount gets them by a request that waits, before
+    it loads the names for its cache."""
     if (inode := reach.find(subject)) is None:
         return []
     if (grant := reach.covering(inode)) is None:

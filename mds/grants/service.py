@@ -70,7 +70,7 @@ class GrantService:
         self._service = service
         self._turn = trio.Lock()
         self._known_by: dict[Connection, int] = {}  # chunkservers, and the ``changes`` of the rules that they have
-        self._guard = Guard(ShownStore(store, state), state, metadata.leading, metadata.leads)
+        self._guard = Guard(ShownStore(store, state), state, metadata.leading, metadata.leads, metadata.recall_first)
         self._guard.install(service)
         service.add(CHANGE_GRANTS, self._change)
         service.add(LIST_GRANTS, self._list)

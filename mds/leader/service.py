@@ -185,6 +185,7 @@ class MdsService:
         self._heartbeats = Heartbeats(state, now_ms, beside)
         self._quotas = QuotaLeases(store.now, state, now_ms)
         self._writes = WriteLeases(store.now, state, self._quotas, self.leading, self._hear, now_ms)
+        self.recall_first = self._writes.recall_first
         self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._read_ahead = ReadAhead()
         self._reservations = Reservations()

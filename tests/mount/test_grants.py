@@ -11,11 +11,17 @@ import subprocess
 from pathlib import PurePath
 
 import pytest
+import trio
 
 from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
 from harness.daemons.certified import Certified
+from harness.posix import libc
 from harness.users import NOBODY, run_as
+from shoalfs.base.errors import PosixError
+from shoalfs.mds import messages as m
+from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import acl
+from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
 
 LARGE = random.Random(20).randbytes(700_000)
 
@@ -356,6 +362,65 @@ def test_mapped_ids_open_a_file_by_the_mode_that_another_mount_has_just_set(site
                 os.fsync(file.fileno())
             path.chmod(0o644 if is_readable else 0o600)
             assert code(client.read, path.name) == (0 if is_readable else errno.EACCES)
+
+
+def test_mapped_ids_get_no_write_lease_that_a_chmod_of_another_mount_forbids(site, top):
+    """Bytes that were accepted under it could not be committed."""
+
+    def write_and_chmod(path):
+        with open(path, "wb", buffering=0) as file:
+            path.chmod(0o666)
+            file.write(b"new")
+            os.fsync(file.fileno())
+        path.chmod(0o644)
+        return path.stat().st_ino
+
+    async def lease_after_chmod(path):
+        async with site.session(name) as session:
+            ino = write_and_chmod(path)
+            with pytest.raises(PosixError) as refused:
+                await session.read(m.LEASE_WRITE, m.LeaseWrite(session.session, ino))
+            assert refused.value.errno == errno.EACCES
+
+    name = site.machine()
+    site.allow(name, inside(top), "--squash", "root")
+    for number in range(4):
+        trio.run(lease_after_chmod, top / f"team/{number}")
+
+
+def test_handle_of_a_new_file_opens_within_a_grant_only(site, top):
+    name = site.machine()
+    site.allow(name, inside(top))
+    point = site.mount(name, f"subdir={inside(top)}")
+    for number in range(5):
+        (top / f"team/{number}").write_text("new")
+        with open(libc.open_by_handle(point, libc.handle_of(top / f"team/{number}"), os.O_RDONLY)) as file:
+            assert file.read() == "new"
+        (top / f"other/{number}").write_text("new")
+        foreign = libc.handle_of(top / f"other/{number}")
+        assert code(libc.open_by_handle, point, foreign, os.O_RDONLY) in (errno.EACCES, errno.ESTALE)
+    site.umount(point)
+
+
+def test_restricted_lookups_recall_no_writer_above_the_grant(site, top):
+    async def recalls():
+        async with site.network("admin", m.ADMIN) as network:
+            reply = await LeaderFinder(network, [site.node], 30_000).call(GET_CONTENTION, asked)
+        return sum(one.recalls for one in reply.body.items)
+
+    name, second, asked = site.machine(), site.mount("admin"), GetContention((top.stat().st_ino,), 600_000)
+    site.allow(name, inside(top))
+    team = os.open(second / top.name / "team", os.O_RDONLY)
+    os.mkdir("first", dir_fd=team)
+    with site.connect(name) as client:
+        before = trio.run(recalls)
+        for number in range(40):
+            os.mkdir(f"{number}", dir_fd=team)
+            (top / f"{number}").touch()
+            assert code(client.stat, inside(top, f"{number}")) == errno.EACCES
+        assert trio.run(recalls) - before < 10, "the first calls of the two mounts recall each other"
+    os.close(team)
+    site.umount(second)
 
 
 def test_commands_list_what_holds_and_refuse_bad_input(site, top):
