@@ -84,6 +84,7 @@ class Guard:
             return await handler(call, request, payload)
         if isinstance(request, m.GetAttr) and request.is_by_handle:
             await self._recall_creator(call, request)
+            await self._leading()
         elif (subject := subject_of(request)) is not None:
             await self._settle(call, request.session, subject)
         request, finish = self._admit(method, call, request)
