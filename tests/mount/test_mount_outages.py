@@ -17,6 +17,7 @@ DATA = bytes(range(256)) * 400
 PROGRAM = """
 import os, signal, sys
 os.chdir(sys.argv[1])
+signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup(1)
 signal.signal(signal.SIGUSR1, lambda *_: None)
 log = os.open("log", os.O_WRONLY | os.O_APPEND)
 print(flush=True)
