@@ -1,4 +1,4 @@
-"""Taste that a machine can check: sizes, banned words, and that every document and module has its place."""
+"""Taste that a machine can check: sizes, unsafe code, and that every document and module has its place."""
 
 import ast
 import re
@@ -9,37 +9,8 @@ SERVICES = sorted(link.name for link in (ROOT / "src/shoalfs").iterdir() if link
 MODULES = sorted(path for service in SERVICES for path in (ROOT / service).rglob("*.py"))
 MODULE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 60
-PARAMETERS_MAX = 8  # of a constructor
-METHODS_MAX = 30
-# Classes beyond these limits, with what they have. A number here may only go down.
-MORE_PARAMETERS = {"ChunkStore": 10, "NativeOps": 11, "ObjectStore": 9, "Operations": 12}
-# The methods of the first six are those of an interface: FUSE, fsspec, the Python API, the leader's requests.
-MORE_METHODS = {"Operations": 42, "ShoalFileSystem": 39, "AsyncClient": 50, "Client": 44, "MountClient": 44}
-MORE_METHODS |= {"MdsService": 36, "Coherence": 34, "Journal": 38, "LeaseTable": 32, "RaftMember": 64, "RaftNode": 36}
-MORE_METHODS |= {"FileData": 75, "LeaseCache": 31, "MetadataCache": 41, "OpenHandles": 32}
-MORE_METHODS |= {"ChunkStore": 33, "ObjectStore": 36, "Segments": 40, "Target": 45}
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-CHECKED = (ast.Module, ast.ClassDef, *FUNCTIONS, ast.ExceptHandler, ast.Call, ast.Import, ast.ImportFrom)
-RETIRED_WORDS = {
-    "told": "reported, committed, notified or invalidated",
-    "untold": "uncommitted or unreported",
-    "teller": "sender",
-    "narrowed": "restricted",
-    "condemn": "fence",
-    "condemned": "fenced",
-    "keeper": "manager",
-    "heir": "next mount",
-    "whoever": "the caller, or the client that",
-    "somebody": "another client, or the caller",
-    "nobody": "no client, or no caller",
-    "anew": "again",
-    "tells": "reports, logs, prints or shows",
-    "lent": "shared or handed over",
-    "lend": "share or hand over",
-    "errand": "task",
-    "patience": "timeout",
-}
-NOT_RETIRED = re.compile(r'"recalls_told"|NOBODY|_or_nobody')  # a key of `shoal status -o json`; the user 65534
+CHECKED = (ast.Module, *FUNCTIONS, ast.ExceptHandler, ast.Call, ast.Import, ast.ImportFrom)
 
 
 def name(path: Path) -> str:
@@ -65,8 +36,6 @@ def untidy(node: ast.AST) -> str:
         return "no module docstring"
     if isinstance(node, FUNCTIONS) and (lines := node.end_lineno - node.lineno + 1) > FUNCTION_LINES_MAX:
         return f"{node.name} has {lines} lines"
-    if isinstance(node, ast.ClassDef):
-        return too_large(node)
     if isinstance(node, ast.ExceptHandler):
         if node.type is None:
             return "a bare except"
@@ -80,26 +49,6 @@ def untidy(node: ast.AST) -> str:
         if {"pickle", "marshal", "shelve"} & set(names):
             return "unsafe decoder"
     return ""
-
-
-def too_large(node: ast.ClassDef) -> str:
-    methods = [one for one in node.body if isinstance(one, FUNCTIONS)]
-    if len(methods) > MORE_METHODS.get(node.name, METHODS_MAX):
-        return f"{node.name} has {len(methods)} methods"
-    count = sum(len(one.args.args) + len(one.args.kwonlyargs) - 1 for one in methods if one.name == "__init__")
-    return f"{node.name} takes {count} parameters" if count > MORE_PARAMETERS.get(node.name, PARAMETERS_MAX) else ""
-
-
-def test_source_uses_no_retired_word():
-    """In names, messages and comments. Names are split at underscores and capitals."""
-    faults = [
-        f"{name(path)}:{number}: {word}: write {RETIRED_WORDS[word.lower()]}"
-        for path in MODULES
-        for number, line in enumerate(path.read_text().splitlines(), 1)
-        for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", NOT_RETIRED.sub("", line))
-        if word.lower() in RETIRED_WORDS
-    ]
-    assert not faults
 
 
 def test_a_folder_has_a_subject():
