@@ -9,7 +9,7 @@ import pytest
 
 from harness.programs import ROOT
 
-RELEASE, CLUSTER_VERSION, COMMIT = "0.7.0", 13, "2cfd7794fd74f82df904ebbf14fb8496abe804cb"
+RELEASE, CLUSTER_VERSION, COMMIT = "0.8.0", 14, "89cb02283b53e8e97ff19b61e432425997e9167a"
 
 
 def install() -> str:
