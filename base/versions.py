@@ -53,6 +53,7 @@ COPY_BATCHES: Final = Feature("copy-batches", 14)  # of a connection alone
 TREE_STEPS: Final = Feature("tree-steps", 14)
 LARGE_CREDITS: Final = Feature("large-credits", 14)
 GROWN_CHUNKS: Final = Feature("grown-chunks", 14)
+DEFAULT_QUOTAS: Final = Feature("default-quotas", 15)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -83,6 +84,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     TREE_STEPS,
     LARGE_CREDITS,
     GROWN_CHUNKS,
+    DEFAULT_QUOTAS,
 )
 
 OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused
