@@ -27,10 +27,10 @@ MEANINGS = {
     past_time: {"today": 12, "8:30": 3.5, "15:00": 21, "yesterday 8:00": 28, "30min": 0.5, "20270131": 12},
 }
 REFUSED = {
-    values.size_bytes: ["", "-1", "1.5", "0.0001K", "1e3", "none", "1MiB/s", "9" * 5_000],
+    values.size_bytes: ["", "-1", "1.5", "0.0001K", "1e-3", "none", "1MiB/s", "9" * 5_000],
     values.bytes_per_s: ["10Gb/s", "1Gbit/s", "1M/h"],
     values.count: ["1.5", "1KiB"],
-    values.duration_s: ["7", "d", "-1d", "7y", "1M", "500ms", "none", "9" * 30 + "w"],
+    values.duration_s: ["7", "d", "-1d", "1M", "500ms", "none", "9" * 30 + "w"],
     past_time: ["", "25:00", "today 15:00", "2027-02-01", "999999999w", "soon"],
 }
 

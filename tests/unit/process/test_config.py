@@ -128,7 +128,10 @@ def test_a_wrong_key_is_answered_with_the_nearest(tables, line):
         ),
         (
             {"mount": {"dirty_bytes": "4 Mb"}},
-            "mount.dirty_bytes: expected a size like 64KiB, 1.5G, 100MB or a number of bytes, got '4 Mb'",
+            (
+                "mount.dirty_bytes: expected a size like 64KiB, 1.5G, 100MB or a number of bytes, got '4 Mb': "
+                "a small b may mean bits: give bytes, with a capital B"
+            ),
         ),
         ({"chunkserver": {"targets": [{}]}}, "chunkserver.targets[0].path: missing: it has no default"),
         ({"mds": {"replicas": 2, "min_ack": 3}}, "mds: min_ack is 3, more than replicas = 2"),
