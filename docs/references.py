@@ -118,6 +118,18 @@ Options, mount options and keys of the configuration take the same notations.
 | duration | `250ms`, `90s`, `30min` or `30m`, `1.5h`, `7d`, `1w` | an option with `S` also takes plain seconds |
 | time | `today`, `15:00`, `yesterday 8:30`, `2027-01-31T08:00`, an age | local; `15:00` is the last such time |
 
+## Paths
+
+| typed | means |
+|---|---|
+| `shoal://a/b` | `/a/b` in the cluster that the options name |
+| a path that leads into a mount | that file, in the cluster of that mount |
+| any other absolute path, `/a/b` | `shoal://a/b`, unless a file of this machine could be meant |
+
+So `rm`, `clone` and `publish` refuse `/a/b`, and `sync`, `dataset create` and `bench` take the local directory. Where a
+mount point has the name of a directory of the cluster, write `shoal://` for the latter. `profile`, `warmup --cache` and
+`backup restore` need a mount.
+
 ## Options of all commands
 
 Before the command:

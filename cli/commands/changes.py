@@ -15,8 +15,8 @@ from shoalfs.cli import readable
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed, period_s
 from shoalfs.cli.output import Format, OutputOption, print_json, print_json_line, print_line
 from shoalfs.client import change_log
-from shoalfs.client.mount_paths import client_path
 from shoalfs.client.sync_client import connect
+from shoalfs.host import typed_paths
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.operator_calls import apply_new, ask_new
 from shoalfs.mds.messages import Op
@@ -34,7 +34,7 @@ app = typer.Typer(rich_markup_mode=None)
 def changes(
     directory: Annotated[
         str,
-        typer.Argument(metavar="PATH", help="In a mount, or shoal://PATH; it may be gone. Default: the whole cluster."),
+        typer.Argument(metavar="PATH", help=f"A path {typed_paths.HELP}. Default: the whole cluster."),
     ] = "shoal://",
     since: Annotated[
         str | None,
@@ -58,9 +58,9 @@ def changes(
 ) -> None:
     """List the creates, finished writes, renames, removals and changes of permissions below a directory, in their
     order. JSON has one object in each line; the last is of the kind `end`, and has the cursor for the next call."""
-    start, is_url = _start(since), directory.startswith("shoal://")
-    with connect(mds or None, config=config, state=state) if is_url else nullcontext() as client:
-        path = "/" + client_path(directory).lstrip("/") if is_url else directory
+    start, named = _start(since), typed_paths.read_path(directory)
+    with connect(mds or None, config=config, state=state) if named.mount is None else nullcontext() as client:
+        path = named.path if named.mount is None else directory
         if arrived:
             _print(change_log.arrivals(path, start, follow=follow, client=client), output)
             return

@@ -3,7 +3,6 @@
 import os
 import stat
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any
 
@@ -16,7 +15,7 @@ from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_table
 from shoalfs.cli.readable import size
 from shoalfs.host import mount_attributes as attributes
-from shoalfs.host import mountinfo, mountpoint, usable_mounts
+from shoalfs.host import typed_paths, usable_mounts
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.mount_attributes import Described
 from shoalfs.mds.messages import (
@@ -54,7 +53,7 @@ class StoredFile:
 
 
 def info(
-    path: Annotated[str, typer.Argument(metavar="PATH", help="A path inside a mount.")],
+    path: Annotated[str, typer.Argument(metavar="PATH", help=f"A path {typed_paths.HELP}.")],
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
@@ -62,30 +61,20 @@ def info(
 ) -> None:
     """Show the inode of a path, its extents, and the targets that store them. A symlink is not followed. Users who
     are not operators see everything except the extents."""
-    mount, inside = locate_path(path, mountinfo.mounts())
+    found = typed_paths.read_path(path, follow=False)
+    mount, inside = found.mount, found.path
     try:
-        stored = call(locate(mds, config, state, mount), lambda operator: ask(operator, os.fsencode(inside)))
+        with typed_paths.naming_both_readings(found):
+            stored = call(locate(mds, config, state, mount), lambda operator: ask(operator, os.fsencode(inside)))
         exact = as_json(path, stored)
     except Exception as error:
-        if mds or config or state or not usable_mounts.may_answer(error, mount):
+        if mds or config or state or mount is None or not usable_mounts.may_answer(error, mount):
             raise
-        exact = _ask_mount(path)
+        exact = _ask_mount(found.local) | {"path": path}
     if output is Format.JSON:
         print_json(exact)
     else:
         _print(exact)
-
-
-def locate_path(path: str, mounts: Sequence[mountinfo.Mount]) -> tuple[mountinfo.Mount, str]:
-    """The shoalfs mount that contains ``path``, and the path from that filesystem's root.
-
-    Raises UserError if the path is in another filesystem.
-    """
-    absolute = mountpoint.absolute(path)
-    mount = mountinfo.mount_of(absolute, mounts)
-    if mount is None or not mount.is_shoal:
-        raise UserError(f"{path}: not in a mount of shoalfs: `findmnt -t fuse.shoalfs` lists them")
-    return mount, mountinfo.path_inside(absolute, mount)
 
 
 async def ask(operator: Operator, path: bytes) -> StoredFile:

@@ -10,13 +10,12 @@ from typing import Annotated, Any, Final
 import trio
 import typer
 
-from shoalfs.cli.commands.info import locate_path
 from shoalfs.cli.help import Command
 from shoalfs.cli.options import ConfigOption, seconds_option
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.profile import job
 from shoalfs.cli.profile import mount as profiling
-from shoalfs.host import mountinfo, mountpoint
+from shoalfs.host import mountinfo, mountpoint, typed_paths
 from shoalfs.host.connection import locate
 from shoalfs.process.progress import say
 
@@ -68,7 +67,7 @@ def profile(
         raise typer.Exit(report["exit_code"])
     if mnt is None:
         raise typer.BadParameter("expected a mount, or -- and a command", param_hint="MNT")
-    mount, _ = locate_path(mnt, mounts)
+    mount, _ = typed_paths.read_mounted(mnt)
     on_begin = partial(say, f"profiling {mount.point} for {seconds:g} s, or until Ctrl-C")
     report = trio.run(profiling.run, mount, locate(None, config, None, mount), seconds, on_begin)
     (print_json if output is Format.JSON else profiling.show)(report)
@@ -80,4 +79,4 @@ def _watched(path: str | None, mounts: list[mountinfo.Mount]) -> list[mountinfo.
         shared = [one for one in mounts if one.owner in (None, os.geteuid()) or "allow_other" in one.options]
         return [one for one in shared if one.is_shoal or one.dataset]
     found = mountinfo.mount_of(mountpoint.absolute(path), mounts)
-    return [found if found is not None and found.dataset else locate_path(path, mounts)[0]]
+    return [found if found is not None and found.dataset else typed_paths.read_mounted(path)[0]]

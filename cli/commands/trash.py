@@ -14,7 +14,7 @@ from shoalfs.base.limits import TRASH_LIST_MAX
 from shoalfs.cli import readable
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_table
-from shoalfs.host import mountinfo, mountpoint
+from shoalfs.host import typed_paths
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.mds.messages import (
@@ -33,9 +33,7 @@ from shoalfs.process.progress import Meter, say
 app = typer.Typer(rich_markup_mode=None)
 _NOTHING: Final = "no deleted file had this path: see `shoal trash list`"
 
-PathArgument = Annotated[
-    str, typer.Argument(metavar="PATH", help="A path from the root of the filesystem, such as /a/b, or inside a mount.")
-]
+PathArgument = Annotated[str, typer.Argument(metavar="PATH", help=f"A path {typed_paths.HELP}.")]
 
 
 @app.command("list")
@@ -65,9 +63,11 @@ def restore(
 ) -> None:
     """Restore a removed file, or a directory with everything that was removed below it. If a path was removed more than
     once, the newest file is restored."""
-    place = None if to is None else os.fsencode(to)
-    reach = _locate(mds, config, state, path)
-    names = call(reach, partial(restore_path, path=os.fsencode(path), to=place, nodes=reach.mds))
+    reach, inside = _locate(mds, config, state, path)
+    other, place = (reach, None) if to is None else _locate(mds, config, state, to)
+    if to is not None and typed_paths.read_path(to, follow=False).mount and set(other.mds).isdisjoint(reach.mds):
+        raise UserError(f"trash: --to {to}: it is in another cluster: name a path in the same")
+    names = call(reach, partial(restore_path, path=inside, to=place, typed=path))
     for name in names:
         say(f"restored {os.fsdecode(name)}")
 
@@ -85,8 +85,8 @@ def purge(
     """Permanently delete files from the trash. Their space is freed soon after their last close."""
     if (path is None) is not everything:
         raise UserError("trash purge: name a PATH, or use --all")
-    reach = _locate(mds, config, state, path)
-    count = call(reach, partial(empty, path=os.fsencode(path) if path is not None else None, nodes=reach.mds))
+    reach, inside = (locate(mds, config, state), None) if path is None else _locate(mds, config, state, path)
+    count = call(reach, partial(empty, path=inside, typed=path or ""))
     if path is not None and not count:
         raise UserError(f"trash: {path}: {_NOTHING}")
     say(f"purged {count} entries from the trash")
@@ -117,27 +117,10 @@ def retention(
         print_line("removed files are not kept")
 
 
-def _locate(mds: list[str] | None, config: str | None, state: str | None, path: str | None) -> Reach:
-    """On a machine without a default cluster, that of the path's mount."""
-    try:
-        return locate(mds, config, state)
-    except UserError:
-        if mds or config or state or not path or (mount := _mount_of(mountpoint.absolute(path))) is None:
-            raise
-        return locate(None, None, None, mount)
-
-
-def _mount_of(absolute: str) -> mountinfo.Mount | None:
-    mount = mountinfo.mount_of(absolute, mountinfo.mounts())
-    return mount if mount is not None and mount.is_shoal else None
-
-
-def _from_root(path: bytes, nodes: Sequence[str]) -> bytes:
-    """Translate a path inside a mount of the cluster that has these metadata nodes; any other stays."""
-    mount = _mount_of(absolute := mountpoint.absolute(os.fsdecode(path)))
-    if mount is None or set(mount.mds).isdisjoint(nodes):
-        return path
-    return os.fsencode(mountinfo.path_inside(absolute, mount))
+def _locate(mds: list[str] | None, config: str | None, state: str | None, text: str) -> tuple[Reach, bytes]:
+    """The cluster, and the path in it."""
+    found = typed_paths.read_path(text, follow=False)
+    return locate(mds, config, state, found.mount), os.fsencode(found.path)
 
 
 def retention_as_json(kept_ms: int) -> dict[str, int]:
@@ -164,12 +147,15 @@ def chosen(items: Sequence[Trashed], path: bytes) -> list[Trashed]:
     return [newest[name] for name in sorted(newest)]
 
 
-async def restore_path(operator: Operator, *, path: bytes, to: bytes | None, nodes: Sequence[str] = ()) -> list[bytes]:
+def _as_listed(items: Sequence[Trashed], typed: str) -> list[Trashed]:
+    """What a path means that was copied from `trash list`, also if it happens to lead into a mount."""
+    return chosen(items, os.fsencode(typed)) if typed.startswith("/") else []
+
+
+async def restore_path(operator: Operator, *, path: bytes, to: bytes | None, typed: str = "") -> list[bytes]:
     """Restore what was removed at ``path``. Returns the restored paths. Raises UserError at the first that fails."""
     items = await fetch(operator)
-    found = chosen(items, path)
-    if not found:
-        found, to = chosen(items, _from_root(path, nodes)), to and _from_root(to, nodes)
+    found = chosen(items, path) or _as_listed(items, typed)
     if not found:
         raise UserError(f"trash: {os.fsdecode(path)}: {_NOTHING}")
     place = InodeId(0), b""
@@ -217,10 +203,13 @@ def _parents_in_trash(item: Trashed, above: dict[Any, Trashed], back: set[Any]) 
     return chain[::-1]
 
 
-async def empty(operator: Operator, *, path: bytes | None, nodes: Sequence[str] = ()) -> int:
+async def empty(operator: Operator, *, path: bytes | None, typed: str = "") -> int:
     items = await fetch(operator)
     if path is not None:
-        wanted = b"/" + (path if chosen(items, path) else _from_root(path, nodes)).strip(b"/")
+        if (listed := _as_listed(items, typed)) and listed != chosen(items, path):
+            meanings = f"shoal://{os.fsdecode(path)[1:]} or shoal://{typed.lstrip('/')}"
+            raise UserError(f"trash: {typed}: this is a path in a mount, and another in the cluster: write {meanings}")
+        wanted = b"/" + path.strip(b"/")
         items = [i for i in items if i.path == wanted or i.path.startswith(wanted.rstrip(b"/") + b"/")]
     for start in range(0, len(items), TRASH_LIST_MAX):
         inos = tuple(item.inode.ino for item in items[start : start + TRASH_LIST_MAX])

@@ -13,6 +13,7 @@ from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.host import mountinfo
 from shoalfs.host.connection import Operator
+from shoalfs.host.typed_paths import read_path
 from shoalfs.mds.messages import GETATTR, READDIR, ROOT_CREDENTIALS, Account, AccountKind, GetAttr, ReadDir
 
 
@@ -25,15 +26,9 @@ class Subject(NamedTuple):
 
 
 def at_path(path: str) -> Subject:
-    """A path below a mount of shoalfs is followed there. Any other is one from the root of the filesystem. Raises
-    UserError if that is not absolute."""
-    real = os.path.realpath(path)
-    mount = mountinfo.mount_of(real, mountinfo.mounts())
-    if mount is not None and mount.is_shoal:
-        return Subject(path, os.fsencode(mountinfo.path_inside(real, mount)), mount)
-    if not path.startswith("/"):
-        raise UserError(f"{path}: not in a mount of shoalfs: name it from the root of the filesystem, as in /a/b")
-    return Subject(path, os.fsencode(path))
+    """Raises UserError."""
+    found = read_path(path)
+    return Subject(path, os.fsencode(found.path), found.mount)
 
 
 def choose(path: str | None, user: str | None, group: str | None) -> Subject:

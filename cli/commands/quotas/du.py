@@ -12,6 +12,7 @@ from shoalfs.cli.commands.quotas.accounts import at_path
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.typed_paths import read_path
 from shoalfs.mds.messages import GETXATTR, RESOLVE, ROOT_CREDENTIALS, USAGE_XATTR, GetXattr, ResolvePath
 
 _TITLES: Final = {"size_bytes": "size", "files": "files", "directories": "directories", "path": "path"}
@@ -32,7 +33,11 @@ def du(
     rows = []
     for path in paths:
         subject = at_path(path)
-        value = call(locate(mds, config, state), partial(_ask, path=path)) if subject.mount is None else _read(path)
+        value = (
+            call(locate(mds, config, state), partial(_ask, path=read_path(path).path))
+            if subject.mount is None
+            else _read(path)
+        )
         rows.append(as_json(path, value))
     print_rows(output, rows, _TITLES)
 

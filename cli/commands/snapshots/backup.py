@@ -27,7 +27,7 @@ from shoalfs.cli.commands.snapshots.backup_settings import FILE
 from shoalfs.cli.commands.snapshots.operating import DIRECTORY_HELP, DirectoryArgument, ask, find
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, period_s
 from shoalfs.cli.readable import date
-from shoalfs.host import joined, mountinfo
+from shoalfs.host import joined, mountinfo, typed_paths
 from shoalfs.host.connection import Reach, call
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client.snapshots import SnapshotClient
@@ -163,9 +163,7 @@ def restore(
 ) -> None:
     """Restore a backup from the repository that RESTIC_REPOSITORY names: files, owners, ACLs, links and quotas. Needs
     root, and an operator's rights. Exit code 1 if anything is missing."""
-    mount = mountinfo.mount_of(real := os.path.realpath(target), mountinfo.mounts())
-    if mount is None or not mount.is_shoal:
-        raise UserError(f"backup restore: {target}: not in a mount of shoalfs: `restic restore` writes elsewhere")
+    _, real = typed_paths.read_mounted(target)
     reach, path = find(real, mds, config, state)
     ask(reach, f"backup restore: {target}", lambda snapshots: snapshots.directory(path))
     if os.listdir(real):
@@ -187,7 +185,9 @@ def restore(
 
 def _choose(of: str, which: str) -> restic.Backup:
     restic.unlock(may_fail=True)  # its keys may only allow reading
-    found = restic.backups(b"/" + os.fsencode(os.path.normpath(of)).strip(b"/"), which)
+    found = restic.backups(
+        b"/" + os.fsencode(os.path.normpath(of.removeprefix(typed_paths.SCHEME) or "/")).strip(b"/"), which
+    )
     if not found:
         raise UserError(f"backup restore: {which or of}: the repository has no such backup: see `restic snapshots`")
     backup = max(found, key=lambda one: (one.is_whole, one.time))

@@ -8,22 +8,20 @@ from typing import Annotated, TypeVar
 import typer
 
 from shoalfs.base.errors import NotAllowed, PosixError, ShoalError, UserError
-from shoalfs.cli.commands.quotas.accounts import at_path
-from shoalfs.host import usable_mounts
+from shoalfs.host import typed_paths, usable_mounts
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.mds.client.snapshots import SnapshotClient
 
 T = TypeVar("T")
 
-DIRECTORY_HELP = "A directory inside a mount, or its path from the root of the filesystem, such as / or /a/b."
+DIRECTORY_HELP = f"A directory {typed_paths.HELP}."
 DirectoryArgument = Annotated[str, typer.Argument(metavar="DIR", help=DIRECTORY_HELP)]
 
 
 def find(directory: str, mds: list[str] | None, config: str | None, state: str | None) -> tuple[Reach, bytes]:
     """The cluster, and the directory's path in it. Raises UserError."""
-    subject = at_path(directory)
-    assert isinstance(subject.which, bytes)
-    return locate(mds, config, state, subject.mount), b"/" + os.path.normpath(subject.which).strip(b"/")
+    found = typed_paths.read_path(directory)
+    return locate(mds, config, state, found.mount), os.fsencode(os.path.normpath(found.path))
 
 
 def ask(reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T]]) -> T:

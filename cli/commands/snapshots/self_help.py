@@ -13,7 +13,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_json_list, print_line, print_rows
 from shoalfs.cli.readable import duration, size
-from shoalfs.host import mountinfo
+from shoalfs.host import typed_paths
 from shoalfs.process import umask
 from shoalfs.process.progress import BYTES, Meter, say
 
@@ -26,12 +26,12 @@ PathArgument = Annotated[
     str,
     typer.Argument(
         metavar="PATH",
-        help="In a mount, or from the root of the filesystem, as /a/b or shoal://a/b. It need not exist now.",
+        help=f"A path {typed_paths.HELP}. It need not exist now.",
     ),
 ]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A snapshot, as `versions` shows it.")]
 
-_SCHEME: Final = "shoal://"
+_CLUSTER: Final = typed_paths.SCHEME[:-1]
 _COLUMNS: Final = {"snapshot": "snapshot", "taken_ns": "taken", "mtime_ns": "modified", "size_bytes": "size"}
 
 
@@ -43,19 +43,9 @@ class _Place(NamedTuple):
 
 
 def _place(text: str, *, may_be_bare: bool = True) -> _Place:
-    """The last name is not followed: it may be a symlink that is to be restored. ``may_be_bare``: an absolute path
-    outside of the mounts is one in the cluster, as for `shoal snapshot create`. Raises UserError."""
-    if text.startswith(_SCHEME):
-        return _Place(_SCHEME[:-1], os.path.normpath("/" + text.removeprefix(_SCHEME).strip("/")))
-    above, name = os.path.split(text)
-    is_directory = name in ("", ".", "..")
-    real = os.path.realpath(text) if is_directory else os.path.join(os.path.realpath(above), name)
-    mount = mountinfo.mount_of(real, mountinfo.mounts())
-    if mount is None or not mount.is_shoal:
-        if text.startswith("/") and may_be_bare:
-            return _place(_SCHEME + text)
-        raise UserError(f"snapshot: {text}: not in a mount of shoalfs: name a path in one, or shoal://PATH")
-    return _Place(mount.point, real.removeprefix(mount.point) or "/")
+    """The last name is not followed: it may be a symlink that is to be restored. Raises UserError."""
+    found = typed_paths.read_path(text, follow=False, may_be_bare=may_be_bare)
+    return _Place(_CLUSTER if found.mount is None else found.mount.point, os.path.normpath(found.of_client))
 
 
 def _run(
@@ -68,7 +58,7 @@ def _run(
     mds, config, state = access
 
     async def connected() -> T:
-        target = mds or None if place.top == _SCHEME[:-1] else place.top
+        target = mds or None if place.top == _CLUSTER else place.top
         async with connect_async(target, config=config, state=state, label="snapshot") as client:
             return await work(client)
 
@@ -79,7 +69,7 @@ def _write_back(place: _Place) -> None:
     """Stores into shared mappings are changes, too."""
     from shoalfs.client.mounted.write_back import write_back_below
 
-    if place.top != _SCHEME[:-1]:
+    if place.top != _CLUSTER:
         write_back_below(place.top)
 
 
@@ -100,7 +90,7 @@ def versions(
     async def work(client: "AsyncClient") -> list[finding.Version]:
         found = await finding.versions(client, place.path)
         # A mount of a subdirectory does not show the list of all snapshots.
-        return [one._replace(path=(place.top if one.client is client else _SCHEME[:-1]) + one.path) for one in found]
+        return [one._replace(path=(place.top if one.client is client else _CLUSTER) + one.path) for one in found]
 
     found = _run(place, (mds, config, state), work)
     rows: list[dict[str, Any]] = [
@@ -117,9 +107,7 @@ def versions(
 
 
 def diff(
-    path: Annotated[
-        str, typer.Argument(metavar="DIR", help="A directory in a mount, /PATH in the cluster, or shoal://PATH.")
-    ],
+    path: Annotated[str, typer.Argument(metavar="DIR", help=f"A directory {typed_paths.HELP}.")],
     name: NameArgument,
     other: Annotated[str | None, typer.Argument(metavar="[OTHER]", help="A snapshot; by default the present.")] = None,
     output: OutputOption = Format.TABLE,

@@ -2,8 +2,6 @@
 
 import pytest
 
-from shoalfs.base.errors import UserError
-from shoalfs.cli.commands.info import locate_path
 from shoalfs.host import mountinfo
 
 TEXT = r"""22 27 0:21 / /proc rw,relatime - proc proc rw
@@ -62,15 +60,6 @@ def test_of_stacked_mounts_the_last_counts():
 )
 def test_a_path_is_named_from_the_root_of_its_filesystem(path, inside):
     assert mountinfo.path_inside(path, mountinfo.mount_of(path, MOUNTS)) == inside
-
-
-def test_info_finds_the_mount_of_a_path_and_refuses_others(tmp_path):
-    (tmp_path / "mnt").mkdir()
-    (tmp_path / "link").symlink_to(tmp_path / "mnt")
-    mount = mountinfo.Mount("0:1", "/", str(tmp_path / "mnt"), "fuse.shoalfs", "shoalfs:tcp:a:1")
-    assert locate_path(str(tmp_path / "link" / "file"), [mount]) == (mount, "/file")
-    with pytest.raises(UserError, match="not in a mount of shoalfs"):
-        locate_path(str(tmp_path / "file"), [mount])
 
 
 def test_this_machine_can_be_read():

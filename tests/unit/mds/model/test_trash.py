@@ -153,7 +153,9 @@ async def test_a_file_is_given_back_elsewhere_and_the_rest_is_purged(md):
     assert names(md, other) == [b"again"]
     found = md.read(reads.lookup, m.Lookup(ROOT, other, b"again")).inode
     assert (found.ino, stat.S_ISREG(found.mode)) == (newest, True)
-    assert await command.empty(operator, path=b"/d") == 2
+    with pytest.raises(UserError, match="write shoal://other or shoal://d"):  # as with a mount at /d
+        await command.empty(operator, path=b"/other", typed="/d")
+    assert await command.empty(operator, path=b"/d", typed="/d") == 2
     assert listed(md) == ()
     assert md.findings() == []
 

@@ -1,0 +1,101 @@
+"""The one rule by which commands read a path. docs/reference/commands.md states it for users, under "Paths".
+
+1. ``shoal://a/b`` is /a/b in the cluster that the options name.
+2. A path of this machine that leads into a mount of shoalfs is that file, in the cluster of that mount.
+3. Any other absolute path is *bare*, and is read as in 1. Commands that could be meant for a file of this machine, and
+   would change files, refuse it: a mount that is missing or a variable that is empty must not lead to other files.
+"""
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from shoalfs.base.errors import PosixError, UserError, leaves
+from shoalfs.host import mountinfo
+from shoalfs.host.usable_mounts import is_not_admitted
+
+SCHEME: Final = "shoal://"
+HELP: Final = "in a mount, or in the cluster as shoal://a/b or /a/b"
+HELP_NOT_BARE: Final = "in a mount, or in the cluster as shoal://a/b"
+
+
+@dataclass(frozen=True, slots=True)
+class TypedPath:
+    """``path``: from the root of the cluster. ``mount``: the one through which it was named; then ``local`` is the
+    resolved path on this machine."""
+
+    text: str
+    path: str
+    mount: mountinfo.Mount | None = None
+    local: str = ""
+
+    @property
+    def is_bare(self) -> bool:
+        return self.mount is None and not self.text.startswith(SCHEME)
+
+    @property
+    def of_client(self) -> str:
+        """The path for a client that was connected to the mount point, or without a mount to the cluster."""
+        return self.path if self.mount is None else "/" + self.local.removeprefix(self.mount.point).lstrip("/")
+
+
+def read_path(text: str, *, follow: bool = True, may_be_bare: bool = True) -> TypedPath:
+    """What a path on the command line means; it need not exist. ``follow``: also the last name, if it is a symlink.
+    Without a mount no symlink is followed here, and so ``..`` stays. Raises UserError."""
+    if not text:
+        raise UserError("a path is empty: name a file or directory")
+    if text.startswith(SCHEME):
+        return TypedPath(text, _from_root(text.removeprefix(SCHEME)))
+    above, name = os.path.split(text)
+    is_whole = follow or name in ("", ".", "..")
+    found = _in_mount(text, os.path.realpath(text) if is_whole else os.path.join(os.path.realpath(above), name))
+    if found is None and may_be_bare and not is_whole:  # a symlink of this machine stands for where it leads
+        found = _in_mount(text, os.path.realpath(text))
+    if found is not None:
+        return found
+    if may_be_bare and text.startswith("/"):
+        return TypedPath(text, _from_root(text))
+    url = SCHEME + (_from_root(text)[1:] if text.startswith("/") else "PATH")
+    raise UserError(f"{text}: not in a mount of shoalfs: name a path in one, or one of the cluster as {url}")
+
+
+def read_mounted(text: str) -> tuple[mountinfo.Mount, str]:
+    """The mount and the resolved path, for a command that works through the kernel. Raises UserError."""
+    found = None if not text or text.startswith(SCHEME) else _in_mount(text, os.path.realpath(text))
+    if found is None or found.mount is None:
+        raise UserError(
+            f"{text}: not in a mount of shoalfs, which this command needs: `findmnt -t fuse.shoalfs` lists them"
+        )
+    return found.mount, found.local
+
+
+@contextmanager
+def naming_both_readings(*paths: TypedPath) -> Iterator[None]:
+    """If a bare path leads to no cluster or no file, the cause may be that a mount is missing. Raises UserError."""
+    try:
+        yield
+    except Exception as error:
+        bare, cause = [one.text for one in paths if one.is_bare], next(iter(leaves(error)))
+        is_missing = isinstance(cause, OSError | PosixError) and cause.errno == errno.ENOENT
+        if not bare or not (is_missing or is_not_admitted(cause.__cause__ or cause)):
+            raise
+        reason = getattr(cause, "strerror", None) or cause
+        raise UserError(f"{bare[0]}: not in a mount of shoalfs; as a path of the cluster: {reason}") from error
+
+
+def _in_mount(text: str, local: str) -> TypedPath | None:
+    mount = mountinfo.mount_of(local, mountinfo.mounts())
+    if mount is not None and mount.is_on_demand:
+        with suppress(OSError):  # then nothing is mounted there
+            os.stat(os.path.join(mount.point if local == mount.point else os.path.dirname(local), "."))
+        mount = mountinfo.mount_of(local, mountinfo.mounts())
+    if mount is None or not mount.is_shoal:
+        return None
+    return TypedPath(text, mountinfo.path_inside(local, mount), mount, local)
+
+
+def _from_root(text: str) -> str:
+    return "/" + "/".join(name for name in text.split("/") if name not in ("", "."))
