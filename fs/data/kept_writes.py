@@ -3,7 +3,8 @@
 Under a write lease a write is **kept**: it returns before its commit. Any other write commits its bytes itself. The two
 are treated differently:
 
-* A recall waits for kept bytes only. The commit of the others may be waiting for the client that recalls.
+* A recall waits for kept bytes only. The commit of the others may be waiting for the client that recalls. Whole pages
+  of a mapping are the exception (`fs/vfs/page_stores.py`).
 * Kept bytes outlast a failed commit, because no other client can write there meanwhile. The others are dropped with the
   error of their call, or they could land on newer ones.
 * No commit of kept bytes may wait for another client. So while a call that can wait is in progress, which has the

@@ -32,6 +32,7 @@ class Mappings:
     # Writes of pages in progress, in the order of their numbers.
     _writes: dict[int, InodeId] = field(default_factory=dict)
     _writes_begun: int = 0
+    _relying: dict[InodeId, list[trio.Event]] = field(default_factory=dict)  # see :meth:`relying_on_lease`
     _work: trio.Event = field(default_factory=trio.Event)  # see :meth:`wait_work`
     _bytes_to_work: float = math.inf
 
@@ -96,6 +97,24 @@ class Mappings:
             yield
         finally:
             del self._writes[number]
+
+    @contextmanager
+    def relying_on_lease(self, ino: InodeId) -> Iterator[None]:
+        """Encloses a WRITE that commits whole pages itself. They have the bytes of other clients too, so the file's
+        write leases must last until they are committed or dropped."""
+        self._relying.setdefault(ino, []).append(ended := trio.Event())
+        try:
+            yield
+        finally:
+            ended.set()
+            self._relying[ino].remove(ended)
+            if not self._relying[ino]:
+                del self._relying[ino]
+
+    async def wait_relying(self, ino: InodeId) -> None:
+        """Wait for those of these WRITEs that are in progress now."""
+        for ended in tuple(self._relying.get(ino, ())):
+            await ended.wait()
 
     def is_writing(self, ino: InodeId) -> bool:
         return ino in self._writes.values()

@@ -238,6 +238,7 @@ class WriteRecalls:
         return work
 
     async def _commit_kept(self, ino: InodeId, others: tuple[InodeId, ...] = ()) -> m.WrittenBack:
+        await self._handles.mappings.wait_relying(ino)
         while (file := self._files.find(ino)) is not None and file.kept:
             try:
                 await file.flush(durable=False)

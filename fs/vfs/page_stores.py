@@ -6,6 +6,10 @@ machine, and around them what it was given (`fs/meta/given_pages.py`), which oth
 Changed and unchanged bytes alternate in most data, so each run of changed ones would be a tiny extent. Instead the
 pages are written whole, under a write lease, with the file's present bytes around the stores. If no other client has
 changed the file, those are the pages as they are. Only without a lease is each run written by itself.
+
+**The lease must last until whole pages are committed**, or they would land on what the next holder has stored. Pages
+without a reservation, as in a full pool, are not kept. So a recall waits for their WRITE, which waits for no other
+client: calls that do have committed all earlier bytes first (`fs/pending/range_leases.py`).
 """
 
 import errno
@@ -91,6 +95,7 @@ class PageStores:
         self._attributes = attributes
         self._metadata = core.metadata
         self._files = core.files
+        self._mappings = core.handles.mappings
         self._leases = pending.ranges
         self._is_reserved = pending.credits.is_reserved
         self._leasing = WeakKeyDictionary[GivenPages, _Leasing]()
@@ -172,7 +177,7 @@ class PageStores:
         if data and self._is_reserved(file, start + len(data), len(data)):
             await file.write(start, data)
         elif data:
-            with file.kept.paused():
+            with file.kept.paused(), self._mappings.relying_on_lease(file.ino):
                 dropped = file.dropped
                 await file.write(start, data, is_kept=False)
                 await flush_own(file, dropped)

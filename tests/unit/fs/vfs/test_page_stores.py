@@ -147,6 +147,37 @@ async def test_write_elsewhere_during_a_merge_is_kept(pair, monkeypatch):
     )
 
 
+@pytest.mark.parametrize("is_shared", [False, True], ids=["lease_of_the_file", "lease_of_a_range"])
+async def test_pages_that_wait_for_room_keep_their_lease(pair, monkeypatch, is_shared):
+    one, two = await opened(pair)
+    if is_shared:
+        await two.files.write(two.number, SIZE - 1, OLD[-1:])
+    ours, theirs = await one.fault(0, PAGE), await two.fault(0, PAGE)
+    writer, waits, has_room = one.client.data_path.writer, trio.Event(), trio.Event()
+    store = writer.store
+
+    async def waiting(*arguments, **more):
+        waits.set()
+        await has_room.wait()
+        return await store(*arguments, **more)
+
+    async def overtake():
+        await two.msync(columns(theirs, 1, 2))
+        has_room.set()
+
+    monkeypatch.setattr(writer, "store", waiting)
+    monkeypatch.setattr(one.client.data_path.reservation, "covers", lambda *_, **__: False)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(one.msync, columns(ours, 0, 1))
+        await waits.wait()
+        assert one.client.metadata.has_write_lease(one.file.ino) != is_shared
+        nursery.start_soon(overtake)
+        with trio.move_on_after(0.5):
+            await has_room.wait()
+        has_room.set()
+    assert await two.client.read_file(b"f") == columns(ours, 1, 2) + OLD[PAGE:]
+
+
 async def test_pages_do_not_undo_a_truncation_elsewhere(pair):
     one, two = await opened(pair)
     pages = await one.fault()
