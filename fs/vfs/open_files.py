@@ -348,12 +348,13 @@ class OpenFiles:
             handle.check_locks()
 
     async def fsync(self, number: int) -> None:
+        """fsync(2): make durable what any client has written to the file, and this mount's earlier changes."""
         handle = self._handles.file(number)
-        was_dirty = handle.file.is_dirty
         self._pending.make_step(handle.file)
         await self._pending.commit(handle.file, durable=True)
         await self._pending.sync(handle, handle.file.ino)
-        if not was_dirty:  # this makes other clients commit their writes, as a commit of this one does
+        # Other clients commit before the leader shows the attributes. A commit waits only for ranges that it overlaps.
+        if not self._pending.is_leased(handle.file.ino):
             await self._attributes.getattr(handle.file.ino)
         handle.check_locks()
 

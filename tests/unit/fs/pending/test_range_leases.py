@@ -156,3 +156,14 @@ async def test_random_calls_of_three_mounts_give_one_file(cluster, monkeypatch):
             else:
                 assert await client.vfs.files.read(number, 0, 1 << 20) == expected
         assert await handles[0][0].read_file(b"f") == expected
+
+
+async def test_fsync_with_own_writes_covers_those_of_another_writer(cluster):
+    async with writers(cluster) as ((one, first), (two, second)):
+        for step in range(20):
+            await two.vfs.files.write(second, (100 + step) * RECORD, record(step))
+            await one.vfs.files.write(first, (50 + step) * RECORD, record(step))
+        assert one.data_path.dirty_bytes
+        assert two.data_path.dirty_bytes
+        await one.vfs.files.fsync(first)
+        assert not two.data_path.dirty_bytes
