@@ -53,6 +53,7 @@ COPY_BATCHES: Final = Feature("copy-batches", 14)  # of a connection alone
 TREE_STEPS: Final = Feature("tree-steps", 14)
 LARGE_CREDITS: Final = Feature("large-credits", 14)
 GROWN_CHUNKS: Final = Feature("grown-chunks", 14)
+TRIM_FIRST: Final = Feature("trim-first", 15)
 DEFAULT_QUOTAS: Final = Feature("default-quotas", 15)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
@@ -84,6 +85,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     TREE_STEPS,
     LARGE_CREDITS,
     GROWN_CHUNKS,
+    TRIM_FIRST,
     DEFAULT_QUOTAS,
 )
 

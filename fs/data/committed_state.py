@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import EXTENTS_CACHED_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.data.extent_map import ExtentMap
-from shoalfs.mds.messages import CommitInline, Committed, Extent, Inode, Patch, Storage
+from shoalfs.mds.messages import CommitInline, Committed, Extent, Inode, Patch, Progress, Storage
 
 
 class CommittedState:
@@ -60,7 +60,7 @@ class CommittedState:
             self.extents.overlay(extent)
         return True
 
-    def committed_extents(self, reply: Committed, extents: Iterable[Extent]) -> None:
+    def committed_extents(self, reply: Committed | Progress, extents: Iterable[Extent]) -> None:
         """A commit of this mount linked ``extents`` (at their final offsets), later ones over earlier ones."""
         if self._follows(reply) and not self.is_inline:
             for extent in extents:
@@ -149,7 +149,7 @@ class CommittedState:
         self.foreign_changes += 1
         self.forget()
 
-    def _follows(self, reply: Committed) -> bool:
+    def _follows(self, reply: Committed | Progress) -> bool:
         """Whether no other client changed the file between the known version and this commit."""
         return reply.previous_data_version == self.inode.data_version
 

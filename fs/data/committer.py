@@ -69,16 +69,17 @@ from shoalfs.mds.messages import (
     CommitInline,
     Committed,
     Entry,
-    Extent,
     Inode,
     Op,
     Patch,
+    Progress,
     SetAttr,
 )
 
 COMMIT_ATTEMPTS_MAX: Final = 8  # a flush fails after so many refusals that no other client's change explains
 
 T = TypeVar("T")
+R = TypeVar("R", Committed, Progress)
 
 
 @dataclass(slots=True)
@@ -208,7 +209,10 @@ class Committer:
     async def lengthen(self, size_bytes: int) -> None:
         """Give the file at least this size. Raises ShoalError."""
         request = CommitExtents(self._contents.inode.ino, (), (), size_bytes=size_bytes)
-        self._contents.lengthened(await self._until_current(partial(self._send, Op.COMMIT_EXTENTS, request), tuple))
+        reply = await self._until_current(partial(self._send, Op.COMMIT_EXTENTS, request, Progress), tuple)
+        result = reply.result(request)
+        assert isinstance(result, Committed), "a commit without extents leaves none"
+        self._contents.lengthened(result)
 
     def whole(self, closed: ClosedBytes) -> ClosedBytes:
         """``closed`` has the backlog of a new file. Marks it as whole, if the file's CREATE can carry it."""
@@ -337,7 +341,7 @@ class Committer:
         units = self._backlog.units
         patches = tuple(patches_of(self._backlog.read(0, FILE_SIZE_BYTES_MAX)))
         request = CommitInline(self._contents.inode.ino, patches, replaces=self.truncation is not None)
-        reply = await self._send(Op.COMMIT_INLINE, request)
+        reply = await self._send(Op.COMMIT_INLINE, request, Committed)
         self._contents.committed_inline(reply, patches, replaces=request.replaces)
         self.truncation = None
         self._writer.discards.add_units(units)
@@ -357,7 +361,7 @@ class Committer:
     async def _append_inline(self, view: memoryview) -> int:
         patches = (Patch(0, bytes(view)),)
         request = CommitInline(self._contents.inode.ino, patches, append=True)
-        reply = await self._land(self._send(Op.COMMIT_INLINE, request))
+        reply = await self._land(self._send(Op.COMMIT_INLINE, request, Committed))
         self._contents.committed_inline(reply, (Patch(reply.offset_bytes, patches[0].data),))
         return reply.offset_bytes
 
@@ -435,28 +439,20 @@ class Committer:
         return base if promote else landed
 
     async def _link(self, request: CommitExtents) -> int:
-        """Link extents, with one request unless they replace very many others. Returns the offset that the first
-        request gave them."""
-        landed = -1
+        """Link extents, with one request unless they replace very many others. Returns where an append has landed."""
         while True:
-            reply = await self._send(Op.COMMIT_EXTENTS, request)
-            shift_bytes = reply.offset_bytes if request.append else 0
-            done, left = divide(request.extents, reply)
-            if shift_bytes:
-                done = tuple(msgspec.structs.replace(e, offset_bytes=e.offset_bytes + shift_bytes) for e in done)
-            self._contents.committed_extents(reply, done)
-            if done:
-                self._merger.linked(done[-1])
-            landed = reply.offset_bytes if landed < 0 or request.append else landed
-            if not left:
-                return landed
-            request = msgspec.structs.replace(
-                request, extents=left, inline_version=None if done else request.inline_version
-            )
+            reply = await self._send(Op.COMMIT_EXTENTS, request, Progress)
+            linked = reply.linked(request)
+            self._contents.committed_extents(reply, linked)
+            if linked:
+                self._merger.linked(linked[-1])
+            if isinstance(result := reply.result(request), Committed):
+                return result.offset_bytes
+            request = result.rest
 
-    def _send(self, op: Op, request: CommitInline | CommitExtents) -> Awaitable[Committed]:
+    def _send(self, op: Op, request: CommitInline | CommitExtents, reply: type[R]) -> Awaitable[R]:
         request = msgspec.structs.replace(request, is_promised=self.is_promised, writer=self.opener.uid)
-        return self._metadata.mutate(op, request, Committed, self.session)
+        return self._metadata.mutate(op, request, reply, self.session)
 
     async def _fill(self) -> tuple[list[Unit], int | None]:
         """The inline bytes, as a unit that is linked below everything else when the file stops being inline, with their
@@ -502,13 +498,3 @@ async def sync_units(writer: ChunkWriter, units: Iterable[Unit]) -> None:
                 unit.stored = synced
                 if synced is None:
                     writer.discards.add([before.chunk])
-
-
-def divide(extents: Sequence[Extent], reply: Committed) -> tuple[tuple[Extent, ...], tuple[Extent, ...]]:
-    """Split a commit's extents into those that are done and those that are left."""
-    done, left = tuple(extents[: len(extents) - reply.left]), tuple(extents[len(extents) - reply.left :])
-    if left and left[0].offset_bytes < reply.left_from_bytes < left[0].end_bytes:
-        first, at = left[0], reply.left_from_bytes
-        done = (*done, first.part(first.offset_bytes, at))
-        left = (first.part(at, first.end_bytes), *left[1:])
-    return done, left

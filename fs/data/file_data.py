@@ -17,8 +17,6 @@ from dataclasses import dataclass
 from functools import partial
 from weakref import ref
 
-import msgspec
-
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import LayoutConflict, PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import NO_SESSION, ChunkId, SessionId
@@ -56,6 +54,7 @@ from shoalfs.mds.messages import (
     Entry,
     Inode,
     Op,
+    Progress,
     SetAttr,
 )
 from shoalfs.transport.waiting import Lock
@@ -585,12 +584,11 @@ class FileData(FileView):
             await self.flush(durable=False)
             async with self._exclusive(session):
                 while True:
-                    reply = await self._services.metadata.mutate(Op.ALLOCATE, request, Committed, session)
+                    reply = await self._services.metadata.mutate(Op.ALLOCATE, request, Progress, session)
                     self._contents.reshaped(reply.inode)
-                    if not reply.left:
-                        break
-                    first, end = reply.left_from_bytes, request.offset_bytes + request.length_bytes
-                    request = msgspec.structs.replace(request, offset_bytes=first, length_bytes=end - first)
+                    if isinstance(result := reply.result(request), Committed):
+                        return
+                    request = result.rest
 
     async def clone(self, request: CloneRange) -> int:
         """Let a range of this file share the bytes of a range of another, which must be committed. Returns how many

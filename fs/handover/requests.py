@@ -3,8 +3,9 @@
 The metadata service applies a command once for each slot and sequence number of a session, and keeps its outcome. So
 before a command leaves, its slot, its sequence number and the kernel's number of the request are recorded. A successor
 continues the session, and first learns the outcome of the last command of each slot. When the kernel sends a request
-again whose command was applied, that outcome is the reply. A command that failed has changed nothing, and is executed
-again. A call that needs no command has its outcome recorded together with its step (`fs/handover/steps.py`).
+again whose command was applied, that outcome is the reply. A command that failed, or an append that is still to be
+linked, has changed nothing that programs see, and is executed again. A call that needs no command has its outcome
+recorded together with its step (`fs/handover/steps.py`).
 
 Commits of bytes at an offset, fallocate and clones are executed again as well, as after a lost reply: they say what a
 range is to contain.
@@ -17,17 +18,23 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+import msgspec
 import trio
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import SessionId
 from shoalfs.fs.data.committer import Committer
 from shoalfs.fs.handover.records import Records, Table
-from shoalfs.mds.messages import FOOTPRINTS, Command, Op, Outcome
+from shoalfs.mds.messages import FOOTPRINTS, Command, Op, Outcome, Progress
 
 RESENT: Final = 1 << 63  # FUSE_UNIQUE_RESEND of linux/fuse.h, in the number of a request
 APPEND: Final = 0  # in the place of an operation: the commit of an append, whichever operation that is
 _ONCE: Final = frozenset(op for op, footprint in FOOTPRINTS.items() if not footprint.is_repeatable)
+
+
+def _is_done(op: int, body: bytes | None) -> bool:
+    """Whether a command without an error has done its request. The reply to an inline append decodes as done."""
+    return op != APPEND or not body or msgspec.msgpack.decode(body, type=Progress).is_done
 
 
 class _Sent(NamedTuple):
@@ -78,6 +85,9 @@ class Requests:
         self._sent = self._slots.read()
         self._unsettled = dict(self._sent)
         self._inherited = self._outcomes.read()
+        for key in [key for key, body in self._inherited.items() if not _is_done(key[1], body)]:
+            del self._inherited[key]  # 0.8.0 records these
+            self._outcomes.remove(key)
         self.continued = SessionId(self._session)
         self._lost = Table[int, None](records, "session lost", int, None)  # has a row while ``is_lost``
         self.is_lost = bool(self._lost.read())
@@ -108,7 +118,7 @@ class Requests:
 
     def settled(self, slot: int, outcome: Outcome) -> None:
         sent = self._unsettled.pop(slot)
-        if outcome.code:
+        if outcome.code or not _is_done(sent.op, bytes(outcome.body)):
             return
         self.inherit(sent.unique, sent.op, bytes(outcome.body))
         if sent.op == Op.STEPS:
@@ -142,8 +152,10 @@ class Requests:
         """The outcome is committed with the next command of this slot at the latest; until then the service has it."""
         sent = self._sent.get(command.slot)
         request = current()
-        if sent is not None and sent.unique and sent.unique == request.unique and not outcome.code:
-            self.applied(sent.op, bytes(outcome.body))
+        if sent is None or not sent.unique or sent.unique != request.unique or outcome.code:
+            return
+        if _is_done(sent.op, body := bytes(outcome.body)):
+            self.applied(sent.op, body)
 
     def applied(self, op: int, body: bytes) -> None:
         """Keep this outcome of the current request until its reply."""

@@ -5,7 +5,7 @@ entries are recorded with its sequence number. A successor first learns the outc
 (`fs/handover/requests.py`), and so takes over exactly the entries that the leader has not applied.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from itertools import chain
 from typing import Final
 
@@ -33,6 +33,13 @@ _Entry = tuple[RecordedStep | None, RecordedFile | None]
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
+def _closed_by(entry: Recorded) -> InodeId | None:
+    """Return the file whose close the entry stands for, if any."""
+    if isinstance(entry, RecordedFile):
+        return entry.request.ino if entry.is_promised else None
+    return entry.ino if isinstance(entry, RecordedClose) else None
+
+
 class KeptSteps(StepRecords):
     """``unreleased``: the inodes that the leader may count as open although no program has them open. It keeps a
     removed file until then."""
@@ -54,8 +61,9 @@ class KeptSteps(StepRecords):
         """Entries with higher numbers follow all that are recorded, and were in no batch."""
         return max((*self._entries.read(), *self._closes.read(), *chain(*self._batch.read().values())), default=0)
 
-    def take(self, written: Iterable[InodeId]) -> Inherited:
-        """Removes the entries. The caller puts them again, under its own numbers, before the next commit."""
+    def take(self, written: Collection[InodeId]) -> Inherited:
+        """Removes the entries. The caller puts them again, under its own numbers, before the next commit.
+        ``written``: the files with recorded bytes."""
         entries: dict[int, Recorded] = {}
         for number, either in self._entries.read().items():
             self._entries.remove(number)
@@ -63,12 +71,17 @@ class KeptSteps(StepRecords):
         for number, ino in self._closes.read().items():
             self._closes.remove(number)
             entries[number] = RecordedClose(ino)
+        applied: dict[int, Recorded] = {}
         for slot, numbers in self._batch.read().items():
             self._batch.remove(slot)
             if (body := self._requests.stepped.get(slot)) is not None:
                 for number, outcome in zip(numbers, msgspec.msgpack.decode(body, type=Stepped).outcomes, strict=False):
-                    if not outcome.code:
-                        entries.pop(number, None)
+                    if not outcome.code and number in entries:
+                        applied[number] = entries.pop(number)
+        # A step may have only a part of its close: the create of a file, or the first extents of a commit. Nothing
+        # is applied behind such a step, and the close keeps its place until all its bytes are committed.
+        if applied and (closed := _closed_by(applied[last := max(applied)])) is not None and closed in written:
+            entries[last] = RecordedClose(closed)
         left = [entries[number] for number in sorted(entries)]
         batches = max(map(self._requests.last_sequence, STEPS_SLOTS))
         return Inherited(left, batches, written, self.unreleased.read(), self._lost.read())

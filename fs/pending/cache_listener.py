@@ -83,7 +83,7 @@ class CacheListener:
             self._names.done_at_leader(request)
             return answer
 
-    async def _commit_earlier(self, request: Message) -> m.Committed | None:
+    async def _commit_earlier(self, request: Message) -> m.Committed | m.Progress | None:
         """Commit all earlier closes and steps, and the open files that matter to the request. Returns its reply if it
         has travelled with them. A change of names or attributes fails if they are lost meanwhile."""
         if isinstance(request, m.CommitInline | m.CommitExtents | m.SetAttr) and request.ino in self._closes.inodes:

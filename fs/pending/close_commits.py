@@ -126,14 +126,14 @@ class CloseCommits:
 
     # --- the commands of older files ---------------------------------------------------------------------------------
 
-    async def send(self, request: m.CommitInline | m.CommitExtents | m.SetAttr) -> m.Committed | None:
+    async def send(self, request: m.CommitInline | m.CommitExtents | m.SetAttr) -> m.Progress | None:
         """The task of a close commits. Returns the reply if the request has travelled as a step. None: it is its turn
         now, and it has to be sent as a command of its own. Raises ShoalError."""
         record = self._closes[request.ino][0]
         if isinstance(request, m.CommitExtents) and self._may_be_step(record):
             self._queue.offer(record, request)
             reply = await self._reply(record)
-            assert isinstance(reply, m.Committed)
+            assert isinstance(reply, m.Progress)
             return reply
         if not await self._first(record):
             raise PosixError(errno.EIO, "an earlier change is lost")
@@ -148,7 +148,7 @@ class CloseCommits:
         inode, is_one_request = file.committed_inode, len(content.units) <= 1 and content.hole_end_bytes is None
         return is_one_request and session.ids.may_open(m.Credentials(inode.uid, inode.gid), inode, False, True)
 
-    async def _reply(self, record: FileRecord) -> m.Created | m.Committed:
+    async def _reply(self, record: FileRecord) -> m.Created | m.Progress:
         """Wait for the outcome of the step that was just offered, however long that takes. Raises it if it is an
         error."""
         self._sender.send_soon()

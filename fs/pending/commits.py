@@ -132,7 +132,7 @@ class Commits:
         if self._queue.has_many_files:
             await self._sender.until(lambda: not self._queue.has_many_files, self._queue.last)
 
-    async def commit_with_bytes(self, request: m.CommitInline | m.CommitExtents) -> m.Committed | None:
+    async def commit_with_bytes(self, request: m.CommitInline | m.CommitExtents) -> m.Committed | m.Progress | None:
         """Commit a pending file together with the first bytes that are committed to it. None: that is not possible.
         Raises ShoalError."""
         if isinstance(request, m.CommitExtents) and self._cache.has_quotas:
@@ -141,8 +141,9 @@ class Commits:
         created = None if held is None else await self._sender.create_with(request.ino, held)
         if created is None:
             return None
-        first = request.patches[0] if isinstance(request, m.CommitInline) else request.extents[0]
-        return m.Committed(created.inode, first.offset_bytes, previous_data_version=1)
+        if isinstance(request, m.CommitInline):
+            return m.Committed(created.inode, request.patches[0].offset_bytes, previous_data_version=1)
+        return m.Progress(created.inode, request.extents[0].offset_bytes, previous_data_version=1)
 
     async def commit_all_in(self, ino: InodeId) -> bool:
         """Commit every step that has changed the inode before this call, and every file that was created in it. Returns

@@ -26,7 +26,7 @@ _BY_ANY_STEP: Final = ("nlink", "parent", "xattr_bytes")
 _BY_SETATTR: Final = ("mode", "acl", "uid", "gid", "atime_ns", "mtime_ns")
 _NO_REQUEST: Final = m.Create(m.ROOT_CREDENTIALS, InodeId(0), b"", 0, False)
 
-Result = m.Created | m.Committed | ShoalError
+Result = m.Created | m.Progress | ShoalError
 
 
 class State(enum.IntEnum):

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError, ShoalError
 from shoalfs.base.ids import NO_SESSION, InodeId
 from shoalfs.base.method import Message
-from shoalfs.fs.data.committer import divide
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.change_queue import request_in
 from shoalfs.fs.pending.file_record import READY, Entry
@@ -49,14 +48,14 @@ class PlainCommits:
             raise refusal  # the step has mapped ids, which the leader would map again
         numbers = {name: self._number(getattr(request, name)) for name in _INODE_FIELDS if hasattr(request, name)}
         request = replace(request, **numbers)
-        reply: m.Created | m.Committed | None = None
+        reply: m.Created | m.Progress | None = None
         try:
             if isinstance(request, m.Create):
                 reply = m.Created(await self._create(entry, request), created=True)
             elif isinstance(request, m.CommitInline):
                 await self._write(request)
             elif isinstance(request, m.CommitExtents):
-                reply = await self._send(m.Op.COMMIT_EXTENTS, request, m.Committed)
+                reply = await self._send(m.Op.COMMIT_EXTENTS, request, m.Progress)  # its close sends the rest
             else:
                 await self._change(entry.step, request)
         finally:
@@ -105,9 +104,11 @@ class PlainCommits:
 
     async def _link(self, request: m.CommitExtents) -> m.Inode:
         request = replace(request, is_promised=True)
-        while (reply := await self._send(m.Op.COMMIT_EXTENTS, request, m.Committed)).left:
-            request = replace(request, extents=divide(request.extents, reply)[1])
-        return reply.inode
+        while True:
+            result = (await self._send(m.Op.COMMIT_EXTENTS, request, m.Progress)).result(request)
+            if isinstance(result, m.Committed):
+                return result.inode
+            request = result.rest
 
     async def _change(self, step: m.Step, request: Any) -> None:
         """Apply a change of names or attributes."""

@@ -43,7 +43,7 @@ log = logging.getLogger("shoal.fs.queue_sender")
 _PAUSE_S: Final = STEPS_MS / 1000
 _OPEN_S: Final = NEW_FILE_MS / 1000
 _created: Final = msgspec.msgpack.Decoder(m.Created).decode
-_committed: Final = msgspec.msgpack.Decoder(m.Committed).decode
+_progress_of: Final = msgspec.msgpack.Decoder(m.Progress).decode
 
 
 class SenderCalls(NamedTuple):
@@ -353,7 +353,7 @@ class QueueSender:
                 self._files.created(result.inode)
             self.times.created(file.request)
             self._batches.created(file)
-        elif (result := _committed(outcome.body)).left:
+        elif not (result := _progress_of(outcome.body)).is_done:
             file.move(STORING)
         else:
             self.queue.remove(file)

@@ -19,6 +19,7 @@ from shoalfs.mds.messages.history import *
 from shoalfs.mds.messages.methods import *
 from shoalfs.mds.messages.namespace import *
 from shoalfs.mds.messages.operations import *
+from shoalfs.mds.messages.progress import *
 from shoalfs.mds.messages.quotas import *
 from shoalfs.mds.messages.reads import *
 from shoalfs.mds.messages.records import *

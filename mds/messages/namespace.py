@@ -1,7 +1,7 @@
 """Mutations of names, attributes and file contents."""
 
 import enum
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -349,18 +349,17 @@ class MergeExtents(Message, frozen=True):
 
 
 class Committed(Message, frozen=True):
-    """``offset_bytes``: where the first patch or extent was placed. ``previous_data_version``: a client whose cached
-    extent map has this version may keep it.
+    """The whole request is done. ``offset_bytes``: where the first patch or extent was placed.
+    ``previous_data_version``: a client whose cached extent map has this version may keep it.
 
-    ``left``: how many of the last extents were not linked, because one command changes a bounded number of rows; the
-    first of them was linked up to ``left_from_bytes``. Request the rest again. The range of an ALLOCATE counts as one
-    extent. An append is never divided.
+    The last two fields are those of :class:`~shoalfs.mds.messages.progress.Progress`. Recorded replies have them, and
+    ``left`` keeps a reply that is in part from being decoded as this one.
     """
 
     inode: Inode
     offset_bytes: int
     previous_data_version: int
-    left: int = 0
+    left: Literal[0] = 0
     left_from_bytes: int = 0
 
 

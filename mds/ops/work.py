@@ -80,15 +80,18 @@ def _commit(txn: ReadTxn, bounds: Bounds, request: CommitHead) -> int:
 
 def _clone(txn: ReadTxn, bounds: Bounds, request: m.CloneRange) -> int:
     length, made_max = request.length_bytes, min(CLONE_EXTENTS_MAX, bounds.cloned_max)
-    replaced = _extents_in(txn, _inode(txn, request.ino), request.offset_bytes, length, bounds.rows_max)
+    replaced = _replaced(txn, bounds, request)
     if is_shown(request.source):
         return replaced + min(made_max, max(0, length) // 4_096)  # its rows are slow to count
     source = _inode(txn, request.source)
     return replaced + _extents_in(txn, source, request.source_offset_bytes, length, made_max)
 
 
-def _allocate(txn: ReadTxn, bounds: Bounds, request: m.Allocate) -> int:
-    return _extents_in(txn, _inode(txn, request.ino), request.offset_bytes, request.length_bytes, bounds.rows_max)
+def _replaced(txn: ReadTxn, bounds: Bounds, request: m.Allocate | m.CloneRange) -> int:
+    file = _inode(txn, request.ino)
+    if file is not None and file.cut_off_bytes != m.NOT_CUT_OFF:  # it may have to trim first
+        return min(file.extents, bounds.rows_max)
+    return _extents_in(txn, file, request.offset_bytes, request.length_bytes, bounds.rows_max)
 
 
 def _truncate(txn: ReadTxn, bounds: Bounds, request: m.SetAttr) -> int:
@@ -127,7 +130,7 @@ def _listed(field: str) -> Count:
 COUNTS: Final[dict[m.Op, Count]] = {
     m.Op.COMMIT_EXTENTS: _commit,
     m.Op.CLONE_RANGE: _clone,
-    m.Op.ALLOCATE: _allocate,
+    m.Op.ALLOCATE: _replaced,
     m.Op.SETATTR: _truncate,
     m.Op.STEPS: _steps,
     m.Op.END_SESSION: _end_session,

@@ -9,11 +9,12 @@ import errno
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
-from shoalfs.mds.messages import Allocate, AllocateMode, Committed
+from shoalfs.mds.messages import Allocate, AllocateMode, Progress
 from shoalfs.mds.model import extents, holes, killpriv
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.ops.data.commit_extents import check_quotas
+from shoalfs.mds.ops.data.commit_extents import check_quotas, may_fit_after_trim
 from shoalfs.mds.ops.data.commit_inline import load_writable
+from shoalfs.mds.ops.data.trim import trim_some
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
 
@@ -27,7 +28,7 @@ _MODES = (
 )
 
 
-def allocate(txn: Txn, context: Context, request: Allocate) -> Committed:
+def allocate(txn: Txn, context: Context, request: Allocate) -> Progress:
     inode = load_writable(txn, request.ino)
     first, end = request.offset_bytes, request.offset_bytes + request.length_bytes
     if request.mode not in _MODES:
@@ -46,7 +47,12 @@ def allocate(txn: Txn, context: Context, request: Allocate) -> Committed:
             edit.uncover(FILE_SIZE_BYTES_MAX)
         fields = edit.settle(context.now_ns)
     else:
-        inode = check_quotas(txn, context, inode, [(first, end)])
+        try:
+            inode = check_quotas(txn, context, inode, [(first, end)])
+        except PosixError:
+            if not may_fit_after_trim(context, inode):
+                raise
+            return Progress(trim_some(txn, context, inode), first, inode.data_version, 1, first)
     written = inodes.content_changed(
         inode,
         context.now_ns,
@@ -55,4 +61,4 @@ def allocate(txn: Txn, context: Context, request: Allocate) -> Committed:
         **killpriv.dropped(txn, inode),
     )
     inodes.store(txn, written)
-    return Committed(written, first, inode.data_version, int(done_bytes < end), done_bytes)
+    return Progress(written, first, inode.data_version, int(done_bytes < end), done_bytes)

@@ -22,8 +22,9 @@ from shoalfs.mds.model import extents, holes, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.history.recorder import recorder_of
 from shoalfs.mds.model.history.view import WithSnapshots
-from shoalfs.mds.ops.data.commit_extents import check_quotas
+from shoalfs.mds.ops.data.commit_extents import check_quotas, may_fit_after_trim
 from shoalfs.mds.ops.data.commit_inline import load_file, load_writable
+from shoalfs.mds.ops.data.trim import trim_some
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
@@ -41,7 +42,12 @@ def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:
         pieces, length = _pieces(shown, request, source, length, min(CLONE_EXTENTS_MAX, context.bounds.cloned_max))
         _check_chunks(txn, request, source, target, pieces, length)
         written = [(piece.offset_bytes, piece.end_bytes) for piece in pieces]
-        target = check_quotas(txn, context, target, written, (request.offset_bytes, request.offset_bytes + length))
+        try:
+            target = check_quotas(txn, context, target, written, (request.offset_bytes, request.offset_bytes + length))
+        except PosixError:
+            if not may_fit_after_trim(context, target):
+                raise
+            return Cloned(trim_some(txn, context, target), 0, again=True)
         fields, length = _clone_extents(txn, request, target, pieces, length, context)
     end = request.offset_bytes + length
     cloned = inodes.content_changed(

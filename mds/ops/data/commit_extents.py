@@ -25,8 +25,8 @@ from shoalfs.base.limits import (
     FILE_SIZE_BYTES_MAX,
     INLINE_BYTES_MAX,
 )
-from shoalfs.base.versions import ENTRY_ROWS, INLINE_EXTENTS
-from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Committed, Extent, Inode, Receipt, Storage
+from shoalfs.base.versions import ENTRY_ROWS, INLINE_EXTENTS, TRIM_FIRST, Feature
+from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Extent, Inode, Progress, Receipt, Storage
 from shoalfs.mds.model import extents, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
@@ -39,7 +39,7 @@ Range = tuple[int, int]
 """The first byte, and the one behind the last."""
 
 
-def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Committed:
+def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progress:
     inode = load_writable(txn, request.ino)
     inline_bytes = _check_layout(txn, inode, request)
     base_bytes = inode.size_bytes if request.append else 0
@@ -56,8 +56,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Commit
         try:
             inode = check_quotas(txn, context, inode, ranges)
         except PosixError:
-            # What a truncation has cut off still counts towards the quota.
-            if not (must_trim := inode.cut_off_bytes != NOT_CUT_OFF and ENTRY_ROWS.is_in(context.cluster_version)):
+            if not (must_trim := may_fit_after_trim(context, inode, since=ENTRY_ROWS)):
                 raise
 
     edit = extents.Edit(txn, inode, context.bounds.rows_max)
@@ -87,7 +86,15 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Commit
     )
     inodes.store(txn, written)
     first_bytes = placed[0].offset_bytes if placed else base_bytes
-    return Committed(written, first_bytes, inode.data_version, left, left_from_bytes)
+    if request.append and TRIM_FIRST.is_in(context.cluster_version):
+        left_from_bytes = 0  # a mount of 0.8.0 takes that many bytes of its append for linked
+    return Progress(written, first_bytes, inode.data_version, left, left_from_bytes)
+
+
+def may_fit_after_trim(context: Context, inode: Inode, since: Feature = TRIM_FIRST) -> bool:
+    """Whether a change that a quota has refused should remove extents that a truncation cut off, and have its client
+    ask again. They count towards the quota until then. ``since``: the feature that has brought this to the caller."""
+    return inode.cut_off_bytes != NOT_CUT_OFF and since.is_in(context.cluster_version)
 
 
 def check_quotas(

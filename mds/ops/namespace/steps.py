@@ -51,7 +51,7 @@ _MAKES_DIRECTORY: Final[dict[int, bool]] = {m.Op.CREATE: False, m.Op.MKDIR: True
 _CREATE: Final = int(m.Op.CREATE)
 _COMMIT_EXTENTS: Final = int(m.Op.COMMIT_EXTENTS)
 _LINKING: Final = (_CREATE, _COMMIT_EXTENTS)
-_committed: Final = msgspec.msgpack.Decoder(m.Committed).decode
+_progress_of: Final = msgspec.msgpack.Decoder(m.Progress).decode
 _DONE: Final = m.Outcome(0)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -90,7 +90,7 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
             if step.op != _CREATE or not files_go_on:
                 break
         elif step.op == _COMMIT_EXTENTS:
-            if _committed(outcome.body).left:
+            if not _progress_of(outcome.body).is_done:
                 break
         elif step.op in _MAKES_DIRECTORY:
             made[step.ino] = _MAKES_DIRECTORY[step.op]

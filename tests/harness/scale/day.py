@@ -137,4 +137,4 @@ class Day(Story):
                             bisect.insort(disks[target].chunks, chunk)
                             receipts.append(m.Receipt(chunk, target, epochs[target], True, files.hash_of(chunk)))
                     request = m.CommitExtents(ino, tuple(extents), tuple(receipts))
-                    assert not (await session.mutate(m.Op.COMMIT_EXTENTS, request, m.Committed)).left
+                    assert (await session.mutate(m.Op.COMMIT_EXTENTS, request, m.Progress)).is_done

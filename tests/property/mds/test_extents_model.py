@@ -15,7 +15,6 @@ from harness.in_process.metadata import ROOT, Metadata, bounded
 from shoalfs.base.errors import LayoutConflict
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
-from shoalfs.fs.data.committer import divide
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import extents
 from shoalfs.mds.query import reads
@@ -76,20 +75,20 @@ class World:
         placed = tuple(self.md.extent(chunk, at, length, chunk_offset=at, chunk_bytes=200) for at, length in pieces)
         request = m.CommitExtents(file.ino, placed, self.md.receipts(chunk), append=append)
         for _ in range(COMMANDS_MAX):
-            base = file.size if append else 0
             reply = self.command(request, removed_max=2 * ROWS_MAX if append else ROWS_MAX)
-            done, left = divide(request.extents, reply)
-            self.divided += bool(left)
-            assert not (append and left and done)
+            done, result = reply.linked(request), reply.result(request)
+            self.divided += not reply.is_done
+            if append:
+                assert [one.offset_bytes for one in done] == [file.size + at for at, _ in pieces] * reply.is_done
             for extent in done:
                 for at in range(extent.length_bytes):
-                    place = base + extent.offset_bytes + at
+                    place = extent.offset_bytes + at
                     file.bytes_[place] = (chunk, extent.chunk_offset_bytes + at)
                     file.size = max(file.size, place + 1)
             self.compare()
-            if not left:
+            if isinstance(result, m.Committed):
                 return
-            request = msgspec.structs.replace(request, extents=left)
+            request = result.rest
         raise AssertionError("the write does not end")
 
     def truncate(self, number: int, size: int) -> None:

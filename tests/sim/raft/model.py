@@ -279,7 +279,7 @@ def summary_of(reply: Any) -> Summary:
             return "created", reply.created, *_of(reply.inode)
         case m.Renamed():
             return "renamed", *_of(reply.moved), *(_of(reply.other) if reply.other else ())
-        case m.Committed():
+        case m.Committed() | m.Progress():
             return "committed", reply.offset_bytes, *_of(reply.inode)
         case m.Entry() | m.Unlinked():
             return _of(reply.inode)

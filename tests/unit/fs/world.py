@@ -340,7 +340,7 @@ class Service:
         file.inline = bytes(data)
         return m.Committed(self.change(file, size_bytes=size), first or 0, before.data_version)
 
-    def commit_extents(self, session: SessionId, request: m.CommitExtents) -> m.Committed:
+    def commit_extents(self, session: SessionId, request: m.CommitExtents) -> m.Progress:
         file = self.files[request.ino]
         before = file.inode
         assert 0 < len(request.extents) <= EXTENTS_PER_COMMIT_MAX
@@ -359,7 +359,7 @@ class Service:
             file.lay(moved)
             size = max(size, moved.end_bytes)
         inode = self.change(file, size_bytes=size, storage=m.Storage.EXTENTS)
-        return m.Committed(inode, base + request.extents[0].offset_bytes, before.data_version)
+        return m.Progress(inode, base + request.extents[0].offset_bytes, before.data_version)
 
     def clone_range(self, request: m.CloneRange) -> m.Cloned:
         file, end = self.files[request.ino], request.source_offset_bytes + request.length_bytes

@@ -28,6 +28,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
+from unit.fs.vfs.test_replies_in_part import NEW, OLD, RECORD, make_ragged, small_commands  # noqa: F401 - a fixture
 
 COMMIT, ORDERED = PartOptions(creates_locally=False), PartOptions(ordered_names=True, ordered_close=True)
 
@@ -327,3 +328,59 @@ async def test_a_successor_commits_sizes_and_bytes_in_their_order(process):
         assert not files.find(inode.ino).committed_inode.size_bytes
     async with process(ORDERED), process.cluster.client() as other:
         assert await other.read_file(b"f") == b"abc\0\0x\0\0"
+
+
+@pytest.mark.usefixtures("small_commands")
+@pytest.mark.parametrize("reply", ["received", "lost"])
+async def test_an_append_that_the_leader_has_put_off_is_executed_again(process, reply):
+    async with process() as started:
+        program = Program(started)
+        ino, _ = await make_ragged(program.vfs, b"f")
+        number, _ = await program.call(program.vfs.files.open, ROOT, ino, os.O_WRONLY | os.O_APPEND | os.O_SYNC)
+        await program.vfs.attributes.setattr(m.SetAttr(ROOT, ino, size_bytes=RECORD))
+        session, put_off = program.inside.session, trio.Event()
+        owner, name = (session, "change") if reply == "received" else (session._mutations, "carry_out")
+        send = getattr(owner, name)
+
+        async def once(*arguments):
+            await send(*arguments)
+            program.held.steps.commit()
+            put_off.set()
+            await trio.sleep_forever()
+
+        setattr(owner, name, once)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(program.call, program.vfs.files.write, number, RECORD, NEW, unique=1))
+            await put_off.wait()
+            program.held.requests._outcomes.remove = Mock()  # it is killed, so it cleans up nothing
+            nursery.cancel_scope.cancel()
+    async with process() as started, process.cluster.client() as other:
+        program = Program(started)
+        await program.call(program.vfs.files.write, number, RECORD, NEW, unique=1)
+        assert await other.read_file(b"f") == OLD[:RECORD] + NEW
+
+
+@pytest.mark.usefixtures("small_commands", "no_timer")
+async def test_a_close_that_is_committed_in_part_stays_before_its_marker(process):
+    async with process(ORDERED) as started:
+        program = Program(started)
+        ino, number = await make_ragged(program.vfs, b"f")
+        session, sent = program.inside.session, trio.Event()
+        take_steps = session.take_steps
+
+        async def last_batch(*arguments):
+            await take_steps(*arguments)
+            program.held.steps.commit()
+            sent.set()
+            await trio.sleep_forever()
+
+        session.take_steps = last_batch
+        await program.call(program.vfs.files.write, number, 0, NEW)
+        await program.vfs.files.flush(number)
+        program.inside.closes.hurry()
+        await sent.wait()
+    async with process(ORDERED) as started:
+        program = Program(started)
+        await program.call(program.vfs.mkdir, ROOT, ROOT_INODE, b"marker", 0o755)
+        await program.inside.pending.commit_closed()
+        assert not program.inside.data_path.is_dirty(ino)

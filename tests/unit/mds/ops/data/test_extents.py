@@ -190,6 +190,17 @@ def test_an_append_waits_for_room_and_is_never_divided(md):
     assert (extents(md, ino), answer.offset_bytes) == ([(0, 30)], 0)
 
 
+def test_a_reply_in_part_does_not_decode_as_a_complete_one(md):
+    ino = scattered(md, b"f", 10)
+    with bounded(6):
+        request = m.Allocate(ino, 0, 40, HOLE)
+        first = md.do(request)
+        last = md.do(first.result(request).rest)
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.msgpack.decode(msgspec.msgpack.encode(first), type=m.Committed)
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(last), type=m.Committed).inode.extents == 0
+
+
 def test_writing_over_many_ends_in_front_of_the_rest(md):
     ino = scattered(md, b"f", 10)
     with bounded(4):
