@@ -17,7 +17,7 @@ SECTIONS: Final = {
     "For all users": {
         "sync": ("sync:sync", "Copy a directory, bucket or tar archive in or out."),
         "clone": ("sync:clone", "Copy a directory without moving its bytes."),
-        "rm": ("rm:rm", "Remove a directory with everything in it."),
+        "rm": ("rm:rm", "Remove directories with everything in them."),
         "snapshot": ("snapshots.snapshot:app", "Get earlier versions of files; take snapshots."),
         "publish": ("publish:publish", "Make a directory a checkpoint, whole or absent."),
         "dataset": ("dataset:app", "Freeze, mount and mirror versions of data sets."),

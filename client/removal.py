@@ -7,13 +7,15 @@ each as for a command of its own.
 import errno
 import os
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Final
 
 import msgspec
+import trio
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
@@ -22,19 +24,23 @@ from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import do_each, os_errors
 from shoalfs.client.mounted.client import MountClient, local_path
-from shoalfs.client.mounted.system_calls import in_thread
+from shoalfs.client.mounted.system_calls import closed_after, in_thread
 from shoalfs.host import mountinfo
 from shoalfs.mds import messages as m
+from shoalfs.mds.client import permission
 
 _DIRECTORIES_AT_A_TIME: Final = 8
+_NAMES_AT_A_TIME: Final = 100_000  # of a listing through a mount
 
 
 @dataclass(slots=True)
 class Report:
-    """``on_failure`` gets a path relative to the tree, and the reason."""
+    """``on_failure`` gets a path relative to the tree, and the reason. The directories above it stay, and are not
+    reported. ``is_dry``: nothing is removed, and the counts are those that the permissions let one expect."""
 
     on_removed: Callable[[int], None]
     on_failure: Callable[[bytes, str], None]
+    is_dry: bool = False
     files: int = 0
     directories: int = 0
     failed: int = 0
@@ -44,33 +50,42 @@ class Report:
         self.files += count * (not is_dir)
         self.on_removed(count)
 
-    def refused(self, path: bytes, code: int | None, text: str) -> None:
-        if code not in (errno.ENOENT, errno.ESTALE):  # another program has removed it
-            self.failed += 1
-            self.on_failure(path, text)
+    def refused(self, path: bytes, error: OSError | PosixError, unlisted: OSError | PosixError | None = None) -> bool:
+        """Returns whether the name stays. ``unlisted``: why a directory could not be listed, and so is not empty."""
+        if error.errno in (errno.ENOENT, errno.ESTALE):  # another program has removed it
+            return False
+        cause = unlisted if unlisted is not None and error.errno == errno.ENOTEMPTY else error
+        text = cause.strerror if isinstance(cause, OSError) else str(cause)
+        if cause is unlisted:
+            text = f"it cannot be listed: {text}"
+        elif cause.errno == errno.EACCES:
+            text = f"{text}: removing it needs write access to its directory"
+        elif cause.errno == errno.ENOTEMPTY:
+            text = f"{text}: names were added meanwhile: stop the program that writes there"
+        self.failed += 1
+        self.on_failure(path, text or "")
+        return True
 
 
 async def remove(client: AsyncClient, path: str, report: Report, ino: int | None = None) -> None:
-    """Follows no symlink at or below ``path``. The client's caches are not kept current, so it must be closed
-    afterwards. ``ino``: what the caller means, who may know it by an outdated path. Raises OSError for ``path`` itself,
+    """Follows no symlink at or below ``path``. The client's caches are not kept current, so it is good only for further
+    removals. ``ino``: what the caller means, who may know it by an outdated path. Raises OSError for ``path`` itself,
     and if the cluster cannot be reached."""
     found = await client.stat(path, follow_symlinks=False)
     if is_shown(InodeId(found.ino)):
         raise OSError(errno.EROFS, "a snapshot cannot be changed: see `shoal snapshot --help`", path)
     if ino not in (None, found.ino):
         raise OSError(errno.ESTALE, "it or a directory above it was moved: give its present path", path)
-    if not found.is_dir:
-        await client.unlink(path)
-        report.removed(1)
-    elif isinstance(client, MountClient):
-        await in_thread(partial(_by_system_calls, os.fsencode(local_path(client, path)), report), abandon=True)
-    else:
-        with os_errors(path):
-            place = await client.shared.walker.find(client.user, path, follow=False)
-            if not place.name:
-                raise PosixError(errno.EBUSY, "the root cannot be removed")
-            listing = m.ReadDir(client.user, InodeId(found.ino), 0, READDIR_ENTRIES_MAX, is_uncached=True)
-            await _Removal(client, report).run(_Directory(None, place.parent.ino, place.name, b"", listing))
+    if isinstance(client, MountClient):
+        await in_thread(partial(_SystemCalls(report).run, local_path(client, path), found.ino), abandon=True)
+        return
+    with os_errors(path):
+        place = await client.shared.walker.find(client.user, path, follow=False)
+        if not place.name:
+            raise PosixError(errno.EBUSY, "the root cannot be removed")
+        if place.inode is None or place.inode.ino != found.ino:
+            raise PosixError(errno.ESTALE, "another program has just replaced or removed it: check the path")
+        await _Removal(client, report).run(place.parent, place.name, place.inode)
 
 
 def refuse_mounts(resolved: str) -> None:
@@ -83,58 +98,73 @@ def refuse_mounts(resolved: str) -> None:
 
 @dataclass(slots=True)
 class _Directory:
+    """``inode``: as it was when it was found."""
+
     above: "_Directory | None"
-    parent: InodeId
     name: bytes
     path: bytes
+    inode: m.Inode
     next_page: m.ReadDir
     unfinished: int = 1  # its own listing, and its subdirectories
+    stays: bool = False  # a name in it does
 
 
 class _Removal:
+    """As a client of the servers."""
+
     def __init__(self, client: AsyncClient, report: Report) -> None:
         self._shared, self._who = client.shared, client.user
         self._report = report
         self._to_list: list[_Directory] = []  # the deepest last, which bounds it by the tree's depth
 
-    async def run(self, top: _Directory) -> None:
-        self._to_list.append(top)
+    async def run(self, parent: m.Inode, name: bytes, inode: m.Inode) -> None:
+        above = self._found(None, b"", b"", parent)
+        if not inode.is_dir:
+            await self._remove(above, name, b"", inode)
+            return
+        self._to_list.append(self._found(above, name, b"", inode))
         while some := self._to_list[-_DIRECTORIES_AT_A_TIME:]:
             del self._to_list[-len(some) :]
             await do_each(self._remove_page, some)
 
+    def _found(self, above: _Directory | None, name: bytes, path: bytes, inode: m.Inode) -> _Directory:
+        listing = m.ReadDir(self._who, inode.ino, 0, READDIR_ENTRIES_MAX, is_uncached=True)
+        return _Directory(above, name, path, inode, listing)
+
     async def _remove_page(self, directory: _Directory) -> None:
-        ino = directory.next_page.ino
         try:
             page = await self._shared.metadata.readdir(directory.next_page)
         except PosixError as error:
             await self._finish(directory, error)
             return
-        if goes_on := bool(page.entries) and not page.eof:
+        if page.entries and not page.eof:
             directory.next_page = directory.next_page.after(page)
+            directory.unfinished += 1
             self._to_list.append(directory)
         files = []
         for entry in page.entries:
             if entry.inode.is_dir:
-                listing = m.ReadDir(self._who, entry.inode.ino, 0, READDIR_ENTRIES_MAX, is_uncached=True)
                 path = os.path.join(directory.path, entry.name)
-                self._to_list.append(_Directory(directory, ino, entry.name, path, listing))
+                self._to_list.append(self._found(directory, entry.name, path, entry.inode))
                 directory.unfinished += 1
             else:
                 files.append(entry)
+
+        async def unlink(one: m.DirEntry) -> None:
+            await self._remove(directory, one.name, os.path.join(directory.path, one.name), one.inode)
+
         for start in range(0, len(files), m.STEPS_TOGETHER_MAX):
             batch = files[start : start + m.STEPS_TOGETHER_MAX]
-            await self._shared.meter.use(changes=len(batch))
-            await do_each(partial(self._unlink, directory), await self._unlink_together(ino, batch))
-        if not goes_on:
-            await self._finish(directory)
+            await do_each(unlink, batch if self._report.is_dry else await self._unlink_together(directory, batch))
+        await self._finish(directory)
 
-    async def _unlink_together(self, parent: InodeId, files: Sequence[m.DirEntry]) -> Sequence[m.DirEntry]:
+    async def _unlink_together(self, directory: _Directory, files: Sequence[m.DirEntry]) -> Sequence[m.DirEntry]:
         """Returns those that are left. Steps would enlarge a full store for what snapshots keep."""
-        session = self._shared.session
+        session, parent = self._shared.session, directory.inode.ino
         with suppress(PosixError):
             while files and session.takes_steps and session.room.takes_tree_steps and not session.room.is_store_full:
                 steps = [_step(m.Unlink(self._who, parent, one.name), one.inode.ino) for one in files]
+                await self._shared.meter.use(changes=len(steps))
                 outcomes = (await session.mutate(m.Op.STEPS, m.Steps(tuple(steps)), m.Stepped)).outcomes
                 self._report.removed(done := sum(not outcome.code for outcome in outcomes))
                 files = files[done:]
@@ -142,30 +172,37 @@ class _Removal:
                     break
         return files
 
-    async def _unlink(self, directory: _Directory, entry: m.DirEntry) -> None:
-        request = m.Unlink(self._who, directory.next_page.ino, entry.name)
+    async def _remove(
+        self, parent: _Directory, name: bytes, path: bytes, inode: m.Inode, unlisted: PosixError | None = None
+    ) -> None:
+        """A file, or a directory that should be empty."""
+        who, session = self._who, self._shared.session
         try:
-            await self._shared.session.mutate(m.Op.UNLINK, request, m.Unlinked)
+            if self._report.is_dry:
+                permission.check(who, parent.inode, permission.WRITE | permission.EXECUTE)
+                permission.check_sticky(who, parent.inode, inode)
+                if unlisted is not None:
+                    raise PosixError(errno.ENOTEMPTY)
+            else:
+                await self._shared.meter.use(changes=1)
+                op, request = (m.Op.RMDIR, m.Rmdir) if inode.is_dir else (m.Op.UNLINK, m.Unlink)
+                await session.mutate(op, request(who, parent.inode.ino, name), m.Unlinked)
         except PosixError as error:
-            self._report.refused(os.path.join(directory.path, entry.name), error.errno, str(error))
+            parent.stays |= self._report.refused(path, error, unlisted)
         else:
-            self._report.removed(1)
+            self._report.removed(1, is_dir=inode.is_dir)
 
-    async def _finish(self, directory: _Directory | None, unlisted: PosixError | None = None) -> None:
-        """Its listing has ended. Remove it, and those above, unless they wait for more."""
-        while directory is not None:
+    async def _finish(self, directory: _Directory, unlisted: PosixError | None = None) -> None:
+        """A page of it is done. Remove it, and those above, unless they wait for more."""
+        while (above := directory.above) is not None:
             directory.unfinished -= 1
             if directory.unfinished:
                 return
-            await self._shared.meter.use(changes=1)
-            request = m.Rmdir(self._who, directory.parent, directory.name)
-            try:
-                await self._shared.session.mutate(m.Op.RMDIR, request, m.Unlinked)
-            except PosixError as error:
-                self._report.refused(directory.path, error.errno, str(unlisted or error))
+            if directory.stays:
+                above.stays = True
             else:
-                self._report.removed(1, is_dir=True)
-            directory, unlisted = directory.above, None
+                await self._remove(above, directory.name, directory.path, directory.inode, unlisted)
+            directory, unlisted = above, None
 
 
 def _step(request: m.Unlink, ino: InodeId) -> m.Step:
@@ -173,24 +210,97 @@ def _step(request: m.Unlink, ino: InodeId) -> m.Step:
     return m.Step(m.Op.UNLINK, msgspec.Raw(msgspec.msgpack.encode(request)), ino)
 
 
-def _by_system_calls(top: bytes, report: Report) -> None:
-    """By descriptors, so that a directory that is replaced by a symlink meanwhile leads nowhere else."""
+@dataclass(slots=True)
+class _Opened:
+    name: bytes
+    path: bytes
+    descriptor: int
+    names: Iterator[tuple[bytes, bool]]
+    stays: bool = False  # a name in it does
 
-    def attempt(path: bytes, name: bytes, parent: int | None, *, may_be_dir: bool) -> None:
+
+def _listing(descriptor: int) -> Iterator[tuple[bytes, bool]]:
+    """Each name, and whether it is of a directory."""
+    with os.scandir(descriptor) as entries:
+        while some := list(islice(entries, _NAMES_AT_A_TIME)):
+            yield from ((os.fsencode(one.name), one.is_dir(follow_symlinks=False)) for one in some)
+
+
+class _SystemCalls:
+    """Through a mount, by descriptors: a directory that is replaced by a symlink meanwhile leads nowhere else."""
+
+    def __init__(self, report: Report) -> None:
+        self._report = report
+        self._opened: list[_Opened] = []  # from the parent of the tree down
+
+    def run(self, top: str, ino: int) -> None:
+        """In a thread of trio. ``ino``: what the client has found. The kernel may find another file, because it follows
+        an absolute symlink on the way from the root of this machine."""
+        above, name = os.path.split(top)
+        refuse_mounts(real := os.path.join(os.path.realpath(above), name))
+        with closed_after(os.open(above, os.O_PATH | os.O_DIRECTORY)) as parent:
+            found, mount = os.lstat(name, dir_fd=parent), mountinfo.mount_of(real, mountinfo.mounts())
+            if found.st_ino != ino or mount is None or not mount.is_shoal:
+                raise OSError(errno.ESTALE, "on this machine that is another file: name it without symlinks", top)
+            self._opened = [_Opened(b"", b"", parent, iter(()))]
+            try:
+                self._visit(os.fsencode(name), b"", is_dir=stat.S_ISDIR(found.st_mode))
+                while len(self._opened) > 1:
+                    trio.from_thread.check_cancelled()
+                    self._step(self._opened[-1])
+            finally:
+                for directory in self._opened[1:]:
+                    os.close(directory.descriptor)
+
+    def _step(self, directory: _Opened) -> None:
         try:
-            is_dir = may_be_dir and stat.S_ISDIR(os.lstat(name, dir_fd=parent).st_mode)
-            (os.rmdir if is_dir else os.unlink)(name, dir_fd=parent)
+            found, unlisted = next(directory.names, None), None
         except OSError as error:
-            report.refused(path[len(top) + 1 :], error.errno, error.strerror or "")
+            found, unlisted = None, error
+        if found is not None:
+            self._visit(found[0], os.path.join(directory.path, found[0]), is_dir=found[1])
+            return
+        os.close(self._opened.pop().descriptor)
+        if directory.stays:
+            self._opened[-1].stays = True
         else:
-            report.removed(1, is_dir=is_dir)
+            self._remove(directory.name, directory.path, is_dir=True, unlisted=unlisted)
 
-    refuse_mounts(os.fsdecode(os.path.realpath(top)))
-    try:
-        for path, directories, files, descriptor in os.fwalk(top, topdown=False):
-            for names in files, directories:
-                for name in names:
-                    attempt(path + b"/" + name, name, descriptor, may_be_dir=names is directories)
-    except RecursionError:
-        raise OSError(errno.ELOOP, "the tree is too deep: use rm -r", os.fsdecode(top)) from None
-    attempt(top, top, None, may_be_dir=True)
+    def _visit(self, name: bytes, path: bytes, *, is_dir: bool) -> None:
+        if not is_dir:
+            self._remove(name, path, is_dir=False)
+            return
+        try:
+            opened = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=self._opened[-1].descriptor)
+        except OSError as error:
+            self._remove(name, path, is_dir=True, unlisted=error)
+        else:
+            self._opened.append(_Opened(name, path, opened, _listing(opened)))
+
+    def _remove(self, name: bytes, path: bytes, *, is_dir: bool, unlisted: OSError | None = None) -> None:
+        parent = self._opened[-1]
+        try:
+            if self._report.is_dry:
+                _check_removal(parent.descriptor, name, is_empty=unlisted is None)
+            else:
+                (os.rmdir if is_dir else os.unlink)(name, dir_fd=parent.descriptor)
+        except OSError as error:
+            if error.errno in (errno.ENOTCONN, errno.ECONNABORTED):  # the mount has ended
+                raise
+            parent.stays |= self._report.refused(path, error, unlisted)
+        else:
+            self._report.removed(1, is_dir=is_dir)
+
+
+def _check_removal(parent: int, name: bytes, *, is_empty: bool) -> None:
+    """Raises the OSError that a removal would."""
+    above, user = os.fstat(parent), os.geteuid()
+    if not os.access(".", os.W_OK | os.X_OK, dir_fd=parent, effective_ids=True):
+        code = errno.EACCES
+    elif above.st_mode & stat.S_ISVTX and user not in (0, above.st_uid, os.lstat(name, dir_fd=parent).st_uid):
+        code = errno.EPERM
+    elif not is_empty:
+        code = errno.ENOTEMPTY
+    else:
+        return
+    raise OSError(code, os.strerror(code))
