@@ -3,6 +3,9 @@
 No counter has these sums, and none could have them for the stores of earlier releases. Garbage is what targets store
 beyond the chunks in use, so it includes what no record names, such as chunks that were never committed. Pools that
 share targets divide it by their numbers of garbage chunks.
+
+A chunk counts in the part that frees it last. While a file with a name uses any of it, that is *files*. Else it is
+*snapshots* if one of them has it, *removed but open* if such a file does, and only then *trash*.
 """
 
 from collections import Counter, defaultdict
@@ -16,12 +19,15 @@ from shoalfs.base.limits import CHUNK_BYTES_DEFAULT
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages.admin import PoolUsage
+from shoalfs.mds.model.history.coverage import History, all_snapshots
 from shoalfs.mds.redundancy.target_table import TargetTable
 from shoalfs.mds.space.file_layout import FileLayout, taken_bytes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn
 
 PAGE_ROWS: Final = 250
+SHARED_CHUNKS_MAX: Final = 200_000  # remembered at a time, about 30 MB; further ones count as files
+_TRASH, _OPEN, _SNAPSHOTS = range(3)  # parts, in the order in which they are given up
 
 Read = Callable[[], AbstractContextManager[BulkTxn]]
 Rows = Iterator[int]
@@ -65,7 +71,9 @@ class Census:
         self._began_ms = now_ms
         self._stored_before = {t: usage.stored_bytes for t in index.targets if (usage := targets.usage(t))}
         self._linked = defaultdict[PoolId, Counter[TargetId]](Counter)
-        self._snapshots, self._trash, self._open = Counter[PoolId](), Counter[PoolId](), Counter[PoolId]()
+        self._parts = {part: Counter[PoolId]() for part in (_TRASH, _OPEN, _SNAPSHOTS)}
+        # Chunks of which removed files have some extents, but not all so far: how many, and the last part among them.
+        self._shared: dict[ChunkId, tuple[int, int]] = {}
         self._garbage_chunks = Counter[PoolId]()
 
     def count(self, read: Read, freed: Container[ChunkId]) -> Rows:
@@ -76,30 +84,44 @@ class Census:
                 if (pool := self._pool_of(chunk := ChunkId(keys.first_field(key)))) is not None:
                     by_group[chunk_pg(chunk)] += _piece_bytes(pool, use)
                     if use.held_bytes:
-                        self._snapshots[pool.id] += _piece_bytes(pool, use) * pool.replicas
+                        self._parts[_SNAPSHOTS][pool.id] += _piece_bytes(pool, use) * pool.replicas
             for number, size_bytes in by_group.items():
                 group = self._index.groups[number]
                 self._linked[group.pool].update(dict.fromkeys(group.targets, size_bytes))
             yield len(found)
-        for table, sums in ((b"Q", self._trash), (b"O", self._open)):
+        with read() as txn:
+            history = History(all_snapshots(txn))
+        yield len(history.living)
+        for table, part in ((b"Q", _TRASH), (b"O", _OPEN)):
             for found, _ in _pages(read, *keys.all_of(table)):
                 for key in found:
-                    yield from self._count_file(read, InodeId(keys.first_field(key)), sums)
+                    yield from self._count_file(read, history, InodeId(keys.first_field(key)), part)
+        self._shared.clear()
         for found, _ in _pages(read, *keys.all_of(b"Z")) if len(self._index.pools) > 1 else ():
             chunks = (ChunkId(keys.first_field(key)) for key in found)
             pools = filter(None, (self._pool_of(chunk) for chunk in chunks if chunk not in freed))
             self._garbage_chunks.update(pool.id for pool in pools)
             yield len(found)
 
-    def _count_file(self, read: Read, ino: InodeId, sums: Counter[PoolId]) -> Rows:
-        """Extents of several files divide their chunk equally."""
+    def _count_file(self, read: Read, history: History, ino: InodeId, part: int) -> Rows:
+        """Snapshots keep the extents of a removed file only when it is purged. Until then they use the file's own."""
+        is_older = ino < history.next_ino
         for found, values in _pages(read, *keys.under(b"X", ino)):
             with read() as txn:
                 for extent in records.EXTENT.decode_all(found, values):
                     use = records.CHUNK_USE.load(txn, keys.chunk_use(extent.chunk))
                     if use is not None and not use.held_bytes and (pool := self._pool_of(extent.chunk)) is not None:
-                        sums[pool.id] += _piece_bytes(pool, use) * pool.replicas // max(1, use.extents - use.kept)
+                        is_kept = use.kept or (is_older and history.covering(txn, ino, extent.offset_bytes))
+                        self._count_extent(extent.chunk, use, pool, _SNAPSHOTS if is_kept else part)
             yield 3 * (1 + len(found))  # each takes a search
+
+    def _count_extent(self, chunk: ChunkId, use: records.ChunkUse, pool: m.Pool, part: int) -> None:
+        """The chunk counts once all its extents were found in removed files."""
+        seen, last = self._shared.pop(chunk, (0, part))
+        if seen + 1 >= use.extents - use.kept:
+            self._parts[max(last, part)][pool.id] += _piece_bytes(pool, use) * pool.replicas
+        elif len(self._shared) < SHARED_CHUNKS_MAX:
+            self._shared[chunk] = seen + 1, max(last, part)
 
     def _pool_of(self, chunk: ChunkId) -> m.Pool | None:
         group = self._index.groups.get(chunk_pg(chunk))
@@ -129,9 +151,9 @@ class Census:
         return tuple(self._divided(pool, used[pool], stored[pool], garbage[pool], age_ms) for pool in self._index.pools)
 
     def _divided(self, pool: PoolId, used_bytes: int, linked_bytes: int, garbage_bytes: int, age_ms: int) -> PoolUsage:
-        snapshots = min(self._snapshots[pool], linked_bytes)
-        trash = min(self._trash[pool], linked_bytes - snapshots)
-        opened = min(self._open[pool], linked_bytes - snapshots - trash)
+        snapshots = min(self._parts[_SNAPSHOTS][pool], linked_bytes)
+        trash = min(self._parts[_TRASH][pool], linked_bytes - snapshots)
+        opened = min(self._parts[_OPEN][pool], linked_bytes - snapshots - trash)
         files, other = linked_bytes - snapshots - trash - opened, max(0, used_bytes - linked_bytes - garbage_bytes)
         return PoolUsage(pool, files, trash, snapshots, opened, garbage_bytes, other, age_ms)
 
