@@ -81,6 +81,7 @@ _KINDS: Final = (
     _Kind("kept", b"b", "", named=True, name_bytes_max=9 + 255 + 9),
     _Kind("grants", b"g", "", records.GRANTS, Grants, named=True),
     _Kind("trash_time", b"q", ">QQ"),
+    _Kind("default_use", b"v", ">BQ", records.QUOTA, Quota),
     _Kind("schedule", b"y", "", records.SCHEDULE, Schedule, named=True),
     _Kind("garbage_time", b"z", ">QQ"),
 )

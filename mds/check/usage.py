@@ -144,6 +144,10 @@ def _check_quotas(txn: ReadTxn, findings: Findings) -> Iterator[None]:
                 findings.add("wrong-quota", _inode_of(key), text, key)
         if number % TICK_ROWS == 0:
             yield
+    for number, (key, value) in enumerate(findings.rows(txn, *keys.all_of(b"v"), _NONE), 1):
+        findings.decoded(records.QUOTA, key, value, _NONE)  # it is fitted to the usage whenever it is read
+        if number % TICK_ROWS == 0:
+            yield
 
 
 def _inode_of(key: bytes) -> InodeId:

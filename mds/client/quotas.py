@@ -44,7 +44,7 @@ class QuotaClient:
         await self._mutate(m.Op.SET_SCRATCH, m.SetScratch(ino, is_scratch, evict_above_bytes))
 
     async def all(self) -> AsyncIterator[m.AccountStatus]:
-        """The accounts with a quota: directories, then users, then groups."""
+        """The accounts with a quota: directories, then users, then groups; each default after the others."""
         after = None
         while True:
             page = (await self._leader.call(m.LIST_QUOTAS, m.ListQuotas(after))).body
@@ -52,6 +52,18 @@ class QuotaClient:
                 yield item
             if (after := page.after) is None:
                 return
+
+    async def owners(self, kind: m.AccountKind) -> AsyncIterator[m.AccountStatus]:
+        """The users, or the groups, that own something or have a quota of their own, by id. Raises UnknownMethod if
+        the leader is too old."""
+        first_id = 0
+        while True:
+            page = (await self._leader.call(m.LIST_OWNERS, m.ListOwners(kind, first_id))).body
+            for item in page.items:
+                yield item
+            if page.after is None:
+                return
+            first_id = page.after.id + 1
 
     async def _mutate(self, op: m.Op, request: Message) -> None:
         (outcome,) = (await self._leader.call(m.MUTATE, m.without_session(op, request))).body.outcomes

@@ -60,6 +60,7 @@ class _Asked(Message, frozen=True):
     parent: InodeId
 
 
+_account: Final = msgspec.msgpack.Decoder(m.RemoveQuota).decode  # a SetQuota begins in the same way
 _asked: Final = msgspec.msgpack.Decoder(_Asked).decode
 _entry: Final = msgspec.msgpack.Decoder(m.Entry).decode  # and of their replies
 _stepped: Final = msgspec.msgpack.Decoder(m.Stepped).decode
@@ -182,16 +183,18 @@ class QuotaLeases:
 
     async def quotas_set(self, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
         """Recall the leases that the quotas which these commands have set would not have allowed. With the first quota
-        these are all, because mounts learn that there are quotas with their next lease. Raises DamagedRecord."""
-        accounts = [
-            msgspec.msgpack.decode(command.body, type=m.SetQuota).account
+        these are all, because mounts learn that there are quotas with their next lease. So they are with a default,
+        which may make any account tight. Removing a quota may put a default in its place. Raises DamagedRecord."""
+        changed = [
+            _account(command.body).account
             for command, outcome in zip(commands, outcomes, strict=True)
-            if command.op == m.Op.SET_QUOTA and not outcome.code
+            if command.op in (m.Op.SET_QUOTA, m.Op.REMOVE_QUOTA) and not outcome.code
         ]
+        accounts = [one for one in changed if usage.quota_of(self._txn, keys.usage(one.kind, one.id)) is not None]
         if not accounts:
             return
         room, coherence = _Room(self._txn), self._coherence
-        tight = {one.kind for one in accounts if room.is_tight(keys.usage(one.kind, one.id))}
+        tight = {one.kind for one in accounts if one.is_default or room.is_tight(keys.usage(one.kind, one.id))}
         is_first = records.COUNTERS.require(self._txn, keys.COUNTERS).quotas <= len(accounts)
         takes_all = is_first or bool(tight - {m.AccountKind.DIRECTORY})
         recalls = [

@@ -55,7 +55,7 @@ from shoalfs.mds.query.stored_replies import (
     StoredListings,
     StoredMutated,
 )
-from shoalfs.mds.query.usage import get_usage, list_quotas, list_usage, statfs
+from shoalfs.mds.query.usage import get_usage, list_owners, list_quotas, list_usage, statfs
 from shoalfs.mds.raft.interfaces import ReplicatedLog
 from shoalfs.mds.redundancy.target_owners import check_registrations, check_reports
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -215,6 +215,7 @@ class MdsService:
             (m.LIST_SCHEDULES, lambda txn, _: history.schedules(txn, time.time_ns(), self._state.schedule_failures)),
             (m.GET_USAGE, get_usage),
             (m.LIST_QUOTAS, list_quotas),
+            (m.LIST_OWNERS, list_owners),
             (LIST_USAGE, list_usage),
             (m.STATFS, self._statfs),
             (m.STATUS, self._status),

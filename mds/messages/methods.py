@@ -42,7 +42,7 @@ from shoalfs.mds.messages.history import (
 )
 from shoalfs.mds.messages.namespace import Entry, NoteReads
 from shoalfs.mds.messages.operations import Mutate, Mutated
-from shoalfs.mds.messages.quotas import AccountStatus, GetUsage, ListQuotas, QuotaListing
+from shoalfs.mds.messages.quotas import AccountStatus, GetUsage, ListOwners, ListQuotas, QuotaListing
 from shoalfs.mds.messages.reads import (
     Access,
     ExtentMap,
@@ -157,6 +157,7 @@ READ_DUMP: Final = Method(135, "mds.read_dump", ReadDump, DumpPiece, 0, _BULK, O
 RESOLVE: Final = Method(133, "mds.resolve", ResolvePath, Entry, roles=OPERATORS)
 GET_USAGE: Final = Method(350, "mds.get_usage", GetUsage, AccountStatus, roles=CLIENTS)
 LIST_QUOTAS: Final = Method(351, "mds.list_quotas", ListQuotas, QuotaListing, roles=OPERATORS)
+LIST_OWNERS: Final = Method(447, "mds.list_owners", ListOwners, QuotaListing, roles=OPERATORS)
 TAKE_SNAPSHOT: Final = Method(352, "mds.take_snapshot", CreateSnapshot, TakenSnapshot, roles=OPERATORS)
 LIST_SNAPSHOTS: Final = Method(353, "mds.list_snapshots", ListSnapshots, SnapshotListing, roles=OPERATORS)
 LIST_SCHEDULES: Final = Method(354, "mds.list_schedules", Nothing, ScheduleListing, roles=OPERATORS)

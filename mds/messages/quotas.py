@@ -11,6 +11,7 @@ USAGE_XATTR: Final = b"system.shoal.usage"  # not listed, so that no program cop
 LIMIT_MAX: Final = 1 << 62
 GRACE_MS_DEFAULT: Final = 7 * 86_400_000
 QUOTAS_LISTED_MAX: Final = 500  # in one reply
+DEFAULT_ID: Final = (1 << 32) - 1  # no user or group has it; its quota is the default of those that have none
 
 
 class AccountKind(enum.IntEnum):
@@ -24,6 +25,11 @@ class Account(Message, frozen=True, order=True, gc=False):
 
     kind: AccountKind
     id: int
+
+    @property
+    def is_default(self) -> bool:
+        """Whether it stands for all users, or all groups, without a quota of their own."""
+        return self.id == DEFAULT_ID and self.kind is not AccountKind.DIRECTORY
 
 
 class Usage(Message, frozen=False, gc=False):  # type: ignore[misc]  # mds/model/usage.py adds to it in place
@@ -50,13 +56,18 @@ class Limits(Message, frozen=True):
     soft_files: int | None = None
     grace_ms: int = GRACE_MS_DEFAULT
 
+    @property
+    def is_unlimited(self) -> bool:
+        return (self.size_bytes, self.files, self.soft_size_bytes, self.soft_files) == (None, None, None, None)
+
 
 class Quota(Message, frozen=True):
     """``size_over_ns``, ``files_over_ns``: since when the usage is beyond the soft limit; None exactly if it is not.
     ``overdraft_bytes``, ``overdraft_files``: what was accepted beyond the limits since the usage was last within them,
     because programs had seen it succeed (`mds/model/quota.py`). ``evict_above_bytes``: the directory is a cache of
     this size (`mds/leader/cache_eviction.py`); 0: it is none. ``ended_sessions``: how many sessions had ended when the
-    overdraft began; from cluster version 12 on."""
+    overdraft began; from cluster version 12 on. ``default_ns``: the limits are those of the default quota that was set
+    then; 0: they are the account's own."""
 
     limits: Limits
     size_over_ns: int | None = None
@@ -65,6 +76,7 @@ class Quota(Message, frozen=True):
     overdraft_files: int = 0
     evict_above_bytes: int = 0
     ended_sessions: int = 0
+    default_ns: int = 0
 
 
 class AccountStatus(Message, frozen=True):
@@ -74,7 +86,8 @@ class AccountStatus(Message, frozen=True):
 
 
 class SetQuota(Message, frozen=True):
-    """Replace all limits of the account. They may be below its usage: then it can only shrink."""
+    """Replace all limits of the account. They may be below its usage: then it can only shrink. From cluster
+    version 15 on, the id may be DEFAULT_ID; and a user or group may have no limit, so that no default applies."""
 
     account: Account
     limits: Limits
@@ -111,7 +124,8 @@ class CountOpen(Message, frozen=True):
 
 
 class GetUsage(Message, frozen=True):
-    """``who`` needs permission to read the directory, or must be the user, or in the group."""
+    """``who`` needs permission to read the directory, or must be the user, or in the group. Anybody may ask for a
+    default."""
 
     who: Credentials
     account: Account
@@ -121,6 +135,13 @@ class ListQuotas(Message, frozen=True):
     """The accounts with a quota that come after ``after``, in their order."""
 
     after: Account | None = None
+
+
+class ListOwners(Message, frozen=True):
+    """The users, or the groups, that own something or have a quota of their own, from this id on."""
+
+    kind: AccountKind
+    first_id: int = 0
 
 
 class QuotaListing(Message, frozen=True):

@@ -1,7 +1,7 @@
 """Decides whether a change fits into the quotas of all accounts that it makes larger. Pure.
 
-A change that makes no account larger is never refused. No user is exempt, not even root: a commit does not say who
-wrote.
+A change that makes no account larger is never refused. No writer is exempt, not even root: a commit does not say
+who wrote.
 
 **Promised** changes are those that a mount has made under a write lease, and that programs have seen succeed. The
 leader recalls the leases of directories before a limit is reached (`mds/leader/quota_leases.py`), and a file has a
@@ -72,7 +72,7 @@ def check(txn: Txn, context: Context, *pairs: Pair, is_promised: bool = False) -
             raise PosixError(errno.EDQUOT, f"the quota on the {what} of {usage.named(key)} is used up")
         overdrawn.append((key, quota))
     for key, quota in overdrawn:
-        records.QUOTA.store(txn, keys.quota_beside(key), quota)
+        usage.store_state(txn, key, quota)
 
 
 def _is_within_bound(txn: ReadTxn, context: Context, quota: Quota) -> bool:
@@ -164,7 +164,7 @@ def check_counted(directory: InodeId) -> None:
         raise PosixError(errno.EOPNOTSUPP, "directories in snapshots have no usage and no quota")
 
 
-def key_of(txn: ReadTxn, account: Account) -> bytes:
+def key_of(txn: ReadTxn, account: Account, *, takes_default: bool = False) -> bytes:
     """The key of the account's row ``V``. Raises EINVAL for an invalid id; for a directory ESTALE, ENOTDIR, and ENOENT
     if it was removed."""
     if account.kind is AccountKind.DIRECTORY:
@@ -172,6 +172,6 @@ def key_of(txn: ReadTxn, account: Account) -> bytes:
         directory = inodes.load(txn, InodeId(account.id))
         if not directory.is_dir or not directory.nlink:
             raise PosixError(errno.ENOENT if directory.is_dir else errno.ENOTDIR)
-    elif not inodes.is_id(account.id):
+    elif not inodes.is_id(account.id) and not (takes_default and account.is_default):
         raise PosixError(errno.EINVAL, f"{account.id} is no id of a user or group")
     return keys.usage(account.kind, account.id)

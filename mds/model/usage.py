@@ -8,6 +8,10 @@ The commands of a batch mostly change file after file in a few places. The way u
 its rows in memory, with the same result.
 
 An inode without a name counts only if it ``is_held``. A removed directory passes nothing on to those above it.
+
+A user or group without a row ``W`` has the **default** quota, which is the row ``W`` of DEFAULT_ID. Id 0 has not. Its
+grace periods and its overdraft are in a row ``v``, which is written when one of them begins or ends. That row is void
+once another default is set. So setting one walks no accounts: those beyond its soft limit are so since then.
 """
 
 from operator import attrgetter
@@ -16,7 +20,7 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.ids import ROOT_INODE, InodeId
-from shoalfs.mds.messages import AccountKind, Inode, Quota, Usage
+from shoalfs.mds.messages import DEFAULT_ID, AccountKind, Inode, Quota, Usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.mds.store.write_batch import WriteBatch
@@ -31,6 +35,8 @@ Attribution = tuple[InodeId, int, int]
 NOTHING: Final = Usage()
 ZERO: Final = (0, 0, 0)
 _DIRECTORY, _USER, _GROUP = map(int, AccountKind)
+_DEFAULTS: Final = {kind: keys.quota_beside(keys.usage(kind, DEFAULT_ID)) for kind in (_USER, _GROUP)}
+_EXEMPT: Final = frozenset(keys.usage(kind, 0) for kind in _DEFAULTS)
 _files: Final = attrgetter("files")
 _TABLE: Final = ord("V")
 _UNCHANGED: Final = ((InodeId(0), 0, 0), 0, 0)
@@ -51,9 +57,29 @@ def load(txn: ReadTxn, key: bytes) -> Usage:
     return records.USAGE.load(txn, key) or NOTHING
 
 
-def quota_of(txn: ReadTxn, key: bytes) -> Quota | None:
-    """The quota of the account whose row ``V`` has this key."""
+def quota_of(txn: ReadTxn, key: bytes, used: Usage | None = None) -> Quota | None:
+    """The quota of the account whose row ``V`` has this key: its own, or else the default. ``used``: what that row had
+    before a change that the quota does not reflect yet."""
+    own = _own_quota(txn, key)
+    if own is not None or (default := _default_for(txn, key)) is None:
+        return own
+    found = records.QUOTA.load(txn, keys.default_use_beside(key))
+    if found is None or (found.default_ns, found.limits) != (default.default_ns, default.limits):
+        found = default
+    return brought_up(found, used or load(txn, key), default.default_ns)
+
+
+def _own_quota(txn: ReadTxn, key: bytes) -> Quota | None:
     return records.QUOTA.load(txn, keys.quota_beside(key))
+
+
+def _default_for(txn: ReadTxn, key: bytes) -> Quota | None:
+    return None if key[1] not in _DEFAULTS or key in _EXEMPT else records.QUOTA.load(txn, _DEFAULTS[key[1]])
+
+
+def store_state(txn: Txn, key: bytes, quota: Quota) -> None:
+    """Store what :func:`quota_of` has returned, with other grace periods or another overdraft."""
+    records.QUOTA.store(txn, keys.default_use_beside(key) if quota.default_ns else keys.quota_beside(key), quota)
 
 
 def has_quotas(txn: ReadTxn) -> bool:
@@ -182,7 +208,8 @@ def count_files(txn: Txn, place: Attribution, size_bytes: int, files: int, now_n
             row.size_bytes += size_bytes
             row.files += files
         for key in known.soft:
-            _bring_up(txn, key, now_ns)
+            new = load(txn, key)
+            _bring_up(txn, key, Usage(new.size_bytes - size_bytes, new.files - files, new.directories), now_ns)
         return
     apply(txn, dict.fromkeys(keys_of(txn, place), (size_bytes, files, 0)), now_ns)
 
@@ -225,13 +252,13 @@ def apply(txn: Txn, changes: Shifts, now_ns: int) -> None:
         else:
             txn.delete(key)
         if is_limited:
-            _bring_up(txn, key, now_ns)
+            _bring_up(txn, key, old, now_ns)
 
 
-def _bring_up(txn: Txn, key: bytes, now_ns: int) -> None:
-    quota = quota_of(txn, key)
+def _bring_up(txn: Txn, key: bytes, before: Usage, now_ns: int) -> None:
+    quota = quota_of(txn, key, before)
     if quota is not None and (now := brought_up(quota, load(txn, key), now_ns)) is not quota:
-        records.QUOTA.store(txn, keys.quota_beside(key), now)
+        store_state(txn, key, now)
 
 
 def brought_up(quota: Quota, usage: Usage, now_ns: int) -> Quota:
@@ -256,10 +283,18 @@ def drop_quota(txn: Txn, key: bytes) -> None:
         _count_quotas(txn, -1)
 
 
+def fall_back(txn: Txn, key: bytes, now_ns: int) -> None:
+    """Remove the account's own quota, if it has one. Under a default, its grace periods begin now."""
+    had_own = _own_quota(txn, key) is not None
+    drop_quota(txn, key)
+    if had_own and (default := _default_for(txn, key)) is not None:
+        store_state(txn, key, brought_up(default, load(txn, key), now_ns))
+
+
 def put_quota(txn: Txn, key: bytes, quota: Quota, now_ns: int) -> None:
     """Give the account whose row ``V`` has this key other limits."""
     forget(txn)
-    if quota_of(txn, key) is None:
+    if _own_quota(txn, key) is None:
         _count_quotas(txn, 1)
     records.QUOTA.store(txn, keys.quota_beside(key), brought_up(quota, load(txn, key), now_ns))
 

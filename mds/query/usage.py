@@ -25,10 +25,10 @@ INODES_MAX = 1 << 48  # of one shard
 def get_usage(txn: ReadTxn, request: m.GetUsage) -> m.AccountStatus:
     """Raises EACCES, and as :func:`~shoalfs.mds.model.quota.key_of`."""
     who, account = request.who, request.account
-    key = quota.key_of(txn, account)
+    key = quota.key_of(txn, account, takes_default=True)
     if account.kind is m.AccountKind.DIRECTORY:
         _check_readable(who, inodes.load(txn, InodeId(account.id)))
-    else:
+    elif not account.is_default:
         is_own = who.uid == account.id if account.kind is m.AccountKind.USER else permission.in_group(who, account.id)
         if not is_own and who.uid != 0:
             raise PosixError(errno.EACCES)
@@ -91,6 +91,21 @@ def list_quotas(txn: ReadTxn, request: m.ListQuotas) -> m.QuotaListing:
         items.append(m.AccountStatus(m.Account(m.AccountKind(kind), number), used, records.QUOTA.decode(key, value)))
     after = items[-1].account if len(items) == m.QUOTAS_LISTED_MAX else None
     return m.QuotaListing(tuple(item for item in items if _exists(txn, item.account)), after)
+
+
+def list_owners(txn: ReadTxn, request: m.ListOwners) -> m.QuotaListing:
+    """Each with the quota that holds for it. Raises EINVAL."""
+    kind = request.kind
+    if kind is m.AccountKind.DIRECTORY or not 0 <= request.first_id <= m.DEFAULT_ID:
+        raise PosixError(errno.EINVAL)
+    first, end = keys.usage(kind, request.first_id), keys.usage(kind, m.DEFAULT_ID)
+    tables = txn.range(first, end), txn.range(keys.quota_beside(first), keys.quota_beside(end))
+    ids = {keys.account_of(key)[1] for rows in tables for key, _ in islice(rows, m.QUOTAS_LISTED_MAX)}
+    items = []
+    for number in sorted(ids)[: m.QUOTAS_LISTED_MAX]:
+        used = usage.load(txn, key := keys.usage(kind, number))
+        items.append(m.AccountStatus(m.Account(kind, number), used, usage.quota_of(txn, key, used)))
+    return m.QuotaListing(tuple(items), items[-1].account if len(items) == m.QUOTAS_LISTED_MAX else None)
 
 
 def _exists(txn: ReadTxn, account: m.Account) -> bool:

@@ -15,7 +15,8 @@ key   fields (bits)                  value
 ``A`` inode (64), name               value of an extended attribute
 ``H`` inode (64), directory (64)     Links: how many names a file with several has there
 ``V`` kind (8), id (64)              Usage of a directory, a user or a group (never all zeros)
-``W`` kind (8), id (64)              Quota of the same
+``W`` kind (8), id (64)              Quota of the same, or the default of users or of groups
+``v`` kind (8), id (64)              Quota: grace periods and overdraft of a user or group under the default
 ``O`` inode (64)                     empty: nlink is 0, the inode waits for its last close
 ``Q`` inode (64)                     TrashRow: nlink is 0, the inode is kept until its retention is over
 ``q`` time (64), inode (64)          empty: the same, oldest first
@@ -110,6 +111,10 @@ def xattr(ino: InodeId, name: bytes) -> bytes:
 
 def quota_beside(usage_key: bytes) -> bytes:
     return b"W" + usage_key[1:]
+
+
+def default_use_beside(usage_key: bytes) -> bytes:
+    return b"v" + usage_key[1:]
 
 
 def nonce(nonce: bytes) -> bytes:

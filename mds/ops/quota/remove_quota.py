@@ -1,6 +1,7 @@
-"""REMOVE_QUOTA: take all limits from a directory, a user or a group."""
+"""REMOVE_QUOTA: remove the quota of a directory, a user or a group, or a default."""
 
 from shoalfs.base.method import Nothing
+from shoalfs.base.versions import DEFAULT_QUOTAS
 from shoalfs.mds.messages import RemoveQuota
 from shoalfs.mds.model import quota, usage
 from shoalfs.mds.store.context import Context
@@ -9,5 +10,10 @@ from shoalfs.mds.store.txn import Txn
 
 def remove_quota(txn: Txn, context: Context, request: RemoveQuota) -> Nothing:
     """Raises EINVAL, ESTALE, ENOTDIR, ENOENT."""
-    usage.drop_quota(txn, quota.key_of(txn, request.account))
+    has_defaults = DEFAULT_QUOTAS.is_in(context.cluster_version)
+    key = quota.key_of(txn, request.account, takes_default=has_defaults)
+    if has_defaults:
+        usage.fall_back(txn, key, context.now_ns)
+    else:
+        usage.drop_quota(txn, key)
     return Nothing()

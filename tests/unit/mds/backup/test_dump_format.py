@@ -49,6 +49,8 @@ def md():
     md.do(m.Link(ROOT, small, ROOT_INODE, b"second name"))
     md.do(m.SetQuota(m.Account(m.AccountKind.DIRECTORY, directory), m.Limits(1 << 40, soft_files=0)), session=0)
     md.do(m.SetQuota(m.Account(m.AccountKind.USER, 0), m.Limits(soft_size_bytes=1)), session=0)
+    md.do(m.SetQuota(m.Account(m.AccountKind.GROUP, m.DEFAULT_ID), m.Limits(soft_files=0)), session=0)
+    md.do(m.SetAttr(ROOT, small, gid=7))  # its grace period begins
     md.do(ChangeGrants(Allow("node", Grant(b"/", ROOT_INODE)), key=bytes(32)), session=0)
     large = md.create(b"large").ino
     md.write(large, 0, 100)

@@ -12,6 +12,7 @@ from harness.in_process.memory_store import MemoryTxn
 from harness.in_process.metadata import ALICE, ROOT, SECOND_NS, Metadata, command, contents
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.check.repair_planner import plan
 from shoalfs.mds.model import quota
@@ -21,6 +22,7 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context, Quotas
 
 OF_ALICE = m.Account(m.AccountKind.USER, ALICE.uid)
+USERS = m.Account(m.AccountKind.USER, m.DEFAULT_ID)
 
 
 class Limited(Metadata):
@@ -293,7 +295,7 @@ def test_entries_have_the_same_result_however_they_are_batched(seed):
     for number in range(400):
         name, parent, who = b"%d" % rng.randrange(12), rng.choice(directories[-2:]), rng.choice((ROOT, ROOT, ALICE))
         limits = rng.choice((m.Limits(150, 12), m.Limits(soft_size_bytes=60, soft_files=5, grace_ms=9_000)))
-        which = rng.choice((OF_ALICE, account(parent), account(alone.d)))
+        which = rng.choice((OF_ALICE, USERS, USERS, account(parent), account(alone.d)))
         choices = {
             m.Create(who, parent, name, 0o666, False): 10,
             m.CommitInline(rng.choice(files[-5:] or [0]), (m.Patch(0, bytes(rng.randrange(60))),)): 10,
@@ -305,7 +307,9 @@ def test_entries_have_the_same_result_however_they_are_batched(seed):
         }
         (request,) = rng.choices(list(choices), list(choices.values()))
         session = 0 if isinstance(request, m.SetQuota | m.RemoveQuota) else alone.session
-        data = encode_entry((100 + number) * SECOND_NS, [(session, command(request, seq=100 + number))])
+        data = encode_entry(
+            (100 + number) * SECOND_NS, [(session, command(request, seq=100 + number))], cluster_version=NEWEST_VERSION
+        )
         outcomes.append(alone.apply(data))
         entries.append((alone.machine.applied_index, 1, data))
         if isinstance(request, m.Create | m.Mkdir) and not outcomes[-1][0].code:
