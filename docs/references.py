@@ -67,7 +67,17 @@ from shoalfs.client.datasets.catalog import Listed
 from shoalfs.client.transfer.report import Report
 from shoalfs.fs.base.profile import Profile, Spent
 from shoalfs.host.mountinfo import Mount
-from shoalfs.mds.messages import AccountStatus, ClusterMap, Extent, Inode, MdsStatus, ScheduleStatus, Snapshot, Trashed
+from shoalfs.mds.messages import (
+    AccountStatus,
+    ClusterMap,
+    Extent,
+    Inode,
+    MdsStatus,
+    ScheduleStatus,
+    Snapshot,
+    Trashed,
+    Usage,
+)
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.mds.messages.change_log import LogState, Phase
 from shoalfs.mds.messages.grants import GrantListing, GrantsChanged
@@ -417,7 +427,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
         lambda: grants_cli.change_as_json(_of(GrantListing), _of(GrantsChanged)),
     ),
     "shoal bench": _bench,
-    "shoal du": lambda: [du.as_json("path", b"size_bytes=1 files=1 directories=1")],
+    "shoal du": lambda: [du.as_json("path", Usage(1, 1, 1))],
     "shoal sync": lambda: sync.as_json(Report(failures=[("text", "text")], warnings=["text"])),
     "shoal rm": lambda: rm.as_json(removal.Report(print, print)),
     "shoal clone": lambda: sync.as_json(Report(failures=[("text", "text")], warnings=["text"])),

@@ -307,7 +307,7 @@ def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
     print_line(
         f"namespace  {found.inodes} inodes, {found.inline_files} files inline ({size(found.inline_bytes)}), "
         f"{found.orphans} orphans, {found.garbage_chunks} garbage chunks, {found.trashed} files in the "
-        f"trash{_in_all(found.trashed_bytes)}"
+        f"trash{'; ' + space.totals(found)['trash'] if found.trashed else ''}"
     )
     for number, tier in enumerate(exact["tiers"]):
         kind = f", {tier['media']}" if len(exact["tiers"]) > 1 else ""
@@ -317,7 +317,7 @@ def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
         print_line(f"{'' if number else 'space':<10} {line}")
     print_line(f"metadata   {metadata(found)}")
     print_line(f"redundancy {redundancy(found)}")
-    print_line(f"snapshots  {snapshots.summary(found.snapshots)}")
+    print_line(f"snapshots  {snapshots.summary(found.snapshots, space.totals(found)['snapshots'])}")
     print_line(f"off-site   {snapshots.backups(found.snapshots, time.time_ns())}")
     print_line(f"network    {connections.summary(exact['links'], exact['links_left_out'])}")
     print_line()
@@ -404,12 +404,6 @@ def redundancy(found: MdsStatus) -> str:
     if repair.checked_percent < 100:
         parts.append(f"{repair.checked_percent} % of the targets checked, more may be missing")
     return ", ".join(parts)
-
-
-def _in_all(trashed_bytes: int | None) -> str:
-    if trashed_bytes is None:
-        return " (size not calculated yet)"
-    return f" ({size(trashed_bytes)})" if trashed_bytes else ""
 
 
 def _role(member: Mapping[str, Any], found: MdsStatus) -> str:

@@ -3,7 +3,7 @@
 import os
 from typing import Any
 
-from shoalfs.cli.readable import date, duration, size
+from shoalfs.cli.readable import date, duration
 from shoalfs.mds.messages import SnapshotStatus
 
 
@@ -35,8 +35,9 @@ def as_json(found: SnapshotStatus) -> dict[str, Any]:
     }
 
 
-def summary(found: SnapshotStatus) -> str:
-    parts = [f"{found.count}, which hold {size(found.held_bytes)}" if found.count or found.held_bytes else "none"]
+def summary(found: SnapshotStatus, held: str) -> str:
+    """``held``: says how much space they take."""
+    parts = [f"{found.count}; {held}" if found.count or found.held_bytes else "none"]
     if found.count:
         parts.append(f"the newest is from {date(found.newest_ns)}")
     if found.removing:

@@ -9,7 +9,7 @@ from shoalfs.mds.messages import MdsStatus
 
 _TITLES: Final = {"removed_open": "removed but open", "other": "other data on its disks"}
 _REMEDIES: Final = {
-    "trash": "the trash has {}, and its oldest files are being purged: `shoal trash purge --all` purges all",
+    "trash": "the trash has {}, and its oldest files are being purged: `shoal trash purge --all` frees that much",
     "snapshots": "snapshots hold {}: see `shoal snapshot list`, then `shoal snapshot remove`",
     "removed_open": "removed files that are still open take {}: find their programs with `lsof +L1` on the machines "
     "in `shoal session list`",
@@ -35,7 +35,22 @@ def lines(found: MdsStatus) -> Iterator[str]:
             yield f"{pool.name}: not counted yet"
             continue
         parts = ", ".join(f"{_TITLES.get(name, name)} {size(part)}" for name, part in usage.parts.items())
-        yield f"{pool.name}: {parts}" + (f" (as of {usage.age_ms // 60_000} min ago)" if usage.age_ms > _OLD_MS else "")
+        yield f"{pool.name}, with all copies: {parts}{_age(usage.age_ms)}"
+
+
+def totals(found: MdsStatus) -> dict[str, str]:
+    """The parts "trash" and "snapshots" of all pools together, in the words of both `shoal status` and the page."""
+    if not found.pool_usage:
+        return dict.fromkeys(("trash", "snapshots"), "size not counted yet")
+    ending = f" with all copies{_age(max(one.age_ms for one in found.pool_usage))}"
+    return {
+        "trash": f"a purge frees {size(sum(one.trash_bytes for one in found.pool_usage))}{ending}",
+        "snapshots": f"they hold {size(sum(one.snapshots_bytes for one in found.pool_usage))}{ending}",
+    }
+
+
+def _age(age_ms: int) -> str:
+    return f" (as of {age_ms // 60_000} min ago)" if age_ms > _OLD_MS else ""
 
 
 def advice(found: MdsStatus, pool: PoolId) -> str:

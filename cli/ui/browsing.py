@@ -7,12 +7,14 @@ from typing import Final
 from urllib.parse import quote
 
 import msgspec
+import trio
 
 from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.method import A, Method, Nothing, Q
 from shoalfs.cli.commands.quotas import quota as quotas
-from shoalfs.cli.commands.quotas.accounts import Names
+from shoalfs.cli.commands.quotas.accounts import Order
+from shoalfs.cli.commands.quotas.owners import Ranking
 from shoalfs.cli.commands.snapshots.snapshot import as_row
 from shoalfs.cli.profile import verdict
 from shoalfs.cli.ui.budget import ENTRY_S, REQUEST_S, Allowance
@@ -94,13 +96,19 @@ class Browsing:
                     rows.append(_row(image) | version | {"name": os.fsdecode(dataset.name)})
         return {"rows": rows, "is_complete": is_complete and len(datasets) <= _DATASETS_MAX}
 
-    async def quotas(self) -> Row:
-        """The first page of those of users and groups; directories show their own."""
-        page = await self._call(m.LIST_QUOTAS, m.ListQuotas(m.Account(m.AccountKind.DIRECTORY, m.LIMIT_MAX)))
-        self._allowance.spend(ENTRY_S * len(page.items))
-        names = Names(self._operator)
-        rows = [quotas.as_json(await names.of(item.account), item, time.time_ns()) for item in page.items]
-        return {"rows": rows, "is_complete": page.after is None}
+    async def owners(self, kind: m.AccountKind) -> Row:
+        """The largest users or groups. ``count``: how many were read; ``is_complete``: these are all."""
+        ranking, first_id = Ranking(Order.SIZE, SHOWN_MAX), 0
+        for _ in range(PAGES_MAX):
+            page = await self._call(m.LIST_OWNERS, m.ListOwners(kind, first_id))
+            self._allowance.spend(ENTRY_S * len(page.items))
+            for status in page.items:
+                ranking.add(status)
+            if page.after is None:
+                break
+            first_id = page.after.id + 1
+        rows = await trio.to_thread.run_sync(quotas.owner_rows, ranking)  # names may come from a directory service
+        return {"rows": rows, "count": ranking.count, "is_complete": page.after is None}
 
     async def snapshots(self) -> Row:
         """The newest ones, and the schedules that are missed or due first."""

@@ -23,6 +23,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.cli.ui import view
 from shoalfs.cli.ui.browsing import Browsing
 from shoalfs.cli.ui.watch import Watch
+from shoalfs.mds.messages import AccountKind
 from shoalfs.s3.errors import S3Error
 from shoalfs.s3.http.head import Head
 from shoalfs.s3.http.incoming import Incoming
@@ -128,9 +129,9 @@ class Site:
                 if str(session.session) == query:
                     return partial(self._browsing.profile, session.session, session.client)
             raise UserError("this client has left")
-        if name == "api/snapshots":
-            return self._browsing.snapshots
-        return {"api/quotas": self._browsing.quotas, "api/datasets": self._browsing.datasets}.get(name)
+        if name in ("api/users", "api/groups"):
+            return partial(self._browsing.owners, AccountKind.USER if name == "api/users" else AccountKind.GROUP)
+        return {"api/snapshots": self._browsing.snapshots, "api/datasets": self._browsing.datasets}.get(name)
 
     async def _ask_once(self, key: tuple[str, str], ask: Callable[[], Awaitable[object]]) -> bytes:
         shared = self._shared[key] = self._shared.pop(key, _Shared())

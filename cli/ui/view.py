@@ -11,7 +11,7 @@ from shoalfs.mds.messages.insight import Holdup
 
 Row = dict[str, Any]
 
-_OF_STATUS: Final = ("cluster_id", "leader", "members", "inodes", "trashed_bytes", "metadata", "tiers", "backups")
+_OF_STATUS: Final = ("cluster_id", "leader", "members", "inodes", "trashed", "metadata", "tiers", "backups")
 _OF_HISTORY: Final = ("snapshots", "off_site_backups")
 
 

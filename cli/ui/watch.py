@@ -11,7 +11,7 @@ import trio
 from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
 from shoalfs.base.method import Nothing
 from shoalfs.cli.commands import status as statuses
-from shoalfs.cli.reports import certificates, jobs, ports, top
+from shoalfs.cli.reports import certificates, jobs, ports, space, top
 from shoalfs.cli.reports.rates import Sample, between
 from shoalfs.cli.ui import budget, view
 from shoalfs.cli.ui.trends import History, Point, Tasks
@@ -102,6 +102,7 @@ class Watch:
             row["answers"] = not isinstance(reply, str)
         return view.of_status(status, exact) | {
             "pools": exact["pools"],
+            "parts": space.totals(status),
             "servers": load["servers"],
             "clients": clients,
             "holdups": view.holdups(status, (await self._operator.leader.call(LIST_HOLDUPS, Nothing())).body.items),

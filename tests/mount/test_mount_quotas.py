@@ -215,6 +215,61 @@ def test_set_changes_only_the_limits_that_it_names(limited, top):
     assert "expired" in quota(limited, "get", top)
 
 
+def test_set_repeats_the_limits_and_warns_of_what_other_tools_read_differently(limited, top):
+    def said(*limits):
+        return shoal("quota", "set", top, *limits, "--state", limited.state).stderr
+
+    assert "size 2.0 TiB (soft 1.0 TiB), files 5000, grace 3d;" in said(
+        "--size=2T", "--soft=1T", "--files=5k", "--grace=3d"
+    )
+    assert "warning: --soft-size 500 has no unit, and means 500 B" in said("--soft", "500")
+    assert "warning: --files 0 allows nothing" in said("--files", "0")
+    assert "size unlimited, files unlimited;" in said("--size=unlimited", "--soft=none", "--files=unlimited")
+    assert top.name not in quota(limited, "list")
+
+
+def test_default_holds_for_a_new_user_who_is_listed_and_finds_their_files(limited, top):
+    uid, other = 61_300, 61_301
+    here = os.open(top, os.O_RDONLY)
+
+    def work() -> None:
+        os.fchdir(here)
+        os.makedirs("runs/old")
+        Path("runs/old/f").write_bytes(bytes(3 * MIB))
+        os.link("runs/old/f", "runs/old/again")
+        with refused():
+            Path("g").write_bytes(bytes(2 * MIB))
+        os.unlink("g")
+
+    quota(limited, "set", "--default-user", "--size", "4MiB")
+    try:
+        run_as(work, uid, uid)
+        (top / "data").mkdir()
+        (top / "data/large").write_bytes(bytes(5 * MIB))
+        quota(limited, "set", "--user", other, "--size", "unlimited")
+        os.chown(top / "data/large", other, other)
+        rows = json.loads(quota(limited, "list", "--users", "--json"))
+        found = [(row["id"], row["used_bytes"], row["limit_bytes"], row["is_default"]) for row in rows if row["id"] > 0]
+        assert found[:2] == [(other, 5 * MIB, None, False), (uid, 3 * MIB, 4 * MIB, True)]
+    finally:
+        os.close(here)
+        quota(limited, "remove", "--default-user")
+        quota(limited, "remove", "--user", other)
+
+    def du(path, *options):
+        rows = json.loads(limited.run("du", path, *options, "--state", limited.state, "--json"))
+        return [(row["path"].removeprefix(str(path)), row["size_bytes"] // MIB, row["files"]) for row in rows]
+
+    for path in (top, f"shoal://{top.name}"):
+        assert du(path, "-h", "-d2", "--sort=size") == [
+            ("", 8, 2),
+            ("/data", 5, 1),
+            ("/runs", 3, 1),
+            ("/runs/old", 3, 1),
+        ]
+        assert du(path, "--user", uid) == [("", 3, 1), ("/runs", 3, 1)]
+
+
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
@@ -223,7 +278,10 @@ def test_set_changes_only_the_limits_that_it_names(limited, top):
         (("quota", "set", "/", "--files", "1.5"), "--files: expected a number"),
         (("quota", "set", "/", "--size", "9" * 30), "too large"),
         (("quota", "set", "/", "--size", "1MiB", "--soft", "2MiB"), "cannot be above the hard one"),
-        (("quota", "set", "/", "--size", "none"), "at least one limit"),
+        (("quota", "set", "--user", "7", "--grace", "1d"), "--grace needs a limit"),
+        (("quota", "set", "--default-user", "--size", "500"), "has no unit, and means 500 B"),
+        (("quota", "set", "--default-group", "--files", "0"), "for no limit, use unlimited"),
+        (("quota", "set", "--user", "4294967295", "--size", "1G"), "no id"),
         (("quota", "set", "/no/such", "--size", "1"), "No such file"),
         (("quota", "get", "/", "--user", "0"), "name one of"),
         (("quota", "get", "--group", "no such group"), "no such name on this machine"),

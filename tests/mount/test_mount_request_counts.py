@@ -82,7 +82,9 @@ def for_the_team(mnt: Path) -> Path:
     return directory
 
 
-@pytest.mark.parametrize("condition", ["plain", "set-group-id", "default ACL", "quota", "scratch", "cache"])
+@pytest.mark.parametrize(
+    "condition", ["plain", "set-group-id", "default ACL", "quota", "default quota", "scratch", "cache"]
+)
 def test_one_mount_creates_in_batches(cluster: Cluster, patient: list[Path], condition: str):
     sync(directory := for_the_team(patient[0]))
     with ExitStack() as stack:
@@ -93,6 +95,9 @@ def test_one_mount_creates_in_batches(cluster: Cluster, patient: list[Path], con
         elif condition == "quota":
             cluster.run("quota", "set", directory, "--size", "1TiB", "--state", cluster.state)
             stack.callback(cluster.run, "quota", "remove", directory, "--state", cluster.state)
+        elif condition == "default quota":
+            cluster.run("quota", "set", "--default-user", "--size", "1TiB", "--files", "1M", "--state", cluster.state)
+            stack.callback(cluster.run, "quota", "remove", "--default-user", "--state", cluster.state)
         elif condition != "plain":
             cluster.run("scratch", "set", directory, *["--evict-above", "1TiB"] * (condition == "cache"))
         assert max(cost(cluster, [directory])) < BATCHED

@@ -1,10 +1,10 @@
 """Which directory, user or group a command means, and what each is called."""
 
+import enum
 import grp
 import os
 import pwd
 import re
-from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -14,7 +14,13 @@ from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.host import mountinfo
 from shoalfs.host.connection import Operator
 from shoalfs.host.typed_paths import read_path
-from shoalfs.mds.messages import GETATTR, READDIR, ROOT_CREDENTIALS, Account, AccountKind, GetAttr, ReadDir
+from shoalfs.mds.messages import DEFAULT_ID, GETATTR, READDIR, ROOT_CREDENTIALS, Account, AccountKind, GetAttr, ReadDir
+
+
+class Order(enum.StrEnum):
+    SIZE = "size"
+    FILES = "files"
+    NAME = "name"
 
 
 class Subject(NamedTuple):
@@ -31,27 +37,42 @@ def at_path(path: str) -> Subject:
     return Subject(path, os.fsencode(found.path), found.mount)
 
 
-def choose(path: str | None, user: str | None, group: str | None) -> Subject:
+def choose(
+    path: str | None, user: str | None, group: str | None, *, default_user: bool, default_group: bool
+) -> Subject:
     """Raises UserError unless exactly one of them is given."""
-    if path is not None and user is None and group is None:
+    if sum(one is not None for one in (path, user, group)) + default_user + default_group != 1:
+        raise UserError("quota: name one of PATH, --user USER, --group GROUP, --default-user and --default-group")
+    if path is not None:
         return at_path(path)
-    if user is not None and path is None and group is None:
-        return Subject(
-            f"user {user}", Account(AccountKind.USER, _id("--user", user, lambda: pwd.getpwnam(user).pw_uid))
-        )
-    if group is not None and path is None and user is None:
-        gid = _id("--group", group, lambda: grp.getgrnam(group).gr_gid)
-        return Subject(f"group {group}", Account(AccountKind.GROUP, gid))
-    raise UserError("quota: name one of PATH, --user USER and --group GROUP")
+    if default_user or default_group:
+        kind = AccountKind.USER if default_user else AccountKind.GROUP
+        return Subject(f"the default for {kind.name.lower()}s", Account(kind, DEFAULT_ID))
+    return Subject(f"user {user}" if group is None else f"group {group}", owner_named("quota", user, group))
 
 
-def _id(option: str, text: str, look_up: Callable[[], int]) -> int:
+def owner_named(command: str, user: str | None, group: str | None) -> Account:
+    """The account of --user, or else of --group. Raises UserError."""
+    kind, text = (AccountKind.GROUP, group or "") if user is None else (AccountKind.USER, user)
+    option = f"{command}: --{kind.name.lower()} {text}"
     if re.fullmatch("[0-9]{1,10}", text):
-        return int(text)
+        if int(text) >= DEFAULT_ID:
+            raise UserError(f"{option}: this is no id: the highest is {DEFAULT_ID - 1}")
+        return Account(kind, int(text))
     try:
-        return look_up()
+        return Account(kind, grp.getgrnam(text).gr_gid if user is None else pwd.getpwnam(text).pw_uid)
     except (KeyError, ValueError):
-        raise UserError(f"quota: {option} {text}: no such name on this machine: give the numeric id") from None
+        raise UserError(f"{option}: no such name on this machine: give the numeric id") from None
+
+
+def owner_name(account: Account) -> str:
+    """The name that this machine has for the user or group, or else its number."""
+    if account.is_default:
+        return "(default)"
+    with suppress(KeyError):
+        is_user = account.kind is AccountKind.USER
+        return pwd.getpwuid(account.id).pw_name if is_user else grp.getgrgid(account.id).gr_name
+    return str(account.id)
 
 
 class Names:
@@ -65,10 +86,7 @@ class Names:
         """The path, or the name that this machine has for the user or group, or its number. Raises ShoalError."""
         if account.kind is AccountKind.DIRECTORY:
             return os.fsdecode(await self._path(InodeId(account.id)))
-        with suppress(KeyError):
-            is_user = account.kind is AccountKind.USER
-            return pwd.getpwuid(account.id).pw_name if is_user else grp.getgrgid(account.id).gr_name
-        return str(account.id)
+        return owner_name(account)
 
     async def _path(self, ino: InodeId) -> bytes:
         """A part that was moved meanwhile is shown by its number, as in /a/#17."""

@@ -1,67 +1,122 @@
-"""`shoal du`: shows how much is below a directory, from the counters of the metadata service."""
+"""`shoal du`: shows how much is below directories, in all or of one user or group."""
 
 import errno
 import os
+from collections.abc import Callable
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
+import msgspec
+import trio
 import typer
 
-from shoalfs.base.errors import PosixError, UserError
-from shoalfs.cli.commands.quotas.accounts import at_path
+from shoalfs.base.errors import PosixError, ShoalError, UserError
+from shoalfs.cli.commands.quotas.accounts import Order, owner_named
+from shoalfs.cli.commands.quotas.tree_sums import Sums, TreeSums
+from shoalfs.cli.commands.quotas.trees import ClusterTree, Entry, MountedTree, Tree
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
+from shoalfs.host import typed_paths
 from shoalfs.host.connection import Operator, call, locate
-from shoalfs.host.typed_paths import read_path
-from shoalfs.mds.messages import GETXATTR, RESOLVE, ROOT_CREDENTIALS, USAGE_XATTR, GetXattr, ResolvePath
+from shoalfs.mds.messages import Account, AccountKind, Usage
+from shoalfs.process.progress import say
 
 _TITLES: Final = {"size_bytes": "size", "files": "files", "directories": "directories", "path": "path"}
+_UNREAD_NAMED_MAX: Final = 10
+_KEYS: Final[dict[Order, Callable[[tuple[str, Usage]], Any]]] = {
+    Order.SIZE: lambda row: -row[1].size_bytes,
+    Order.FILES: lambda row: -row[1].inodes,
+    Order.NAME: lambda row: row[0].split("/"),
+}
 
 
 def du(
     paths: Annotated[
-        list[str],
-        typer.Argument(metavar="PATH...", help="A path inside a mount, or a path from the root of the filesystem."),
-    ],
+        list[str] | None,
+        typer.Argument(metavar="[PATH]...", help=f"Paths {typed_paths.HELP}. Default: the working directory."),
+    ] = None,
+    depth: Annotated[
+        int | None,
+        typer.Option(
+            "--depth", "--max-depth", "-d", min=0, help="Also show so many levels below. Default: 0; for an owner 1."
+        ),
+    ] = None,
+    order: Annotated[
+        Order | None, typer.Option("--sort", help="The largest first, or by name. Default for an owner: size.")
+    ] = None,
+    mine: Annotated[bool, typer.Option("--mine", help="Count only your own files. This walks the tree.")] = False,
+    user: Annotated[str | None, typer.Option("--user", metavar="USER", help="The same for this user.")] = None,
+    group: Annotated[str | None, typer.Option("--group", metavar="GROUP", help="The same for this group.")] = None,
+    only_tops: Annotated[bool, typer.Option("--summarize", "-s", help="The same as --depth 0.")] = False,
+    _: Annotated[bool, typer.Option("--human-readable", "-h", help="No effect: tables always have units.")] = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Show the bytes, files and directories below each path, without walking the tree. Any user may query a path inside
-    a mount."""
-    rows = []
-    for path in paths:
-        subject = at_path(path)
-        value = (
-            call(locate(mds, config, state), partial(_ask, path=read_path(path).path))
-            if subject.mount is None
-            else _read(path)
-        )
-        rows.append(as_json(path, value))
-    print_rows(output, rows, _TITLES)
+    """Show the bytes, files and directories below each path, without copies. They are counted already, so only the
+    share of one owner takes a walk of the tree. Any user may query a path inside a mount. Exits with 1 if a directory
+    below cannot be read."""
+    owner = _owner(user, group, mine=mine)
+    if only_tops and depth:
+        raise UserError("du: -s means --depth 0: give one of them")
+    survey = _Survey(int(owner is not None and not only_tops) if depth is None else depth, owner)
+    rows: list[tuple[str, Usage]] = []
+    for path in map(typed_paths.read_path, paths or ["."]):
+        if path.mount is None:
+            found = call(locate(mds, config, state), partial(survey.in_cluster, path))
+        else:
+            found = trio.run(survey.in_mount, path.text)
+        rows += sorted(found.items(), key=_KEYS[Order.NAME])
+    if order or owner:
+        rows.sort(key=_KEYS[order or Order.SIZE])
+    print_rows(output, [as_json(*row) for row in rows], _TITLES)
+    if survey.unread:
+        missing = "their files are not counted" if owner else "they count only in the sums above them"
+        raise ShoalError(f"du: {survey.unread} of the directories cannot be read, so {missing}")
 
 
-def as_json(path: str, attribute: bytes) -> dict[str, str | int]:
-    fields = (field.partition("=") for field in attribute.decode().split())
-    return {"path": path, **{name: int(number) for name, _, number in fields}}
+class _Survey:
+    """Adds up trees. ``unread``: how many directories it could not read. Methods raise UserError."""
+
+    def __init__(self, depth: int, owner: Account | None) -> None:
+        self._depth = depth
+        self._owner = owner
+        self.unread = 0
+
+    async def in_cluster(self, path: typed_paths.TypedPath, operator: Operator) -> Sums:
+        tree = ClusterTree(operator.leader)
+        try:
+            return await self._add_up(tree, await tree.find(path.text, path.path))
+        except PosixError as error:
+            remedy = "name a path below a mount, or from the root of the filesystem"
+            raise UserError(f"du: {path.text}: {error}: {remedy}") from error
+
+    async def in_mount(self, path: str) -> Sums:
+        try:
+            return await self._add_up(tree := MountedTree(path), tree.top)
+        except OSError as error:
+            remedy = "in a snapshot, use du(1)" if error.errno == errno.EOPNOTSUPP else "name a path that you may read"
+            raise UserError(f"du: {path}: {error.strerror}: {remedy}") from error
+
+    async def _add_up(self, tree: Tree, top: Entry) -> Sums:
+        sums = TreeSums(tree, self._depth, self._report)
+        return await (sums.of_all(top) if self._owner is None else sums.of_owner(top, self._owner))
+
+    def _report(self, path: str, reason: str) -> None:
+        self.unread += 1
+        if self.unread <= _UNREAD_NAMED_MAX:
+            say(f"du: {path}: {reason}")
 
 
-def _read(path: str) -> bytes:
+def _owner(user: str | None, group: str | None, *, mine: bool) -> Account | None:
     """Raises UserError."""
-    try:
-        return os.getxattr(path, USAGE_XATTR)
-    except OSError as error:
-        advice = "in a snapshot, use du(1)" if error.errno == errno.EOPNOTSUPP else "name a path that you may read"
-        raise UserError(f"du: {path}: {error.strerror}: {advice}") from error
+    if mine + (user is not None) + (group is not None) > 1:
+        raise UserError("du: name one of --mine, --user USER and --group GROUP")
+    if mine:
+        return Account(AccountKind.USER, os.geteuid())
+    return None if user is None and group is None else owner_named("du", user, group)
 
 
-async def _ask(operator: Operator, *, path: str) -> bytes:
-    """The same attribute, without a mount. Raises UserError, and transport errors."""
-    try:
-        inode = (await operator.leader.call(RESOLVE, ResolvePath(os.fsencode(path)))).body.inode
-    except PosixError as error:
-        raise UserError(
-            f"du: {path}: {error}: name a path below a mount, or from the root of the filesystem"
-        ) from error
-    return (await operator.leader.call(GETXATTR, GetXattr(ROOT_CREDENTIALS, inode.ino, USAGE_XATTR))).body.value
+def as_json(path: str, used: Usage) -> dict[str, str | int]:
+    return {"path": path, **msgspec.structs.asdict(used)}

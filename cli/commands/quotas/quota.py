@@ -1,23 +1,26 @@
-"""`shoal quota`: sets, shows and removes the limits of directories, users and groups."""
+"""`shoal quota`: sets, shows and removes the limits of directories, users and groups, and shows who has the space."""
 
 import errno
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Annotated, Any, Final, TypeVar
 
 import typer
 from msgspec.structs import replace
 
-from shoalfs.base import values
-from shoalfs.base.errors import PosixError, UserError
+from shoalfs.base.errors import PosixError, UnknownMethod, UserError
+from shoalfs.base.versions import DEFAULT_QUOTAS
 from shoalfs.cli import readable
-from shoalfs.cli.commands.quotas.accounts import Names, Subject, choose
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
+from shoalfs.cli.commands.quotas import typed_limits
+from shoalfs.cli.commands.quotas.accounts import Names, Order, Subject, choose, owner_name
+from shoalfs.cli.commands.quotas.owners import Ranking
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
 from shoalfs.host import mount_attributes, usable_mounts
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.mds.client.quotas import QuotaClient
-from shoalfs.mds.messages import LIMIT_MAX, AccountStatus, Limits
+from shoalfs.mds.messages import DEFAULT_ID, Account, AccountKind, AccountStatus, Limits
 from shoalfs.process.progress import say
 
 T = TypeVar("T")
@@ -35,6 +38,11 @@ UserOption = Annotated[
 GroupOption = Annotated[
     str | None, typer.Option("--group", metavar="GROUP", help="Name or id of a group, instead of PATH.")
 ]
+DefaultUserOption = Annotated[
+    bool, typer.Option("--default-user", help="The default, for each user but root who has no quota of their own.")
+]
+DefaultGroupOption = Annotated[bool, typer.Option("--default-group", help="The same for groups.")]
+SHOWN_MAX: Final = 1_000  # users or groups in a table
 _TITLES: Final = {
     "kind": "kind",
     "name": "name",
@@ -44,48 +52,21 @@ _TITLES: Final = {
     "used_files": "files",
     "soft_limit_files": "soft files",
     "limit_files": "file limit",
+    "is_default": "default",
     "state": "state",
 }
-
-
-def _or_none(parse: Callable[[str], int]) -> Callable[[str], int | None]:
-    return lambda text: None if values.is_none(text) else parse(text)
-
-
-_OPTIONS: Final[Mapping[str, tuple[str, Callable[[str], int | None]]]] = {
-    "--size": ("size_bytes", _or_none(values.size_bytes)),
-    "--files": ("files", _or_none(values.count)),
-    "--soft-size": ("soft_size_bytes", _or_none(values.size_bytes)),
-    "--soft-files": ("soft_files", _or_none(values.count)),
-    "--grace": ("grace_ms", values.duration_ms),
-}
-
-
-def _limits(options: Mapping[str, str | None]) -> dict[str, int | None]:
-    """The fields of Limits that these options set; None in ``options``: it was not given. Raises UserError."""
-    fields: dict[str, int | None] = {}
-    for option, text in options.items():
-        if text is None:
-            continue
-        field, parse = _OPTIONS[option]
-        number = fields[field] = parsed(f"quota set: {option}", text, parse)
-        if number is not None and number > LIMIT_MAX:
-            raise UserError(f"quota set: {option}: {text} is too large: for no limit, use {values.NONE}")
-    if not fields:
-        raise UserError("quota set: no limit is given: add --size, --files, --soft-size or --soft-files")
-    return fields
 
 
 @app.command("set")
 def set_(
     path: PathArgument = None,
     size: Annotated[
-        str | None, typer.Option("--size", metavar="SIZE", help="Hard limit on bytes, such as 10TiB; none: no limit.")
+        str | None, typer.Option("--size", metavar="SIZE", help="Hard limit on bytes, such as 10TiB, or unlimited.")
     ] = None,
     files: Annotated[
         str | None,
         typer.Option(
-            metavar="COUNT", help="Hard limit on the number of files and directories, such as 50M; none: no limit."
+            metavar="COUNT", help="Hard limit on the number of files and directories, such as 50M, or unlimited."
         ),
     ] = None,
     soft_size: Annotated[
@@ -111,23 +92,47 @@ def set_(
     ] = None,
     user: UserOption = None,
     group: GroupOption = None,
+    default_user: DefaultUserOption = False,
+    default_group: DefaultGroupOption = False,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Set the limits of a directory, user or group. Limits that are not given stay unchanged. Programs that exceed a
-    limit get EDQUOT."""
-    subject = choose(path, user, group)
+    """Set the limits of a directory, user or group, or a default. Limits that are not given stay as they hold now.
+    Programs that exceed a limit get EDQUOT. A user or group with the limits `unlimited` is exempt from the default."""
+    subject = choose(path, user, group, default_user=default_user, default_group=default_group)
     given = {"--size": size, "--files": files, "--soft-size": soft_size, "--soft-files": soft_files, "--grace": grace}
-    fields = _limits(given)
+    is_default = default_user or default_group
+    fields, warnings = typed_limits.read(given, is_strict=is_default)
+    status = _ask("set", locate(mds, config, state, subject.mount), subject, partial(_change, subject, fields))
+    for warning in warnings:
+        say(warning)
+    row = as_json(subject.name, status, time.time_ns())
+    used = f"; {readable.size(row['used_bytes'])} and {row['used_files']} files in use: {row['state']}"
+    say(f"{subject.name}: {typed_limits.as_text(_limits_of(status))}{'' if is_default else used}")
 
-    async def change(quotas: QuotaClient) -> AccountStatus:
-        before = await quotas.get(subject.which)
-        await quotas.set(before.account, replace(before.quota.limits if before.quota else Limits(), **fields))
-        return await quotas.get(before.account)
 
-    row = as_json(subject.name, _ask("set", locate(mds, config, state, subject.mount), subject, change), time.time_ns())
-    say(f"{subject.name}: {readable.size(row['used_bytes'])} and {row['used_files']} files in use: {row['state']}")
+async def _change(subject: Subject, fields: Mapping[str, int | None], quotas: QuotaClient) -> AccountStatus:
+    """Removes the quota if no limit is left, unless it is needed as an exemption or as a cache's size."""
+    before = await quotas.get(subject.which)
+    account, limits = before.account, replace(_limits_of(before), **fields)
+    if limits.is_unlimited and None not in fields.values():
+        raise UserError(f"quota set: {subject.name}: --grace needs a limit: add --soft-size or --soft-files")
+    is_owner = account.kind is not AccountKind.DIRECTORY and not account.is_default
+    if limits.is_unlimited and not is_owner and not (before.quota and before.quota.evict_above_bytes):
+        await quotas.remove(account)
+        return await quotas.get(account)
+    try:
+        await quotas.set(account, limits)
+    except PosixError as error:
+        if not (is_owner and limits.is_unlimited and error.errno == errno.EINVAL):
+            raise
+        await quotas.remove(account)  # the cluster's version has no defaults, and no exemptions
+    return await quotas.get(account)
+
+
+def _limits_of(status: AccountStatus) -> Limits:
+    return Limits() if status.quota is None else status.quota.limits
 
 
 @app.command()
@@ -135,6 +140,8 @@ def get(
     path: PathArgument = None,
     user: UserOption = None,
     group: GroupOption = None,
+    default_user: DefaultUserOption = False,
+    default_group: DefaultGroupOption = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
@@ -142,7 +149,7 @@ def get(
 ) -> None:
     """Show the usage of a directory, user or group, and its limits if it has any. Where the cluster is mounted, any
     user may ask about their own usage, their groups, and directories that they may read."""
-    subject = choose(path, user, group)
+    subject = choose(path, user, group, default_user=default_user, default_group=default_group)
     try:
         status = _ask(
             "get", locate(mds, config, state, subject.mount), subject, lambda quotas: quotas.get(subject.which)
@@ -152,7 +159,7 @@ def get(
         if is_named or not usable_mounts.may_answer(error, subject.mount):
             raise
         status = _ask_mount(subject, error)
-    row = as_json(path or user or group or "", status, time.time_ns())
+    row = as_json(path or user or group or owner_name(status.account), status, time.time_ns())
     if output is Format.JSON:
         print_json(row)
     else:
@@ -161,10 +168,49 @@ def get(
 
 @app.command("list")
 def list_(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+    users: Annotated[bool, typer.Option("--users", help="List all users with files, also without a quota.")] = False,
+    groups: Annotated[bool, typer.Option("--groups", help="The same for groups.")] = False,
+    order: Annotated[
+        Order | None, typer.Option("--sort", help="The order of users or groups. Default: the largest size first.")
+    ] = None,
+    top: Annotated[
+        int | None, typer.Option(min=1, help=f"Only the first N of them. Default: {SHOWN_MAX}; with JSON all.")
+    ] = None,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
 ) -> None:
-    """List all quotas with their usage. Paths are from the root of the filesystem."""
-    print_rows(output, call(locate(mds, config, state), fetch), _TITLES)
+    """List all quotas with their usage, or show who has the space. Sizes are without copies. Paths are from the root of
+    the filesystem."""
+    kinds = [AccountKind.USER] * users + [AccountKind.GROUP] * groups
+    if not kinds and (order or top):
+        raise UserError("quota list: --sort and --top are for users or groups: add --users or --groups")
+    if not kinds:
+        print_rows(output, rows := call(locate(mds, config, state), fetch), _TITLES)
+        if not rows and output is Format.TABLE:
+            say("no quota is set; `shoal quota list --users` shows who has the space")
+        return
+    most = top or (None if output is Format.JSON else SHOWN_MAX)
+    rankings = {kind: Ranking(order or Order.SIZE, most) for kind in kinds}
+    call(locate(mds, config, state), partial(_rank, rankings))
+    rows = [row for ranking in rankings.values() for row in owner_rows(ranking)]
+    print_rows(output, rows, _TITLES)
+    if top is None and (left_out := sum(ranking.count for ranking in rankings.values()) - len(rows)):
+        say(f"{left_out} more are not shown: see --top and --json")
+
+
+async def _rank(rankings: Mapping[AccountKind, Ranking], operator: Operator) -> None:
+    try:
+        for kind, ranking in rankings.items():
+            async for status in QuotaClient(operator.leader).owners(kind):
+                ranking.add(status)
+    except UnknownMethod as error:
+        raise UserError("quota list: the leader runs an older release: upgrade it, or use `shoal quota get`") from error
+
+
+def owner_rows(ranking: Ranking) -> list[dict[str, Any]]:
+    return [as_json(owner_name(status.account), status, time.time_ns()) for status in ranking.first()]
 
 
 @app.command()
@@ -172,14 +218,25 @@ def remove(
     path: PathArgument = None,
     user: UserOption = None,
     group: GroupOption = None,
+    default_user: DefaultUserOption = False,
+    default_group: DefaultGroupOption = False,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Remove all limits of a directory, user or group. The quotas of parent directories still apply."""
-    subject = choose(path, user, group)
-    _ask("remove", locate(mds, config, state, subject.mount), subject, lambda quotas: quotas.remove(subject.which))
-    say(f"{subject.name} has no quota")
+    """Remove the quota of a directory, user or group, or a default. The quotas of parent directories still apply, and a
+    user or group gets the default."""
+    subject = choose(path, user, group, default_user=default_user, default_group=default_group)
+
+    async def change(quotas: QuotaClient) -> AccountStatus:
+        await quotas.remove(account := await quotas.account(subject.which))
+        return await quotas.get(account)
+
+    status = _ask("remove", locate(mds, config, state, subject.mount), subject, change)
+    if status.quota is not None:
+        say(f"{subject.name} has the default quota: {typed_limits.as_text(status.quota.limits)}")
+    else:
+        say(f"{subject.name} {'is removed' if status.account.is_default else 'has no quota'}")
 
 
 def _ask(command: str, reach: Reach, subject: Subject, work: Callable[[QuotaClient], Awaitable[T]]) -> T:
@@ -189,6 +246,9 @@ def _ask(command: str, reach: Reach, subject: Subject, work: Callable[[QuotaClie
         try:
             return await work(QuotaClient(operator.leader))
         except PosixError as error:
+            if isinstance(subject.which, Account) and subject.which.is_default and str(DEFAULT_ID) in str(error):
+                version = f"cluster version {DEFAULT_QUOTAS.version}"  # older ones take it for an invalid id
+                raise UserError(f"quota {command}: a default needs {version}: see `shoal cluster upgrade`") from error
             remedy = "see `shoal quota --help`" if error.errno == errno.EINVAL else "name a directory in shoalfs"
             raise UserError(f"quota {command}: {subject.name}: {error}: {remedy}") from error
 
@@ -225,9 +285,10 @@ async def fetch(operator: Operator) -> list[dict[str, Any]]:
 
 
 def as_json(name: str, status: AccountStatus, now_ns: int) -> dict[str, Any]:
-    """``used_files`` includes directories, as the limits do. Keys are only ever added."""
+    """``used_files`` includes directories, as the limits do. ``is_default``: the limits are those of the default
+    quota. Keys are only ever added."""
     quota, usage = status.quota, status.usage
-    limits = Limits() if quota is None else quota.limits
+    limits = _limits_of(status)
     overs = [] if quota is None else [ns for ns in (quota.size_over_ns, quota.files_over_ns) if ns is not None]
     ends_ns = min(overs) + limits.grace_ms * 1_000_000 if overs else None
     pairs = ((usage.size_bytes, limits.size_bytes), (usage.inodes, limits.files))
@@ -236,7 +297,7 @@ def as_json(name: str, status: AccountStatus, now_ns: int) -> dict[str, Any]:
     elif ends_ns is not None:
         state = "grace" if now_ns < ends_ns else "expired"
     else:
-        state = "unlimited" if quota is None else "ok"
+        state = "unlimited" if limits.is_unlimited else "ok"
     return {
         "kind": status.account.kind.name.lower(),
         "name": name,
@@ -251,4 +312,5 @@ def as_json(name: str, status: AccountStatus, now_ns: int) -> dict[str, Any]:
         "grace_ends_ns": ends_ns,
         "state": state,
         "evict_above_bytes": (quota.evict_above_bytes or None) if quota else None,
+        "is_default": bool(quota and quota.default_ns),
     }

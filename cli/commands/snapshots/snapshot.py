@@ -81,7 +81,8 @@ def list_(
         print_json(as_json(rows, listing.held_bytes))
     else:
         print_rows(output, rows, _COLUMNS)
-        print_line(f"all {len(listing.snapshots)} snapshots hold {size(listing.held_bytes)} that no file uses any more")
+        held = f"{size(listing.held_bytes)} that no file uses any more, without copies and without the trash"
+        print_line(f"all {len(listing.snapshots)} snapshots hold {held}")
         if sum(one.kept_bytes for one in listing.snapshots) > listing.held_bytes:
             say('"keeps" also counts old data that still has another use: in restored or cloned files, or in the trash')
 

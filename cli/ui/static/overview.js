@@ -39,17 +39,17 @@ function figures(cluster, now) {
   const oldest = Math.min(...offSite.map((one) => one.snapshot_ns / 1e9));
   return h("section.card.figures",
     figure("Disk space used", size(sum(cluster.tiers, "used_bytes")), `of ${size(sum(cluster.tiers, "capacity_bytes"))}, with all else on those disks`),
-    figure("Files and directories", count(cluster.inodes - 1), `${size(cluster.trashed_bytes)} in the trash`),
+    figure("Files and directories", count(cluster.inodes - 1), `${count(cluster.trashed)} in the trash${cluster.trashed ? `; ${cluster.parts.trash}` : ""}`),
     figure("Disks up", `${count(disks.length - down)} of ${count(disks.length)}`, `on ${plural(new Set(disks.map((disk) => disk.node)).size, "server")}`, down && "bad"),
     figure("Clients", count(cluster.clients.length), plural(sum(cluster.clients, "opens"), "open file")),
-    figure("Snapshots", count(snapshots.count), snapshots.missed_schedules ? "a schedule is missed" : `hold ${size(snapshots.held_bytes)}${snapshots.count ? `; the last ${duration(Math.max(0, now - snapshots.newest_ns / 1e9))} ago` : ""}`, snapshots.missed_schedules && "bad"),
+    figure("Snapshots", count(snapshots.count), snapshots.missed_schedules ? "a schedule is missed" : `${cluster.parts.snapshots}${snapshots.count ? `; the last ${duration(Math.max(0, now - snapshots.newest_ns / 1e9))} ago` : ""}`, snapshots.missed_schedules && "bad"),
     figure("Last off-site backup", offSite.length ? `${duration(Math.max(0, now - oldest))} ago` : "none", offSite.length ? `of ${offSite.map((one) => one.directory).join(", ")}` : "see shoal backup", offSite.some((one) => one.overdue) && "bad"),
     figure("Last metadata backup", newest ? `${duration(now - newest)} ago` : isUnknown ? "unknown" : "none", backups, fails ? "bad" : !newest && "warn"));
 }
 
 const gauge = (title, value, meter, detail) => h(".gauge", h(".spread", h("span", title), h("span", value)), meter, h("small", detail));
 
-const PARTS = { files: "Files", trash: "trash", snapshots: "snapshots", removed_open: "removed but open", garbage: "garbage", other: "other data" };
+const PARTS = { files: "With all copies: files", trash: "trash", snapshots: "snapshots", removed_open: "removed but open", garbage: "garbage", other: "other data" };
 
 const parts = (space) => h("div", space ? Object.entries(PARTS).map(([key, title]) => `${title} ${size(space[`${key}_bytes`])}`).join(", ")
   : "Counting what uses it…");

@@ -1,13 +1,14 @@
-// Directories as a treemap and a table, data sets, snapshots, quotas, and tiers.
+// Directories as a treemap and a table, data sets, snapshots, users and groups, and tiers.
 
 import { h } from "./dom.js";
 import { count, duration, percent, plural, share, size, sum } from "./format.js";
-import { asked, bar, card, empty, fillTone, table } from "./parts.js";
+import { asked, bar, card, choice, empty, fillTone, table } from "./parts.js";
 import { treemap } from "./treemap.js";
 
 const REFRESH_S = 30;
 const LABEL_PIXELS = 30;
 const COLOURS = 6;
+const settings = { owners: "users" };
 
 export function space({ cluster, now_s }, parts) {
   const keys = parts.filter(Boolean);
@@ -21,13 +22,12 @@ export function space({ cluster, now_s }, parts) {
       (!directory.is_complete || directory.listed > directory.entries.length) &&
         h("small", `The largest of its ${directory.is_complete ? "" : "first "}${count(directory.listed)} entries. The sums include all.`),
     ])),
+    card("Who has the space", ["without copies", choice(settings, "owners", { users: "Users", groups: "Groups" })], asked(settings.owners, REFRESH_S, owners)),
     card("Data sets", "versions share what they have in common", asked("datasets", 2 * REFRESH_S, (found) => datasets(found, now_s))),
     h(".columns",
-      card("Snapshots", `hold ${size(cluster.snapshots.held_bytes)} that no file uses`, asked("snapshots", 2 * REFRESH_S, (found) => snapshots(found, now_s))),
+      card("Snapshots", cluster.parts.snapshots, asked("snapshots", 2 * REFRESH_S, (found) => snapshots(found, now_s))),
       card("Snapshot schedules", null, asked("snapshots", 2 * REFRESH_S, (found) => schedules(found, now_s)))),
-    h(".columns",
-      card("Tiers", "with all copies", cluster.tiers.length ? cluster.tiers.map(tier) : empty("No disks yet.")),
-      card("Quotas of users and groups", null, asked("quotas", REFRESH_S, quotas))),
+    card("Tiers", "with all copies", cluster.tiers.length ? cluster.tiers.map(tier) : empty("No disks yet.")),
   ];
 }
 
@@ -99,7 +99,7 @@ function snapshots({ rows, count: all }, now) {
     ["Name", (row) => [h("b", row.name), row.for_backup && h("span.tag", "for a backup")], "text"],
     ["Directory", (row) => row.directory, "text"],
     ["Taken", (row) => `${duration(Math.max(0, now - row.taken_ns / 1e9))} ago`, "number"],
-    ["Keeps", (row) => size(row.kept_bytes), "number"],
+    ["Keeps, one copy", (row) => size(row.kept_bytes), "number"],
   ];
   return [h(".entries", table(columns, rows)), all > rows.length && empty("`shoal snapshot list` has the older ones.")];
 }
@@ -115,10 +115,20 @@ function schedules({ schedules: rows, schedule_count: all }, now) {
   return [h(".entries", table(columns, rows)), all > rows.length && empty("`shoal snapshot schedule list` has the others.")];
 }
 
-function quotas({ rows, is_complete }) {
-  if (!rows.length) return empty("None: `shoal quota set` adds one.");
-  const columns = [["Name", (row) => [h("b", row.name), h("span.tag", row.kind)]], ["Used", (row) => size(row.used_bytes), "number"], ["Quota", quota]];
-  return [h(".entries", table(columns, rows)), !is_complete && empty("`shoal quota list` has the others.")];
+function owners({ rows, count: all, is_complete }) {
+  if (!rows.length) return empty("Nobody has files yet.");
+  const limit = (hard, soft, format) => [hard == null ? soft == null && "–" : format(hard), soft != null && h("span.tag", `soft ${format(soft)}`)];
+  const columns = [
+    ["Name", (row) => h("b", row.name), "text"],
+    ["Size", (row) => size(row.used_bytes), "number"],
+    ["Share", (row) => bar(share(row.used_bytes, sum(rows, "used_bytes")), row.name, "c0"), "wide"],
+    ["Limit", (row) => limit(row.limit_bytes, row.soft_limit_bytes, size), "number"],
+    ["Files", (row) => count(row.used_files), "number"],
+    ["File limit", (row) => limit(row.limit_files, row.soft_limit_files, count), "number"],
+    ["Quota", (row) => [quota(row) || "–", row.is_default && h("span.tag", "default")]],
+  ];
+  return [h(".entries", table(columns, rows)), (all > rows.length || !is_complete) &&
+    empty(`The largest of ${is_complete ? "" : "the first "}${count(all)}: \`shoal quota list --${settings.owners}\` has the others.`)];
 }
 
 const tier = (one) => h(".gauge",

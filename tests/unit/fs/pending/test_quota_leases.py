@@ -15,12 +15,14 @@ from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.leader import quota_leases
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.mds.model import quota
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 from unit.fs.meta.test_metadata_cache import leased
 
 ALICE = m.Credentials(1000, 1000, is_checked=True)
 OF_ALICE = m.Account(m.AccountKind.USER, ALICE.uid)
+USERS = m.Account(m.AccountKind.USER, m.DEFAULT_ID)
 MOST = 5_000
 
 
@@ -141,6 +143,30 @@ async def test_user_near_the_limit_loses_a_lease_that_another_has_earned(cluster
         assert not one.metadata.has_write_lease(parent)
         await cluster.quotas.remove(OF_ALICE)
         await one.own(parent)
+    await assert_all_there(cluster, parent, names)
+
+
+@pytest.mark.parametrize("how", ["is set", "replaces a quota"])
+async def test_default_takes_the_leases_and_holds_for_a_user_without_files_after_a_restart(cluster, how):
+    await cluster.quotas.set(b"/", m.Limits(files=1_000_000))
+    if how == "replaces a quota":
+        await cluster.quotas.set(USERS, m.Limits(files=3))
+        await cluster.quotas.set(OF_ALICE, m.Limits())
+    async with cluster.client(ordered_names=True) as one:
+        await leased(one)
+        await one.own(parent := await directory(one, b"d"))
+        await (cluster.quotas.set(USERS, m.Limits(files=3)) if how == "is set" else cluster.quotas.remove(OF_ALICE))
+        assert not one.metadata.has_write_lease(parent)
+    await cluster.stop_mds()
+    await cluster.start_mds()
+    async with cluster.client(ordered_names=True) as one:
+        await leased(one)
+        await one.own(parent)
+        names = await fill(one, parent, ALICE)
+        await one.commits.commit_queue()
+        status = await cluster.quotas.get(OF_ALICE)
+        assert status.usage.files == len(names) == 3 + status.quota.overdraft_files < quota.OVERDRAFT_FILES
+        assert not one.pending.losses
     await assert_all_there(cluster, parent, names)
 
 

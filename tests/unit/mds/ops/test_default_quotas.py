@@ -139,7 +139,8 @@ def test_fsck_finds_a_damaged_grace_period():
     md = Limited()
     md.limit(USERS, soft_size_bytes=1)
     owned(md, ALICE, b"a", 150)
-    assert (key := keys.default_use_beside(keys.usage(OF_ALICE.kind, OF_ALICE.id))) in contents(md.store)
+    key = keys.default_use_beside(keys.usage(OF_ALICE.kind, OF_ALICE.id))
+    assert key in contents(md.store)
     with md.store.write() as txn:
         txn.put(key, b"\xc1")
     assert [(one.kind, one.key) for one in md.findings()] == [("damaged-record", key)]
