@@ -10,7 +10,8 @@ A write that it does not cover waits for its own commit, and returns the error.
 * **A quota.** A file gets a **credit** from the leader: the room in its accounts, up to QUOTA_CREDIT_BYTES. The bytes
   of all files count against it, so one client never exceeds a quota in this way. Several may, by an overdraft that the
   leader accepts (`mds/model/quota.py`). Where the room is ample, the file gets a **large credit** besides. That lasts
-  a few seconds, which keeps overdrafts small; bytes that it has covered are accepted however late they come.
+  a few seconds, which keeps overdrafts small; bytes that it has covered are accepted however late they come. It bounds
+  the bytes of all files, so new files with the same accounts share it.
 * **The number of extents**, of a file that is near its limit.
 """
 
@@ -34,6 +35,10 @@ from shoalfs.mds import messages as m
 
 _ALL: Final = 1 << 62
 _LARGE_CREDIT_S: Final = 5.0
+_SHARED_MAX: Final = 1_024
+
+Accounts = tuple[InodeId, int, int]
+"""The directory, owner and group of a file; the directory is 0 if none has a quota."""
 
 
 class _LargeCredit(NamedTuple):
@@ -56,6 +61,7 @@ class Reservation:
         self._epoch = -1
         self._credits: dict[InodeId, int] = {}  # of open files: up to which count of all accepted bytes each lasts
         self._large: dict[InodeId, _LargeCredit] = {}
+        self._shared: dict[Accounts, _LargeCredit] = {}  # at most _SHARED_MAX, the oldest first
 
     def covers(self, inode: m.Inode, end_bytes: int, size_bytes: int, *, is_new: bool) -> bool:
         """Whether a write of this size may be accepted, after which the file has ``end_bytes``. ``is_new``: the lease
@@ -142,6 +148,19 @@ class Reservation:
             limit_bytes += min(sum(streams[one] for one in streams if one in self._large), LARGE_CREDIT_BYTES_MAX)
         self._credits[ino] = drained_bytes + min(limit_bytes, _ALL if reply.room_bytes is None else reply.room_bytes)
 
+    def share_credit(self, ino: InodeId, accounts: Accounts) -> None:
+        """Let new files with these accounts use the file's large credit, if it has one."""
+        self._shared.pop(accounts, None)
+        if ino in self._large:
+            self._shared[accounts] = self._large[ino]
+            if len(self._shared) > _SHARED_MAX:
+                del self._shared[next(iter(self._shared))]
+
+    def use_shared_credit(self, ino: InodeId, accounts: Accounts) -> None:
+        """Give a new file the last large credit of its accounts. That may have ended."""
+        if accounts in self._shared:
+            self._large[ino] = self._shared[accounts]
+
     def end_credits(self, ino: InodeId | None = None) -> None:
         """End the quota credits of a closed file; with None those of all files, because a quota was set."""
         if ino is None:
@@ -155,6 +174,7 @@ class Reservation:
         """A rename or a chown may have moved open files to where there is less room."""
         self.changes += 1
         self._large.clear()
+        self._shared.clear()
 
 
 def _fits_inode(inode: m.Inode, size_bytes: int) -> bool:

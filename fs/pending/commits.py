@@ -135,7 +135,7 @@ class Commits:
     async def commit_with_bytes(self, request: m.CommitInline | m.CommitExtents) -> m.Committed | m.Progress | None:
         """Commit a pending file together with the first bytes that are committed to it. None: that is not possible.
         Raises ShoalError."""
-        if isinstance(request, m.CommitExtents) and self._cache.has_quotas:
+        if isinstance(request, m.CommitExtents) and self._cache.has_quotas and not request.is_promised:
             return None  # a CREATE may exceed a quota, and this caller can still be refused
         held = content_of(request)
         created = None if held is None else await self._sender.create_with(request.ino, held)

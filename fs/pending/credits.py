@@ -3,8 +3,10 @@
 
 from msgspec.structs import replace
 
+from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.data.reservation import Accounts
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.mds import messages as m
@@ -20,6 +22,10 @@ class Credits:
         core, reservation = self._core, self._core.files.reservation
         if reservation.credit_bytes(file.ino) >= size_bytes or self._is_new(file, end_bytes):
             return
+        if (accounts := self._accounts_of_new(file)) is not None:
+            reservation.use_shared_credit(file.ino, accounts)  # a request would have to commit the file first
+            if reservation.credit_bytes(file.ino) >= size_bytes:
+                return
         drained_bytes, streams = core.files.budget.drained_bytes, core.files.stream_bytes()
         request, changes = m.LeaseWrite(core.session.session, file.ino, only_credit=True), reservation.changes
         reply = (await core.metadata.read_in_session(m.LEASE_WRITE, request)).body
@@ -27,6 +33,16 @@ class Credits:
             reply = replace(reply, large_credit_bytes=0)
         core.handles.registered.add(file.ino)
         reservation.grant(file.ino, reply, drained_bytes, streams)
+        if accounts is not None:
+            reservation.share_credit(file.ino, accounts)
+
+    def _accounts_of_new(self, file: FileData) -> Accounts | None:
+        """None unless the file is pending: another client may have moved any other, or given it away."""
+        if (new := self._queue.files.get(file.ino)) is None:
+            return None
+        directory = new.request.parent if self._core.cache.has_directory_quotas or new.is_claimed else InodeId(0)
+        inode = self._queue.shown(file.committed_inode)
+        return directory, inode.uid, inode.gid
 
     def is_reserved(self, file: FileData, end_bytes: int, size_bytes: int) -> bool:
         """Whether a write that ends there may return before its commit, as far as room is concerned."""

@@ -219,7 +219,7 @@ class EntryLeases:
             except ShoalError as error:
                 log.debug("%d inodes are not leased for writing: %s", len(needed) + len(wanted), error)
                 return
-            cache.has_quotas = reply.body.has_quotas
+            cache.has_quotas, cache.only_owners = reply.body.has_quotas, reply.body.only_owners
             self._keep([ino for ino in reply.body.granted if ino not in self._until_s])
             cache.learn_write(asking, *reply.body.granted)
             if not recalls:

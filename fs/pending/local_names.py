@@ -121,7 +121,7 @@ class LocalNames:
         is_second_of_new = inode.nlink == 1 and self._commits.has_new_number(ino)
         if inode.is_dir or not (is_second_of_new or (self._links_older(ino) and inode.nlink < STEP_LINKS_MAX)):
             return None
-        if (self._cache.has_quotas and inode.parent != parent.ino) or inode.realm != parent.realm:
+        if (self._cache.has_directory_quotas and inode.parent != parent.ino) or inode.realm != parent.realm:
             return None  # only the leader knows whether the file fits its quotas; or it says EXDEV
         if (allowed := self._view.allowed(request)) is None:
             return None
@@ -133,7 +133,7 @@ class LocalNames:
     def _links_older(self, ino: InodeId) -> bool:
         """Whether a step may link the file although this mount has not just created it."""
         room, is_stored = self._session.room, not (is_shown(ino) or ino in self._queue.files)
-        is_limited = room.is_store_full or self._cache.has_quotas or self._session.ids.maps_ids
+        is_limited = room.is_store_full or self._cache.has_directory_quotas or self._session.ids.maps_ids
         return room.takes_tree_steps and is_stored and not is_limited
 
     # --- removing and renaming ---------------------------------------------------------------------------------------
@@ -208,9 +208,10 @@ class LocalNames:
         return not self._handles.holders(ino) or ino in self._handles.registered
 
     async def rename(self, request: m.Rename, *, is_synced: bool, is_whole: bool = False) -> m.Renamed | None:
-        """Only the leader moves a directory to another parent, because only it can find loops; and a file if there
-        are quotas, because only it knows whether the file fits. ``is_synced``: what was written to the source is
-        durable; if not, it has to be a pending file. ``is_whole``: the queue creates that with all its bytes."""
+        """Only the leader moves a directory to another parent, because only it can find loops; and a file if
+        directories have quotas, because only it knows whether the file fits. ``is_synced``: what was written to the
+        source is durable; if not, it has to be a pending file. ``is_whole``: the queue creates that with all its
+        bytes."""
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if not self._takes(request.who) or request.flags not in (0, m.RenameFlags.NOREPLACE):
             return None
@@ -223,7 +224,7 @@ class LocalNames:
         target = source if request.new_parent == request.parent else self._held(request.new_parent)
         if source is None or target is None or moved is None or not target.is_dir:
             return None
-        if (moved.is_dir or self._cache.has_quotas) and source.ino != target.ino:
+        if (moved.is_dir or self._cache.has_directory_quotas) and source.ino != target.ino:
             return None
         if source.realm != target.realm:
             return None  # the leader says EXDEV

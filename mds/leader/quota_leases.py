@@ -19,8 +19,9 @@ import errno
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 from operator import attrgetter
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 import trio
@@ -29,7 +30,7 @@ from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LARGE_CREDIT_BYTES_MAX, MIB, QUOTA_CREDIT_BYTES
 from shoalfs.base.method import Message
-from shoalfs.base.versions import LARGE_CREDITS
+from shoalfs.base.versions import DEFAULT_QUOTAS, LARGE_CREDITS
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.coherence import Coherence
@@ -51,6 +52,8 @@ _MAKING: Final = frozenset({m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.MKNOD})
 _MAY_MAKE: Final = _MAKING | {m.Op.STEPS}
 _place_of: Final = attrgetter("parent", "uid", "gid")
 _op_of: Final = attrgetter("op")
+
+Leased = TypeVar("Leased", m.WriteLeased, m.FreeLeased)
 
 
 class _Asked(Message, frozen=True):
@@ -135,7 +138,7 @@ class QuotaLeases:
         if refused.isdisjoint(request.needed):
             wanted = tuple(ino for ino in request.wanted if ino not in refused)
             granted = self._coherence.lease_free(m.LeaseFree(request.session, request.needed, wanted)).granted
-        return m.FreeLeased(granted, usage.has_quotas(txn))
+        return with_quotas(txn, m.FreeLeased(granted))
 
     def _is_barred(self, room: _Room, session: SessionId) -> bool:
         since_ms = self._now_ms() - BARRED_MS
@@ -182,9 +185,10 @@ class QuotaLeases:
         return _directories(txn, self._coherence.table.written(session))
 
     async def quotas_set(self, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
-        """Recall the leases that the quotas which these commands have set would not have allowed. With the first quota
-        these are all, because mounts learn that there are quotas with their next lease. So they are with a default,
-        which may make any account tight. Removing a quota may put a default in its place. Raises DamagedRecord."""
+        """Recall the leases that the quotas which these commands have set would not have allowed. With the first quota,
+        and the first of a directory, these are all, because mounts learn of it with their next lease. So they are with
+        a default, which may make any account tight. Removing a quota may put a default in its place. Raises
+        DamagedRecord."""
         changed = [
             _account(command.body).account
             for command, outcome in zip(commands, outcomes, strict=True)
@@ -196,6 +200,8 @@ class QuotaLeases:
         room, coherence = _Room(self._txn), self._coherence
         tight = {one.kind for one in accounts if one.is_default or room.is_tight(keys.usage(one.kind, one.id))}
         is_first = records.COUNTERS.require(self._txn, keys.COUNTERS).quotas <= len(accounts)
+        directories = sum(one.kind is m.AccountKind.DIRECTORY for one in accounts)
+        is_first |= directories > 0 and _directory_quotas(self._txn, directories + 1) <= directories
         takes_all = is_first or bool(tight - {m.AccountKind.DIRECTORY})
         recalls = [
             coherence.recall_write(session, directory).answered
@@ -209,6 +215,21 @@ class QuotaLeases:
                     nursery.start_soon(coherence.recalls.end_credits, session)
                 for recalled in recalls:
                     await recalled.wait()
+
+
+def with_quotas(txn: ReadTxn, reply: Leased) -> Leased:
+    """The reply, with the kinds of quotas that exist. Older leaders would not recall leases for the first quota of a
+    directory, so ``only_owners`` waits for the cluster's version."""
+    if not usage.has_quotas(txn):
+        return reply
+    is_on = DEFAULT_QUOTAS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+    return msgspec.structs.replace(reply, has_quotas=True, only_owners=is_on and not _directory_quotas(txn, 1))
+
+
+def _directory_quotas(txn: ReadTxn, most: int) -> int:
+    """Count them, up to ``most``."""
+    first, end = (keys.quota_beside(keys.usage(kind, 0)) for kind in (m.AccountKind.DIRECTORY, m.AccountKind.USER))
+    return sum(1 for _ in islice(txn.range(first, end), most))
 
 
 def may_have_quotas(txn: ReadTxn) -> bool:

@@ -267,7 +267,8 @@ class WriteLeased(Message, frozen=True):
     ``is_shared``: as in LookedUp. ``end_bytes``: instead of the whole file, the wanted range is leased up to there,
     and the first ``repeats`` that follow it; then ``inode`` is the file, which may not be cached. ``room_bytes``: by
     how much the quotas let the file grow; None: none limits it. ``large_credit_bytes``: the session's part of that
-    room, if it is more than QUOTA_CREDIT_BYTES."""
+    room, if it is more than QUOTA_CREDIT_BYTES. ``only_owners``: no directory has a quota, so a step may move a file
+    to another one; from cluster version 15 on."""
 
     granted: bool
     through_ms: int = 0
@@ -279,6 +280,7 @@ class WriteLeased(Message, frozen=True):
     room_bytes: int | None = None
     rights_leased: bool = False  # as in Stat, of ``inode``
     large_credit_bytes: int = 0
+    only_owners: bool = False
 
 
 class Claim(Message, frozen=True):
@@ -327,6 +329,7 @@ class LeaseFree(Message, frozen=True):
 class FreeLeased(Message, frozen=True):
     granted: tuple[InodeId, ...]
     has_quotas: bool = False  # as in WriteLeased
+    only_owners: bool = False  # likewise
 
 
 ALL_WRITES: Final = InodeId(0)
