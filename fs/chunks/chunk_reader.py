@@ -84,7 +84,6 @@ class ChunkReader:
         self.node_cache: Final = chunks.node_cache
         self.cold = ColdReads(self.cache.limit_bytes)
         self._engine = engine
-        self.wide_bytes = engine.wide_bytes
         self._bad = bad
         self._metadata = metadata
         self._chunks = chunks
@@ -124,6 +123,10 @@ class ChunkReader:
             for view in await self.read(extent):
                 buffer[: len(view)] = view
                 buffer = buffer[len(view) :]
+
+    def wide_bytes(self, extent: Extent) -> int:
+        """Return the readahead window for chunks like this one, if they need more than the usual one; else 0."""
+        return self._engine.wide_bytes(extent)
 
     def fills_window(self, size_bytes: int) -> bool:
         """Whether a read of this size keeps all chunkservers busy without any readahead."""

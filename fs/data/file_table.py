@@ -92,10 +92,8 @@ class FileTable:
             metadata, chunks, self._bad_replicas, self.counters, replication, written, natively=natively, puts_max=puts
         )
         self._write_back = WriteBack(budget.dirty_bytes, metadata, writer)
-        self.pressed, self.progress = self._write_back.pressed, self._write_back.progress
-        self.is_storing: Callable[[], bool] = lambda: writer.is_storing
         self.budget = self._write_back.budget
-        self.reservation, self.stream_bytes = self._write_back.reservation, self._write_back.stream_bytes
+        self.reservation = self._write_back.reservation
         self._services = Services(
             metadata=metadata,
             writer=writer,
@@ -142,6 +140,22 @@ class FileTable:
         return ExtentMover(
             self._services.metadata, self.writer.in_reserves if in_reserves else self.writer, self.reader
         )
+
+    async def pressed(self) -> None:
+        """Wait until writers use more than half of the memory that they may."""
+        await self._write_back.pressed()
+
+    def progress(self) -> int:
+        """Return a number that rises whenever bytes are stored or committed."""
+        return self._write_back.progress()
+
+    def is_storing(self) -> bool:
+        """Whether chunks are on their way to a target."""
+        return self.writer.is_storing
+
+    def stream_bytes(self) -> dict[InodeId, int]:
+        """Return the uncommitted bytes of each file that is written as a stream."""
+        return self._write_back.stream_bytes()
 
     @property
     def dirty_bytes(self) -> int:

@@ -3,10 +3,11 @@
 from typing import TypeVar, cast
 
 from shoalfs.base.errors import ShoalError, StaleReceipt
-from shoalfs.base.ids import SessionId
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.lease_table import Unknown
 from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.claimed_names import ClaimedNames
 from shoalfs.fs.pending.closed_files import ClosedFiles
@@ -27,23 +28,15 @@ class CacheListener:
     def __init__(
         self,
         core: Core,
-        below: tuple[ChangeQueue, LeasedView, NativeCreates, Commits],
+        queue: ChangeQueue,
+        view: LeasedView,
+        native: NativeCreates,
+        commits: Commits,
         closes: ClosedFiles,
         directories: DirectoryLeases | None,
         names: LocalNames,
         claims: ClaimedNames,
     ) -> None:
-        queue, view, native, commits = below
-        self.claimed = claims.name
-        self.view = native.view
-        self.peek = view.with_own_changes  # as ``view``, without taking over the native extension's files
-        self.may_exist = native.may_exist
-        self.revoke = native.revoke
-        self.limit_buffers = native.limit
-        self.shown = queue.shown
-        self.settle = commits.settle
-        self.wait_closed = closes.wait_for
-        self.keep_times = commits.times.keep_times
         self._cache = core.cache
         self._metadata = core.metadata
         self._files = core.files
@@ -53,7 +46,40 @@ class CacheListener:
         self._directories = directories
         self._times = commits.times
         self._names = names
-        self._describe = native.describe_again
+        self._view = view
+        self._native = native
+        self._claims = claims
+
+    def view(self, inode: m.Inode) -> m.Inode:
+        return self._native.view(inode)
+
+    def peek(self, inode: m.Inode) -> m.Inode:
+        """As :meth:`view`, without taking over the native extension's files."""
+        return self._view.with_own_changes(inode)
+
+    def shown(self, inode: m.Inode) -> m.Inode:
+        return self._queue.shown(inode)
+
+    def claimed(self, directory: InodeId, name: bytes) -> InodeId | Unknown:
+        return self._claims.name(directory, name)
+
+    def may_exist(self, directory: InodeId, name: bytes) -> None:
+        self._native.may_exist(directory, name)
+
+    def revoke(self, directory: InodeId | None) -> None:
+        self._native.revoke(directory)
+
+    def limit_buffers(self) -> None:
+        self._native.limit()
+
+    def keep_times(self, inode: m.Inode) -> None:
+        self._times.keep_times(inode)
+
+    async def wait_closed(self, ino: InodeId) -> None:
+        await self._closes.wait_for(ino)
+
+    async def settle(self, request: object) -> None:
+        await self._commits.settle(request)
 
     async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         with self._names.at_leader(request):
@@ -91,7 +117,9 @@ class CacheListener:
         if isinstance(request, m.CommitInline | m.CommitExtents) and request.ino in self._queue.files:
             committed = await self._commits.commit_with_bytes(request)
             if committed is not None:
-                self._describe(committed.inode.parent)  # the commit has invalidated the directory's attributes
+                self._native.describe_again(
+                    committed.inode.parent
+                )  # the commit has invalidated the directory's attributes
                 return committed
         is_pending = isinstance(request, m.CommitExtents) and request.ino in self._queue.files
         made = self._cache.inode(request.ino) if isinstance(request, m.CommitExtents) and is_pending else None

@@ -25,6 +25,13 @@ bottom up:
 `write_recalls`     commits when the leader recalls a write lease, and gives leases back while the queue is stuck
 `cache_listener`    is how the metadata cache calls all of these
 =================== ===========================================================================================
+
+Three of them are also needed by parts below them, which reach them through the last methods of the class:
+
+* `native_creates` has files whose calls have returned. The queue must take these over before it adds a later entry, a
+  late close must hold back further ones, and the extension must learn of new leases and of retired inode numbers.
+* `closed_files` has the content of the entries that `queue_sender` waits for, and needs their outcomes.
+* `write_recalls` gives leases back when `queue_sender` finds that it is stuck.
 """
 
 import math
@@ -48,6 +55,7 @@ from shoalfs.fs.pending.credits import Credits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases, OnPage
 from shoalfs.fs.pending.entry_leases import EntryLeases
 from shoalfs.fs.pending.file_changes import FileChanges
+from shoalfs.fs.pending.file_record import FileRecord, Result
 from shoalfs.fs.pending.late_closes import LateCloses
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
@@ -58,11 +66,12 @@ from shoalfs.fs.pending.modes import Modes
 from shoalfs.fs.pending.native_creates import Extension, NativeCreates
 from shoalfs.fs.pending.queue_sender import QueueSender, SenderCalls
 from shoalfs.fs.pending.range_leases import RangeLeases
+from shoalfs.fs.pending.unlink_run import UnlinkRun
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.acl import ACL_BYTES_MAX
 
-__all__ = ["Counts", "Extension", "LateCloses", "LocalSizes", "Modes", "PendingChanges"]
+__all__ = ["Counts", "Extension", "LateCloses", "LocalSizes", "Modes", "PendingChanges", "UnlinkRun"]
 
 
 class Counts(NamedTuple):
@@ -104,52 +113,31 @@ class PendingChanges:
         self._modes = modes
         self.is_eager = modes.is_eager
         self._take_gathered = extension.take_gathered
-        above = SenderCalls(
-            take_closed=lambda: self._native.take_over(None),
-            take_all=self.end_native_creates,
-            hurry_closes=lambda: self._closes.hurry(),
-            begin_closes=lambda: self._closes.begin(),
-            close_answered=lambda record, result: self._closes.answered(record, result),
-            each_round=lambda: self._recalls.release_if_stuck(),
-        )
-        self._sender = sender = QueueSender(core, above)
+        self._sender = sender = QueueSender(core, self._calls_of_sender())
         self._times = sender.times
-        self.commit = sender.commit
-        self.written = sender.times.written
-        self._queue = queue = self._sender.queue
+        self._queue = queue = sender.queue
         self.stepped = queue.inodes  # the inodes that steps have changed
         self.tables = (queue.inodes, queue.files.keys(), queue.files.directories)  # see `fs/native/miss_interface.py`
-        self.late = late = LateCloses(core, sender, released, lambda: self._native.hold_back())
-        closes = ClosedFiles(core, sender, late)
-        self._closes: ClosedFiles = closes
-        self.is_stuck = closes.is_held_up
-        self._commits = commits = Commits(core, sender, closes, lambda first: self._native.retire_numbers(first))
-        view = LeasedView(core, queue)
-        self.lacks_xattr = view.xattrs.lacks
-        self._directories = leases = DirectoryLeases(
-            core, queue, commits, on_page, lambda directory, is_new: self._native.grant(directory, is_new), modes
-        )
-        self._entries = EntryLeases(core, queue, leases)
-        self.listed = self._entries.listed
-        self._files = files = FileChanges(core, modes, sender, view, closes, self._entries)
-        self.make_step = files.rewrite
-        native = extension if modes.returns_early else extension._replace(creates=None)
-        self._native: NativeCreates = NativeCreates(native, core, closes, sender, view, commits, leases, files)
-        self.make_room, self.hold_back_native_creates = self._native.make_room, self._native.hold_back
-        below = (core, queue, view, self._native, commits)
-        self._creates = LocalCreates(*below, leases, self._entries, files)
-        self._names = LocalNames(*below, leases, self._entries)
+        self.late = LateCloses(core, sender, released, self.hold_back_native_creates)
+        self._closes = closes = ClosedFiles(core, sender, self.late)
+        self._commits = commits = Commits(core, sender, closes, self._retire_numbers)
+        self._view = view = LeasedView(core, queue)
+        self._directories = leases = DirectoryLeases(core, queue, commits, on_page, self._grant_natively, modes)
+        self._entries = entries = EntryLeases(core, queue, leases)
+        self._files = files = FileChanges(core, modes, sender, view, closes, entries)
+        if not modes.returns_early:
+            extension = extension._replace(creates=None)
+        self._native = native = NativeCreates(extension, core, closes, sender, view, commits, leases, files)
+        self._creates = LocalCreates(core, queue, view, native, commits, leases, entries, files)
+        self._names = LocalNames(core, queue, view, native, commits, leases, entries)
         self.closing = Closing(core, modes, sender, closes, files)
         self.credits = Credits(core, queue)
         self.sizes = LocalSizes(core, queue, self.credits, view, sender.times, is_enabled=modes.returns_early)
-        self.begin_unlinks = self._names.begin_unlinks
-        self.sync = self._names.sync
-        self.remove_now = self._names.remove_now
-        self.claims: ClaimedNames = ClaimedNames(*below, self._creates)
+        self.claims = ClaimedNames(core, queue, view, native, commits, self._creates)
         self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
-        self._recalls: WriteRecalls = WriteRecalls(*below, self._directories, self._entries, self.ranges)
-        directories = self._directories if modes.creates_locally else None
-        self.listener = CacheListener(core, below[1:], self._closes, directories, self._names, self.claims)
+        self._recalls = WriteRecalls(core, queue, view, native, commits, leases, entries, self.ranges)
+        directories = leases if modes.creates_locally else None
+        self.listener = CacheListener(core, queue, view, native, commits, closes, directories, self._names, self.claims)
 
     async def run(self) -> None:
         """Commit in the background until cancelled."""
@@ -190,6 +178,22 @@ class PendingChanges:
         lost = self._sender.losses.changes + self._core.files.counters["files_lost"]
         return Counts(len(self._queue.files), self._queue.steps, self._queue.steps_made, lost, len(self._queue.entries))
 
+    def is_stuck(self) -> bool:
+        """Whether the queue cannot be committed at present, so that calls should wait for the leader instead."""
+        return self._closes.is_held_up()
+
+    def listed(self, directory: m.Inode) -> None:
+        """Note that a program lists the directory, which may be the beginning of a walk that changes a tree."""
+        self._entries.listed(directory)
+
+    async def make_room(self, directory: InodeId) -> bool:
+        """Wait until the native extension can buffer another file in the directory. Returns whether this waited."""
+        return await self._native.make_room(directory)
+
+    def hold_back_native_creates(self) -> None:
+        """Take over the files of the native extension. It creates no more while a late close or a fence lasts."""
+        self._native.hold_back()
+
     # --- names and attributes ----------------------------------------------------------------------------------------
 
     async def create(self, request: m.Create) -> m.Inode | None:
@@ -211,6 +215,14 @@ class PendingChanges:
         if inode is not None:
             self._records.applied(op, m.Unlinked(inode) if op in (m.Op.UNLINK, m.Op.RMDIR) else m.Entry(inode))
         return inode
+
+    def remove_now(self, request: m.Rmdir) -> m.Inode | None:
+        """Remove the directory without waiting, if this mount has the leases. Otherwise returns None."""
+        return self._names.remove_now(request)
+
+    def begin_unlinks(self, who: m.Credentials, parent: InodeId) -> UnlinkRun | None:
+        """Begin a run of unlinks in the directory. Returns None if each needs :meth:`change_name`."""
+        return self._names.begin_unlinks(who, parent)
 
     async def rename(self, request: m.Rename, sync_source: Callable[[], Awaitable[None]]) -> m.Renamed | InodeId | None:
         """A number: that pending file will be created under the new name. None: the leader has to rename.
@@ -239,6 +251,10 @@ class PendingChanges:
             return None
         await self._closes.wait_for(request.ino)
         return await self._names.set_attributes(request)
+
+    def lacks_xattr(self, inode: m.Inode, name: bytes) -> bool:
+        """Whether the file is known not to have this extended attribute."""
+        return self._view.xattrs.lacks(inode, name)
 
     async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
         return await self._names.set_xattr(request, is_whole=request.is_plain and self._files.place(request.ino))
@@ -279,6 +295,14 @@ class PendingChanges:
             await self._commits.commit_these((ino,))  # or the steps would set the ctime of this write back
         self._times.written(ino)
 
+    def written(self, ino: InodeId) -> None:
+        """Note a write or a change of size, which replaces an mtime that was set before."""
+        self._times.written(ino)
+
+    def make_step(self, file: FileData) -> bool:
+        """Put the changes of a small, older file into the queue. Returns False if they stay with the file."""
+        return self._files.rewrite(file)
+
     def pages_lost(self, file: FileData) -> None:
         """Stores through a mapping were refused, and their program has no descriptor to get the error."""
         self._sender.losses.add((file.ino, file.committed_inode.parent), changes=1)
@@ -295,6 +319,14 @@ class PendingChanges:
         return self._entries.closed(ino)
 
     # --- committing --------------------------------------------------------------------------------------------------
+
+    async def commit(self, file: FileData, *, durable: bool) -> None:
+        """Commit what was written to the file, and its creation."""
+        await self._sender.commit(file, durable=durable)
+
+    async def sync(self, handle: Handle, ino: InodeId) -> None:
+        """Commit all earlier steps and closed files, as fsync(2) has to. Raises if some were lost."""
+        await self._names.sync(handle, ino)
 
     async def sync_directory(self, handle: Handle, directory: InodeId) -> None:
         """As :meth:`sync`, with the pending files of the directory."""
@@ -378,3 +410,36 @@ class PendingChanges:
         self._recalls.session_lost()
         self._sender.lose_all(SessionGone())
         self._times.session_lost()
+
+    # --- calls from lower parts to higher ones -----------------------------------------------------------------------
+
+    def _calls_of_sender(self) -> SenderCalls:
+        return SenderCalls(
+            take_closed=self._take_closed_natively,
+            take_all=self.end_native_creates,
+            hurry_closes=self._hurry_closes,
+            begin_closes=self._begin_closes,
+            close_answered=self._close_answered,
+            each_round=self._release_if_stuck,
+        )
+
+    def _take_closed_natively(self) -> None:
+        self._native.take_over(None)
+
+    def _retire_numbers(self, first: int) -> None:
+        self._native.retire_numbers(first)
+
+    def _grant_natively(self, directory: InodeId, is_new: bool) -> None:
+        self._native.grant(directory, is_new)
+
+    def _hurry_closes(self) -> None:
+        self._closes.hurry()
+
+    def _begin_closes(self) -> None:
+        self._closes.begin()
+
+    def _close_answered(self, record: FileRecord, result: Result) -> None:
+        self._closes.answered(record, result)
+
+    def _release_if_stuck(self) -> None:
+        self._recalls.release_if_stuck()

@@ -1,13 +1,18 @@
 """Parts: creates and runs the parts of one mount between the request handlers and the metadata session.
 
-They are made from the bottom up. A part that calls one above it gets that call as a function. The real mount, the
-Python client, tests without a kernel, and the simulations use this class.
+The real mount, the Python client, tests without a kernel, and the simulations use this class. It makes the parts from
+the bottom up. Some need each other; the lower one then gets one of the last methods of the class:
+
+* The caches need the pending changes: these precede a request, alter what is shown, and end with their leases.
+* The pending changes need the open files, because a handle counts as open until its close is committed; and the
+  gathered writes, which precede later calls.
+* Each part that sees a lookup or a listing passes it up, for the loading of directories and for the native extension.
 """
 
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -27,7 +32,7 @@ from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.fetched_files import FetchedFiles
 from shoalfs.fs.meta.lease_table import LeaseCache
-from shoalfs.fs.meta.metadata_cache import CacheCalls, MetadataCache
+from shoalfs.fs.meta.metadata_cache import CacheCalls, Listener, MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.meta.release_queue import ReleaseQueue
@@ -51,7 +56,7 @@ from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.fs.vfs.write_gathering import WriteGathering
 from shoalfs.mds.client.session import MdsClient
-from shoalfs.mds.messages import Inode, Invalidate
+from shoalfs.mds.messages import DirEntry, Inode, Invalidate, LookedUp, Lookup
 
 log = logging.getLogger("shoal.fs.parts")
 
@@ -113,15 +118,15 @@ class Parts:
         self._handover = handover or Handover()
         self.compacts_for_others = options.has_page_cache and not options.is_read_only  # a mount, and not a job
         self._has_page_cache = options.has_page_cache
-        self.core: Core = self._make_core(session, chunks, handles, kernel, options, native, engine)
+        self.core = self._make_core(session, chunks, handles, kernel, options, native, engine)
         core = self.core
         if options.has_page_cache:  # clients without a kernel check the permissions of cached files with their own ids
             session.ids.enable(lambda root_uid: None if native is None else native.check_opens(root_uid))
-        self.pending: PendingChanges = PendingChanges(
+        self.pending = PendingChanges(
             core,
-            lambda ino, file: self._files.unhold(ino, file),
-            lambda directory, entries: self.vfs.offer_listed(directory, entries),
-            Extension(native if options.reports_opens else None, lambda: self.gathering.end()),
+            self._unhold,
+            self._offer_listed,
+            Extension(native if options.reports_opens else None, self._end_gathering),
             Modes(
                 creates_locally=options.creates_locally,
                 takes_ranges=options.creates_locally and handover is None,
@@ -136,17 +141,13 @@ class Parts:
         attributes = Attributes(core, self.pending, self._access_times)
         repeats = RepeatedAnswers(handles, attributes)
         self._opens = NativeOpens(core, self.pending, repeats)
-        self._scans: DirectoryLoader = DirectoryLoader(
-            core,
-            self._make_loaded(attributes, native, options),
-            lambda directory, entries: self.vfs.offer_listed(directory, entries),
-        )
+        self._scans = DirectoryLoader(core, self._make_loaded(attributes, native, options), self._offer_listed)
         self.missed_natively = self._scans.missed_natively
-        self._files: OpenFiles = OpenFiles(core, self.pending, attributes, self._scans, self._opens)
-        self.gathering: WriteGathering = WriteGathering(core, self.pending, self._files)  # only a real mount runs it
+        self._files = OpenFiles(core, self.pending, attributes, self._scans, self._opens)
+        self.gathering = WriteGathering(core, self.pending, self._files)  # only a real mount runs it
         self._listings = DirectoryStreams(core, self.pending, self._handover.last_directory_handle)
         outsiders = Outsiders(session.ids, lambda uids: None if native is None else native.show_outsiders(uids))
-        self.vfs: Vfs = Vfs(core, self.pending, attributes, self._files, self._listings, self._scans, outsiders)
+        self.vfs = Vfs(core, self.pending, attributes, self._files, self._listings, self._scans, outsiders)
         check = CacheCheck(core, lambda inode: attributes.view(self.pending.listener.peek(inode)))
         self._check = check if os.environ.get(SWITCH) == "1" else None
 
@@ -170,24 +171,20 @@ class Parts:
     ) -> Core:
         share, clock = options.budget.share, options.clock or partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 
-        def revoke(ino: InodeId) -> None:
-            self.pending.listener.revoke(ino)
-            session.locks.lease_ended(ino)
-
         cache = LeaseCache(
             handles.invalidator.invalidate,
             handles.invalidator.evict_names,
-            revoke,
+            self._revoke,
             kernel.forget_attributes,
             share,
             SharedInodes(SharedCopies(handles)),
-            lambda: self.pending.is_stuck(),
+            self._is_stuck,
         )
         replies = RepliesInFlight(kernel, handles.native, clock)
-        changing = ChangingFiles(kernel, handles, replies, lambda ino: self.core.files.find(ino), self._drain)
+        changing = ChangingFiles(kernel, handles, replies, self._find_file, self._drain)
         above = CacheCalls(
-            listener=lambda: self.pending.listener,
-            looked_up=lambda request, found: self._scans.looked_up(request, found),
+            listener=self._listener,
+            looked_up=self._looked_up,
             applied_before=self._handover.applied_before,
             before_recall=self._before_recall,
             after_recall=self._after_recall,
@@ -195,9 +192,7 @@ class Parts:
         )
         metadata = MetadataCache(session, cache, handles, changing, above, clock)
         files = self._make_files(metadata, chunks, handles, options, engine)
-        releases = ReleaseQueue(
-            metadata, self._handover.release_queued, self._release_sent, lambda: self.pending.stepped
-        )
+        releases = ReleaseQueue(metadata, self._handover.release_queued, self._release_sent, self._stepped)
         # Without opens, the recorded version alone decides whether the pages of a file may be used.
         without_opens = PageVersions(kernel.forget_pages, handles.invalidator.contents)
         pages = PageVersions(share=share) if options.reports_opens else without_opens
@@ -212,7 +207,7 @@ class Parts:
     ) -> FileTable:
         above = TableCalls(
             is_open=handles.is_held if options.reports_opens else lambda ino: False,
-            make=lambda services, inode: self._handover.make_file(self.core, services, inode),
+            make=self._make_file,
             fence=options.fence,
         )
         return FileTable(
@@ -224,22 +219,6 @@ class Parts:
             above=above,
             has_page_cache=options.has_page_cache,
         )
-
-    def _before_recall(self) -> None:
-        if self._access_times is not None:
-            self._access_times.opened_natively()
-
-    def _after_recall(self, recalled: Invalidate | None) -> None:
-        if self._check is not None:
-            self._check.compare(recalled)
-
-    def _drain(self, ino: InodeId | None) -> None:
-        self.pending.drain(ino)
-
-    def _release_sent(self, ino: InodeId) -> None:
-        self._opens.released(ino)
-        if not self.core.releases.is_queued(ino):
-            self._handover.release_sent(ino)
 
     async def run(self) -> None:
         """Run until cancelled, which ends all background commits. Call :meth:`commit_all` and
@@ -292,3 +271,52 @@ class Parts:
         if self._access_times is not None:
             await self._access_times.send_all()
         await self.core.releases.send_all()
+
+    # --- calls from lower parts to higher ones -----------------------------------------------------------------------
+
+    def _listener(self) -> Listener:
+        return self.pending.listener
+
+    def _is_stuck(self) -> bool:
+        return self.pending.is_stuck()
+
+    def _stepped(self) -> Collection[InodeId]:
+        return self.pending.stepped
+
+    def _revoke(self, ino: InodeId) -> None:
+        self.pending.listener.revoke(ino)
+        self.core.session.locks.lease_ended(ino)
+
+    def _find_file(self, ino: InodeId) -> FileData | None:
+        return self.core.files.find(ino)
+
+    def _make_file(self, services: Services, inode: Inode) -> FileData:
+        return self._handover.make_file(self.core, services, inode)
+
+    def _unhold(self, ino: InodeId, file: FileData | None) -> None:
+        self._files.unhold(ino, file)
+
+    def _end_gathering(self) -> None:
+        self.gathering.end()
+
+    def _looked_up(self, request: Lookup, found: LookedUp) -> None:
+        self._scans.looked_up(request, found)
+
+    def _offer_listed(self, directory: InodeId, entries: Sequence[DirEntry]) -> None:
+        self.vfs.offer_listed(directory, entries)
+
+    def _before_recall(self) -> None:
+        if self._access_times is not None:
+            self._access_times.opened_natively()
+
+    def _after_recall(self, recalled: Invalidate | None) -> None:
+        if self._check is not None:
+            self._check.compare(recalled)
+
+    def _drain(self, ino: InodeId | None) -> None:
+        self.pending.drain(ino)
+
+    def _release_sent(self, ino: InodeId) -> None:
+        self._opens.released(ino)
+        if not self.core.releases.is_queued(ino):
+            self._handover.release_sent(ino)

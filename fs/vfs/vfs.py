@@ -20,7 +20,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import HEARTBEAT_MS, STATFS_ABOVE_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Shown
-from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.pending.changes import PendingChanges, UnlinkRun
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
@@ -58,8 +58,6 @@ class Vfs:
         self.repeats = RepeatedAnswers(core.handles, attributes)
         self.still = StillDirectories(core.metadata)
         self.outsiders = outsiders
-        self.begin_unlinks = pending.begin_unlinks
-        self.fetch_named = scans.fetch_named
         self.replies = core.metadata.replies
         self.moved = core.metadata.moved
         self.kernel = core.kernel
@@ -131,6 +129,10 @@ class Vfs:
         seen = self.attributes.seen(removed)
         self.files.removed(removed)
         return seen
+
+    def begin_unlinks(self, who: m.Credentials, parent: InodeId) -> UnlinkRun | None:
+        """Begin a run of unlinks in the directory. Returns None if each needs :meth:`unlink`."""
+        return self._pending.begin_unlinks(who, parent)
 
     async def rmdir(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
         request = m.Rmdir(who, parent, name)
@@ -289,6 +291,10 @@ class Vfs:
                 keeps = keeps and not self._handles.mappings.may_fill_holes(ino)  # `view` corrects st_blocks
             shown.append((entry.name, inode, entry.cookie, names.get(entry.name) == ino, keeps and ino not in changing))
         return shown
+
+    async def fetch_named(self, who: m.Credentials, directory: InodeId, paths: Iterable[bytes]) -> None:
+        """Fetch the files at these paths below ``directory`` before they are opened, as far as there is memory."""
+        await self._scans.fetch_named(who, directory, paths)
 
     def offer_listed(self, directory: InodeId, entries: Iterable[m.DirEntry]) -> None:
         """Let the native extension answer the lookups of those files of which this mount knows nothing else."""
