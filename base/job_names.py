@@ -26,6 +26,16 @@ def job_of(cgroup: bytes, uid: int) -> str:
     return f"user:{uid}"
 
 
+@lru_cache(maxsize=1_024)
+def container_of(cgroup: bytes) -> str:
+    """The name of the cgroup directly below that of the pod, which is new at each start of a container. Empty: there is
+    none, or the job is no pod."""
+    if _SLURM.search(cgroup) or not (found := _POD.search(cgroup)):
+        return ""
+    below = cgroup[found.end() :].partition(b"\n")[0].lstrip(b"/:")
+    return below.partition(b"/")[0].decode(errors="replace")
+
+
 def all_of_user(uid: int) -> str:
     """The name for all jobs of one user."""
     return f"all:{uid}"

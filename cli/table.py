@@ -26,6 +26,7 @@ SECTIONS: Final = {
         "bench": ("bench:bench", "Measure a filesystem with the work of training jobs."),
         "du": ("quotas.du:du", "Show the size of directories, or where your files are."),
         "info": ("info:info", "Show a file's inode, extents and targets."),
+        "acknowledge": ("acknowledge:acknowledge", "List what a mount has lost, and let jobs write again."),
         "doctor": ("doctor:doctor", "Check the set-up of this machine."),
     },
     "Start and mount": {
@@ -34,7 +35,6 @@ SECTIONS: Final = {
         "mount": ("mount:mount", "Mount a cluster."),
         "umount": ("mount:umount", "Unmount, and wait for pending writes."),
         "handover": ("handover:handover", "Upgrade a mount without unmounting it."),
-        "acknowledge": ("acknowledge:acknowledge", "Let jobs write again after a mount lost changes."),
         "cache": ("cache:app", "Manage the read cache on this machine's disk."),
         "install-mount-helper": ("install_helper:install_mount_helper", "Install helpers for mount(8) and fstab."),
     },

@@ -30,6 +30,7 @@ from shoalfs.cli.bench import report as bench_report
 from shoalfs.cli.cluster import operating, upgrading
 from shoalfs.cli.cluster.join_token import JoinToken
 from shoalfs.cli.commands import (
+    acknowledge,
     changes,
     doctor,
     fsck,
@@ -66,6 +67,7 @@ from shoalfs.client.checkpoints import Published
 from shoalfs.client.datasets.catalog import Listed
 from shoalfs.client.transfer.report import Report
 from shoalfs.fs.base.profile import Profile, Spent
+from shoalfs.host.mount_attributes import LossPage, LostChange
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages import (
     AccountStatus,
@@ -357,6 +359,10 @@ def _status() -> object:
     return status.as_json(found, {1: True}, status.Health("healthy", ("text",)), links, ("text",), nodes)
 
 
+def _losses() -> LossPage:
+    return msgspec.structs.replace(_of(LossPage), changes=(LostChange(1, 0, "rename", 1, (b"/a", b"/b")),))
+
+
 def _top() -> object:
     server, now = rates.Server("name", "address", "mds"), _of(Activity)
     before = msgspec.structs.replace(now, clock_s=0.0, total=type(now.total)(), peers={})
@@ -396,6 +402,7 @@ def _bench() -> object:
 
 JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal status": _status,
+    "shoal acknowledge": lambda: acknowledge.as_json("/mnt", _losses()),
     "shoal info": _info,
     "shoal dataset list": lambda: [dataclasses.asdict(_VERSION)],
     "shoal dataset show": lambda: dataclasses.asdict(_VERSION) | {"image": "text"},

@@ -20,12 +20,15 @@ from shoalfs.mds.messages import Account, AccountKind, ClusterMap, Inode
 T = TypeVar("T")
 
 ARRIVALS: Final = b"system.shoal.arrivals"  # with ".FIELD" for each of a Mark: an ArrivalPage, as msgpack
-ACKNOWLEDGE: Final = b"system.shoal.acknowledge"  # reading it lifts the caller's fences: their names, and those left
+# Reading it lifts the caller's fences: their names, and those left. With ".LAST" of a LossPage it also takes the
+# caller's changes off that list: a bool, false if there are later ones.
+ACKNOWLEDGE: Final = b"system.shoal.acknowledge"
 CHANGES: Final = b"system.shoal.changes"  # with ".POSITION": a ChangePage of a directory, as msgpack
 COMMIT: Final = b"system.shoal.commit"  # empty; reading it waits until the mount has committed the file
 CONTENT: Final = b"system.shoal.content"  # not JSON: files with the same value have the same bytes, unless it is empty
 FETCHED: Final = b"system.shoal.fetched"  # int: the bytes that the mount has fetched from chunkservers, for all users
 INODE: Final = b"system.shoal.inode"  # Described
+LOSSES: Final = b"system.shoal.losses"  # with ".NUMBER": the LossPage after that change, as msgpack
 PAGE_WRITES: Final = b"system.shoal.page_writes"  # tuple[int, int] of the mount: see Mappings.count_writes
 PLACES: Final = b"system.shoal.places"  # dict[str, int]: the bytes of a file by pool, or in "metadata"
 QUOTA: Final = b"system.shoal.quota"  # AccountStatus of a directory; see also :func:`quota_of`
@@ -68,6 +71,27 @@ class Uncommitted(Message, frozen=True):
     def __str__(self) -> str:
         amounts = ((self.changes, "changes"), (self.dirty_bytes, "written bytes"))
         return " and ".join(f"{count} {what}" for count, what in amounts if count)
+
+
+class LostChange(Message, frozen=True):
+    """``paths``: a rename has two. One that begins with a slash leads from the directory that was asked."""
+
+    number: int
+    uid: int | None
+    call: str
+    at_ns: int  # of the loss
+    paths: tuple[bytes, ...]
+
+
+class LossPage(Message, frozen=True):
+    """What the caller has lost on a mount and not acknowledged, the oldest first."""
+
+    changes: tuple[LostChange, ...]
+    has_more: bool
+    count: int  # on all pages, and those that did not fit into the list
+    is_searching: bool  # some paths are not complete yet
+    fenced: tuple[str, ...]  # the jobs and users whose fences concern the caller
+    last: int  # the number of the mount's newest loss
 
 
 class Warmed(Message, frozen=True):

@@ -8,6 +8,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.base.ids import SessionId
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
+from shoalfs.cli.reports.diagnosis import open_losses
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -69,6 +70,7 @@ def as_rows(found: MdsStatus) -> list[dict[str, Any]]:
             "client": s.client,
             "opens": s.opens,
             "lost_changes": s.lost,
+            "unacknowledged_changes": open_losses(s),
             "lost_locks": s.locks_lost,
             "last_lost_locks": list(s.last_locks_lost),
             "fenced": list(s.fenced),

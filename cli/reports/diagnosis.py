@@ -10,7 +10,17 @@ from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import DISK_RESERVE_BYTES, STORE_FULL_PERCENT
 from shoalfs.cli.readable import duration, size
 from shoalfs.cli.reports import space
-from shoalfs.mds.messages import BEING_OPENED, OBJECT_STORE, Absence, ClusterMap, MdsStatus, Pool, Target, TargetState
+from shoalfs.mds.messages import (
+    BEING_OPENED,
+    OBJECT_STORE,
+    Absence,
+    ClusterMap,
+    MdsStatus,
+    Pool,
+    SessionInfo,
+    Target,
+    TargetState,
+)
 
 _DISK_SCARCE_BYTES: Final = 2 * DISK_RESERVE_BYTES
 _STORE_SCARCE_PERCENT: Final = STORE_FULL_PERCENT - 10
@@ -87,27 +97,36 @@ def _way_out(pool: Pool, lacking: int) -> str:
     return f"{more}, or resume a target"
 
 
+def losses(found: MdsStatus) -> list[str]:
+    """What clients have lost after the calls had returned."""
+    return lost_changes(found) + lost_locks(found)
+
+
+def open_losses(session: SessionInfo) -> int:
+    """The lost changes that nobody has acknowledged. A client without a list of them reports all since its start."""
+    return session.lost if session.unacknowledged is None else session.unacknowledged
+
+
 def lost_changes(found: MdsStatus) -> list[str]:
-    """Clients that have lost something after the calls had returned."""
-    losers = sorted((session for session in found.sessions if session.lost), key=lambda session: -session.lost)
-    if not losers:
-        return []
-    more = f", and so have {len(losers) - 1} more" if losers[1:] else ""
-    remedy = "its log names the files; write them again, and remount to end this message"
-    return [f"client {losers[0].client} has lost {losers[0].lost} changes that it had accepted{more}: {remedy}"]
-
-
-def fenced_jobs(found: MdsStatus) -> list[str]:
-    """Mounts that refuse the changes of some jobs after a loss. The name of a session is HOST:PID:PLACE."""
-    mounts = [session for session in found.sessions if session.fenced]
-    lines = [
-        f"client {session.client} gives EIO to changes of {', '.join(session.fenced)} after a loss: check their files, "
-        f"then run `shoal acknowledge {shlex.quote(session.client.split(':', 2)[-1])}` on its machine"
-        for session in mounts[:_LOSERS_NAMED_MAX]
-    ]
-    if others := mounts[_LOSERS_NAMED_MAX:]:
-        lines.append(f"further clients have fenced jobs ({len(others)}): see `shoal session list -o json`")
+    """Clients with lost changes that are not acknowledged, or with fenced jobs; the latter first."""
+    losers = [session for session in found.sessions if open_losses(session) or session.fenced]
+    losers.sort(key=lambda session: (not session.fenced, -open_losses(session)))
+    lines = list(map(_lost_by, losers[:_LOSERS_NAMED_MAX]))
+    if others := losers[_LOSERS_NAMED_MAX:]:
+        lines.append(f"further clients have lost changes ({len(others)}): see `shoal session list -o json`")
     return lines
+
+
+def _lost_by(session: SessionInfo) -> str:
+    """The name of a session is HOST:PID:PLACE."""
+    command = f"shoal acknowledge {shlex.quote(session.client.split(':', 2)[-1])}"
+    what = f"client {session.client} has lost {open_losses(session) or 'some'} changes that it had accepted"
+    if session.fenced:
+        what += f", and gives EIO to changes of {', '.join(session.fenced)}"
+    if session.unacknowledged is not None:
+        return f"{what}: on its machine `{command} --list` names them; write them again, then run `{command}`"
+    ending = f"run `{command}` on its machine" if session.fenced else "restart it to end this message"
+    return f"{what}: it does not list them: check what its programs wrote last, then {ending}"
 
 
 def lost_locks(found: MdsStatus) -> list[str]:
@@ -152,7 +171,7 @@ def notes(found: MdsStatus) -> list[str]:
             lines.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
     if found.upkeep.rebalance_paused:
         lines.append("rebalancing is paused: `shoal rebalance start`")
-    lines += fenced_jobs(found) + lost_changes(found) + lost_locks(found)
+    lines += losses(found)
     lines += waiting_clients(found) + silent_clients(found)
     return lines + saturated(found) + slow_targets(found) + single_copies(found) + scarce_metadata(found)
 

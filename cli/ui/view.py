@@ -6,6 +6,7 @@ from typing import Any, Final
 import msgspec
 
 from shoalfs.base.printable import printable
+from shoalfs.cli.reports.diagnosis import losses, open_losses
 from shoalfs.mds.messages import MdsStatus
 from shoalfs.mds.messages.insight import Holdup
 
@@ -31,19 +32,20 @@ def _printable(value: object) -> object:
 def of_status(status: MdsStatus, exact: Mapping[str, Any]) -> Row:
     """``exact``: what `shoal status --json` prints."""
     shown = {key: exact[key] for key in (*_OF_STATUS, *_OF_HISTORY)}
-    return shown | {"health": _health(exact), "disks": _disks(status, exact)}
+    return shown | {"health": _health(exact, losses(status)), "disks": _disks(status, exact)}
 
 
-def _health(exact: Mapping[str, Any]) -> Row:
-    """The first line is the worst."""
+def _health(exact: Mapping[str, Any], lost: Sequence[str]) -> Row:
+    """The first line is the worst. The page folds the others away, but not ``losses``."""
     word = "at risk" if exact["health"] == "healthy" and exact["risks"] else exact["health"]
-    lines = list(dict.fromkeys((*exact["reasons"], *exact["risks"], *exact["notes"])))
+    lines = [one for one in dict.fromkeys((*exact["reasons"], *exact["risks"], *exact["notes"])) if one not in lost]
+    shown = {"word": word, "losses": lost}
     if word == "healthy":
-        return {"word": word, "lines": ["all servers are up, and all copies are present", *lines], "command": ""}
+        return shown | {"lines": ["all servers are up, and all copies are present", *lines], "command": ""}
     is_local = all(member["address"].startswith("unix:") for member in exact["members"])
     start = "shoal up MNT" if is_local else "shoal cluster start"
     named = "`" in lines[0]
-    return {"word": word, "lines": lines, "command": "" if named else start if "start " in lines[0] else "shoal status"}
+    return shown | {"lines": lines, "command": "" if named else start if "start " in lines[0] else "shoal status"}
 
 
 def _disks(status: MdsStatus, exact: Mapping[str, Any]) -> list[Row]:
@@ -58,10 +60,14 @@ def _disks(status: MdsStatus, exact: Mapping[str, Any]) -> list[Row]:
 
 
 def clients(status: MdsStatus, mounts: Sequence[Row]) -> list[Row]:
-    """The rows of `shoal top`, with reads from a client's own disks, which only it can report."""
+    """The rows of `shoal top`, with reads from a client's own disks, which only it can report, and with its losses."""
     own = {session.session: session.read_bytes_per_s for session in status.sessions}
+    lost = {one.session for one in status.sessions if open_losses(one) or one.locks_lost}
+    fenced = {one.session for one in status.sessions if one.fenced}
     return [
-        row | {"read_bytes_per_s": max(row["read_bytes_per_s"], sum(own[session] for session in row["sessions"]))}
+        row
+        | {"has_lost": not lost.isdisjoint(row["sessions"]), "is_fenced": not fenced.isdisjoint(row["sessions"])}
+        | {"read_bytes_per_s": max(row["read_bytes_per_s"], sum(own[session] for session in row["sessions"]))}
         for row in mounts
     ]
 

@@ -19,8 +19,8 @@ class LossFence:
     is_up = False
     losses = 0  # how often programs were fenced
 
-    def changed(self, uid: int, name: str) -> None:
-        """The job of this name has written, or made another change."""
+    def changed(self, uid: int, name: str, container: str) -> None:
+        """The job of this name has written, or made another change. ``container``: as `base/job_names.py` has it."""
 
     def lost(self, users: Collection[int]) -> None:
         """Changes of these users are lost, after their calls had returned."""
@@ -35,8 +35,8 @@ class LossFence:
     def check_call(self) -> None:
         """Raises PosixError(EIO) if it :meth:`is_overtaken`."""
 
-    def names(self) -> tuple[str, ...]:
-        """The names of the fenced jobs and users."""
+    def names(self, uid: int | None = None) -> tuple[str, ...]:
+        """The names of the fenced jobs and users: all, or those that concern this user."""
         return ()
 
     def acknowledge(self, uid: int) -> tuple[str, ...]:

@@ -6,7 +6,7 @@ would cost more than storing them. So those that were closed in the native exten
 """
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
@@ -19,7 +19,8 @@ from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX, MIB
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata, Stored
-from shoalfs.fs.base.loss_fence import LossFence
+from shoalfs.fs.base.loss_fence import ANY_USER, LossFence
+from shoalfs.fs.base.loss_list import Call, Change, LossList, Place
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
@@ -49,6 +50,7 @@ class TableCalls(NamedTuple):
     is_open: Callable[[InodeId], bool] = lambda ino: False  # open files are never dropped
     make: Callable[[Services, Inode], FileData] = FileData
     fence: LossFence = LossFence()
+    losses: LossList | None = None
 
 
 _NOTHING_ABOVE: Final = TableCalls()
@@ -71,7 +73,7 @@ class FileTable:
         above: TableCalls = _NOTHING_ABOVE,
         has_page_cache: bool = False,
     ) -> None:
-        self.engine, self.fence = engine, above.fence
+        self.engine, self.fence, self.losses = engine, above.fence, above.losses or LossList(is_kept=False)
         self._gets, self._share = budget.gets, budget.share
         self._make = above.make
         self.counters: Counter[str] = engine.counters
@@ -288,7 +290,7 @@ class FileTable:
 
     async def commit_kept(self) -> list[tuple[FileData, ShoalError]]:
         """Commit all bytes whose writes have returned, once. Returns the files that still have some, with the error."""
-        files = [file for file in self._all() if file.kept]
+        files = self.with_kept_writes()
         results = await settle_all([partial(file.flush, durable=False) for file in files], FLUSHES_IN_FLIGHT_MAX)
         return [(file, error) for file, error in zip(files, results, strict=True) if error is not None and file.kept]
 
@@ -303,6 +305,22 @@ class FileTable:
         file = self.find(ino)
         if file is not None:
             file.refuse(error)
+
+    def report_lost_writes(self, file: FileData) -> None:
+        """List them, and fence those who have written."""
+        self.list_writes((file,))
+        self.fence.lost(file.opener.users)
+
+    def list_writes(self, files: Iterable[FileData]) -> None:
+        self.losses.add(Change(self.writers_of(file), Call.WRITE, (Place((file.ino,)),)) for file in files)
+
+    @staticmethod
+    def writers_of(file: FileData) -> Collection[int]:
+        """For the list of losses. After a takeover they are not known, and the file's owner stands for them."""
+        return file.opener.users - {ANY_USER} or {file.committed_inode.uid}
+
+    def with_kept_writes(self) -> list[FileData]:
+        return [file for file in self._all() if file.kept]
 
     def lose_all(self, error: ShoalError) -> None:
         """The session has ended: uncommitted bytes can never be committed."""
@@ -362,7 +380,7 @@ class FileTable:
 
 def _report_loss(table: FileTable, file: FileData) -> None:
     table.counters["files_lost"] += 1
-    table.fence.lost(file.opener.users)
+    table.report_lost_writes(file)
 
 
 async def _flush_each(files: list[FileData], *, durable: bool) -> list[ShoalError]:

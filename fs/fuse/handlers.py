@@ -23,6 +23,7 @@ from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS
 from shoalfs.fs.fuse.readdirplus import Timeouts
+from shoalfs.fs.fuse.user_reports import UserReports
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire
@@ -95,11 +96,13 @@ class Operations(pyfuse3.Operations):
         known: KnownFiles | None,
         *,
         always: int = 0,
+        reports: UserReports | None = None,
     ) -> None:
         """``always``: flags with which every file is opened."""
         super().__init__()
         self._reading = kernel.reading
         self._always = always
+        self._reports = reports
         self.begun = trio.Event()  # the kernel has sent INIT
         self.init_body = b""  # the body of INIT
         self._kernel = kernel
@@ -443,6 +446,8 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def getxattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> bytes:
+        if self._reports and (value := await self._reports.get(ctx.uid, self._ino(inode), name)) is not None:
+            return value
         return await self._vfs.xattrs.get(await self._who(ctx), self._ino(inode), name)
 
     @_handler

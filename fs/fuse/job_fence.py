@@ -5,13 +5,17 @@ its own, until all that the mount had accepted by then is committed. A loss fenc
 
 Jobs are known from /proc (`base/job_names.py`), which only narrows a fence: a loss without a known job fences its whole
 user, and so does a job's fence for a caller whose job is not known.
+
+A pod outlives its containers, which the kubelet starts again. So its fence applies only to the containers that it had
+at the loss, and ends with the last of them that was at risk.
 """
 
 import errno
 import logging
 import os
 import shlex
-from collections.abc import Callable, Collection
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Never
@@ -19,7 +23,7 @@ from typing import Final, NamedTuple, Never
 import trio
 
 from shoalfs.base.errors import PosixError
-from shoalfs.base.job_names import OTHERS, job_of
+from shoalfs.base.job_names import OTHERS, container_of, job_of
 from shoalfs.fs.base.loss_fence import ANY_USER, CALL, LossFence
 from shoalfs.fs.base.thread_state import off_loop
 from shoalfs.fs.fuse.abandoned_calls import request_of
@@ -48,6 +52,24 @@ class Job(NamedTuple):
         return self == self.all_of(self.uid)
 
 
+class Caller(NamedTuple):
+    """The name of a process's job, and its container. Each is empty if it is not known."""
+
+    job: str = ""
+    container: str = ""
+
+
+class FencedPod(NamedTuple):
+    """Containers of a fenced pod. ``present``: all that the first look after the loss has found; None before it."""
+
+    at_risk: list[str]
+    present: list[str] | None = None
+
+    def is_later(self, container: str) -> bool:
+        """Whether the container has started after the loss."""
+        return bool(container) and self.present is not None and container not in (*self.at_risk, *self.present)
+
+
 # Stands for the jobs of the mount's previous process, and for those beyond a bound.
 _UNKNOWN: Final = Job.all_of(ANY_USER)
 
@@ -68,39 +90,62 @@ class JobFence(LossFence):
     def __init__(
         self, mountpoint: str, parts: Callable[[], Parts], count_changes: Callable[[], None], held: Succession | None
     ) -> None:
-        self._remedy = f"check their files, then run `shoal acknowledge {shlex.quote(mountpoint)}`"
+        self._remedy = f"`shoal acknowledge {shlex.quote(mountpoint)}` lists what is lost, and lifts the fence"
         self._parts = parts
         self._count_changes = count_changes
-        self._kept = None if held is None else held.fenced_jobs
-        self._fenced = set() if self._kept is None else {Job(*one) for one in self._kept.read().get(0, ())}
+        self._held = held
+        self._fenced = set() if held is None else {Job(*one) for one in held.fenced_jobs.read().get(0, ())}
+        pods = {} if held is None else held.fenced_pods.read().get(0, {})
+        # The fenced pods whose containers at risk are all known; the others are fenced as a whole.
+        self._pods = {name: FencedPod(*pods[name]) for name in pods.keys() & _names(self._fenced)}
         self.is_up = bool(self._fenced)
         self._round = 0
-        self._at_risk: dict[Job, int] = {}  # each job with the round of its last change
-        self._jobs: dict[int, str] = {}  # the job of each thread, cached for _PROC_S
+        self._at_risk: dict[tuple[Job, str], int] = {}  # each job and container, with the round of its last change
+        self._callers: dict[int, Caller] = {}  # by thread, cached for _PROC_S
         if held is not None and held.mounted is not None:
-            self._at_risk[_UNKNOWN] = self._round
+            self._at_risk[_UNKNOWN, ""] = self._round
 
-    def changed(self, uid: int, name: str) -> None:
-        self._at_risk[_UNKNOWN if name == OTHERS else Job(uid, name)] = self._round
+    def changed(self, uid: int, name: str, container: str) -> None:
+        self._at_risk[_UNKNOWN if name == OTHERS else Job(uid, name), container] = self._round
 
     def lost(self, users: Collection[int]) -> None:
         self._count_changes()
         core = self._parts().core
         if not users or core.session.ids.maps_ids:
             users = (ANY_USER,)  # mapped ids are not those of the callers
-        if new := {job for uid in users for job in losers(uid, self._at_risk)} - self._fenced:
+        at_risk = {job for job, _ in self._at_risk}
+        jobs = {job for uid in users for job in losers(uid, at_risk)}
+        if new := jobs - self._fenced | self._note_containers(jobs):
             self.losses += 1
             self._set(self._fenced | new)
             self._parts().pending.hold_back_native_creates()
             trio.lowlevel.current_trio_token().run_sync_soon(core.drain, None)  # the loss may be within a drain
             log.error("%s lost changes, so further ones get EIO: %s", ", ".join(_names(new)), self._remedy)
 
+    def _note_containers(self, jobs: set[Job]) -> set[Job]:
+        """These jobs have lost changes. Returns those of which further containers are fenced by that."""
+        whole, further = {job.name for job in self._fenced} - self._pods.keys(), set()
+        for job, container in self._at_risk:
+            if job not in jobs or job.name in whole:
+                continue
+            pod = self._pods.get(job.name, FencedPod([]))
+            if not container:
+                whole.add(job.name)
+                self._pods.pop(job.name, None)
+            elif container not in pod.at_risk:
+                self._pods[job.name] = FencedPod([*pod.at_risk, container])
+            else:
+                continue
+            further.add(job)
+        return further
+
     async def admit(self, thread: int, uid: int) -> None:
-        if not all(job.is_whole_user for job in self._fenced) and thread not in self._jobs:
-            self._jobs[thread] = await off_loop(partial(_job_of_thread, thread))
-        name = self._jobs.get(thread, "")
+        if not all(job.is_whole_user for job in self._fenced) and thread not in self._callers:
+            self._callers[thread] = await off_loop(partial(_caller_of_thread, thread))
+        name, container = self._callers.get(thread, Caller())
+        is_later = name in self._pods and self._pods[name].is_later(container)
         for job in self._fenced:
-            if job.name == name or (job.uid in (uid, ANY_USER) and (job.is_whole_user or not name)):
+            if (job.name == name and not is_later) or (job.uid in (uid, ANY_USER) and (job.is_whole_user or not name)):
                 raise self._refusal()
 
     def is_overtaken(self) -> bool:
@@ -114,8 +159,8 @@ class JobFence(LossFence):
     def _refusal(self) -> PosixError:
         return PosixError(errno.EIO, f"programs have lost earlier changes: {self._remedy}")
 
-    def names(self) -> tuple[str, ...]:
-        return _names(self._fenced)
+    def names(self, uid: int | None = None) -> tuple[str, ...]:
+        return _names([job for job in self._fenced if uid is None or job.uid in (uid, ANY_USER)])
 
     def acknowledge(self, uid: int) -> tuple[str, ...]:
         lifted = {job for job in self._fenced if uid in (0, os.geteuid(), job.uid)}
@@ -129,8 +174,10 @@ class JobFence(LossFence):
 
     def _set(self, fenced: set[Job]) -> None:
         self._fenced, self.is_up = fenced, bool(fenced)
-        if self._kept is not None:
-            self._kept.put_now({0: sorted(fenced)})
+        self._pods = {name: self._pods[name] for name in self._pods.keys() & _names(fenced)}
+        if self._held is not None:
+            self._held.fenced_pods.put_now({0: dict(self._pods)})
+            self._held.fenced_jobs.put_now({0: sorted(fenced)})
         self._parts().core.session.renew_soon()
 
     async def run(self, changing_users: Callable[[], Collection[int]]) -> Never:
@@ -140,15 +187,15 @@ class JobFence(LossFence):
             while True:
                 self._round += 1
                 await next_period(_LOOK_S)
-                if idle := {job: last for job, last in self._at_risk.items() if last < self._round - 1}:
+                if idle := {key: last for key, last in self._at_risk.items() if last < self._round - 1}:
                     await self._clear(idle, changing_users())
         raise AssertionError
 
-    async def _clear(self, idle: dict[Job, int], changing_users: Collection[int]) -> None:
+    async def _clear(self, idle: dict[tuple[Job, str], int], changing_users: Collection[int]) -> None:
         await self._parts().pending.wait_accepted(partial(next_period, _LOOK_S))
-        for job, last in idle.items():
-            if self._at_risk[job] == last and job.uid not in changing_users:
-                del self._at_risk[job]
+        for (job, container), last in idle.items():
+            if self._at_risk[job, container] == last and job.uid not in changing_users:
+                del self._at_risk[job, container]
 
     async def _lift_ended(self) -> Never:
         """Lift the fences of jobs that two scans in a row have not found, because Slurm gives a requeued job its old
@@ -159,36 +206,48 @@ class JobFence(LossFence):
         missed: set[Job] = set()
         while True:
             await next_period(_PROC_S)
-            self._jobs.clear()
-            jobs = {job for job in self._fenced if not job.is_whole_user}
-            running = await off_loop(_running_jobs) if jobs else set()
-            before, missed = missed, {job for job in jobs if running is not None and job.name not in running}
-            self._lift(before & missed & self._fenced, "the job has ended")
+            self._callers.clear()
+            jobs, losses = {job for job in self._fenced if not job.is_whole_user}, self.losses
+            running = await off_loop(_running_jobs) if jobs else None
+            if running is None or losses != self.losses:  # the scan may lack a container that has lost changes since
+                missed = set()
+                continue
+            before, missed = missed, {job for job in jobs if self._has_ended(job.name, running)}
+            self._lift(before & missed & self._fenced, "the programs that have lost changes have ended")
+            if new := {name: pod for name, pod in self._pods.items() if pod.present is None}:
+                self._pods |= {name: pod._replace(present=sorted(running[name])) for name, pod in new.items()}
+                self._set(self._fenced)
+
+    def _has_ended(self, name: str, running: Mapping[str, set[str]]) -> bool:
+        return running[name].isdisjoint(self._pods[name].at_risk) if name in self._pods else not running[name]
 
 
 def _names(jobs: Collection[Job]) -> tuple[str, ...]:
     return tuple(sorted({job.name for job in jobs}))
 
 
-def _read_job(process: object) -> str:
-    """The name of the process's job; empty if the process has ended. Raises OSError."""
+def _read_caller(process: object) -> Caller:
+    """Nothing is known of a process that has ended. Raises OSError."""
     try:
-        return job_of(Path(f"/proc/{process}/cgroup").read_bytes(), ANY_USER)
+        cgroup = Path(f"/proc/{process}/cgroup").read_bytes()
     except (FileNotFoundError, ProcessLookupError):
-        return ""
+        return Caller()
+    return Caller(job_of(cgroup, ANY_USER), container_of(cgroup))
 
 
-def _job_of_thread(thread: int) -> str:
-    """The name of the thread's job; empty if it is not known."""
+def _caller_of_thread(thread: int) -> Caller:
     try:
-        return _read_job(thread)
+        return _read_caller(thread)
     except OSError:
-        return ""
+        return Caller()
 
 
-def _running_jobs() -> set[str] | None:
-    """The jobs that have a process on this machine; None if /proc cannot be read."""
+def _running_jobs() -> defaultdict[str, set[str]] | None:
+    """For each job, the containers in which it has a process on this machine; None if /proc cannot be read."""
+    running = defaultdict[str, set[str]](set)
     try:
-        return {_read_job(name) for name in os.listdir("/proc") if name.isdecimal()}
+        for job, container in map(_read_caller, filter(str.isdecimal, os.listdir("/proc"))):
+            running[job].add(container)
     except OSError:
         return None
+    return running

@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.job_names import OTHERS, all_of_user, job_of
+from shoalfs.base.job_names import OTHERS, all_of_user, container_of, job_of
 from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.thread_state import Fate, fates_of
 from shoalfs.fs.native.load_interface import Metering
@@ -61,7 +61,7 @@ class JobLoad:
             # A cap may hold a change back long after it was counted.
             is_capped = not meters.rates.keys().isdisjoint((jobs[group], all_of_user(uid), meters.client))
             if load.changes or load.written_bytes or (is_capped and load.waited_s):
-                self._fence.changed(uid, jobs[group])
+                self._fence.changed(uid, jobs[group], container_of(cgroup or b""))
             if cgroup is not None and (uid or jobs[group] not in users):  # root prepares the jobs of others
                 users[jobs[group]] = all_of_user(uid)
         limited = meters.rates.keys() & {*jobs.values(), *users.values()}

@@ -10,6 +10,8 @@ from typing import Final
 import trio
 
 from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.fuse.loss_paths import LossPaths
 from shoalfs.fs.vfs import uncommitted
 from shoalfs.fs.vfs.last_commit import commit_until_stalled
 from shoalfs.fs.vfs.parts import Parts
@@ -33,6 +35,7 @@ class LossReport:
         self._has_inherited_loss = False
         self._noted = ""
         self._is_ending = False
+        self._paths: LossPaths | None = None
 
     def inherit(self, *, has_lost: bool) -> None:
         """This process takes a held mount over: with the changes that were stuck, and with the losses."""
@@ -66,6 +69,11 @@ class LossReport:
             if not self._is_ending and (note := self._describe(parts, is_at_risk=is_stuck)) != self._noted:
                 self._note(note)
 
+    async def name_paths(self, parts: Parts, top: InodeId) -> None:
+        """Log the paths of lost changes, until cancelled. ``top``: the root of the mount."""
+        self._paths = LossPaths(parts.core, parts.core.files.losses, top, self._mountpoint)
+        await self._paths.run()
+
     async def commit_last(self, parts: Parts) -> None:
         """Whatever keeps this from committing everything is logged, and noted for the command that waits."""
 
@@ -76,6 +84,9 @@ class LossReport:
         note_risk()
         try:
             loss = await commit_until_stalled(parts, note_risk) or self._describe(parts, is_at_risk=False)
+            if loss and self._paths is not None:
+                parts.pending.list_uncommitted()
+                await self._paths.finish()
         finally:
             if loss:
                 self.add(loss)

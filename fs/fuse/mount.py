@@ -16,6 +16,7 @@ import logging
 import os
 import socket
 import subprocess
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -30,6 +31,7 @@ from shoalfs.base.machine_processors import processors
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.base.loss_fence import LossFence
+from shoalfs.fs.base.loss_list import LossList
 from shoalfs.fs.base.memory import Budget, dirty_bytes_for
 from shoalfs.fs.base.root import Root
 from shoalfs.fs.chunks.read_engine import ReadEngine
@@ -53,6 +55,7 @@ from shoalfs.fs.fuse.prompt_handlers import PromptOps
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages
 from shoalfs.fs.fuse.root_inode import find_root
+from shoalfs.fs.fuse.user_reports import UserReports
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.handover.journal import journal_bytes_for
 from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Succession
@@ -218,9 +221,11 @@ async def run(
     if options.table.after_loss == "fence":
         fence = JobFence(options.mountpoint, lambda: connection.parts, lambda: load.exchange(), held)
 
+    lost = LossList(time.time_ns, None if held is None else held.losses)
+
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         engine = ReadEngine(session, chunks, options.budget, has_page_cache=True, read_ahead_end=shim.read_ahead_end)
-        of_parts = replace(options.of_parts, admit=inodes.admit if inodes else None, fence=fence)
+        of_parts = replace(options.of_parts, admit=inodes.admit if inodes else None, fence=fence, losses=lost)
         return Parts(session, chunks, handles, kernel, of_parts, shim, held, engine=engine)
 
     losses = LossReport(options.mountpoint, options.session_file_path)
@@ -355,6 +360,7 @@ async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
                     locks = held.restore(parts, nursery)
                     await held.commit_steps()
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
+                nursery.start_soon(mount.losses.name_paths, parts, root.ino)
                 handlers = _handlers(mount, parts, root, locks, known, written, nursery)
                 operations, native, _ = handlers
                 kept = None if held is None else held.files
@@ -395,7 +401,10 @@ def _handlers(
     timeouts = name_caching.timeouts(options.table)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
-    operations = Operations(vfs, locks, credentials, kernel, root, timeouts, mapped, written, known, always=always)
+    reports = UserReports(parts.core, root.ino)
+    operations = Operations(
+        vfs, locks, credentials, kernel, root, timeouts, mapped, written, known, always=always, reports=reports
+    )
     if known is not None:
         loader.shim.refuse_opens()
     shared = None if (mount.before or options.table).no_lock else locks

@@ -7,7 +7,7 @@ there is no mount to resume. One process at a time uses it, and in that only the
 rule: what a reply promises is committed before the reply.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, Generic, TypeVar
 
@@ -94,9 +94,11 @@ class Table(Generic[K, V]):
     def put(self, key: K, value: V) -> None:
         self._records.change(self._prefix + _encode(key), _encode(value))
 
-    def put_now(self, rows: Mapping[K, V]) -> None:
-        """Commit these rows and nothing else: the caller may be in the middle of changes that belong together."""
-        self._records.write({self._prefix + _encode(key): _encode(value) for key, value in rows.items()})
+    def put_now(self, rows: Mapping[K, V], without: Iterable[K] = ()) -> None:
+        """Commit these rows, the removal of those ``without``, and nothing else: the caller may be in the middle of
+        changes that belong together."""
+        changes = {self._prefix + _encode(key): _encode(value) for key, value in rows.items()}
+        self._records.write(changes | {self._prefix + _encode(key): None for key in without})
 
     def remove(self, key: K) -> None:
         self._records.change(self._prefix + _encode(key), None)

@@ -34,6 +34,7 @@ from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
 from shoalfs.fs.handover.journal import JOURNAL_BYTES_MIN, Journal
 from shoalfs.fs.handover.journal_room import JournalRoom
 from shoalfs.fs.handover.locks import KeptLocks
+from shoalfs.fs.handover.losses import KeptLosses
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import RESENT, Requests
 from shoalfs.fs.handover.steps import KeptSteps
@@ -59,6 +60,9 @@ _GIVE_BACK_S: Final = 10.0
 _REPORTERS: Final = 8
 # The first number of handles that keep a file open until the leader knows of it.
 _OWN_NUMBERS: Final = OPENED_NATIVELY | 1 << 62
+
+Containers = dict[str, tuple[list[str], list[str] | None]]
+"""For each fenced pod: the fields of its `FencedPod` (`fs/fuse/job_fence.py`)."""
 
 
 class Memory(NamedTuple):
@@ -116,6 +120,8 @@ class Succession(Handover):
         self._mounts = Table[int, Mounted](records, "mount", int, Mounted)
         self.keeps_names = Table[int, bool](records, "keeps names", int, bool)  # see `fs/fuse/name_caching.py`
         self.fenced_jobs = Table[int, list[tuple[int, str]]](records, "jobs", int, list[tuple[int, str]])  # one row
+        self.fenced_pods = Table[int, Containers](records, "pods", int, Containers)  # one row
+        self.losses = KeptLosses(records)
         if copies is not None:
             first_handle = first_number(inheritance.takeovers)
             self._buffered = KeptBuffered(records, self.files, copies, inheritance.memory.opens, first_handle)

@@ -2,7 +2,7 @@
 
 import errno
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import Final
 
@@ -11,10 +11,12 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.loss_fence import ANY_USER
+from shoalfs.fs.base.loss_list import Call, Change, Place
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Asking
 from shoalfs.fs.pending.change_queue import Batch, ChangeQueue, request_in
 from shoalfs.fs.pending.file_record import OPEN, Entry, FileRecord
+from shoalfs.fs.pending.lost_calls import changes_of
 from shoalfs.fs.pending.lost_steps import LostSteps
 from shoalfs.mds import messages as m
 
@@ -118,6 +120,7 @@ class Batches:
         self._cache.drop_write(ino)
         self._metadata.recalls.drop_answers()
         self._losses.note((request.parent,), changes=1)
+        self._files.losses.add([Change((request.who.uid,), Call.CREATE, (Place((request.parent,), (request.name,)),))])
         self._files.fence.lost((request.who.uid,))
         self._files.refuse(ino, PosixError(errno.EIO, str(error)))
 
@@ -127,6 +130,7 @@ class Batches:
         inodes.update(file.request.parent for file in files)
         count = len(entries) + sum(file.state is OPEN for file in files)
         log.error("%d changes of names, attributes or files are lost, the next fsync fails with EIO: %s", count, error)
+        self.list_lost(entries, files)
         self._files.fence.lost(self.users_of((*entries, *files)))
         self._losses.add(inodes, count)
         self._metadata.drop_everything()
@@ -141,6 +145,15 @@ class Batches:
                 data.lose_steps(reported, is_open=self._handles.is_held(ino))
             self._pages.spoiled(ino)
         self._metadata.replies.invalidate(inodes, ())
+
+    def list_lost(self, entries: Iterable[Entry], files: Iterable[FileRecord]) -> None:
+        """Put them on the list of losses. Only the open ones of these pending files are no entries."""
+
+        def losers(entry: Entry) -> Collection[int]:
+            users, file = set(self._users_of(entry)) - {ANY_USER}, self._files.peek(entry.ino)
+            return users if users or file is None else self._files.writers_of(file)
+
+        self._files.losses.add(changes_of((*entries, *(file for file in files if file.state is OPEN)), losers))
 
     def users_of(self, entries: Collection[Entry]) -> set[int]:
         """The users whose calls the entries stand for."""

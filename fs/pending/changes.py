@@ -306,7 +306,7 @@ class PendingChanges:
     def pages_lost(self, file: FileData) -> None:
         """Stores through a mapping were refused, and their program has no descriptor to get the error."""
         self._sender.losses.add((file.ino, file.committed_inode.parent), changes=1)
-        self._core.files.fence.lost(file.opener.users)
+        self._core.files.report_lost_writes(file)
 
     def forget(self, ino: InodeId) -> bool:
         """No handle on the file counts as open any more. Returns whether its write lease is kept for a while, and
@@ -372,6 +372,13 @@ class PendingChanges:
         except ShoalError as error:
             lost.append(f"changes of names are lost: {error}")
         return lost
+
+    def list_uncommitted(self) -> None:
+        """The mount ends, and cannot commit the rest: put that on the list of losses."""
+        self.drain(None)
+        self._sender.list_all()
+        written = self._core.files.with_kept_writes()
+        self._core.files.list_writes(file for file in written if file.ino not in self._queue.files)
 
     # --- the leader and the session ----------------------------------------------------------------------------------
 

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS, NEW_FILES_MAX
+from shoalfs.fs.base.loss_list import Call, Change, Place
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native import protocol as wire
@@ -411,14 +412,15 @@ class NativeCreates:
         """Drop these files and all that were closed after them, as a crash would, and report that."""
         later = [Buffered(*one) for one in self._native.take_closed(sys.maxsize, 0)]
         error, inodes = PosixError(errno.EIO, "a bug in shoalfs: see the mount's log"), set[InodeId]()
+        lost = []
         for buffered in (*files, *later):
             inodes.update((buffered.ino, directory := self._granted[buffered.parent_node].ino))
-            log.error(
-                "inode %d, created in directory %d, is lost: the next fsync fails with EIO", buffered.ino, directory
-            )
+            lost.append(Change((buffered.uid,), Call.CREATE, (Place((directory,), (buffered.name,)),)))
             if (pending := self._queue.files.get(buffered.ino)) is not None and pending.state is OPEN:
                 self._queue.remove_file(pending)
                 self._files.refuse(buffered.ino, error)
+        log.error("%d new files are lost, the next fsync fails with EIO", len(lost))
+        self._files.losses.add(lost)
         self._files.fence.lost({buffered.uid for buffered in (*files, *later)})
         self._sender.losses.add(inodes, len(files) + len(later))
         self._has_lost = True

@@ -391,6 +391,10 @@ class QueueSender:
                 log.warning("inode %d: cannot commit its create yet: %s", entry.ino, error)
         self._report(entry, error)
 
+    def list_all(self) -> None:
+        """Put all entries and pending files on the list of losses."""
+        self._batches.list_lost(self.queue.entries, self.queue.files.values())
+
     def lose_all(self, error: ShoalError) -> None:
         """No entry can be applied any more; a batch without a reply may have been. Open files are lost with the
         session, with a change of their directory, or with an earlier change of their user: one may be its marker."""

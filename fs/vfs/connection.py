@@ -86,6 +86,7 @@ class Dispatcher:
             reserves=lambda: self.parts.reserves if self.parts else False,
             extra=lambda: self.parts.core.files.reservation.report_extra() if self.parts else (0, 0),
             fenced=lambda: self.parts.core.files.fence.names() if self.parts else (),
+            unacknowledged=lambda: self.parts.core.files.losses.count if self.parts else None,
             lost=lambda: self.parts.pending.counts.lost if self.parts else 0,
         )
 

@@ -19,7 +19,6 @@ from shoalfs.fs.vfs import uncommitted
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.host.mount_attributes import (
-    ACKNOWLEDGE,
     ARRIVALS,
     CHANGES,
     COMMIT,
@@ -80,8 +79,6 @@ class DerivedAttributes:
         if name == COMMIT:  # as harmless as the recall that any reader causes, and errors stay for the writers
             await self._files.commit(ino)
             return b""
-        if name == ACKNOWLEDGE:
-            return msgspec.json.encode((self._file_table.fence.acknowledge(who.uid), self._file_table.fence.names()))
         if name == CONTENT:
             return await self._content(who, ino)
         if name == INODE:

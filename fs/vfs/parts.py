@@ -23,6 +23,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import SCAN_CHUNK_BYTES_MAX
 from shoalfs.fs.base.interfaces import Chunks, Kernel
 from shoalfs.fs.base.loss_fence import LossFence
+from shoalfs.fs.base.loss_list import LossList
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.replication import Replication
@@ -77,6 +78,7 @@ class PartOptions:
     clock: Callable[[], float] | None = None  # the clock of leases; None: the same as `boot_time`
     is_read_only: bool = False
     fence: LossFence = field(default_factory=LossFence)
+    losses: LossList | None = None
 
 
 class Handover:
@@ -209,6 +211,7 @@ class Parts:
             is_open=handles.is_held if options.reports_opens else lambda ino: False,
             make=self._make_file,
             fence=options.fence,
+            losses=options.losses,
         )
         return FileTable(
             metadata,

@@ -1,6 +1,6 @@
 """Finds a path of an inode, for reports. An inode knows its directory but not its name, so directories are listed."""
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Collection
 from typing import Final, Protocol
 
 from shoalfs.base.ids import ROOT_INODE, InodeId
@@ -8,7 +8,7 @@ from shoalfs.base.method import A, Method, Q
 from shoalfs.mds import messages as m
 
 _PAGE_ENTRIES: Final = 250
-_PAGES_MAX: Final = 8  # of one directory
+_ENTRIES_MAX: Final = 2_000  # of one directory
 _DEPTH_MAX: Final = 32
 
 
@@ -24,19 +24,21 @@ async def find_path(ask: Ask, ino: InodeId, top: InodeId = ROOT_INODE) -> bytes 
         inode = (await ask(m.GETATTR, m.GetAttr(ino))).inode
         if not inode.nlink or inode.parent in (0, ino) or len(names) == _DEPTH_MAX:
             return None
-        names.append(await _name_in(ask, inode.parent, ino))
+        found = await find_names(ask, m.ROOT_CREDENTIALS, inode.parent, (ino,), _ENTRIES_MAX)
+        names.append(found.get(ino, b"#%d" % ino))
         ino = inode.parent
     return b"/".join(reversed(names))
 
 
-async def _name_in(ask: Ask, directory: InodeId, ino: InodeId) -> bytes:
-    cookie = 0
-    for _ in range(_PAGES_MAX):
-        page = await ask(m.READDIR, m.ReadDir(m.ROOT_CREDENTIALS, directory, cookie, _PAGE_ENTRIES, is_uncached=True))
-        for entry in page.entries:
-            if entry.inode.ino == ino:
-                return entry.name
-        if page.eof or not page.entries:
+async def find_names(
+    ask: Ask, who: m.Credentials, directory: InodeId, inos: Collection[InodeId], entries_max: int
+) -> dict[InodeId, bytes]:
+    """The names of those inodes that are among the first entries of the directory. Raises ShoalError."""
+    cookie, names = 0, dict[InodeId, bytes]()
+    for _ in range(entries_max // _PAGE_ENTRIES):
+        page = await ask(m.READDIR, m.ReadDir(who, directory, cookie, _PAGE_ENTRIES, is_uncached=True))
+        names = {entry.inode.ino: entry.name for entry in page.entries if entry.inode.ino in inos} | names
+        if len(names) == len(inos) or page.eof or not page.entries:
             break
         cookie = page.entries[-1].cookie
-    return b"#%d" % ino
+    return names

@@ -145,6 +145,7 @@ class SessionOwner:
     reserves: Callable[[], bool] = bool  # likewise
     lost: Callable[[], int] = int  # likewise
     fenced: Callable[[], tuple[str, ...]] = tuple  # likewise
+    unacknowledged: Callable[[], int | None] = lambda: None  # likewise
     extra: Callable[[], tuple[int, int]] = lambda: (0, 0)  # ``extra_wanted`` and ``extra_held``
 
     def report(self) -> Renew:
@@ -197,7 +198,7 @@ class MdsClient:
         self.readers = Readers(cast("Network", leader.network), lambda: leader.address)
         self.ids = IdMapping()
         self.locks = LockClient(self, self._lose_locks, owner.is_pending, owner.is_leased)
-        self._lost_locks = LostLocks(self._ask)
+        self._lost_locks = LostLocks(self.ask)
         self._awaiting_lease = trio.lowlevel.ParkingLot()
         self._adopt(opened)
 
@@ -244,8 +245,8 @@ class MdsClient:
         self.permits.learn(reply.body)
         return reply
 
-    async def _ask(self, method: Method[Q, A], request: Q) -> A:
-        """Under this session: a request without one would end silent sessions that may be about to return."""
+    async def ask(self, method: Method[Q, A], request: Q) -> A:
+        """Read under this session: a request without one would end silent sessions that may be about to return."""
         with suppress(SessionGone):
             await self.wait_leased()
         return (await self.read(method, msgspec.structs.replace(request, session=self.session))).body
@@ -506,6 +507,7 @@ class MdsClient:
                 locks_lost=self._lost_locks.count,
                 last_locks_lost=self._lost_locks.described(),
                 fenced=self._owner.fenced(),
+                unacknowledged=self._owner.unacknowledged(),
             )
             try:
                 with self.outages.waiting("the metadata service", is_for_leader=True):

@@ -60,6 +60,10 @@ class _Live:
     locks_lost: int = 0  # likewise
     last_locks_lost: tuple[str, ...] = ()  # likewise
     fenced: tuple[str, ...] = ()  # likewise
+    unacknowledged: int | None = None  # likewise
+
+
+_Texts = tuple[str, ...]
 
 
 class SessionTable:
@@ -293,13 +297,14 @@ class SessionTable:
         live.locks_lost, locks = renewal.locks_lost, renewal.last_locks_lost[:LOST_LOCKS_REPORTED_MAX]
         live.last_locks_lost = tuple(lock[:LOST_LOCK_CHARS_MAX] for lock in locks)
         live.fenced = tuple(name[:FENCED_CHARS_MAX] for name in renewal.fenced[:FENCED_REPORTED_MAX])
+        live.unacknowledged = renewal.unacknowledged
 
     def reported(
         self, session: SessionId
-    ) -> tuple[int, tuple[SlowTarget, ...], tuple[str, ...], bool, int, int, tuple[str, ...], tuple[str, ...]]:
+    ) -> tuple[int, tuple[SlowTarget, ...], _Texts, bool, int, int, _Texts, _Texts, int | None]:
         """As in :class:`SessionInfo`: its rate of reads, slow targets, waits, whether it is silent, and its losses."""
         live = self._live[session]
-        losses = live.lost, live.locks_lost, live.last_locks_lost, live.fenced
+        losses = live.lost, live.locks_lost, live.last_locks_lost, live.fenced, live.unacknowledged
         return live.read_bytes_per_s, live.slow, live.waits, session in self.silent, *losses
 
     def _drop(self, ino: InodeId) -> None:

@@ -57,6 +57,7 @@ class SessionInfo(Message, frozen=True):
     locks_lost: int = 0  # likewise
     last_locks_lost: tuple[str, ...] = ()  # likewise
     fenced: tuple[str, ...] = ()  # likewise
+    unacknowledged: int | None = None  # likewise
 
 
 class RepairStatus(Message, frozen=True):

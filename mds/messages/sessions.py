@@ -74,6 +74,7 @@ class Renew(Message, frozen=True):
     extra_held: int = 0  # what it may still be using of earlier ones
     fenced: tuple[str, ...] = ()  # the jobs and users whose changes get EIO after a loss
     is_partial: bool = False  # further ``opens`` and ``writes`` follow; only after ``Renewed.takes_parts``
+    unacknowledged: int | None = None  # the lost changes on its list; None: it keeps none
 
 
 class Room(Message, frozen=True):

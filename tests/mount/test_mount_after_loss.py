@@ -1,6 +1,7 @@
 """After a loss, the jobs and users that lost something cannot write their markers, and others go on."""
 
 import errno
+import json
 import os
 import signal
 import subprocess
@@ -17,6 +18,8 @@ from harness.machine import cgroup
 from harness.refusals import failing
 from harness.users import run_as
 from harness.waits import sync
+from shoalfs.base.printable import printable
+from shoalfs.host import lost_changes
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
 
@@ -75,9 +78,64 @@ def test_a_user_who_lost_a_file_changes_nothing_until_that_is_acknowledged(clust
     assert command in shoal("status", "--state", cluster.state).stdout
     assert command in (cluster.state / f"log/{NAME}.log").read_text()
     assert run_as(lambda: os.getxattr(here, "system.shoal.acknowledge").decode(), BOB) == '[[],["user:1000"]]'
-    assert "user:1000 may make changes again" in shoal("acknowledge", here).stderr
+    done = shoal("acknowledge", here)
+    assert f"create      {here}/part\n" in done.stdout
+    assert "user:1000 may make changes again" in done.stderr
     run_as(marker.touch, ALICE)
-    wait_until(lambda: session_of(cluster)["fenced"] == [], "status no longer names the user")
+    wait_until(lambda: "acknowledge" not in str(cluster.status()["notes"]), "status no longer names the loss")
+    assert session_of(cluster)["fenced"] == []
+
+
+def lost_of(uid, directory):
+    """What that user gets by asking there: each call with its paths."""
+
+    def ask():
+        return [[one.call, *map(os.fsdecode, one.paths)] for one in lost_changes.read(str(directory)).changes]
+
+    return run_as(ask, uid)
+
+
+def test_each_user_gets_the_paths_of_their_own_losses_and_the_log_has_all(cluster, mnt, here):
+    def prepare():
+        (here / "run").mkdir()
+        for name in ("log", "gone", "last.tmp", "config"):
+            save(here / "run" / name)
+
+    def work():
+        run = here / "run"
+        (run / "last.tmp").rename(run / "last")
+        (run / "gone").unlink()
+        (run / "new").mkdir()
+        save(run / "new/part\n")
+        save(run / "config")
+
+    run_as(prepare, ALICE)
+    sync(here)
+    with (here / "run/log").open("ab", 0) as log:
+        run_as(work, ALICE)
+        run_as(partial(save, here / "secret"), BOB)
+        log.write(b"a line")
+        lose(cluster)
+        assert failing(log.close) == errno.EIO
+    own = [
+        ["rename", "/run/last.tmp", "/run/last"],
+        ["remove", "/run/gone"],
+        ["mkdir", "/run/new"],
+        ["create", "/run/new/part\n"],
+        ["write", "/run/config"],
+    ]
+    assert lost_of(ALICE, here) == own
+    assert lost_of(BOB, here) == [["create", "/secret"]]
+    assert lost_of(BOB + 1, here) == lost_of(BOB, here / "run") == []
+    listed = json.loads(shoal("acknowledge", here, "--list", "--json").stdout)
+    assert {(row["uid"], row["path"]) for row in listed["changes"]} >= {(0, f"{here}/run/log"), (BOB, f"{here}/secret")}
+    assert failing(run_as, (here / "_SUCCESS").touch, BOB) == errno.EIO
+    logged = (cluster.state / f"log/{NAME}.log").read_text()
+    assert all(printable(row["path"]) in logged for row in listed["changes"])
+    point = str(here.parent)
+    assert run_as(lambda: lost_changes.acknowledge(point, lost_changes.read(point)), BOB)
+    assert (lost_of(BOB, here), lost_of(ALICE, here)) == ([], own)
+    assert failing(run_as, (here / "_SUCCESS").touch, ALICE) == errno.EIO
 
 
 def test_a_marker_that_was_waiting_during_the_loss_is_refused(cluster, mnt, here):
@@ -98,16 +156,19 @@ def test_a_marker_that_was_waiting_during_the_loss_is_refused(cluster, mnt, here
     assert not os.listdir(mnt / "other")
 
 
+def start_saver(stack, prefix):
+    command = [*prefix, sys.executable, "-uc", SAVER]
+    return stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0))
+
+
+def saves(directory, saver, name):
+    saver.stdin.write(bytes(directory / name) + b"\n")
+    return {0: True, errno.EIO: False}[int(saver.stdout.readline())]
+
+
 def test_a_job_is_fenced_until_it_ends_and_others_of_its_user_go_on(cluster, here):
-    def start(prefix):
-        command = [*prefix, sys.executable, "-uc", SAVER]
-        return stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0))
-
-    def writes(saver, name):
-        saver.stdin.write(bytes(here / name) + b"\n")
-        return {0: True, errno.EIO: False}[int(saver.stdout.readline())]
-
     with ExitStack() as stack:
+        start, writes = partial(start_saver, stack), partial(saves, here)
         jobs = [stack.enter_context(cgroup.named(f"slurmstepd.scope/job_{os.getpid()}{one}")) for one in range(2)]
         if None in jobs:
             pytest.skip("this user may make no cgroup")
@@ -123,12 +184,36 @@ def test_a_job_is_fenced_until_it_ends_and_others_of_its_user_go_on(cluster, her
         assert writes(start(jobs[0]), "requeued")
 
 
+@pytest.mark.release
+def test_a_restarted_container_goes_on_and_the_old_ones_of_its_pod_stay_fenced(cluster, here):
+    def container(name):
+        pod = f"pod{os.getpid():08x}-1111-2222-3333-444455556666"
+        if (prefix := stack.enter_context(cgroup.named(f"kubepods/{pod}/{name}"))) is None:
+            pytest.skip("this user may make no cgroup")
+        return start_saver(stack, prefix)
+
+    with ExitStack() as stack:
+        writes = partial(saves, here)
+        main, logger, idle = map(container, ("main", "logger", "idle"))
+        assert (writes(main, "part"), writes(logger, "log")) == (True, True)
+        lose(cluster)
+        main.communicate()
+        time.sleep(7)  # the mount looks at all processes every two seconds
+        assert writes(container("restarted"), "resumed")
+        assert (writes(logger, "_SUCCESS"), writes(idle, "_SUCCESS")) == (False, False)
+        logger.communicate()
+        wait_until(lambda: not session_of(cluster)["fenced"], "the fence has ended with the last container at risk")
+        assert writes(idle, "later")
+        assert session_of(cluster)["unacknowledged_changes"] >= 2
+
+
 @pytest.mark.parametrize("here", ["after_loss=continue"], indirect=True)
 def test_an_option_lets_programs_go_on(cluster, mnt, here):
     save(here / "part")
     lose(cluster)
     (here / "_SUCCESS").touch()
     assert os.listdir(mnt) == ["_SUCCESS"]
+    assert lost_of(0, here) == [["create", "/part"]]
 
 
 @needs_resend
@@ -141,4 +226,5 @@ def test_a_loss_during_a_takeover_fences_its_user_in_all_successors(cluster, mnt
             held.kill(meanwhile)
             assert failing(run_as, (here / "_SUCCESS").touch, ALICE) == errno.EIO
             run_as(partial(save, here / "other"), BOB)
+            assert lost_of(ALICE, here) == [["create", "/part"]]
         cluster.umount(NAME, may_have_lost=True)

@@ -21,12 +21,13 @@ function name(client) {
   return [h("b", host), " ", place.join(":"), pid && h("small", ` pid ${pid}`)];
 }
 
+const isTroubled = (row) => row.has_lost || row.is_fenced;
 const isMount = (row) => row.client.split(":")[2]?.startsWith("/");
 
 export function clients({ cluster }, [chosen]) {
   const weight = ORDERS[settings.order];
   const rows = cluster.clients.filter((row) => row.client.toLowerCase().includes(settings.filter))
-    .sort((a, b) => weight(b) - weight(a) || byName(a.client, b.client));
+    .sort((a, b) => isTroubled(b) - isTroubled(a) || weight(b) - weight(a) || byName(a.client, b.client));
   const picked = cluster.clients.find((row) => row.sessions[0] === Number(chosen ?? settings.session)) ?? rows.find(isMount);
   settings.session = picked?.sessions[0];
   return [
@@ -62,7 +63,8 @@ function jobs(rows) {
 
 function traffic(rows, picked) {
   return table([
-    ["Client", (row) => h("a", { href: `#clients/${row.sessions[0]}` }, name(row.client))],
+    ["Client", (row) => [h("a", { href: `#clients/${row.sessions[0]}` }, name(row.client)),
+      row.has_lost && [" ", h("span.pill.bad", "loss")], row.is_fenced && [" ", h("span.pill.bad", "fenced")]]],
     ...flows(rows),
     ["Metadata", (row) => rate(row.metadata_requests_per_s), "number"],
     ["Latency", (row) => millis(row.metadata_latency_ms), "number"],

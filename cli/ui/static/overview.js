@@ -20,10 +20,11 @@ export function overview({ cluster, history, answered_s }) {
   ];
 }
 
-function health({ word, lines: [first, ...more], command }) {
+function health({ word, lines: [first, ...more], losses, command }) {
   return h("section.hero", { class: healthTone(word) },
     h("h1", sentence(word)),
     h("p", sentence(first), ".", command && [" Next: ", h("code", command)]),
+    losses.map((line) => h("p", h("span.pill.bad", "loss"), " ", sentence(line), ".")),
     more.length > 0 && h("details", h("summary", `${more.length} more`), h("ul", more.map((line) => h("li", sentence(line))))));
 }
 

@@ -1,0 +1,161 @@
+"""LossPaths: finds the paths of lost changes, and logs them.
+
+An inode knows its directory but not its name. The names come from the cache, or else from listings of the leader: one
+for each directory, however many of its entries are wanted.
+"""
+
+import errno
+import logging
+import os
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Final
+
+import trio
+
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import LOSSES_OF_USER_MAX
+from shoalfs.base.printable import printable
+from shoalfs.fs.base.loss_fence import ANY_USER
+from shoalfs.fs.base.loss_list import Loss, LossList, Place
+from shoalfs.fs.meta.core import Core
+from shoalfs.mds import messages as m
+from shoalfs.mds.client.inode_path import find_names
+from shoalfs.process.shared_timer import next_period
+
+log = logging.getLogger("shoal.fs.losses")
+
+ENTRIES_MAX: Final = 200_000  # that are listed of one directory; a name behind them is shown by its inode
+_DEPTH_MAX: Final = 64
+_LOOK_S: Final = 0.5
+_LAST_S: Final = 3.0
+
+
+class LossPaths:
+    """``top``: the root of the mount."""
+
+    def __init__(self, core: Core, losses: LossList, top: InodeId, mountpoint: str) -> None:
+        self._core = core
+        self._losses = losses
+        self._top = top
+        self._mountpoint = os.fsencode(mountpoint.rstrip("/"))
+        self._searching = trio.Lock()
+        self._until_end = trio.CancelScope()
+        self._named = 0  # the number up to which all are logged
+        self._left_out = losses.left_out.total()
+
+    async def run(self) -> None:
+        """Until cancelled, or :meth:`finish`."""
+        while True:
+            async with self._searching:
+                with self._until_end:
+                    await self._name_all(may_ask=True)
+            if self._until_end.cancel_called:
+                return
+            self._until_end = trio.CancelScope()
+            await next_period(_LOOK_S)
+
+    async def finish(self) -> None:
+        """The mount ends: log the rest, with as much of their paths as is found in a short time."""
+        self._until_end.cancel()
+        async with self._searching:
+            if not self._core.session.outages.is_leader_away:
+                with trio.move_on_after(_LAST_S):
+                    await self._name_all(may_ask=True)
+            await self._name_all(may_ask=False)
+
+    async def _name_all(self, *, may_ask: bool) -> None:
+        """Without ``may_ask`` only the cache is used, and nothing is waited for."""
+        if (last := self._losses.last) == self._named:
+            return
+        unnamed = [loss for loss in self._losses if not loss.is_named]
+        search = _Search(self._core, self._top, may_ask=may_ask)
+        await search.run({place.inos[0]: loss.uid for loss in unnamed for place in loss.places})
+        self._named = last
+        for loss in self._losses.name(unnamed, search.paths(), search.linked):
+            log.error("lost: %s", self._described(loss))
+        before, self._left_out = self._left_out, self._losses.left_out.total()
+        if self._left_out > before:
+            log.error(
+                "%d older changes are not on the list of losses, which has at most %d of each user",
+                self._left_out - before,
+                LOSSES_OF_USER_MAX,
+            )
+
+    def _described(self, loss: Loss) -> str:
+        def shown(place: Place) -> str:
+            path = place.below(self._top)
+            return printable(os.fsdecode(place.as_far_as_known() if path is None else self._mountpoint + path))
+
+        user = "an unknown user" if loss.uid == ANY_USER else f"user {loss.uid}"
+        return f"{loss.call} by {user}: {' -> '.join(map(shown, loss.places))}"
+
+
+class _Search:
+    """Goes up from some inodes, a level at a time. ``linked``: the files among them that have several names."""
+
+    def __init__(self, core: Core, top: InodeId, *, may_ask: bool) -> None:
+        self._core = core
+        self._top = top
+        self._may_ask = may_ask
+        self._found: dict[InodeId, Place] = {}  # each inode with its directory and name
+        self.linked: set[InodeId] = set()
+
+    async def run(self, users: dict[InodeId, int]) -> None:
+        """``users``: each inode with a user who has changed something at or below it."""
+        seen = {self._top}
+        for _ in range(_DEPTH_MAX):
+            level, wanted = users.keys() - seen, defaultdict[InodeId, set[InodeId]](set)
+            seen |= level
+            for ino in sorted(level):
+                if (inode := await self._inode(ino)) is not None and inode.nlink and inode.parent not in (0, ino):
+                    wanted[inode.parent].add(ino)
+                    users.setdefault(inode.parent, users[ino])
+                    if inode.nlink > 1 and not inode.is_dir:
+                        self.linked.add(ino)
+            for directory, inos in wanted.items():
+                names = await self._names(directory, inos, users[directory])
+                self._found |= {ino: Place((directory,), (names.get(ino, b"#%d" % ino),)) for ino in inos}
+
+    def paths(self) -> dict[InodeId, Place]:
+        """Of all inodes whose directory was found."""
+        paths = dict(self._found)
+        for ino, place in paths.items():
+            for _ in range(_DEPTH_MAX):  # directories that were moved meanwhile may seem to form a circle
+                if (outer := self._found.get(place.inos[0])) is None or (longer := place.within(outer)) is place:
+                    break
+                place = longer
+            paths[ino] = place
+        return paths
+
+    async def _inode(self, ino: InodeId) -> m.Inode | None:
+        """None: it was removed, or is not known."""
+        if (cached := self._core.cache.inode(ino)) is not None:
+            return cached
+        if not self._may_ask:
+            return None if (file := self._core.files.peek(ino)) is None else file.committed_inode
+        try:
+            return (await self._core.session.ask(m.GETATTR, m.GetAttr(ino))).inode
+        except ShoalError as error:
+            log.warning("inode %d, at or below which changes were lost: cannot find its path: %s", ino, error)
+            return None
+
+    async def _names(self, directory: InodeId, inos: Collection[InodeId], uid: int) -> dict[InodeId, bytes]:
+        names = {ino: name for name, ino in self._core.cache.names(directory).items() if ino and ino in inos}
+        if self._may_ask and (missing := set(inos) - names.keys()):
+            try:
+                names |= await self._listed(directory, missing, uid)
+            except ShoalError as error:
+                log.warning("directory %d, below which changes were lost: cannot list it: %s", directory, error)
+        return names
+
+    async def _listed(self, directory: InodeId, inos: Collection[InodeId], uid: int) -> dict[InodeId, bytes]:
+        ask = self._core.session.ask
+        try:
+            return await find_names(ask, m.ROOT_CREDENTIALS, directory, inos, ENTRIES_MAX)
+        except PosixError as error:
+            if error.errno != errno.EACCES or uid == ANY_USER or (inode := await self._inode(directory)) is None:
+                raise
+        # This machine's root has no rights there, but the user has worked there.
+        return await find_names(ask, m.Credentials(uid, inode.gid), directory, inos, ENTRIES_MAX)

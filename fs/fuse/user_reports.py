@@ -1,0 +1,109 @@
+"""UserReports: tells each user what they have lost on this mount, and takes their acknowledgement.
+
+It answers attributes of `host/mount_attributes.py`, without the cluster. Root and the mount's owner get the losses of
+all users. Everybody gets only those below the directory that they ask: a container sees one directory of a mount that
+others use too, and may have a root of its own.
+"""
+
+import logging
+import os
+import re
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.loss_fence import ANY_USER
+from shoalfs.fs.base.loss_list import Loss, Place
+from shoalfs.fs.meta.core import Core
+from shoalfs.host.mount_attributes import ACKNOWLEDGE, LOSSES, LossPage, LostChange
+
+log = logging.getLogger("shoal.fs.losses")
+
+_LOSSES_AFTER: Final = re.compile(re.escape(LOSSES) + rb"\.([0-9]{1,18})")
+_ACKNOWLEDGE_UP_TO: Final = re.compile(re.escape(ACKNOWLEDGE) + rb"\.([0-9]{1,18})")
+_PAGE_BYTES: Final = 40_000  # an attribute has 64 KiB, for these, one more change, and the names of fences
+_FENCED_MAX: Final = 100
+_ELSEWHERE: Final = b"?"
+
+
+class UserReports:
+    """``top``: the root of the mount."""
+
+    def __init__(self, core: Core, top: InodeId) -> None:
+        self._session = core.session
+        self._fence = core.files.fence
+        self._losses = core.files.losses
+        self._top = top
+
+    async def get(self, uid: int, ino: InodeId, name: bytes) -> bytes | None:
+        """None: the name is not one of these."""
+        if not name.startswith(b"system.shoal."):
+            return None
+        if name == ACKNOWLEDGE:
+            return msgspec.json.encode((self._fence.acknowledge(uid), self._fence.names()))
+        if found := _ACKNOWLEDGE_UP_TO.fullmatch(name):
+            return msgspec.json.encode(self._acknowledge(uid, ino, int(found[1])))
+        if found := _LOSSES_AFTER.fullmatch(name):
+            return msgspec.msgpack.encode(self._page(uid, ino, int(found[1])))
+        return None
+
+    def _visible(self, uid: int, directory: InodeId) -> Iterator[Loss]:
+        is_admin = _is_admin(uid)
+        for loss in self._losses:
+            is_below = directory == self._top or any(directory in place.inos for place in loss.places)
+            if is_below and (is_admin or loss.uid == uid):
+                yield loss
+
+    def _left_out(self, uid: int, directory: InodeId) -> dict[int, int]:
+        """Their directories are not known, so they count for the whole mount."""
+        counts = self._losses.left_out if directory == self._top else {}
+        return {user: count for user, count in counts.items() if user == uid or _is_admin(uid)}
+
+    def _is_searching(self, uid: int) -> bool:
+        return any(not loss.is_named for loss in self._visible(uid, self._top))
+
+    def _page(self, uid: int, directory: InodeId, after: int) -> LossPage:
+        visible, changes, room_bytes = list(self._visible(uid, directory)), [], _PAGE_BYTES
+        later = [loss for loss in visible if loss.number > after]
+        for loss in later:
+            changes.append(change := self._shown(loss, uid, directory))
+            if (room_bytes := room_bytes - len(msgspec.msgpack.encode(change))) < 0:
+                break
+        left_out = sum(self._left_out(uid, directory).values())
+        own = self._fence.names(None if _is_admin(uid) else uid)
+        return LossPage(
+            tuple(changes),
+            has_more=len(changes) < len(later),
+            count=len(visible) + left_out,
+            is_searching=self._is_searching(uid),
+            fenced=own[:_FENCED_MAX],
+            last=self._losses.last,
+        )
+
+    def _shown(self, loss: Loss, uid: int, directory: InodeId) -> LostChange:
+        def path(place: Place) -> bytes:
+            if loss.is_linked and not _is_admin(uid):
+                return b"#%d" % place.inos[-1]
+            return place.below(directory) or (place.as_far_as_known() if directory == self._top else _ELSEWHERE)
+
+        user = None if loss.uid == ANY_USER else loss.uid
+        return LostChange(loss.number, user, loss.call, loss.at_ns, tuple(map(path, loss.places)))
+
+    def _acknowledge(self, uid: int, directory: InodeId, last: int) -> bool:
+        """Returns whether it did. It does nothing if the caller has yet to see a later loss."""
+        if any(loss.number > last for loss in self._visible(uid, self._top)):
+            return False
+        # One whose path is still being searched stays, or the log would never name it.
+        seen = [loss for loss in self._visible(uid, directory) if loss.is_named]
+        self._losses.remove(seen, self._left_out(uid, directory))
+        if seen:
+            log.warning("user %d has acknowledged %d lost changes", uid, len(seen))
+        self._fence.acknowledge(uid)
+        self._session.renew_soon()
+        return True
+
+
+def _is_admin(uid: int) -> bool:
+    return uid in (0, os.geteuid())
