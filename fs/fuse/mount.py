@@ -217,11 +217,9 @@ async def run(
     kernel = KernelCache(handles.invalidator.contents, shim.is_reading, shim.spare, reports_opens=not options.no_open)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
-    fence = LossFence()
+    fence, lost = LossFence(), LossList(time.time_ns, None if held is None else held.losses)
     if options.table.after_loss == "fence":
         fence = JobFence(options.mountpoint, lambda: connection.parts, lambda: load.exchange(), held)
-
-    lost = LossList(time.time_ns, None if held is None else held.losses)
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         engine = ReadEngine(session, chunks, options.budget, has_page_cache=True, read_ahead_end=shim.read_ahead_end)
