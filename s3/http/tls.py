@@ -6,7 +6,7 @@ import ssl
 from typing import Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.transport.carriers.pem_files import everybody_reads, read_pem, why_refused
+from shoalfs.transport.carriers.pem_files import everybody_reads, read_pem, warn_of_left_out, why_refused
 
 log: Final = logging.getLogger("shoal.s3.tls")
 
@@ -61,4 +61,5 @@ class ServerCertificate:
             raise UserError(f"wrong TLS file {path}: {error}") from error
         except OSError as error:
             raise UserError(f"cannot read the TLS files {self._cert}, {self._key}: {error.strerror}") from error
+        warn_of_left_out(self._cert)
         return context

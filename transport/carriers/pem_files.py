@@ -1,11 +1,13 @@
 """Reads certificates and keys in PEM, and says what is wrong with such a file."""
 
+import logging
 import os
 import re
 import ssl
 import stat
 from contextlib import suppress
 from datetime import datetime
+from functools import lru_cache
 from typing import Final
 
 from shoalfs.base import pem_mistakes
@@ -13,6 +15,8 @@ from shoalfs.base.errors import UserError
 from shoalfs.base.limits import MIB
 from shoalfs.base.user_files import read_up_to, refuse_wide
 from shoalfs.transport.carriers.tls_session import terms_of
+
+log: Final = logging.getLogger("shoal.transport.tls")
 
 PEM_BYTES_MAX: Final = 4 * MIB
 
@@ -41,6 +45,19 @@ def why_refused(certificates: list[str], key: str, reason: str) -> str:
         return f"wrong TLS files: {key} is not the key of the first certificate in {certificates[-1]}: use its own"
     remedy = "check them with `openssl x509` and `openssl pkey`"
     return f"wrong TLS files {', '.join(certificates)}, {key}: {reason}: {remedy}"
+
+
+def warn_of_left_out(*paths: str) -> None:
+    """For files of certificates that OpenSSL has taken: it passes over a badly pasted one without a word."""
+    for path in paths:
+        with suppress(OSError, ValueError):  # it has changed meanwhile, and will be loaded again
+            if found := pem_mistakes.left_out_of(read_pem(path)):
+                _warn_once(path, found)
+
+
+@lru_cache(maxsize=16)
+def _warn_once(path: str, mistake: str) -> None:
+    log.warning("a part of the TLS file %s is not used: %s", path, mistake)
 
 
 def certificates_end(path: str) -> list[datetime]:
