@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final
 
-from shoalfs.base.units import duration, size
+from shoalfs.base.units import duration, period, size
 
-__all__ = ["ago", "cell", "date", "duration", "size", "user"]
+__all__ = ["ago", "cell", "date", "duration", "period", "size", "user"]
 
 
 def ago(ms: int) -> str:

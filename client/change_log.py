@@ -1,6 +1,7 @@
 """Reads the change log, through a mount or a client. Both answer the same extended attributes of a directory."""
 
 import errno
+import logging
 import os
 import re
 import time
@@ -26,8 +27,11 @@ from shoalfs.mds.messages.change_log import (
     Phase,
 )
 
+log: Final = logging.getLogger("shoal.client")
+
 # The cluster and a position; that of an arrival also has the other fields of its Mark.
-CURSOR: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})(?:-([0-9]{1,18}-[0-2](?:-[0-9]{1,18}){3}))?")
+_CURSOR: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})(?:-([0-9]{1,18}-[0-2](?:-[0-9]{1,18}){3}))?")
+_LIKE_CURSOR: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{7}")  # a date with its time is shorter
 _POLL_S: Final = 0.5
 _CLOCKS_DIFFER_S: Final = 60
 
@@ -70,15 +74,18 @@ _Item = TypeVar("_Item", Change, Arrival)
 
 class _Reader(Iterator[_Item]):
     """``cursor`` is behind all that was returned, and behind the changes in other directories that were passed. After
-    the end, or after an error, the iteration may be continued."""
+    the end, or after an error, the iteration may be continued.
+    ``is_missing``: at the last look the path did not exist."""
 
     def __init__(self, directory: Path, since: str | datetime | None, follow: bool, client: Client | None) -> None:
         self._directory = os.fsdecode(directory)
         self._follow = follow
         self._get = os.getxattr if client is None else client.get_xattr
-        self._cluster, self._reached = _start(since)
+        self._cluster, self._reached = self._start(since)
         self._left: deque[tuple[Mark, _Item]] = deque()  # each with the mark before it
-        self._is_at_end = False
+        self._is_at_end = self.is_missing = False
+        if self._cluster and self._reached.after > time.time_ns() + _CLOCKS_DIFFER_S * 10**9:
+            self._refuse_future()
         self._fetch()
 
     @property
@@ -95,6 +102,19 @@ class _Reader(Iterator[_Item]):
             self._fetch()
         return self._left.popleft()[1]
 
+    def _start(self, since: str | datetime | None) -> tuple[str, Mark]:
+        """The cluster of a cursor, and where the first page begins."""
+        if isinstance(since, datetime):
+            if since.timestamp() > time.time() + _CLOCKS_DIFFER_S:
+                raise ValueError(f"since={since.isoformat()}: that is in the future: check the date and the time zone")
+            return "", Mark(max(round(since.timestamp() * 1e6) * 1_000 - 1, 1))
+        if since is None or _stripped(since) == "now":
+            return "", Mark(OLDEST if since is None else NEWEST)
+        try:
+            return read_cursor(since)
+        except ValueError as error:
+            raise ValueError(f"since={since!r:.80}: {error}") from None
+
     @abstractmethod
     def _fetch(self) -> None:
         """Add the next page to what is left."""
@@ -109,7 +129,7 @@ class _Reader(Iterator[_Item]):
         except OSError as error:
             if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
                 raise
-            text = f"no change log here: name a directory in shoalfs {release} or later, outside of snapshots"
+            text = f"no change log here: it needs a mount of shoalfs, of release {release} or later, and no snapshot"
             raise OSError(errno.EOPNOTSUPP, text, self._directory) from error
         if page.phase is Phase.OFF:
             text = "the change log is off: ask an operator to run `shoal change-log on`"
@@ -120,6 +140,27 @@ class _Reader(Iterator[_Item]):
             raise ChangesLostError(errno.ESTALE, "the cursor is of another cluster: check the path", self._directory)
         self._cluster = cluster
         return page
+
+    def _nearest_page(self, after: int) -> tuple[str, bytes, ChangePage]:
+        """The changes of the nearest directory that exists, with that directory, and the rest of the path, which ends
+        with a slash unless it is empty."""
+        directory, below, attribute = self._directory, b"", f"{CHANGES.decode()}.{after}"
+        self.is_missing = False
+        while True:
+            try:
+                return directory, below, self._page(directory or ".", attribute, ChangePage, "0.7.0")
+            except (FileNotFoundError, NotADirectoryError) as error:
+                self.is_missing |= bool(below) or error.errno == errno.ENOENT
+                directory, name = os.path.split(directory.rstrip("/"))
+                if name in ("", ".", ".."):
+                    raise
+                below = os.fsencode(name) + b"/" + below
+
+    def _refuse_future(self) -> None:
+        """A position is also a time. The log decides, because this machine's clock may be behind."""
+        if self._reached.after > self._nearest_page(NEWEST)[2].reached:
+            text = "the cursor is in the future, so it was changed or a clock is wrong: begin with a time, or without"
+            raise ChangesLostError(errno.ESTALE, text, self._directory)
 
     def _check_kept(self, position: int, kept_after: int, remedy: str) -> None:
         if OLDEST < position < kept_after:
@@ -132,16 +173,15 @@ class Changes(_Reader[Change]):
     """The changes of a file, or of a path that is gone, are picked from those of the nearest directory above it."""
 
     def __init__(self, directory: Path, since: str | datetime | None, follow: bool, client: Client | None) -> None:
-        self._is_missing = False
         super().__init__(directory, since, follow, client)
-        while self._is_missing and not self._left:
+        while self.is_missing and not self._left and not follow:
             if self._is_at_end:
                 text = "no such file or directory, and no change of it in that time: check the path"
                 raise OSError(errno.ENOENT, text, self._directory)
             self._fetch()
 
     def _fetch(self) -> None:
-        directory, below, page = self._nearest_page()
+        directory, below, page = self._nearest_page(self._reached.after)
         self._check_kept(self._reached.after, page.kept_after, "begin there, and walk the tree for what came before")
 
         def path(end: bytes | None) -> str | None:
@@ -154,20 +194,6 @@ class Changes(_Reader[Change]):
                 self._left.append((Mark(one.position - 1), Change(cursor, one.position, kind, *rest)))
         self._reached, self._is_at_end = Mark(page.reached), page.eof
 
-    def _nearest_page(self) -> tuple[str, bytes, ChangePage]:
-        """With its directory, and the rest of the path, which ends with a slash unless it is empty."""
-        directory, below, attribute = self._directory, b"", f"{CHANGES.decode()}.{self._reached.after}"
-        self._is_missing = False
-        while True:
-            try:
-                return directory, below, self._page(directory or ".", attribute, ChangePage, "0.7.0")
-            except (FileNotFoundError, NotADirectoryError) as error:
-                self._is_missing |= bool(below) or error.errno == errno.ENOENT
-                directory, name = os.path.split(directory.rstrip("/"))
-                if name in ("", ".", ".."):
-                    raise
-                below = os.fsencode(name) + b"/" + below
-
 
 def _concerns(change: ListedChange, below: bytes) -> bool:
     """Whether it is at or below that path, or moves a directory on the way there."""
@@ -177,9 +203,27 @@ def _concerns(change: ListedChange, below: bytes) -> bool:
 
 
 class Arrivals(_Reader[Arrival]):
+    """A follower waits for a directory that does not exist. All files in it are new when it comes."""
+
+    def _start(self, since: str | datetime | None) -> tuple[str, Mark]:
+        cluster, mark = super()._start(since)
+        if not cluster or mark.top:
+            return cluster, mark
+        if mark.after > 1:  # what is cut off may have said that a tree is half listed
+            log.warning("the cursor %s is cut off, or is not one of arrivals: listing all files", _stripped(str(since)))
+        return cluster, Mark(OLDEST)
+
     def _fetch(self) -> None:
         attribute = ".".join([ARRIVALS.decode(), *map(str, msgspec.structs.astuple(self._reached))])
-        page = self._page(self._directory, attribute, ArrivalPage, "0.8.0")
+        try:
+            page = self._page(self._directory, attribute, ArrivalPage, "0.8.0")
+        except FileNotFoundError:
+            if not self._follow:
+                raise
+            self._nearest_page(NEWEST)  # nothing would come if the mount is gone, or the log is off
+            self._reached, self._is_at_end = self._reached if self._reached.top else Mark(OLDEST), True
+            return
+        self.is_missing = False
         self._check_kept(page.began.after, page.kept_after, "begin without a cursor or a time, which lists all files")
         before = page.began
         for one in page.files:
@@ -189,15 +233,22 @@ class Arrivals(_Reader[Arrival]):
         self._reached, self._is_at_end = page.reached, page.eof
 
 
-def _start(since: str | datetime | None) -> tuple[str, Mark]:
-    if since is None or since == "now":
-        return "", Mark(OLDEST if since is None else NEWEST)
-    if isinstance(since, datetime):
-        if since.timestamp() > time.time() + _CLOCKS_DIFFER_S:
-            raise ValueError(f"since={since.isoformat()}: that is in the future: check the date and the time zone")
-        return "", Mark(max(round(since.timestamp() * 1e6) * 1_000 - 1, 1))
-    if (found := CURSOR.fullmatch(since)) is None:
-        raise ValueError(f"since={since!r:.80}: expected a cursor, a datetime or 'now'")
+def _stripped(text: str) -> str:
+    """Without what a file adds to it."""
+    return text.removeprefix("\ufeff").strip()
+
+
+def is_like_cursor(text: str) -> bool:
+    """Whether it is meant as a cursor, and not as a time."""
+    return _LIKE_CURSOR.search(text) is not None
+
+
+def read_cursor(text: str) -> tuple[str, Mark]:
+    """Its cluster and its place. Raises ValueError."""
+    if (found := _CURSOR.fullmatch(_stripped(text))) is None:
+        if is_like_cursor(text):
+            raise ValueError("this cursor is cut off, or has other text around it: give it as it was printed")
+        raise ValueError("expected a cursor, a datetime or 'now'")
     rest = map(int, found[3].split("-")) if found[3] else ()
     return found[1], msgspec.convert([max(int(found[2], 16), 1), *rest], Mark)
 
@@ -207,7 +258,8 @@ def changes(
 ) -> Changes:
     """The changes at and below a path in a mount, or of ``client``, in the order of their commits. The path need not
     exist any more. ``since``: a cursor, a time or "now"; None: all that are kept. ``follow``: wait for more instead of
-    ending. Raises OSError, also during the iteration: ChangesLostError if some are no longer kept."""
+    ending, and for a path that does not exist yet. Raises OSError, also during the iteration: ChangesLostError if some
+    are no longer kept."""
     return Changes(directory, since, follow, client)
 
 

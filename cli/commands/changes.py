@@ -1,7 +1,7 @@
 """`shoal changes` lists what has changed; with `shoal change-log` an operator turns that on and off."""
 
 import stat
-from contextlib import nullcontext
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import partial
 from typing import Annotated, Final
@@ -15,7 +15,7 @@ from shoalfs.cli import readable
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed, period_s
 from shoalfs.cli.output import Format, OutputOption, print_json, print_json_line, print_line
 from shoalfs.client import change_log
-from shoalfs.client.sync_client import connect
+from shoalfs.client.sync_client import Client, connect
 from shoalfs.host import typed_paths
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.operator_calls import apply_new, ask_new
@@ -50,7 +50,9 @@ def changes(
             help="List the finished files that were written, moved in or made readable; without --since, all at first.",
         ),
     ] = False,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for more changes until Ctrl-C.")] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Wait for more changes until Ctrl-C; PATH need not exist yet.")
+    ] = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
@@ -59,23 +61,38 @@ def changes(
     """List the creates, finished writes, renames, removals and changes of permissions below a directory, in their
     order. JSON has one object in each line; the last is of the kind `end`, and has the cursor for the next call."""
     start, named = _start(since), typed_paths.read_path(directory)
-    with connect(mds or None, config=config, state=state) if named.mount is None else nullcontext() as client:
-        path = named.path if named.mount is None else directory
-        if arrived:
-            _print(change_log.arrivals(path, start, follow=follow, client=client), output)
-            return
-        try:
-            found = change_log.changes(path, start, follow=follow, client=client)
-        except change_log.ChangesLostError as error:
-            if output is Format.JSON or not isinstance(start, datetime):  # a program would overlook the gap
-                raise
-            say(f"{str(error.strerror).partition(': ')[0]}: earlier changes are missing here")
-            found = change_log.changes(path, follow=follow, client=client)
+    path = named.path if named.mount is None else directory
+    with ExitStack() as stack:
+        with typed_paths.naming_both_readings(named):
+            client = None if named.mount else stack.enter_context(connect(mds or None, config=config, state=state))
+            found = _opened(path, start, client, arrived=arrived, follow=follow, may_skip=output is not Format.JSON)
+            if found.is_missing and follow and named.is_bare and client is not None:
+                client.stat(named.path.split("/")[1])  # else a mount may be missing, and nothing would ever come
+        if found.is_missing and follow:
+            say(f"{directory} does not exist now: waiting for it")
         _print(found, output)
 
 
+def _opened(
+    path: str, start: str | datetime | None, client: Client | None, *, arrived: bool, follow: bool, may_skip: bool
+) -> change_log.Changes | change_log.Arrivals:
+    """``may_skip``: changes before the log begins, with a warning. A program would overlook the gap."""
+    if arrived:
+        return change_log.arrivals(path, start, follow=follow, client=client)
+    try:
+        return change_log.changes(path, start, follow=follow, client=client)
+    except change_log.ChangesLostError as error:
+        if not may_skip or not isinstance(start, datetime):
+            raise
+        say(f"{str(error.strerror).partition(': ')[0]}: earlier changes are missing here")
+        return change_log.changes(path, follow=follow, client=client)
+
+
 def _start(since: str | None) -> str | datetime | None:
-    if since is None or since == "now" or change_log.CURSOR.fullmatch(since):
+    if since is None or since.strip().lower() == "now":
+        return since and "now"
+    if change_log.is_like_cursor(since):
+        parsed("--since", since, change_log.read_cursor)
         return since
     try:
         return values.past_time(since, datetime.now(UTC))
@@ -187,5 +204,5 @@ def _described(found: LogState) -> str:
         return f"the change log is {'off' if found.phase is Phase.OFF else 'indexing the names that exist'}"
     return (
         f"the change log is on: {readable.size(found.size_bytes)} since {readable.date(found.kept_after)}; "
-        f"it keeps at most {readable.duration(1000 * found.keep_s)} and {readable.size(found.keep_bytes)}"
+        f"it keeps at most {readable.period(1000 * found.keep_s)} and {readable.size(found.keep_bytes)}"
     )

@@ -6,7 +6,9 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import takewhile
 
 import pytest
 
@@ -139,6 +141,45 @@ def test_files_that_are_published_by_a_rename_arrive(logged, top):
     wait_until(lambda: follow() == there, "all have arrived")
     direct = logged.run("changes", "--arrived", f"shoal://{top.name}/incoming", "--state", logged.state)
     assert {f"{logged.point}{path}" for path in direct.splitlines()} == there
+
+
+@pytest.mark.parametrize("since", [None, "now"])
+@pytest.mark.parametrize("listing", [shoalfs.changes, shoalfs.arrivals])
+def test_follower_starts_before_its_directory(top, tmp_path, listing, since):
+    follower = listing(top / "run/out", since, follow=True)
+    resumed = listing(top / "run/out", follower.cursor, follow=True)
+    assert follower.is_missing
+    subprocess.run("touch other; mkdir -p run/out; echo >run/out/f", shell=True, cwd=top, check=True)
+    for one in follower, resumed:
+        assert {item.path for item in takewhile(lambda item: item.path != f"{top}/run/out/f", one)} <= {
+            f"{top}/run/out"
+        }
+        assert not one.is_missing
+    with pytest.raises(OSError, match="no change log here"):
+        listing(tmp_path / "not/mounted", since, follow=True)
+
+
+def test_path_from_the_root_is_taken_but_no_follower_waits_for_a_missing_mount(logged, top):
+    assert logged.run("changes", f"/{top.name}", "--state", logged.state).endswith(f" /{top.name}\n")
+    done = shoal("changes", "/no-mount/in", "--arrived", "--follow", "--state", logged.state)
+    assert (done.returncode, "not in a mount of shoalfs" in done.stderr) == (2, True)
+
+
+def test_saved_cursor_is_taken_and_a_damaged_one_skips_nothing(logged, top):
+    subprocess.run("touch a b c; sync a b c", shell=True, cwd=top, check=True)
+    wait_until(lambda: len(list(shoalfs.arrivals(top))) == 3, "all have arrived")
+    first, *rest = shoalfs.arrivals(top)
+    wanted, cursor = {one.path for one in rest}, first.cursor
+    for saved in f"{cursor}\n", f"\ufeff{cursor} \r\n":
+        assert {one.path for one in shoalfs.arrivals(top, saved)} == wanted
+        assert set(logged.run("changes", top, "--arrived", "--since", saved).split()) == wanted
+    for end in range(len(cursor)):
+        with suppress(ValueError):
+            assert {one.path for one in shoalfs.arrivals(top, cursor[:end])} >= wanted, end
+    assert "cut off" in shoal("changes", top, "--since", cursor[:20]).stderr
+    for listing in shoalfs.changes, shoalfs.arrivals:
+        with pytest.raises(shoalfs.ChangesLostError, match="in the future"):
+            listing(top, f"{cursor[:9]}7{cursor[10:]}")
 
 
 def test_interrupted_follower_prints_its_cursor(top):
