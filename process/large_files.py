@@ -4,6 +4,7 @@ Freeing gigabytes at once can occupy a disk for seconds, above all if its filesy
 metadata node whose log or store is on that disk would be taken for dead.
 """
 
+import ctypes
 import fcntl
 import os
 import shutil
@@ -17,6 +18,9 @@ from typing import Final
 from shoalfs.base.limits import MIB
 
 STEP_BYTES: Final = 16 * MIB
+
+# statfs(2): ext2 to ext4, XFS, btrfs, ZFS, F2FS, bcachefs. A device number does not tell: Lustre has one, btrfs none.
+_LOCAL_TYPES: Final = frozenset({0xEF53, 0x58465342, 0x9123683E, 0x2FC12FC1, 0xF2F52010, 0xCA451A4E})
 
 
 def remove(path: Path) -> None:
@@ -51,8 +55,7 @@ def shrink(descriptor: int, after_step: Callable[[], None] = lambda: None) -> No
     """Leave at most one step of a file to its close, unless anybody else could still read it. The disk is idle for
     half of the time. Raises OSError."""
     status = os.fstat(descriptor)
-    is_local = os.major(status.st_dev) != 0  # readers on other machines cannot be seen
-    if status.st_size <= STEP_BYTES or status.st_nlink or not is_local or _is_open_elsewhere(descriptor):
+    if status.st_size <= STEP_BYTES or status.st_nlink or not is_local(descriptor) or _is_open_elsewhere(descriptor):
         return
     for size_bytes in range(status.st_size - STEP_BYTES, 0, -STEP_BYTES):
         began_s = time.monotonic()
@@ -60,6 +63,16 @@ def shrink(descriptor: int, after_step: Callable[[], None] = lambda: None) -> No
         os.fsync(descriptor)
         time.sleep(time.monotonic() - began_s)
         after_step()
+
+
+def is_local(descriptor: int) -> bool:
+    """Whether the file is on a filesystem of this machine alone: readers on other machines cannot be seen."""
+    return _type_of(descriptor) in _LOCAL_TYPES
+
+
+def _type_of(descriptor: int) -> int | None:
+    found = (ctypes.c_ulong * 32)()  # more than a struct statfs, which begins with the type
+    return None if ctypes.CDLL(None).fstatfs(descriptor, found) else int(found[0])
 
 
 def _is_open_elsewhere(descriptor: int) -> bool:

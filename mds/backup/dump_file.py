@@ -45,7 +45,7 @@ class Source:
         """Once, in a thread. Returns the last entry in the dump; None if ``is_wanted`` became false. The file is
         flushed, and its end is not synced. Raises OSError, and StorageFailed, also at a row that cannot be read."""
         scratch, store = self.undo_log.directory, os.path.dirname(self.store.data_path)
-        command = [sys.executable, "-m", "shoalfs.mds.backup.dump_worker", store, str(scratch)]
+        command = [sys.executable, "-P", "-m", "shoalfs.mds.backup.dump_worker", store, str(scratch)]
         with (
             (scratch / "errors").open("w+", errors="replace") as errors,
             subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors) as process,

@@ -185,7 +185,7 @@ class CheckWorkers:
             raise PosixError(errno.EIO, f"no scratch files in {self._directory}: {error.strerror}") from error
         self._store.undo_logs.append(undo_log)
         self._opening += 1
-        command = [sys.executable, "-m", "shoalfs.mds.check.worker", str(self._path), str(undo_log.directory)]
+        command = [sys.executable, "-P", "-m", "shoalfs.mds.check.worker", str(self._path), str(undo_log.directory)]
         try:
             process = await trio.lowlevel.open_process(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
             running = self._running[number] = _Running(number, kind, process, _lease(), undo_log)

@@ -50,7 +50,7 @@ class Comparers:
 
     def __init__(self, store: LmdbStore, path: Path) -> None:
         self._store = store
-        self._command = [sys.executable, "-m", "shoalfs.mds.leader.compare_worker", str(path)]
+        self._command = [sys.executable, "-P", "-m", "shoalfs.mds.leader.compare_worker", str(path)]
         self._processes = max(1, min(PROCESSES_MAX, processors() // 2))
         self._waiting: deque[_Work] = deque()
         self._idle = trio.lowlevel.ParkingLot()  # of tasks with a process

@@ -52,7 +52,7 @@ def use(forker: socket.socket) -> None:
 
     async def open_process(command: list[str], **pipes: int) -> "_Worker | trio.Process":
         try:
-            worker = _Worker(forker, command[3:])
+            worker = _Worker(forker, command[command.index("-m") + 2 :])
         except ConnectionError:  # the node has outlived the process of the test that started it
             return await trio.lowlevel.open_process(command, **pipes)
         with trio.CancelScope(shield=True):

@@ -10,7 +10,7 @@ MODULES = sorted(path for service in SERVICES for path in (ROOT / service).rglob
 MODULE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 60
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-CHECKED = (ast.Module, *FUNCTIONS, ast.ExceptHandler, ast.Call, ast.Import, ast.ImportFrom)
+CHECKED = (ast.Module, *FUNCTIONS, ast.ExceptHandler, ast.Call, ast.Import, ast.ImportFrom, ast.List, ast.Tuple)
 
 
 def name(path: Path) -> str:
@@ -44,6 +44,8 @@ def untidy(node: ast.AST) -> str:
             return "an error is swallowed"
     if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in {"eval", "exec"}:
         return node.func.id
+    if isinstance(node, ast.List | ast.Tuple) and "sys.executable, '-m'" in ast.unparse(node):
+        return "without -P, Python imports from the working directory"
     if isinstance(node, ast.Import | ast.ImportFrom):
         names = [alias.name for alias in node.names] + [getattr(node, "module", None) or ""]
         if {"pickle", "marshal", "shelve"} & set(names):

@@ -13,8 +13,9 @@ DATA = bytes(range(250)) * 14
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch, tmp_path):
-    if not os.major(tmp_path.stat().st_dev):
-        pytest.skip("NOT RUN: the temporary directory is not on a block device")
+    with tempfile.TemporaryFile(dir=tmp_path) as file:
+        if not large_files.is_local(file.fileno()):
+            pytest.skip("NOT RUN: the temporary directory is not on a local disk")
     monkeypatch.setattr(large_files, "STEP_BYTES", 1_000)
 
 
@@ -33,6 +34,14 @@ def test_file_shrinks_step_by_step(tmp_path):
         file.write(DATA)
         large_files.shrink(file.fileno(), lambda: sizes.append(os.fstat(file.fileno()).st_size))
     assert sizes == [2_500, 1_500, 500]
+
+
+def test_file_on_a_shared_filesystem_keeps_its_bytes(tmp_path, monkeypatch):
+    monkeypatch.setattr(large_files, "_type_of", lambda descriptor: 0x0BD00BD0)  # Lustre
+    with tempfile.TemporaryFile(dir=tmp_path, buffering=0) as file:
+        file.write(DATA)
+        large_files.shrink(file.fileno())
+        assert os.fstat(file.fileno()).st_size == len(DATA)
 
 
 def test_open_file_keeps_its_bytes(tmp_path):
