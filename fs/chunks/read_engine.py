@@ -288,7 +288,8 @@ class ReadEngine:
                 log.warning("a local disk has not answered for %d ms: asking its chunkserver", DISK_SHED_MS)
 
     def _limit_extra(self) -> None:
-        self.native.limit_extra(self._budget.extra_cache_bytes(room_bytes()))
+        """Only for a mount: a job has a client in each of its workers, and each would take its part of the room."""
+        self.native.limit_extra(self._budget.extra_cache_bytes(room_bytes()) if self._has_page_cache else 0)
 
     async def _review_while_busy(self) -> Never:
         while True:

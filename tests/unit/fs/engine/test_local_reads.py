@@ -131,6 +131,14 @@ async def test_readers_of_one_chunk_ask_once(tmp_path, asked):
     assert asked == {"locate": 1, "open_segment": 1}
 
 
+@pytest.mark.parametrize("has_page_cache", [True, False])
+async def test_only_a_mount_takes_free_memory_for_its_cache(tmp_path, monkeypatch, has_page_cache):
+    asked_for_room = []
+    monkeypatch.setattr(read_engine, "room_bytes", lambda: asked_for_room.append(1) or 1 << 34)
+    async with beside(tmp_path, has_page_cache=has_page_cache):
+        assert bool(asked_for_room) == has_page_cache
+
+
 @pytest.mark.parametrize(("has_page_cache", "ways"), [(True, 1), (False, 2)])
 async def test_a_large_chunk_is_cached_from_its_second_use_unless_the_client_has_a_page_cache(
     tmp_path, asked, has_page_cache, ways
