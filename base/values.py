@@ -16,7 +16,9 @@ _NUMBER: Final = r"\d{1,40}(?:\.\d{1,20})?"
 _AMOUNT: Final = re.compile(rf"({_NUMBER})\s*([A-Za-z]*)")
 _GROUPED: Final = re.compile(r"[1-9]\d{0,2}([,_])\d{3}(?:\1\d{3})*")
 _POWER_OF_TEN: Final = re.compile(rf"{_NUMBER}e\+?\d{{1,2}}")
-_POINT: Final = re.compile(r"[1-9]\d{0,2}\.\d+|[1-9]\d*(?:\.\d{3})+")  # between thousands, or the unit is missing
+_POINTS: Final = re.compile(r"[1-9]\d*(?:\.\d{3})+")  # as between thousands
+_WITHOUT_UNIT: Final = re.compile(r"[1-9]\d{0,2}\.\d+")  # 1.5, and what TOML makes of 100.000
+_TWO_MEANINGS: Final = "a point may separate thousands or decimals: leave it out, or add a unit"
 _BITS: Final = re.compile(r"[KMGTP]b|(?i:[kmgtp]i?)b\s*/|(?i:bit)|bps")  # as links are rated
 _PER_S: Final = re.compile(r"\s*/\s*s(?:ec)?$", re.IGNORECASE)
 _AMOUNTS: Final = re.compile(rf"(?:{_NUMBER}\s*[A-Za-z]+\s*)+")
@@ -54,8 +56,8 @@ def _amount(text: str, units: Mapping[str, int], expected: str) -> Fraction:
     typed = text.strip().lower() if len(text) <= _CHARS_MAX else ""
     if _GROUPED.fullmatch(typed) or _POWER_OF_TEN.fullmatch(typed):
         return Fraction(typed.replace(",", ""))
-    if _POINT.fullmatch(typed.removesuffix("b").rstrip()):
-        raise _refused(text, expected, "a point may separate thousands or decimals: leave it out, or add a unit")
+    if _POINTS.fullmatch(typed.removesuffix("b").rstrip()):
+        raise _refused(text, expected, _TWO_MEANINGS)
     if (found := _AMOUNT.fullmatch(typed)) is None or found[2] not in units:
         raise _refused(text, expected, "write decimals with a point, and thousands without a comma" * ("," in typed))
     return Fraction(found[1]) * units[found[2]]
@@ -66,6 +68,8 @@ def size_bytes(text: str) -> int:
     expected = "a size like 64KiB, 1.5G, 100MB or a number of bytes"
     _refuse_bits(text, expected)
     found = _amount(text, _BYTES, expected)
+    if _WITHOUT_UNIT.fullmatch(text.strip()):
+        raise _refused(text, expected, _TWO_MEANINGS)
     if found.denominator != 1 and found < 100:
         raise _refused(text, expected)
     return round(found)
@@ -116,7 +120,7 @@ def duration_ms(text: str) -> int:
             raise _refused(text, expected, "write min for minutes, and months as days")
         if not 0 < (unit_ms := _MILLISECONDS.get(unit.lower(), 0)) < last_ms:
             raise _refused(text, expected, "begin with the largest unit, and use each once" * bool(unit_ms))
-        if unit_ms == 1 and _POINT.fullmatch(number):
+        if unit_ms == 1 and _POINTS.fullmatch(number):
             raise _refused(text, expected, "write milliseconds without a point")
         total, last_ms = total + Fraction(number) * unit_ms, unit_ms
     if total.denominator != 1 or total >= 1 << 62:
