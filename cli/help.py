@@ -5,7 +5,19 @@ from typing import Any, Final
 
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
+from shoalfs.base.errors import UserError
+
 _TYPE: Final = re.compile(r" <([^>]*)>$")
+_SYNONYMS: Final = {"delete": "remove", "rm": "remove", "ls": "list"}  # in a group that has only the latter
+_GUESSES: Final = {
+    "df": "use `df -h MNT` for the free space, `shoal du PATH` for a directory, or `shoal status` for the pools",
+    "help": "use `shoal --help`, or `shoal COMMAND --help`",
+    "unmount": "use `shoal umount`",
+    "snapshot rollback": "use `shoal snapshot restore DIR NAME --delete`",
+    "snapshot revert": "use `shoal snapshot restore DIR NAME --delete`",
+    "trash empty": "use `shoal trash purge`",
+}
+"""Commands of other filesystems, with what to do here."""
 
 
 class Command(TyperCommand):
@@ -14,6 +26,14 @@ class Command(TyperCommand):
 
 
 class Group(TyperGroup):
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if args[0] not in list(self.commands) and not ctx.resilient_parsing:
+            if (synonym := _SYNONYMS.get(args[0])) in list(self.commands):
+                return super().resolve_command(ctx, [str(synonym), *args[1:]])
+            if advice := _GUESSES.get(typed := " ".join([*ctx.command_path.split()[1:], args[0]])):
+                raise UserError(f"no such command '{typed}': {advice}")
+        return super().resolve_command(ctx, args)
+
     def format_options(self, ctx: Any, formatter: Any) -> None:
         _format_parameters(self, ctx, formatter)
         self.format_commands(ctx, formatter)

@@ -116,6 +116,9 @@ class Sections(Group):
         builders = {name: partial(_imported, name, *row) for name, row in _ROWS.items()}
         self.commands = Commands(builders)  # type: ignore[assignment]
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, ["--version"] if args == ["version"] else args)
+
     def list_commands(self, ctx: Any) -> list[str]:
         """Completion imports only those that match."""
         return list(self.commands)

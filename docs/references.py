@@ -119,16 +119,17 @@ exact bytes.
 
 ## Values
 
-Options, mount options and keys of the configuration take the same notations.
+Options, mount options and keys of the configuration take the same notations. What has two likely meanings is refused:
+`250.000`, `1,5G`, `10gb/s`, the duration `1M`, the time `08-15`.
 
 | kind | examples | |
 |---|---|---|
 | size | `4096`, `100M`, `1.5GiB`, `100MB` | `K` to `P`, also with `i` or `iB`: powers of 1024. `KB` to `PB`: of 1000 |
-| count of files or changes | `5000`, `10k`, `1.5M` | powers of 1000 |
+| count of files or changes | `5000`, `1,000,000`, `1e6`, `10k`, `1.5M` | powers of 1000 |
 | rate | `100MB/s`, `20/s`, `1GiB` | a size or a count; `/s` may be left out |
-| no limit | `none` | for quotas, and for rates that may be 0 |
-| duration | `250ms`, `90s`, `30min` or `30m`, `1.5h`, `7d`, `1w` | an option with `S` also takes plain seconds |
-| time | `today`, `15:00`, `yesterday 8:30`, `2027-01-31T08:00`, an age | local; `15:00` is the last such time |
+| no limit | `none`, `unlimited` | for quotas, and for rates that may be 0 |
+| duration | `250ms`, `90s`, `30min`, `1h30m`, `1.5d`, `1w`, `1y` | an option with `S` also takes plain seconds |
+| time | `today`, `15:00`, `yesterday 8:30`, `2027-01-31 8:00`, `2h ago` | local; `15:00` is the last such time |
 
 ## Paths
 
@@ -139,8 +140,8 @@ Options, mount options and keys of the configuration take the same notations.
 | any other absolute path, `/a/b` | `shoal://a/b`, unless a file of this machine could be meant |
 
 So `rm`, `clone` and `publish` refuse `/a/b`, and `sync`, `dataset create` and `bench` take the local directory. Where a
-mount point has the name of a directory of the cluster, write `shoal://` for the latter. `profile`, `warmup --cache` and
-`backup restore` need a mount.
+mount point has the name of a directory of the cluster, write `shoal://` for the latter. `profile`, `pool use`,
+`warmup --cache` and `backup restore` need a mount. The `--path` of a grant is always one of the cluster.
 
 ## Options of all commands
 

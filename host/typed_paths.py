@@ -8,6 +8,7 @@
 
 import errno
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from shoalfs.host.usable_mounts import is_not_admitted
 SCHEME: Final = "shoal://"
 HELP: Final = "in a mount, or in the cluster as shoal://a/b or /a/b"
 HELP_NOT_BARE: Final = "in a mount, or in the cluster as shoal://a/b"
+_URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9]*://")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,8 @@ def read_path(text: str, *, follow: bool = True, may_be_bare: bool = True) -> Ty
         raise UserError("a path is empty: name a file or directory")
     if text.startswith(SCHEME):
         return TypedPath(text, _from_root(text.removeprefix(SCHEME)))
+    if _URL.match(text):
+        raise UserError(f"{text}: this command takes no such URL: name a path {HELP_NOT_BARE}")
     above, name = os.path.split(text)
     is_whole = follow or name in ("", ".", "..")
     found = _in_mount(text, os.path.realpath(text) if is_whole else os.path.join(os.path.realpath(above), name))

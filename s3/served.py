@@ -1,13 +1,13 @@
 """The directory that a gateway serves: how it is named, and connecting to it."""
 
-import os
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 
+from shoalfs.base.errors import UserError
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.connect import Target, connect_direct, find_cluster
-from shoalfs.host import mountinfo
+from shoalfs.host import typed_paths
 from shoalfs.host.connection import locate
 from shoalfs.process.machine_files import MachineFiles
 
@@ -35,7 +35,10 @@ class ServedDirectory:
 
 def find(directory: str, mds: Sequence[str] | None, config: str | None, state: str | None) -> ServedDirectory:
     """``directory`` is in a mount or, if it is in none, a path in the cluster that the other arguments name."""
-    mount = mountinfo.mount_of(os.path.realpath(directory), mountinfo.mounts())
-    if mount is not None and mount.is_shoal:
+    try:
+        found = typed_paths.read_path(directory)
+    except UserError:  # a gateway also takes a relative path from the root
+        found = typed_paths.read_path(typed_paths.SCHEME + directory)
+    if found.mount is not None:
         return ServedDirectory(directory, "", config, None)
-    return ServedDirectory(mds or None, directory, config, state)
+    return ServedDirectory(mds or None, found.path, config, state)

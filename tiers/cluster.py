@@ -1,4 +1,4 @@
-"""Opens the cluster to which paths of a mount belong, for the commands of this folder."""
+"""Opens the cluster to which typed paths belong, for the commands of this folder."""
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -16,9 +16,10 @@ from shoalfs.client.errors import ungrouped
 from shoalfs.client.left_sessions import directory_of
 from shoalfs.client.shared import Budget, share
 from shoalfs.fs.vfs.connection import Cluster
-from shoalfs.host import connection
+from shoalfs.host import connection, typed_paths
 from shoalfs.host.connection import Reach, connect
 from shoalfs.host.operator_calls import ask_status
+from shoalfs.host.typed_paths import TypedPath
 from shoalfs.mds.messages import MdsStatus
 
 T = TypeVar("T")
@@ -40,26 +41,32 @@ class ConnectedCluster:
 
 @dataclass(frozen=True, slots=True)
 class ClusterPaths:
+    """``unseen``: those that were not named through a mount, and so may not exist."""
+
     cluster: Cluster
     paths: tuple[bytes, ...]
     reach: Reach
+    unseen: tuple[TypedPath, ...] = ()
 
 
 def locate(paths: Sequence[str], config: str | None, state: str | None) -> ClusterPaths:
     """The cluster of these paths; without any, the one that ``config`` or ``state`` names. Raises UserError,
     ConnectionError."""
-    for path in paths:
-        if not os.path.lexists(path):
-            raise UserError(f"{path}: there is no such file or directory")
-    of_directory = cache(lambda path: find_cluster(path, "", config, state))  # a list may have a million files
+    unseen: list[TypedPath] = []
+    cluster_of = cache(lambda point: find_cluster(point, "", config, state)[0])
+    read_directory = cache(typed_paths.read_path)  # a list may have a million files
 
     def find(path: str) -> tuple[Cluster, str]:
-        real = os.path.realpath(path)
-        above, name = os.path.split(real)
-        if not os.path.isfile(real) or os.stat(real).st_dev != os.stat(above).st_dev:
-            return find_cluster(path, "", config, state)
-        cluster, inside = of_directory(above)
-        return cluster, f"{inside.rstrip('/')}/{name}"
+        above, name = os.path.split(real := os.path.realpath(path))
+        is_plain = os.path.isfile(real) and os.stat(real).st_dev == os.stat(above).st_dev
+        if is_plain and (directory := read_directory(above)).mount is not None:
+            return cluster_of(directory.mount.point), f"{directory.path.rstrip('/')}/{name}"
+        if (typed := typed_paths.read_path(path)).mount is None:
+            unseen.append(typed)
+        elif not os.path.lexists(path):
+            raise UserError(f"{path}: there is no such file or directory")
+        with typed_paths.naming_both_readings(typed):
+            return cluster_of(typed.mount and typed.mount.point), typed.path
 
     found = [find(path) for path in paths] or [find_cluster(None, "", config, state)]
     if len({cluster.nodes for cluster, _ in found}) > 1:
@@ -67,7 +74,7 @@ def locate(paths: Sequence[str], config: str | None, state: str | None) -> Clust
     cluster = found[0][0]
     reach = replace(connection.locate(list(cluster.nodes), config, state), cluster_id=cluster.id)
     inside = tuple(os.fsencode(path).rstrip(b"/") or b"/" for _, path in found)
-    return ClusterPaths(cluster, inside, reach)
+    return ClusterPaths(cluster, inside, reach, tuple(unseen))
 
 
 @asynccontextmanager
@@ -75,7 +82,11 @@ async def opened(located: ClusterPaths) -> AsyncIterator[ConnectedCluster]:
     """Connect, with the rights of this process's user. Raises ShoalError."""
     places = directory_of(located.cluster.nodes)
     async with ungrouped(share(located.cluster, "", Budget(), places=places)) as shared:
-        yield ConnectedCluster(AsyncClient(shared, own_user()), located.paths, located.reach)
+        client = AsyncClient(shared, own_user())
+        for typed in located.unseen:
+            with typed_paths.naming_both_readings(typed):
+                await client.stat(typed.path)
+        yield ConnectedCluster(client, located.paths, located.reach)
 
 
 def with_cluster(

@@ -10,6 +10,7 @@ from typing import Final
 from shoalfs.base.errors import UserError
 from shoalfs.base.limits import MIB
 from shoalfs.base.user_files import read_up_to
+from shoalfs.host.typed_paths import SCHEME
 
 LIST_BYTES_MAX: Final = 256 * MIB
 LINES_MAX: Final = 4_000_000  # all paths are checked before the first is used, so they are kept in memory
@@ -49,7 +50,8 @@ def read_paths(source: str) -> list[str]:
         if not path.strip() or (end == "\n" and path.startswith("#") and not os.path.lexists(path)):
             continue
         try:
-            os.lstat(path)
+            if not path.startswith(SCHEME):
+                os.lstat(path)
         except OSError as error:
             mistakes = _mistakes(path) if len(path) <= _PATH_CHARS_MAX else ()
             cause = next((cause for meant, cause in mistakes if os.path.lexists(meant)), error.strerror)

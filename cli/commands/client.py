@@ -13,6 +13,7 @@ from shoalfs.base.errors import PosixError, UserError
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_table
 from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.host.typed_paths import SCHEME
 from shoalfs.mds.client import grants
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages.grants import (
@@ -79,7 +80,7 @@ def allow(
         return await grants.allow(
             operator.leader,
             name,
-            os.fsencode(path),
+            _from_root(path),
             read_only=read_only,
             squashes_root=squash is Squash.ROOT,
             uids=users,
@@ -121,9 +122,9 @@ def revoke(
         if path is None:
             return await grants.revoke(operator.leader, name, forgets=forget)
         held = await grants.grants_of(operator.leader, name)
-        if held is None or grants.normal(os.fsencode(path)) not in {grant.path for grant in held.grants}:
+        if held is None or grants.normal(_from_root(path)) not in {grant.path for grant in held.grants}:
             raise UserError(f"{name} has no grant for {path}: see `shoal client list`")
-        return await grants.revoke(operator.leader, name, os.fsencode(path))
+        return await grants.revoke(operator.leader, name, _from_root(path))
 
     _change(locate(mds, config, state), name, "revoke", withdraw, output)
 
@@ -194,6 +195,11 @@ def _change(
         say(_others(listing))
     if changed.sessions_ended:
         say(f"sessions ended: {changed.sessions_ended}")
+
+
+def _from_root(path: str) -> bytes:
+    """Never by this machine's mounts: with the cluster mounted at /data, a grant of /data would be one of all files."""
+    return os.fsencode(path.removeprefix(SCHEME) or "/" * bool(path))
 
 
 def _progress(path: str) -> Callable[[int], None]:

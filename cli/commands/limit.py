@@ -61,6 +61,12 @@ def set_(
         await apply_new(Op.SET_LIMIT, request, operator)
         limits = (await ask_new(LIST_JOBS, operator)).limits
         say(described(next((one for one in limits if one.name == request.name), Limit(request.name))))
+        for option, text, number in (
+            ("--bytes", rate, request.bytes_per_s),
+            ("--changes", changes, request.changes_per_s),
+        ):
+            if text is not None and not number and not values.is_none(text):
+                say(f"{option} {text} means no limit, as {values.NONE} does: to slow a job down, give a small rate")
         if request.name not in known:
             say(f"{request.name} is not active now: check its name with `shoal top --jobs` or `shoal session list`")
 

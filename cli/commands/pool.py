@@ -20,7 +20,7 @@ from shoalfs.base.limits import FRAGMENTS_MAX, REPLICAS_MAX
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.reports.risks import stopped_writes
-from shoalfs.host import mountinfo
+from shoalfs.host import typed_paths
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.mds.messages import (
@@ -168,9 +168,7 @@ def use(
     directory: Annotated[str, typer.Argument(metavar="DIRECTORY", help="A directory in a mount.")],
 ) -> None:
     """Set the pool for new files and directories in a directory. Needs root. Existing files keep their pool."""
-    found = mountinfo.mount_of(os.path.realpath(directory), mountinfo.mounts())
-    if os.path.exists(directory) and (found is None or not found.is_shoal):
-        raise UserError(f"pool use: {directory}: not in a shoalfs mount")
+    typed_paths.read_mounted(directory)
     try:
         os.setxattr(directory, _XATTR, name.encode())
     except OSError as error:

@@ -12,8 +12,8 @@ from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed, se
 from shoalfs.cli.output import Format, OutputOption, print_json
 from shoalfs.client import publishing
 from shoalfs.client.checkpoints import WAIT_S
-from shoalfs.client.mount_paths import client_path
 from shoalfs.client.sync_client import connect
+from shoalfs.host.typed_paths import read_path
 from shoalfs.process import umask
 from shoalfs.process.progress import say
 
@@ -43,11 +43,12 @@ def publish(
     count = None if expect_files is None else parsed("publish: --expect-files", expect_files, values.count)
     if count == 0:
         raise UserError("publish: --expect-files 0: expected 1 or more")
-    is_url = staged.startswith("shoal://")
-    if is_url != final.startswith("shoal://"):
+    old, new = (read_path(text, follow=False, may_be_bare=False) for text in (staged, final))
+    is_url = old.mount is None
+    if is_url != (new.mount is None):
         raise UserError(f"publish: {staged}, {final}: name both in a mount, or both as shoal://PATH")
     with umask.for_others(), connect(mds or None, config=config, state=state) if is_url else nullcontext() as client:
-        paths = client_path(staged), client_path(final)
+        paths = (old.path, new.path) if is_url else (staged, final)
         try:
             done = publishing.publish(*paths, keep=keep, expect_files=count, wait_s=wait, client=client)
         except ValueError as error:

@@ -10,6 +10,7 @@ import typer
 from shoalfs.base.errors import UserError
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows, print_table
+from shoalfs.host import typed_paths
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import daemon
 from shoalfs.process.progress import say
@@ -37,7 +38,7 @@ bucket_app = typer.Typer(help="Manage the buckets of the S3 gateway.", rich_mark
 app.add_typer(key_app, name="key")
 app.add_typer(bucket_app, name="bucket")
 
-_SERVED: Final = "Directory to serve: a path in a mount, or else a path in the cluster. Each subdirectory is a bucket."
+_SERVED: Final = f"Directory to serve, {typed_paths.HELP}. Each subdirectory is a bucket."
 DirectoryArgument = Annotated[str, typer.Argument(metavar="DIR", help=_SERVED)]
 DirectoryOption = Annotated[str, typer.Option("--dir", metavar="DIR", help="The directory that the gateway serves.")]
 SecretOption = Annotated[

@@ -22,7 +22,6 @@ from shoalfs.cli.options import (
 )
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.client.connect import connect_async
-from shoalfs.client.mount_paths import client_path
 from shoalfs.client.mounted.write_back import write_back_below
 from shoalfs.client.transfer import places
 from shoalfs.client.transfer.clone import clone as clone_tree
@@ -30,7 +29,7 @@ from shoalfs.client.transfer.entries import Entry
 from shoalfs.client.transfer.report import Options, Report
 from shoalfs.client.transfer.selection import Selection
 from shoalfs.client.transfer.sync import sync as sync_trees
-from shoalfs.host import mountinfo
+from shoalfs.host import mountinfo, typed_paths
 from shoalfs.process import umask
 from shoalfs.process.progress import BYTES, Meter, say
 
@@ -104,34 +103,26 @@ def clone(
 ) -> None:
     """Copy a directory without moving its bytes: the files share their chunks until they are changed. COPY appears when
     it is whole. After an interruption, run it again. Exit code 1 if any file has failed."""
-    if source.startswith("shoal://") and copy.startswith("shoal://"):
-        old, new = ("/" + client_path(text).strip("/") for text in (source, copy))
+    old = typed_paths.read_path(source, may_be_bare=False)
+    new = typed_paths.read_path(copy if "://" in copy else copy.rstrip("/") or copy, follow=False, may_be_bare=False)
+    if old.mount != new.mount or (old.mount is not None and old.mount.is_read_only):
+        remedy = "name both in one writable mount of shoalfs, or both as shoal://PATH; `shoal sync` copies elsewhere"
+        raise UserError(f"clone: {source}, {copy}: {remedy}")
+    if old.mount is None:
         connecting = connect_async(mds or None, config=config, state=state, label="clone")
     else:
-        point, old, new = _in_one_mount(source, copy)
+        if below := mountinfo.mounts_below(old.local, mountinfo.mounts()):
+            remedy = "copy with `shoal sync`, or name both as shoal://PATH to clone only the files of the cluster"
+            raise UserError(f"clone: {below[0].point}: another filesystem is mounted there: {remedy}")
         write_back_below(source)
-        connecting = connect_async(point, label="clone")
+        connecting = connect_async(old.mount.point, label="clone")
 
     async def run(options: Options, report: Report) -> None:
         async with connecting as client:
-            await clone_tree(client, old, new, options, report)
+            await clone_tree(client, old.of_client, new.of_client, options, report)
 
     with umask.for_others():
         _reporting(run, Options(Selection((), exclude or ()), keeps_owners=owners, shares=True), output)
-
-
-def _in_one_mount(source: str, copy: str) -> tuple[str, str, str]:
-    """The mount point, and both paths from there."""
-    above, name = os.path.split(copy.rstrip("/"))
-    paths = os.path.realpath(source), os.path.join(os.path.realpath(above), name)
-    mount, other = (mountinfo.mount_of(path, mountinfo.mounts()) for path in paths)
-    if "://" in source + copy or mount is None or mount != other or not mount.is_shoal or mount.is_read_only:
-        remedy = "name both in one writable mount of shoalfs, or both as shoal://PATH; `shoal sync` copies elsewhere"
-        raise UserError(f"clone: {source}, {copy}: {remedy}")
-    if below := mountinfo.mounts_below(paths[0], mountinfo.mounts()):
-        remedy = "copy with `shoal sync`, or name both as shoal://PATH to clone only the files of the cluster"
-        raise UserError(f"clone: {below[0].point}: another filesystem is mounted there: {remedy}")
-    return mount.point, paths[0].removeprefix(mount.point) or "/", paths[1].removeprefix(mount.point) or "/"
 
 
 def _reporting(run: Callable[[Options, Report], Awaitable[None]], options: Options, output: Format) -> None:

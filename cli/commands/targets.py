@@ -133,6 +133,8 @@ def add_target(
     reach = locate(mds, config, state)
     local = None if mds or config or reach.machine else StateDir(state)
     call(reach, partial(add, request, node, pool, local))
+    if size_bytes:
+        say(f"the target is limited to {size(size_bytes)}")
 
 
 def _bytes(text: str) -> int:

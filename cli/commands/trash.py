@@ -112,7 +112,7 @@ def retention(
     if output is Format.JSON:
         print_json(retention_as_json(kept_ms))
     elif kept_ms:
-        print_line(f"removed files are kept for {readable.duration(kept_ms)}")
+        print_line(f"removed files are kept for {readable.period(kept_ms)}")
     else:
         print_line("removed files are not kept")
 

@@ -9,10 +9,12 @@ import typer
 from shoalfs.base import values
 from shoalfs.base.errors import NotAllowed, PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import MIB
 from shoalfs.cli import readable
 from shoalfs.cli.commands.quotas.accounts import Names, Subject, at_path
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
+from shoalfs.host import typed_paths
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.messages import GETATTR, LIMIT_MAX, Account, AccountKind, AccountStatus, GetAttr
@@ -20,12 +22,7 @@ from shoalfs.process.progress import say
 
 app = typer.Typer(rich_markup_mode=None)
 
-PathArgument = Annotated[
-    str,
-    typer.Argument(
-        metavar="PATH", help="A directory inside a mount, or its path from the root of the filesystem, such as /a/b."
-    ),
-]
+PathArgument = Annotated[str, typer.Argument(metavar="PATH", help=f"A directory {typed_paths.HELP}.")]
 _REMEDIES: Final = {errno.ENOTEMPTY: "name a new directory", errno.EINVAL: "give another --evict-above"}
 
 
@@ -46,9 +43,7 @@ def set_(
 ) -> None:
     """Make a directory a scratch directory. Files that are removed below it skip the trash and the mass-deletion limit,
     and their space is free within seconds."""
-    size_bytes = 0
-    if evict_above is not None:
-        size_bytes = min(max(1, parsed("scratch set: --evict-above", evict_above, values.size_bytes)), LIMIT_MAX)
+    size_bytes = 0 if evict_above is None else _cache_bytes(evict_above)
     subject = at_path(path)
 
     async def change(quotas: QuotaClient) -> None:
@@ -82,6 +77,17 @@ def get(
         print_json(found)
     else:
         print_line(_as_text(path, found))
+
+
+def _cache_bytes(text: str) -> int:
+    """A size that is too small by mistake evicts files, and they skip the trash. Raises UserError."""
+    option = "scratch set: --evict-above"
+    if values.is_none(text):
+        raise UserError(f"{option} {text}: a cache has a size: to end it, use `shoal scratch unset`")
+    size_bytes = parsed(option, text, values.size_bytes)
+    if size_bytes < MIB and text.rstrip()[-1].isdigit():
+        raise UserError(f"{option} {text}: that many bytes would evict nearly all files: add a unit, such as GiB or B")
+    return min(max(1, size_bytes), LIMIT_MAX)
 
 
 def _ask(

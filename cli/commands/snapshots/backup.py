@@ -26,7 +26,7 @@ from shoalfs.cli.commands.snapshots.backup_device import usual_device
 from shoalfs.cli.commands.snapshots.backup_settings import FILE
 from shoalfs.cli.commands.snapshots.operating import DIRECTORY_HELP, DirectoryArgument, ask, find
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, period_s
-from shoalfs.cli.readable import date
+from shoalfs.cli.readable import date, period
 from shoalfs.host import joined, mountinfo, typed_paths
 from shoalfs.host.connection import Reach, call
 from shoalfs.host.state_dir import StateDir
@@ -74,7 +74,7 @@ def run(
             backup = _store(path, point, snapshot, quotas, option or ())
         restic.mark_whole(path, backup, max_age_s)
     ask(reach, "backup", lambda snapshots: snapshots.note_backup(OffSiteBackup(path, snapshot.created_ns, max_age_s)))
-    say(f"{directory} is backed up as of {date(snapshot.created_ns)}")
+    say(f"{directory} is backed up as of {date(snapshot.created_ns)}; overdue after {period(1000 * max_age_s)}")
 
 
 def _store(

@@ -11,7 +11,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.cli.commands.snapshots.operating import DirectoryArgument, ask, find
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, period_s
 from shoalfs.cli.output import Format, OutputOption, print_rows
-from shoalfs.cli.readable import duration
+from shoalfs.cli.readable import duration, period
 from shoalfs.host.connection import locate
 from shoalfs.mds.client.snapshots import SnapshotClient
 from shoalfs.mds.messages import SNAPSHOTS_MAX, Schedule, ScheduleStatus
@@ -61,7 +61,7 @@ def set_(
         root = await snapshots.directory(path)
         for name, (every_s, count) in named.items():
             await snapshots.set_schedule(Schedule(name, root, path, every_s, count))
-            say(f"schedule {name}: a snapshot of {directory} every {duration(1000 * every_s)}, the last {count} stay")
+            say(f"schedule {name}: a snapshot of {directory} every {period(1000 * every_s)}, the last {count} stay")
 
     ask(reach, f"snapshot schedule set: {directory}", work)
 

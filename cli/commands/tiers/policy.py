@@ -14,8 +14,9 @@ from shoalfs.base.errors import UserError
 from shoalfs.cli.commands.tiers.shared import RateOption, print_result
 from shoalfs.cli.options import ConfigOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_line, print_rows
-from shoalfs.cli.readable import duration
+from shoalfs.cli.readable import duration, period, size
 from shoalfs.client.tiers import Tiers
+from shoalfs.host import typed_paths
 from shoalfs.mds.client.machine_upkeep import with_upkeep
 from shoalfs.process import daemon
 from shoalfs.process.progress import say
@@ -53,7 +54,7 @@ _POLICY_COLUMNS: Final = {
 
 @app.command("set")
 def set_policy(
-    directory: Annotated[str, typer.Argument(metavar="DIR", help="A directory in a mount.")],
+    directory: Annotated[str, typer.Argument(metavar="DIR", help=f"A directory {typed_paths.HELP}.")],
     to: Annotated[str, typer.Option("--to", metavar="POOL", help="Pool to which unused files are moved.")],
     after: Annotated[
         str, typer.Option(metavar="TIME", help="Move files that were not used for this long, such as 12h, 30d or 4w.")
@@ -96,7 +97,9 @@ def set_policy(
         promote_reads=reads or 1,
     )
     with_cluster([directory], config, state, partial(_set_policy, policy=wanted))
-    say(f"files in {directory} that are not used for {after} go to pool {to}: `shoal tier run` moves them")
+    least = f" of {size(wanted.size_bytes_min)} or more" if wanted.size_bytes_min else ""
+    unused = f"that are not used for {period(1000 * wanted.after_s)}"
+    say(f"files{least} in {directory} {unused} go to pool {to}: `shoal tier run` moves them")
 
 
 @app.command("list")

@@ -16,7 +16,7 @@ from shoalfs.cli.options import ConfigOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_line, print_name, print_rows
 from shoalfs.cli.readable import size
 from shoalfs.client.tiers import Tiers
-from shoalfs.host import cache_warmup, mountinfo, usable_mounts
+from shoalfs.host import cache_warmup, mountinfo, typed_paths, usable_mounts
 from shoalfs.host.mount_attributes import places_below
 from shoalfs.process.progress import BYTES, Meter, say
 from shoalfs.tiers.cluster import ConnectedCluster, with_cluster
@@ -29,8 +29,10 @@ app = typer.Typer(help="Move file data between pools, and show where it is.", ri
 app.add_typer(policy_cli.app, name="policy")
 app.command("run")(policy_cli.run)
 
-PathArgument = Annotated[str, typer.Argument(metavar="PATH", help="A file or directory in a mount.")]
-PathsArgument = Annotated[list[str] | None, typer.Argument(metavar="PATH...", help="Files or directories in a mount.")]
+PathArgument = Annotated[str, typer.Argument(metavar="PATH", help=f"A file or directory {typed_paths.HELP}.")]
+PathsArgument = Annotated[
+    list[str] | None, typer.Argument(metavar="PATH...", help=f"Files or directories {typed_paths.HELP}.")
+]
 
 
 # --- moving by hand --------------------------------------------------------------------------------------------------
@@ -49,7 +51,8 @@ def move(
 ) -> None:
     """Move the data of a file to another pool. The file can stay in use. Later writes also go to that pool, unless it
     is an object store. The move can be interrupted at any time; run the same command to resume it."""
-    if os.path.isdir(path) and not recursive:
+    is_local = typed_paths.read_path(path).mount is not None
+    if not recursive and (os.path.isdir(path) if is_local else with_cluster([path], config, state, _is_directory)):
         raise UserError(f"tier move: {path} is a directory: use --recursive for all files below it")
     _report_mounts([path])
     work = partial(
@@ -104,8 +107,8 @@ def where(
     try:
         rows = with_cluster([path], config, state, _where)
     except Exception as error:
-        mount = mountinfo.mount_of(os.path.realpath(path), mountinfo.mounts())
-        if config or state or mount is None or not mount.is_shoal or not usable_mounts.may_answer(error, mount):
+        mount = typed_paths.read_path(path).mount
+        if config or state or mount is None or not usable_mounts.may_answer(error, mount):
             raise
         links = SkippedLinks()
         rows = as_rows(places_below(path, links.add))
@@ -198,6 +201,10 @@ def unpin(
     with_cluster(paths, config, state, partial(_pin, is_kept=False))
 
 
+async def _is_directory(cluster: ConnectedCluster) -> bool:
+    return (await cluster.client.stat(cluster.paths[0])).is_dir
+
+
 def _movement(cluster: ConnectedCluster, pool: str | None) -> Movement:
     client = cluster.client
     return Movement(client, cluster.paths, None if pool is None else Tiers(client.shared, client.user).pool(pool))
@@ -230,7 +237,8 @@ async def _move(cluster: ConnectedCluster, pool: str | None, *, bytes_per_s: int
 def _report_mounts(paths: Sequence[str]) -> None:
     mounts = mountinfo.mounts()
     for path in filter(os.path.isdir, paths):
-        for mount in mountinfo.mounts_below(os.path.realpath(path), mounts):
+        local = typed_paths.read_path(path).local
+        for mount in mountinfo.mounts_below(local, mounts) if local else ():
             say(f"left out {mount.point}: another filesystem is mounted there")
 
 

@@ -88,6 +88,11 @@ def test_an_interrupted_command(command, capsys):
     ("arguments", "line"),
     [
         (["frob"], "shoal: no such command 'frob': shoal: see shoal --help"),
+        (["df"], "shoal: no such command 'df': use `df -h MNT`"),
+        (["snapshot", "rollback", "x"], "shoal: no such command 'snapshot rollback': use `shoal snapshot restore"),
+        (["snapshot", "delete"], "shoal: missing argument 'NAME...': shoal snapshot remove"),
+        (["scratch", "set", "/a", "--evict-above", "500"], "shoal: scratch set: --evict-above 500: that many bytes"),
+        (["scratch", "set", "/a", "--evict-above", "0"], "shoal: scratch set: --evict-above 0: that many bytes"),
         (["mds"], "shoal: missing command: shoal mds: see shoal mds --help"),
         (["up", "/mnt", "--no-mount"], "shoal: --no-mount: /mnt: a mount point was named too"),
         (["up"], "shoal: missing argument 'MNT': shoal up: see shoal up --help"),

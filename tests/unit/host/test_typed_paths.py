@@ -48,6 +48,8 @@ def test_what_could_mean_another_file_is_refused(mount, tmp_path):
             read_path(text, follow=False, may_be_bare=may_be_bare)
     with pytest.raises(UserError, match="empty"):
         read_path("")
+    with pytest.raises(UserError, match="no such URL"):
+        read_path("s3://bucket")
 
 
 def test_command_that_needs_a_mount_takes_nothing_else(mount):
