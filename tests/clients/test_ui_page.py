@@ -81,7 +81,11 @@ def test_views_show_names_as_text_and_fit_a_phone():
         version = cluster.run("dataset", "create", "images:v1", cluster.point / "images", "--state", cluster.state)
         cluster.run("snapshot", "create", directory.parent, "before-sweep")
         cluster.run("snapshot", "schedule", "set", cluster.point / "images", "--daily", 14)
+        os.chown(directory / SCRIPT, 61_234, -1)
+        cluster.run("quota", "set", "--default-user", "--size", "1GiB", "--state", cluster.state)
         page.keyboard.press("4")
+        largest = page.locator("section", has_text="Who has the space").locator("tbody tr").first
+        expect(largest).to_contain_text(re.compile("^6123420 MiB1 GiB.*default$"))
         expect(page.get_by_role("row").filter(has_text="before-sweep")).to_contain_text(f"/{SCRIPT}")
         expect(
             page.locator("section", has_text="Snapshot schedules").get_by_role("cell", name="14", exact=True)

@@ -122,6 +122,8 @@ async def _change(subject: Subject, fields: Mapping[str, int | None], quotas: Qu
     if limits.is_unlimited and not is_owner and not (before.quota and before.quota.evict_above_bytes):
         await quotas.remove(account)
         return await quotas.get(account)
+    if is_owner and before.quota and before.quota.default_ns:
+        say(f"{subject.name} leaves the default, and keeps those of its limits that you do not name")
     try:
         await quotas.set(account, limits)
     except PosixError as error:

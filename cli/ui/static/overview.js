@@ -50,7 +50,7 @@ function figures(cluster, now) {
 
 const gauge = (title, value, meter, detail) => h(".gauge", h(".spread", h("span", title), h("span", value)), meter, h("small", detail));
 
-const PARTS = { files: "With all copies: files", trash: "trash", snapshots: "snapshots", removed_open: "removed but open", garbage: "garbage", other: "other data" };
+const PARTS = { files: "Files", trash: "trash", snapshots: "snapshots", removed_open: "removed but open", garbage: "garbage", other: "other data" };
 
 const parts = (space) => h("div", space ? Object.entries(PARTS).map(([key, title]) => `${title} ${size(space[`${key}_bytes`])}`).join(", ")
   : "Counting what uses it…");

@@ -3,6 +3,7 @@
 import os
 
 import pytest
+import trio
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import MIB
@@ -73,6 +74,9 @@ async def test_large_new_files_of_one_owner_share_a_credit(cluster, monkeypatch)
             await write(one, places[number % 2], name, 2 * MIB)
         assert await entries(cluster, one) - before < 15, "one for each file"
         assert asked == [ALICE.uid]
+        with trio.fail_after(10):
+            while one.data_path.reservation._large:  # each file gives its copy up
+                await trio.sleep(0.01)
         await cluster.quotas.set(USERS, m.Limits(21 * MIB))
         with pytest.raises(PosixError, match="quota on the size"):
             await write(one, places[0], b"too much", 2 * MIB)
