@@ -85,6 +85,7 @@ SNAPSHOT_CHUNK_BYTES: Final = 1 * MIB  # one part of a snapshot: 8 ms on a link 
 SNAPSHOT_LEASE_MS: Final = 60_000  # a snapshot is removed if its follower requests no part of it for this long
 LOST_FOUND: Final = b"lost+found"  # in the root directory; fsck repair links inodes without a name here
 TRASH_LIST_MAX: Final = 1_000  # entries listed or purged by one request
+TRASH_DEPTH_MAX: Final = 256  # directories that are followed above a removed file; a part of the log's format
 DELETION_DELAY_MS: Final = 86_400_000  # how long garbage is kept beyond the mass-deletion limit
 DELAY_YIELDS_PERCENT: Final = 85  # when a target is this full, chunks of removed files are deleted without delay
 TRASH_YIELDS_PERCENT: Final = 95  # when a pool's target is this full, the oldest files in the trash are purged early

@@ -55,6 +55,7 @@ LARGE_CREDITS: Final = Feature("large-credits", 14)
 GROWN_CHUNKS: Final = Feature("grown-chunks", 14)
 TRIM_FIRST: Final = Feature("trim-first", 15)
 DEFAULT_QUOTAS: Final = Feature("default-quotas", 15)
+OWN_TRASH: Final = Feature("own-trash", 15)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -87,6 +88,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     GROWN_CHUNKS,
     TRIM_FIRST,
     DEFAULT_QUOTAS,
+    OWN_TRASH,
 )
 
 OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused

@@ -79,13 +79,27 @@ def print_json_line(value: object) -> None:
     _echo(json.dumps(_unicode(value)))
 
 
+class JsonList:
+    """Prints a list in parts, as :func:`print_json` would print the whole."""
+
+    def __init__(self) -> None:
+        self._pending = ""
+
+    def add(self, values: Sequence[object]) -> None:
+        if values:
+            _echo(f"{self._pending}," if self._pending else "[")
+            self._pending = json.dumps(_unicode(values), indent=2).removeprefix("[\n").removesuffix("\n]")
+
+    def end(self) -> None:
+        _echo(f"{self._pending}\n]" if self._pending else "[]")
+
+
 def print_json_list(values: Iterable[object]) -> None:
     """As :func:`print_json` of a list, without holding it in memory."""
-    left, pending = iter(values), ""
+    left, printed = iter(values), JsonList()
     while batch := list(islice(left, 1000)):
-        _echo(f"{pending}," if pending else "[")
-        pending = json.dumps(_unicode(batch), indent=2).removeprefix("[\n").removesuffix("\n]")
-    _echo(f"{pending}\n]" if pending else "[]")
+        printed.add(batch)
+    printed.end()
 
 
 def _unicode(value: object) -> object:

@@ -19,6 +19,7 @@ SECTIONS: Final = {
         "clone": ("sync:clone", "Copy a directory without moving its bytes."),
         "rm": ("rm:rm", "Remove directories with everything in them."),
         "snapshot": ("snapshots.snapshot:app", "Get earlier versions of files; take snapshots."),
+        "trash": ("trash:app", "List and restore removed files; purge them."),
         "publish": ("publish:publish", "Make a directory a checkpoint, whole or absent."),
         "dataset": ("dataset:app", "Freeze, mount and mirror versions of data sets."),
         "changes": ("changes:changes", "List what has changed below a directory, and who did it."),
@@ -54,7 +55,6 @@ SECTIONS: Final = {
     "For operators, to check, back up and restore": {
         "fsck": ("repair:app", "Check the filesystem, and repair it."),
         "scrub": ("scrub:app", "Verify the checksums of all stored data."),
-        "trash": ("trash:app", "List, restore and purge deleted files."),
         "backup": ("snapshots.backup:app", "Back up all files off site with restic, and restore."),
         "dump": ("dump:dump", "Back up the metadata; `backup` has the files, too."),
         "load": ("mds:load_dump", "Load a dump into an empty data directory."),

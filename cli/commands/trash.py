@@ -1,75 +1,148 @@
 """`shoal trash`: lists, restores and deletes removed files, which are kept for a while."""
 
 import os
-from collections.abc import Sequence
+import pwd
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
 from functools import partial
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
+import trio
 import typer
 
 from shoalfs.base import values
-from shoalfs.base.errors import PosixError, UserError
+from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, UserError, leaves
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import TRASH_LIST_MAX
 from shoalfs.cli import readable
+from shoalfs.cli.commands import trash_restore
+from shoalfs.cli.commands.trash_sources import MountedTrash, OperatorsTrash, Source, is_within
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
-from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_table
-from shoalfs.host import typed_paths
+from shoalfs.cli.output import Format, JsonList, OutputOption, print_json, print_line
+from shoalfs.host import mountinfo, trash_attribute, typed_paths, usable_mounts
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
-from shoalfs.mds.messages import (
-    LIST_TRASH,
-    RESOLVE,
-    ListTrash,
-    Op,
-    PurgeTrash,
-    ResolvePath,
-    RestoreTrash,
-    Trashed,
-    Upkeep,
-)
+from shoalfs.host.typed_paths import TypedPath
+from shoalfs.mds.messages import LIST_TRASH, ListTrash, Op, PurgeTrash, Trashed, TrashListing, Upkeep
 from shoalfs.process.progress import Meter, say
+
+T = TypeVar("T")
 
 app = typer.Typer(rich_markup_mode=None)
 _NOTHING: Final = "no deleted file had this path: see `shoal trash list`"
+_ROW: Final = "{:>19}  {:>10}  {:>8}  {:<10}  {}"  # fixed widths, so that millions of rows need not be held
 
-PathArgument = Annotated[str, typer.Argument(metavar="PATH", help=f"A path {typed_paths.HELP}.")]
+SinceOption = Annotated[
+    str | None,
+    typer.Option(metavar="TIME", help="Only what was removed since a time such as today or 15:00, or an age: 2h."),
+]
+UntilOption = Annotated[str | None, typer.Option(metavar="TIME", help="Only what was removed before this time.")]
+UserOption = Annotated[str | None, typer.Option("--user", metavar="USER", help="Only what this user owns.")]
+
+
+class _Way(NamedTuple):
+    """How a command gets to the trash: as an operator of ``reach``, or else through ``mount``."""
+
+    reach: Reach | None
+    mount: mountinfo.Mount | None = None
+
+    def path_of(self, typed: TypedPath) -> bytes:
+        """The path as its source names it. Raises UserError if it is out of reach."""
+        if self.mount is None:
+            assert self.reach is not None
+            return os.fsencode(typed.path)
+        if typed.mount is not None:
+            if typed.mount.device != self.mount.device:
+                raise UserError(f"trash: {typed.text}: it is in another mount: name a path in {self.mount.point}")
+            return os.fsencode(typed.local)
+        if (local := _local(self.mount, typed.path)) is None:
+            raise UserError(f"trash: {typed.text}: {self.mount.point} does not show it: name a path in a mount")
+        return local
+
+    def run(self, work: Callable[[Source], Awaitable[T]]) -> T:
+        if self.mount is not None:
+            return trio.run(work, MountedTrash(os.fsencode(self.mount.point)))
+        assert self.reach is not None
+        return call(self.reach, lambda operator: work(OperatorsTrash(operator)))
 
 
 @app.command("list")
 def list_(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+    path: Annotated[
+        str | None, typer.Argument(metavar="PATH", help=f"Only this path and what was below it: {typed_paths.HELP}.")
+    ] = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+    user: UserOption = None,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
 ) -> None:
-    """List the files in the trash, oldest first."""
-    items = call(locate(mds, config, state), fetch)
+    """List the files in the trash, oldest first. Operators see all. Other users see, through their mount, the files
+    that they own or have removed, in directories that they may write to."""
+    query, typed = _query(since, until, user), None if path is None else typed_paths.read_path(path, follow=False)
+    way = _way(mds, config, state, typed)
+    top = way.path_of(typed) if typed else os.fsencode("/" if way.mount is None else way.mount.point)
+
+    rows, count, withheld = JsonList(), 0, 0
+
+    def print_page(page: TrashListing) -> None:
+        nonlocal count, withheld
+        if output is Format.JSON:
+            rows.add([as_json(item) for item in page.items])
+        else:
+            _print_rows(page.items, is_first=not count)
+        count, withheld = count + len(page.items), withheld + page.withheld
+
+    way.run(lambda source: source.search(top, query, print_page))
     if output is Format.JSON:
-        print_json([as_json(item) for item in items])
-        return
-    print_table(
-        ("removed", "size", "inode", "path"),
-        [(readable.date(i.deleted_ns), _size(i), i.inode.ino, os.fsdecode(i.path)) for i in items],
-    )
+        rows.end()
+    elif not count:
+        say(f"the trash has nothing {'' if way.mount is None else 'of yours '}from {os.fsdecode(top)} that matches")
+    if withheld:
+        say(_withheld(withheld))
 
 
 @app.command()
 def restore(
-    path: PathArgument,
+    path: Annotated[str, typer.Argument(metavar="PATH", help=f"A path {typed_paths.HELP}.")],
     to: Annotated[
         str | None, typer.Option(metavar="PATH", help="Restore to this path instead. Its parent directory must exist.")
     ] = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+    user: UserOption = None,
+    output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
     """Restore a removed file, or a directory with everything that was removed below it. If a path was removed more than
-    once, the newest file is restored."""
-    reach, inside = _locate(mds, config, state, path)
-    other, place = (reach, None) if to is None else _locate(mds, config, state, to)
-    if to is not None and typed_paths.read_path(to, follow=False).mount and set(other.mds).isdisjoint(reach.mds):
-        raise UserError(f"trash: --to {to}: it is in another cluster: name a path in the same")
-    names = call(reach, partial(restore_path, path=inside, to=place, typed=path))
-    for name in names:
-        say(f"restored {os.fsdecode(name)}")
+    once, the newest file is restored. Nothing that exists is replaced. Users who are no operators restore what `list`
+    shows them. It fails if something stays in the trash."""
+    query, typed = _query(since, until, user), typed_paths.read_path(path, follow=False)
+    way = _way(mds, config, state, typed)
+    top, place = way.path_of(typed), None if to is None else _destination(way, to)
+
+    def on_restored(name: bytes, is_directory: bool) -> None:
+        if is_directory and (local := name if way.mount is not None else _local(typed.mount, os.fsdecode(name))):
+            _renew(local)
+        if output is Format.TABLE:
+            say(f"restored {os.fsdecode(name)}")
+
+    async def restore_path(source: Source) -> trash_restore.Report:
+        report = await trash_restore.restore(source, top, place, query, on_restored)
+        if not report.has_found and way.mount is None and (listed := _as_listed(path)) and listed != top:
+            report = await trash_restore.restore(source, listed, place, query, on_restored)
+        return report
+
+    report = way.run(restore_path)
+    if not report.has_found:
+        raise UserError(f"trash: {path}: {_NOTHING}")
+    if output is Format.JSON:
+        print_json(report_as_json(report))
+    _raise_failures(path, report)
 
 
 @app.command()
@@ -78,18 +151,26 @@ def purge(
         str | None, typer.Argument(metavar="PATH", help="A removed file, or a directory with everything below it.")
     ] = None,
     everything: Annotated[bool, typer.Option("--all", help="Purge everything in the trash.")] = False,
+    output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Permanently delete files from the trash. Their space is freed soon after their last close."""
+    """Permanently delete files from the trash, as an operator. Their space is freed soon after their last close."""
     if (path is None) is not everything:
         raise UserError("trash purge: name a PATH, or use --all")
-    reach, inside = (locate(mds, config, state), None) if path is None else _locate(mds, config, state, path)
-    count = call(reach, partial(empty, path=inside, typed=path or ""))
+    typed = typed_paths.read_path("shoal://" if path is None else path, follow=False)
+    if typed.mount is not None and os.geteuid() and _way(mds, config, state, typed).reach is None:
+        raise UserError(f"trash: {path}: only operators can purge: it expires by itself, and counts towards no quota")
+    count = call(
+        locate(mds, config, state, typed.mount), partial(empty, path=os.fsencode(typed.path), typed=typed.text)
+    )
     if path is not None and not count:
         raise UserError(f"trash: {path}: {_NOTHING}")
-    say(f"purged {count} entries from the trash")
+    if output is Format.JSON:
+        print_json(purged_as_json(count))
+    else:
+        say(f"purged {count} entries from the trash")
 
 
 @app.command()
@@ -117,104 +198,156 @@ def retention(
         print_line("removed files are not kept")
 
 
-def _locate(mds: list[str] | None, config: str | None, state: str | None, text: str) -> tuple[Reach, bytes]:
-    """The cluster, and the path in it."""
-    found = typed_paths.read_path(text, follow=False)
-    return locate(mds, config, state, found.mount), os.fsencode(found.path)
+def _query(since: str | None, until: str | None, user: str | None) -> ListTrash:
+    def time_ns(option: str, text: str) -> int:
+        return int(parsed(option, text, partial(values.past_time, now=datetime.now(UTC))).timestamp() * 1e6) * 1000
+
+    return ListTrash(
+        after_ns=0 if since is None else time_ns("--since", since),
+        until_ns=None if until is None else time_ns("--until", until),
+        uid=None if user is None else _uid(user),
+    )
+
+
+def _uid(user: str) -> int:
+    try:
+        return int(user) if user.isascii() and user.isdigit() and len(user) <= 10 else pwd.getpwnam(user).pw_uid
+    except (KeyError, ValueError):
+        raise UserError(f"trash: --user {user}: no such name on this machine: give the numeric id") from None
+
+
+def _way(mds: list[str] | None, config: str | None, state: str | None, typed: TypedPath | None) -> _Way:
+    """As an operator if the options name a cluster, or if the servers admit this process as one."""
+    mount = None if typed is None else typed.mount
+    if mds or config or state:
+        return _Way(locate(mds, config, state, mount))
+    try:
+        reach = locate(None, None, None, mount)
+        if mount is not None and _is_stranger(reach, mount):
+            return _Way(None, mount)
+        call(reach, lambda operator: operator.leader.call(LIST_TRASH, ListTrash(count=1, until_ns=0)))
+    except Exception as error:
+        is_cut_off = mount is not None and all(
+            isinstance(one, PeerUnreachable | DeadlineExceeded) for one in leaves(error)
+        )
+        if not (is_cut_off or usable_mounts.may_answer(error, mount)) or (mount := mount or _mount_for(typed)) is None:
+            raise
+        return _Way(None, mount)
+    return _Way(reach)
+
+
+def _is_stranger(reach: Reach, mount: mountinfo.Mount) -> bool:
+    """Whether an ordinary user has nothing to prove an identity with. Servers with TLS would only let it time out."""
+    has_proof = reach.tls.paths is not None or all(node.startswith("unix:") for node in reach.mds)
+    return not has_proof and os.geteuid() not in (0, mount.owner)
+
+
+def _mount_for(typed: TypedPath | None) -> mountinfo.Mount | None:
+    """That of the working directory, or else one of the only cluster; if possible one that shows the path."""
+    here = mountinfo.mount_of(os.path.realpath("/proc/self/cwd"), mountinfo.mounts())
+    mounts = [here] if here is not None and here.is_shoal else usable_mounts.of_only_cluster()
+
+    def fitness(mount: mountinfo.Mount) -> tuple[bool, bool, int]:
+        shown = mountinfo.path_inside(mount.point, mount)
+        return typed is None or _local(mount, typed.path) is not None, not mount.is_read_only, -len(shown)
+
+    return max(mounts, key=fitness, default=None)
+
+
+def _local(mount: mountinfo.Mount | None, path: str) -> bytes | None:
+    """Where the mount shows a path of the cluster, if it does."""
+    if mount is None or not is_within(os.fsencode(path), os.fsencode(top := mountinfo.path_inside(mount.point, mount))):
+        return None
+    return os.fsencode(os.path.normpath(os.path.join(mount.point, path.removeprefix(top).strip("/"))))
+
+
+def _renew(directory: bytes) -> None:
+    try:
+        trash_attribute.renew(directory)
+    except OSError as error:
+        say(
+            f"trash: {os.fsdecode(directory)}: it is restored, but a program stood in it when it was removed, and this "
+            f"mount shows it empty ({error.strerror}): use another mount, or mount again"
+        )
+
+
+def _destination(way: _Way, to: str) -> bytes:
+    typed = typed_paths.read_path(to, follow=False)
+    if way.reach is not None and typed.mount is not None:
+        nodes = {*typed.mount.mds, *locate(None, None, None, typed.mount).mds}
+        if nodes.isdisjoint(way.reach.mds):
+            raise UserError(f"trash: --to {to}: it is in another cluster: name a path in the same")
+    if typed.path == "/":
+        raise UserError(f"trash: --to {to}: expected the new PATH, including its name")
+    return way.path_of(typed)
+
+
+def _as_listed(typed: str) -> bytes | None:
+    """What a path means that an operator has copied from `trash list`, also if it happens to lead into a mount."""
+    return b"/" + os.fsencode(typed).strip(b"/") if typed.startswith("/") else None
+
+
+def _print_rows(items: tuple[Trashed, ...], *, is_first: bool) -> None:
+    if items and is_first:
+        print_line(_ROW.format("removed", "size", "inode", "user", "path"))
+    for item in items:
+        size = "directory" if item.inode.is_dir else readable.size(item.inode.size_bytes)
+        owner = readable.user(item.inode.uid)
+        print_line(_ROW.format(readable.date(item.deleted_ns), size, item.inode.ino, owner, os.fsdecode(item.path)))
+
+
+def _withheld(count: int) -> str:
+    return f"you have removed {count} more there that you may not read or put back: ask their owners, or an operator"
+
+
+def _raise_failures(path: str, report: trash_restore.Report) -> None:
+    lines = [f"{os.fsdecode(name)}: {reason}" for name, reason in report.failed]
+    if report.left > 1:
+        lines.append(f"{path}: {report.left} entries stay in the trash, for the reasons above")
+    if report.withheld:
+        lines.append(f"{path}: {_withheld(report.withheld)}")
+    for line in lines[:-1]:
+        say(f"trash: {line}")
+    if lines:
+        raise UserError(f"trash: {lines[-1]}")
+
+
+async def empty(operator: Operator, *, path: bytes, typed: str = "") -> int:
+    """Purge what was removed at ``path`` and below it. Returns how many entries that were."""
+
+    async def removed_at(top: bytes) -> list[InodeId]:
+        found: list[InodeId] = []
+        await OperatorsTrash(operator).search(
+            top, ListTrash(), lambda page: found.extend(one.inode.ino for one in page.items)
+        )
+        return found
+
+    if (listed := _as_listed(typed)) and listed != path and await removed_at(listed):
+        meanings = f"shoal://{os.fsdecode(path)[1:]} or shoal://{typed.lstrip('/')}"
+        raise UserError(f"trash: {typed}: this is a path in a mount, and another in the cluster: write {meanings}")
+    inos = await removed_at(path)  # all of them first: a file's path is unknown once its directory is purged
+    with Meter("purging", "files", len(inos)) as meter:
+        for at in range(0, len(inos), TRASH_LIST_MAX):
+            await mutate(operator, Op.PURGE_TRASH, PurgeTrash(some := tuple(inos[at : at + TRASH_LIST_MAX])))
+            meter.advance(len(some))
+    return len(inos)
 
 
 def retention_as_json(kept_ms: int) -> dict[str, int]:
     return {"retention_ms": kept_ms}
 
 
-async def fetch(operator: Operator) -> list[Trashed]:
-    """Everything in the trash, the oldest first."""
-    items: list[Trashed] = []
-    eof = False
-    while not eof:
-        after = (items[-1].deleted_ns, int(items[-1].inode.ino)) if items else (0, 0)
-        page = (await operator.leader.call(LIST_TRASH, ListTrash(*after))).body
-        items += page.items
-        eof = page.eof or not page.items
-    return items
+def purged_as_json(count: int) -> dict[str, int]:
+    return {"purged": count}
 
 
-def chosen(items: Sequence[Trashed], path: bytes) -> list[Trashed]:
-    """What was removed at ``path`` and below it: for each path the newest, parents first."""
-    wanted = b"/" + path.strip(b"/")
-    below = wanted.rstrip(b"/") + b"/"
-    newest = {item.path: item for item in items if item.path == wanted or item.path.startswith(below)}
-    return [newest[name] for name in sorted(newest)]
-
-
-def _as_listed(items: Sequence[Trashed], typed: str) -> list[Trashed]:
-    """What a path means that was copied from `trash list`, also if it happens to lead into a mount."""
-    return chosen(items, os.fsencode(typed)) if typed.startswith("/") else []
-
-
-async def restore_path(operator: Operator, *, path: bytes, to: bytes | None, typed: str = "") -> list[bytes]:
-    """Restore what was removed at ``path``. Returns the restored paths. Raises UserError at the first that fails."""
-    items = await fetch(operator)
-    found = chosen(items, path) or _as_listed(items, typed)
-    if not found:
-        raise UserError(f"trash: {os.fsdecode(path)}: {_NOTHING}")
-    place = InodeId(0), b""
-    if to is not None:
-        directory, _, name = (b"/" + to.strip(b"/")).rpartition(b"/")
-        if not name:
-            raise UserError(f"trash: --to {os.fsdecode(to)}: expected the new PATH, including its name")
-        try:
-            place = (await operator.leader.call(RESOLVE, ResolvePath(directory or b"/"))).body.inode.ino, name
-        except PosixError as error:
-            raise UserError(f"trash: --to {os.fsdecode(to)}: {os.fsdecode(directory)}: {error}") from error
-    done: list[bytes] = []
-    back: set[InodeId] = set()
-    above = {item.inode.ino: item for item in items}
-    with Meter("restoring", "files", len(found)) as meter:
-        for item in found:
-            first = item is found[0]
-            for parent in _parents_in_trash(item, above, back) if to is None or not first else ():
-                await _restored(operator, RestoreTrash(parent.inode.ino), parent.path)
-                back.add(parent.inode.ino)
-                done.append(parent.path)
-            if item.inode.ino not in back:
-                request = RestoreTrash(item.inode.ino, *(place if first else ()))
-                await _restored(operator, request, to if first and to is not None else item.path)
-                back.add(item.inode.ino)
-                done.append(item.path)
-            meter.advance(1)
-    return done
-
-
-async def _restored(operator: Operator, request: RestoreTrash, path: bytes) -> None:
-    """Restore one file or directory. Raises UserError with the path and the remedy."""
-    try:
-        await mutate(operator, Op.RESTORE_TRASH, request)
-    except UserError as error:
-        raise UserError(f"trash: {os.fsdecode(path)}: {error}: restore it elsewhere with --to PATH") from error
-
-
-def _parents_in_trash(item: Trashed, above: dict[Any, Trashed], back: set[Any]) -> list[Trashed]:
-    """The removed directories that have to be restored before ``item``, from the top."""
-    chain: list[Trashed] = []
-    while item.parent in above and item.parent not in back and len(chain) < len(above):
-        item = above[item.parent]
-        chain.append(item)
-    return chain[::-1]
-
-
-async def empty(operator: Operator, *, path: bytes | None, typed: str = "") -> int:
-    items = await fetch(operator)
-    if path is not None:
-        if (listed := _as_listed(items, typed)) and listed != chosen(items, path):
-            meanings = f"shoal://{os.fsdecode(path)[1:]} or shoal://{typed.lstrip('/')}"
-            raise UserError(f"trash: {typed}: this is a path in a mount, and another in the cluster: write {meanings}")
-        wanted = b"/" + path.strip(b"/")
-        items = [i for i in items if i.path == wanted or i.path.startswith(wanted.rstrip(b"/") + b"/")]
-    for start in range(0, len(items), TRASH_LIST_MAX):
-        inos = tuple(item.inode.ino for item in items[start : start + TRASH_LIST_MAX])
-        await mutate(operator, Op.PURGE_TRASH, PurgeTrash(inos))
-    return len(items)
+def report_as_json(report: trash_restore.Report) -> dict[str, Any]:
+    return {
+        "restored": [{"path": os.fsdecode(path)} for path in report.restored],
+        "failed": [{"path": os.fsdecode(path), "error": reason} for path, reason in report.failed],
+        "left": report.left,
+        "withheld": report.withheld,
+    }
 
 
 def as_json(item: Trashed) -> dict[str, Any]:
@@ -225,8 +358,6 @@ def as_json(item: Trashed) -> dict[str, Any]:
         "directory": item.inode.is_dir,
         "deleted_ns": item.deleted_ns,
         "uid": item.inode.uid,
+        "user": readable.user(item.inode.uid),
+        "removed_by_uid": item.remover,
     }
-
-
-def _size(item: Trashed) -> str:
-    return "directory" if item.inode.is_dir else readable.size(item.inode.size_bytes)

@@ -31,6 +31,7 @@ from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.open_files import Caching
 from shoalfs.fs.vfs.vfs import Vfs
+from shoalfs.host.trash_attribute import RENEWAL
 from shoalfs.mds.messages import NOW, Credentials, Inode, SetAttr
 
 P = ParamSpec("P")
@@ -193,6 +194,8 @@ class Operations(pyfuse3.Operations):
     async def lookup(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         if name in _DOTS:
             return await self._by_handle(ctx, self._ino(parent), name)
+        if name.startswith(RENEWAL):
+            return await self._renewed(ctx, self._ino(parent), name)
         inode = await self._vfs.lookup_or_none(await self._who(ctx), self._ino(parent), name)
         if inode is None:
             return self._absent(parent, name)
@@ -203,6 +206,13 @@ class Operations(pyfuse3.Operations):
         if (expiring := self._vfs.replies.names).timeout_s:
             left_s = self._vfs.attributes.name_left_s(self._ino(parent), name, inode.ino)
             attributes.entry_timeout = expiring.grant(ctx.pid, self._ino(parent), [name], left_s)
+        return attributes
+
+    async def _renewed(self, ctx: pyfuse3.RequestContext, parent: InodeId, name: bytes) -> pyfuse3.EntryAttributes:
+        """Makes the kernel discard the inode that it has for a restored directory (fuse_iget() in fs/fuse/inode.c)."""
+        self._add_reference(inode := await self._vfs.trash.to_renew(await self._who(ctx), parent, name))
+        attributes = self._packed(ctx, inode, 0.0, 0.0)
+        attributes.generation = 1
         return attributes
 
     async def _by_handle(self, ctx: pyfuse3.RequestContext, ino: InodeId, name: bytes) -> pyfuse3.EntryAttributes:

@@ -30,6 +30,7 @@ from shoalfs.fs.vfs.open_files import Caching, OpenFiles
 from shoalfs.fs.vfs.outsiders import Outsiders
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.still_directories import StillDirectories
+from shoalfs.fs.vfs.trash_requests import TrashRequests
 from shoalfs.fs.vfs.whole_files import WholeFiles
 from shoalfs.fs.vfs.xattrs import Xattrs
 from shoalfs.mds import messages as m
@@ -54,7 +55,8 @@ class Vfs:
         self.listings = listings
         self.whole_files = WholeFiles(core)
         derived = DerivedAttributes(core, pending, files, attributes)
-        self.xattrs = Xattrs(core.metadata, pending, derived, attributes.seen, files.commit_written)
+        self.trash = trash = TrashRequests(core.metadata, pending)
+        self.xattrs = Xattrs(core.metadata, pending, derived, trash, attributes.seen, files.commit_written)
         self.repeats = RepeatedAnswers(core.handles, attributes)
         self.still = StillDirectories(core.metadata)
         self.outsiders = outsiders

@@ -10,6 +10,8 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
+from shoalfs.fs.vfs.trash_requests import TrashRequests
+from shoalfs.host import trash_attribute
 from shoalfs.mds import messages as m
 
 _NAMESPACES = (b"user.", b"trusted.", b"security.")
@@ -48,6 +50,7 @@ class Xattrs:
         metadata: MetadataCache,
         pending: PendingChanges,
         derived: DerivedAttributes,
+        trash: TrashRequests,
         seen: Callable[[m.Inode], m.Inode],
         commit_written: Callable[[InodeId], Awaitable[None]],
     ) -> None:
@@ -55,6 +58,7 @@ class Xattrs:
         self._metadata = metadata
         self._pending = pending
         self._derived = derived
+        self._trash = trash
         self._seen = seen
 
     async def _rights_of(self, ino: InodeId) -> m.Inode:
@@ -70,6 +74,8 @@ class Xattrs:
             except KeyError:
                 self._metadata.offer_bare(ino)
                 raise PosixError(errno.ENODATA) from None
+        if name.startswith(trash_attribute.PREFIX):
+            return await self._trash.answer(who, ino, name)
         if name.startswith(b"system.shoal.") and (value := await self._derived.get(who, ino, name)) is not None:
             return value
         if name == m.USAGE_XATTR:
@@ -93,6 +99,9 @@ class Xattrs:
         `cp -a` gives each new file an access control list that only repeats its permissions. That is a chmod, unless
         it removes an inherited list, or may clear the set-group-id bit.
         """
+        if name.startswith(trash_attribute.PREFIX):
+            self._trash.put(who, ino, name, value)
+            return
         permissions = _permissions_of(value) if name == m.ACL_ACCESS and not flags else None
         known = None if permissions is None else self._metadata.known(ino)
         if permissions is not None and known is not None and not (known.acl or known.mode & stat.S_ISGID):

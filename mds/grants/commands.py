@@ -62,6 +62,8 @@ def _admitted(reach: Reach, session: SessionId, request: Any, made: Mapping[Inod
     for field in m.FOOTPRINT_OF[type(request)].changed:  # two are in one realm, or the operation refuses
         ino = getattr(request, field)
         grant = made.get(ino) or _covering(reach, session, ino, needs=WRITE if is_by_handle else 0)
+    if isinstance(request, m.RestoreOwn):
+        _check_one_grant(reach, request)
     if isinstance(request, m.Create) and reach.find(request.ino) is not None:
         reach.require(request.ino, writes=True, needs=WRITE)  # a retry sets contents and attributes of that file
     if isinstance(request, m.CloneRange) and not _is_own(reach, session, request.source):
@@ -73,6 +75,12 @@ def _admitted(reach: Reach, session: SessionId, request: Any, made: Mapping[Inod
     if grant is not None and grant.maps_ids and getattr(request, "writer", None) is not None:
         return replace(request, writer=ids.caller(grant, m.Credentials(request.writer, 0)).uid)
     return _mapped(grant, request) if grant is not None and grant.maps_ids and hasattr(request, "who") else request
+
+
+def _check_one_grant(reach: Reach, request: m.RestoreOwn) -> None:
+    """A removed inode keeps the realm that it had, and so may be under another grant than its directory is now."""
+    if len({reach.require(ino).root for ino in (request.ino, request.origin, request.parent)}) > 1:
+        raise reach.refusal()
 
 
 def _is_own(reach: Reach, session: SessionId, ino: InodeId) -> bool:

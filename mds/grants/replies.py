@@ -24,7 +24,9 @@ from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
 
 _WITH_PERMITS: Final = frozenset({m.GET_EXTENTS, m.FETCH_FILES})
-_LISTS: Final = frozenset({m.Listing, m.Listings, m.FoundMany, m.FetchedMany, m.XattrValue, m.XattrValues, ChangePage})
+_LISTS: Final = frozenset(
+    {m.Listing, m.Listings, m.FoundMany, m.FetchedMany, m.XattrValue, m.XattrValues, ChangePage, m.TrashListing}
+)
 _encode: Final = msgspec.msgpack.Encoder().encode
 _inodes: Final = msgspec.msgpack.Decoder(tuple[m.Inode, ...]).decode
 _created: Final = msgspec.msgpack.Decoder(m.Created).decode
@@ -56,6 +58,9 @@ def adjusted(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
         return replace(
             reply, changes=tuple([replace(one, uid=ids.shown_user(grant, one.uid)) for one in reply.changes])
         )
+    if isinstance(reply, m.TrashListing):
+        grant = reach.require(request.ino)
+        return replace(reply, items=tuple([_trashed(grant, one) for one in reply.items]))
     if isinstance(reply, m.XattrValue):
         return _with_list(reach, request.ino, request.name, reply)
     if isinstance(reply, m.XattrValues):
@@ -72,6 +77,11 @@ def _renewed(reach: Reach, reply: m.Renewed) -> m.Renewed:
     if reach.applies_grants:
         return replace(reply, grants=None if reach.predicts else reach.restricted.terms)
     return replace(reply, takes_steps=reach.may_step)
+
+
+def _trashed(grant: Grant, item: m.Trashed) -> m.Trashed:
+    remover = None if item.remover is None else ids.shown_user(grant, item.remover)
+    return replace(item, inode=ids.shown(grant, item.inode), remover=remover)
 
 
 def _listing(reach: Reach, listing: m.Listing) -> m.Listing:

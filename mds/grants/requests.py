@@ -260,6 +260,13 @@ def _read_change_log(reach: Reach, request: ReadChangeLog | ReadArrivals) -> Any
     return _as_caller(reach, request.ino, replace(request, outside=others))
 
 
+def _list_own_trash(reach: Reach, request: m.ListOwnTrash) -> Any:
+    """Only what could be restored under the directory's grant is listed. The client filters by user, in its own ids."""
+    root = reach.require(request.ino, writes=True).root
+    grants = (root, *(reach.restricted.by_root.keys() - {root}))
+    return _as_caller(reach, request.ino, replace(request, query=replace(request.query, uid=None), grants=grants))
+
+
 def _covered_ones(reach: Reach, request: m.CountReads | m.InodeList | GetContention) -> Any:
     if len(request.inos) > m.INODES_LISTED_MAX:
         return request  # it is refused for that
@@ -285,6 +292,7 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     m.NOTE_READS: _note_reads,
     m.STATFS: _statfs,
     m.GET_USAGE: _get_usage,
+    m.LIST_OWN_TRASH: _list_own_trash,
     m.COUNT_READS: _covered_ones,
     m.FIND_WRITTEN: _covered_ones,
     GET_CONTENTION: _covered_ones,

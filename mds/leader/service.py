@@ -48,6 +48,7 @@ from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.ops.write_set import child_of
 from shoalfs.mds.query import history, reads, scans, trash
+from shoalfs.mds.query.directory_names import DirectoryNames
 from shoalfs.mds.query.stored_replies import (
     StoredFetchedMany,
     StoredFoundMany,
@@ -188,6 +189,7 @@ class MdsService:
         self.recall_first = self._writes.recall_first
         self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._read_ahead = ReadAhead()
+        self._directory_names = DirectoryNames()
         self._reservations = Reservations()
         self.counters: Counter[str] = Counter()
         self.jobs = JobService(store, state, self.leading, now_ms, self.counters)
@@ -210,7 +212,8 @@ class MdsService:
             (m.CLASSIFY_CHUNKS, scans.classify_chunks),
             (m.RESOLVE, reads.resolve),
             (m.POOL_USERS, reads.pool_users),
-            (m.LIST_TRASH, trash.list_trash),
+            (m.LIST_TRASH, partial(trash.list_trash, names=self._directory_names)),
+            (m.LIST_OWN_TRASH, partial(trash.list_own_trash, names=self._directory_names)),
             (m.LIST_SNAPSHOTS, history.list_snapshots),
             (m.LIST_SCHEDULES, lambda txn, _: history.schedules(txn, time.time_ns(), self._state.schedule_failures)),
             (m.GET_USAGE, get_usage),

@@ -60,7 +60,9 @@ _APPENDS_PAUSE_MS: Final = 600_000  # instead of PAUSE_MS, for a file whose righ
 _STILL_READS_MAX: Final = 16  # of one session while the times may not run; then the expected change is not coming
 _UNUSED_MS: Final = 2 * NEW_FILE_MS  # a mount commits a file sooner, so an older claim is of a call that has failed
 _CREATING: Final = frozenset({m.Op.STEPS, m.Op.CREATE})
-_ADDING: Final = _CREATING | {op for op, one in m.FOOTPRINTS.items() if one.effect is m.Effect.ADDS_NAMES}
+_ADDING: Final = _CREATING | {op for op, one in m.FOOTPRINTS.items() if one.effect is m.Effect.ADDS_NAMES} - {
+    m.Op.RESTORE_OWN  # it has no session, and recalls all that an operator's restore does
+}
 _COMMITS: Final = frozenset({m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS})
 _REPAIRING: Final = frozenset({m.Op.MEND, m.Op.MARK_REALM})  # may change a directory together with its names
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID

@@ -7,7 +7,7 @@ from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import ApplyRepair, Upkeep
 from shoalfs.mds.messages.heartbeat import ScrubReport
 from shoalfs.mds.messages.history import SnapshotStatus
-from shoalfs.mds.messages.records import ClusterMap, Extent, Inode
+from shoalfs.mds.messages.records import ClusterMap, Credentials, Extent, Inode
 from shoalfs.mds.messages.sessions import SlowTarget
 
 
@@ -224,16 +224,33 @@ class NamespaceChecked(Message, frozen=True):
 
 
 class ListTrash(Message, frozen=True):
-    """The oldest entries first, after (``after_ns``, ``after_ino``)."""
+    """The oldest entries first, after (``after_ns``, ``after_ino``). Only those that were removed before ``until_ns``,
+    at the path ``below`` or under it, and whose owner is ``uid``; a leader of 0.8.0 ignores these three.
+    ``is_resumable``: the caller goes on at ``reached``, so a page may end before it has an entry."""
 
     after_ns: int = 0
     after_ino: int = 0
     count: int = 1000
+    until_ns: int | None = None
+    below: bytes = b""
+    uid: int | None = None
+    is_resumable: bool = False
+
+
+class ListOwnTrash(Message, frozen=True):
+    """What ``who`` may restore of all that was removed below the directory ``ino``, with paths from there. For a
+    restricted client the leader sets ``grants``, the roots of all its grants; only that of the first is listed."""
+
+    who: Credentials
+    ino: InodeId
+    query: ListTrash
+    grants: tuple[InodeId, ...] = ()
 
 
 class Trashed(Message, frozen=True):
     """``path``: where the entry was, as far as its parent directories are known; they may be in the trash themselves.
-    ``parent_trashed``: its parent directory is."""
+    ``parent_trashed``: its parent directory is. ``removed_above``: all those that are, from the top; a leader of 0.8.0
+    does not say. ``remover``: the user who removed it, if that was recorded."""
 
     inode: Inode
     deleted_ns: int
@@ -241,11 +258,18 @@ class Trashed(Message, frozen=True):
     name: bytes
     path: bytes
     parent_trashed: bool
+    removed_above: tuple[InodeId, ...] = ()
+    remover: int | None = None
 
 
 class TrashListing(Message, frozen=True):
+    """``reached``: the time and the inode after which the next page begins; None from a leader of 0.8.0. ``withheld``:
+    how many entries the user has removed, and may not restore."""
+
     items: tuple[Trashed, ...]
     eof: bool
+    reached: tuple[int, int] | None = None
+    withheld: int = 0
 
 
 class FindPaths(Message, frozen=True):

@@ -3,7 +3,7 @@
 from shoalfs.base.ids import ChunkId, InodeId, PgId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.quotas import Account, Usage
-from shoalfs.mds.messages.records import ClusterMap, Pool, Target, TargetState
+from shoalfs.mds.messages.records import ClusterMap, Credentials, Pool, Target, TargetState
 
 
 class MapUpdate(ClusterMap, frozen=True):
@@ -131,6 +131,17 @@ class RestoreTrash(Message, frozen=True):
     ino: InodeId
     parent: InodeId = InodeId(0)
     name: bytes = b""
+
+
+class RestoreOwn(Message, frozen=True):
+    """Restore an inode from the trash as ``name`` in ``parent``, with the rights of ``who``. ``origin``: the nearest
+    directory above its old name that still exists. The caller has reached both directories."""
+
+    who: Credentials
+    ino: InodeId
+    origin: InodeId
+    parent: InodeId
+    name: bytes
 
 
 class ApplyRepair(Message, frozen=True):

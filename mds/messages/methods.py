@@ -16,6 +16,7 @@ from shoalfs.mds.messages.admin import (
     FoundPaths,
     GetStatus,
     Inspection,
+    ListOwnTrash,
     ListPoolUsers,
     ListTrash,
     MdsStatus,
@@ -152,6 +153,7 @@ READ_PLANS: Final = Method(145, "mds.read_plans", ReadInspection, RepairPlans, r
 FIND_PATHS: Final = Method(146, "mds.find_paths", FindPaths, Inspection, roles=OPERATORS)
 READ_PATHS: Final = Method(147, "mds.read_paths", ReadInspection, FoundPaths, roles=OPERATORS)
 LIST_TRASH: Final = Method(137, "mds.list_trash", ListTrash, TrashListing, roles=OPERATORS)
+LIST_OWN_TRASH: Final = Method(158, "mds.list_own_trash", ListOwnTrash, TrashListing, roles=CLIENTS)
 OPEN_DUMP: Final = Method(134, "mds.open_dump", OpenDump, DumpOffer, roles=OPERATORS)
 READ_DUMP: Final = Method(135, "mds.read_dump", ReadDump, DumpPiece, 0, _BULK, OPERATORS)
 RESOLVE: Final = Method(133, "mds.resolve", ResolvePath, Entry, roles=OPERATORS)

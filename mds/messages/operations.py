@@ -10,7 +10,7 @@ import msgspec
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages import namespace
-from shoalfs.mds.messages.cluster import DiscardChunks
+from shoalfs.mds.messages.cluster import DiscardChunks, RestoreOwn
 from shoalfs.mds.messages.records import Inode
 
 
@@ -60,6 +60,7 @@ class Op(enum.IntEnum):
     PURGE_TRASH = 63
     RESTORE_TRASH = 64
     REMOVE_POOL = 65
+    RESTORE_OWN = 66
     SET_QUOTA = 70
     REMOVE_QUOTA = 71
     COUNT_OPEN = 72
@@ -145,6 +146,7 @@ FOOTPRINTS: Final[dict[Op, Footprint]] = {
     Op.MKDIR: Footprint(namespace.Mkdir, Effect.ADDS_NAMES, (_NAME,), is_step=True),
     Op.SYMLINK: Footprint(namespace.Symlink, Effect.ADDS_NAMES, (_NAME,), is_step=True),
     Op.LINK: Footprint(namespace.Link, Effect.ADDS_NAMES, (_NEW_NAME,), ("ino",), is_step=True),
+    Op.RESTORE_OWN: Footprint(RestoreOwn, Effect.ADDS_NAMES, (_NAME,), ("ino", "origin"), is_repeatable=True),
     Op.UNLINK: Footprint(namespace.Unlink, Effect.REMOVES_NAMES, (_NAME,), is_step=True),
     Op.RMDIR: Footprint(namespace.Rmdir, Effect.REMOVES_NAMES, (_NAME,), is_step=True),
     Op.RENAME: Footprint(namespace.Rename, Effect.REMOVES_NAMES, (_NAME, _NEW_NAME), is_step=True),
@@ -221,7 +223,7 @@ class Stepped(Message, frozen=True):
 class Mutate(Message, frozen=True):
     """``at_once``: if a command would have to wait for another client, the request is refused with EWOULDBLOCK."""
 
-    session: SessionId  # 0 only for OPEN_SESSION and for commands of chunkservers and operators
+    session: SessionId  # 0 only for OPEN_SESSION, RESTORE_OWN, and commands of chunkservers and operators
     commands: tuple[Command, ...]
     at_once: bool = False
 

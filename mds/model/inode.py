@@ -14,6 +14,7 @@ from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId
 from shoalfs.mds.messages import Credentials, Inode, new_inode
 from shoalfs.mds.model import links, scratch, trash, usage
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
 FIRST_COOKIE = 3  # 0, 1 and 2 stand for the start, "." and ".."
@@ -138,9 +139,10 @@ def pool_below(txn: ReadTxn, parent: Inode) -> PoolId:
     return parent.pool
 
 
-def unlinked(txn: Txn, inode: Inode, now_ns: int, parent: InodeId, name: bytes, late_ns: int = 0) -> Inode:
+def unlinked(txn: Txn, context: Context, who: Credentials, inode: Inode, parent: InodeId, name: bytes) -> Inode:
     """Remove the link ``name`` in ``parent`` (of a directory, all links), and store the inode. Without links, it goes
-    to the trash, or becomes an orphan, which keeps its bytes until the last close. ``late_ns``: see Context."""
+    to the trash, or becomes an orphan, which keeps its bytes until the last close."""
+    now_ns, remover = context.now_ns, trash.remover(context, who)
     nlink = 0 if inode.is_dir else inode.nlink - 1
     inode = changed(inode, now_ns, nlink=nlink, parent=links.move(txn, inode, lost=parent))
     assert inode.nlink >= 0, inode.ino
@@ -148,7 +150,7 @@ def unlinked(txn: Txn, inode: Inode, now_ns: int, parent: InodeId, name: bytes, 
     if is_scratch:
         inode = msgspec.structs.replace(inode, is_scratch=True)
     store(txn, inode)
-    if inode.nlink == 0 and (is_scratch or not trash.keep(txn, inode, now_ns + late_ns, parent, name)):
+    if inode.nlink == 0 and (is_scratch or not trash.keep(txn, inode, now_ns + context.late_ns, parent, name, remover)):
         add_orphan(txn, inode)
     return inode
 

@@ -13,6 +13,7 @@ from shoalfs.base.method import Message, Nothing
 from shoalfs.base.versions import (
     CHANGE_LOG,
     LIMITS,
+    OWN_TRASH,
     PARTIAL_LEASES,
     SCRATCH,
     SILENT_SESSIONS,
@@ -59,7 +60,7 @@ from shoalfs.mds.ops.namespace.put_file import put_file
 from shoalfs.mds.ops.namespace.reap import reap
 from shoalfs.mds.ops.namespace.removexattr import removexattr
 from shoalfs.mds.ops.namespace.rename import rename
-from shoalfs.mds.ops.namespace.restore_trash import restore_trash
+from shoalfs.mds.ops.namespace.restore_trash import restore_own, restore_trash
 from shoalfs.mds.ops.namespace.rmdir import rmdir
 from shoalfs.mds.ops.namespace.setattr import setattr_
 from shoalfs.mds.ops.namespace.setxattr import setxattr
@@ -155,6 +156,7 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.MEND: Row(m.ApplyRepair, Nothing, apply_repair, m.OPERATORS, NEVER),
     m.Op.PURGE_TRASH: Row(m.PurgeTrash, Nothing, purge_trash, m.OPERATORS, NEVER),
     m.Op.RESTORE_TRASH: Row(m.RestoreTrash, m.Entry, restore_trash, m.OPERATORS, NEVER),
+    m.Op.RESTORE_OWN: Row(m.RestoreOwn, m.Entry, restore_own, m.CLIENTS, NEVER, OWN_TRASH),
     m.Op.REMOVE_POOL: Row(m.RemovePool, m.MapChanged, remove_pool, m.OPERATORS, NEVER),
     m.Op.SET_QUOTA: Row(m.SetQuota, Nothing, set_quota, m.OPERATORS, NEVER),
     m.Op.REMOVE_QUOTA: Row(m.RemoveQuota, Nothing, remove_quota, m.OPERATORS, NEVER),

@@ -14,10 +14,11 @@ import msgspec
 
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import CLONE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX
+from shoalfs.base.limits import CLONE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX, TRASH_DEPTH_MAX
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import ROWS_TOGETHER_MAX
+from shoalfs.mds.model import trash
 from shoalfs.mds.model.request_heads import CommitHead, CreateHead
 from shoalfs.mds.ops.namespace.setattr import truncated_max
 from shoalfs.mds.ops.table import OPERATIONS
@@ -120,6 +121,12 @@ def _end_session(txn: ReadTxn, bounds: Bounds, request: m.EndSession) -> int:
     return (slots + 2 * ranges) // _PLAIN_ROWS_PER_ITEM
 
 
+def _restore_own(txn: ReadTxn, bounds: Bounds, request: m.RestoreOwn) -> int:
+    """It reads two rows for each removed directory above the file."""
+    row = trash.row_of(txn, request.ino)
+    return 1 if row is None or trash.row_of(txn, row.parent) is None else 2 * TRASH_DEPTH_MAX // _PLAIN_ROWS_PER_ITEM
+
+
 Count = Callable[[ReadTxn, Bounds, Any], int]
 
 
@@ -144,6 +151,7 @@ COUNTS: Final[dict[m.Op, Count]] = {
     m.Op.MERGE_EXTENTS: _listed("pieces"),
     m.Op.NOTE_READS: _listed("reads"),
     m.Op.PURGE_TRASH: _listed("inos"),
+    m.Op.RESTORE_OWN: _restore_own,
     m.Op.FINISH_WRITES: _listed("inos"),
     m.Op.MARK_REALM: _listed("names"),
     m.Op.MEND: _listed("seen"),

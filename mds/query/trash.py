@@ -1,17 +1,32 @@
-"""The contents of the trash: for operators, and to find what is due. Pure."""
+"""The contents of the trash: for operators, for one user, and to find what is due. Pure.
 
+A page reads a bounded number of rows, however few of them it lists.
+"""
+
+import errno
 from itertools import islice
+from math import inf
+from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
+from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
-from shoalfs.base.limits import TRASH_LIST_MAX
-from shoalfs.mds.messages import ListTrash, Trashed, TrashListing
-from shoalfs.mds.model import trash
+from shoalfs.base.limits import TRASH_DEPTH_MAX, TRASH_LIST_MAX
+from shoalfs.base.snapshot_numbers import is_shown
+from shoalfs.mds.messages import ROOT_CREDENTIALS, Credentials, Inode, ListOwnTrash, ListTrash, Trashed, TrashListing
+from shoalfs.mds.model import dentry, trash
+from shoalfs.mds.model.access import own_trash, realm
+from shoalfs.mds.query.directory_names import Budget, BudgetSpentError, DirectoryNames
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
-_DEPTH_MAX = 256
-_PATH_BYTES_MAX = 4096
-_REPLY_BYTES_MAX = 512 << 10
+PAGE_ROWS: Final = 4_000  # read for one page, and those for the directories above its last entry
+
+_PATH_BYTES_MAX: Final = 4096
+_REPLY_BYTES_MAX: Final = 512 << 10
+_OWN_REPLY_BYTES_MAX: Final = 52 << 10  # with the entry that exceeds it, a page still fits into an extended attribute
+_ENTRY_BYTES: Final = 250  # encoded, at most, without names, access control lists and directories
 
 
 def due(txn: ReadTxn, now_ns: int, count: int) -> tuple[InodeId, ...]:
@@ -20,52 +35,146 @@ def due(txn: ReadTxn, now_ns: int, count: int) -> tuple[InodeId, ...]:
     return tuple(InodeId(keys.second_field(key)) for key, _ in islice(txn.range(keys.all_of(b"q")[0], end), count))
 
 
-def list_trash(txn: ReadTxn, request: ListTrash) -> TrashListing:
-    after_ns, after_ino = (min(max(0, value), keys.U64_MAX) for value in (request.after_ns, request.after_ino))
-    first = keys.trash_by_time(after_ns, InodeId(after_ino)) + b"\0"
-    count = max(1, min(request.count, TRASH_LIST_MAX))
-    paths: dict[InodeId, bytes] = {ROOT_INODE: b""}
-    items: list[Trashed] = []
-    size_bytes = 0
-    for key, _ in txn.range(first, keys.all_of(b"q")[1]):
-        if len(items) == count or size_bytes > _REPLY_BYTES_MAX:
-            return TrashListing(tuple(items), eof=False)
-        ino = InodeId(keys.second_field(key))
-        row, inode = trash.row_of(txn, ino), records.INODE.load(txn, keys.inode(ino))
-        if row is None or inode is None:
-            continue  # the check reports it
-        path = _path(txn, row.parent, paths) + b"/" + row.name
-        above = trash.row_of(txn, row.parent) is not None
-        items.append(Trashed(inode, row.deleted_ns, row.parent, row.name, path, above))
-        size_bytes += len(path) + 400
-    return TrashListing(tuple(items), eof=True)
+def list_trash(txn: ReadTxn, request: ListTrash, names: DirectoryNames | None = None) -> TrashListing:
+    """A page for an operator. A path begins with "?" where its directories are unknown."""
+    root, budget = records.INODE.require(txn, keys.inode(ROOT_INODE)), PAGE_ROWS if request.is_resumable else inf
+    view = _View(txn, ROOT_CREDENTIALS, root, (), names or DirectoryNames(), Budget(budget), _UNKNOWN)
+    return view.page(request, _REPLY_BYTES_MAX)
 
 
-def _path(txn: ReadTxn, directory: InodeId, known: dict[InodeId, bytes]) -> bytes:
-    """The path of a directory that exists or is in the trash. Begins with "?" where its parents are unknown."""
-    chain: list[tuple[InodeId, bytes]] = []
-    at = directory
-    while at not in known:
-        place = _place(txn, at)
-        if place is None or len(chain) == _DEPTH_MAX:
-            known[at] = b"?"
-            break
-        chain.append((at, place[1]))
-        at = place[0]
-    for ino, name in reversed(chain):
-        known[ino] = (known[at] + b"/" + name)[-_PATH_BYTES_MAX:]
-        at = ino
-    return known[directory]
+def list_own_trash(txn: ReadTxn, request: ListOwnTrash, names: DirectoryNames) -> TrashListing:
+    """A page for a user, as `mds/model/access/own_trash.py` allows. Raises PosixError."""
+    if is_shown(request.ino):
+        raise PosixError(errno.EROFS, "a snapshot has no trash")
+    who = replace(request.who, is_checked=False)
+    view = _View(txn, who, dentry.search(txn, who, request.ino), request.grants, names, Budget(PAGE_ROWS), None)
+    return view.page(request.query, _OWN_REPLY_BYTES_MAX)
 
 
-def _place(txn: ReadTxn, ino: InodeId) -> tuple[InodeId, bytes] | None:
-    row = trash.row_of(txn, ino)
-    if row is not None:
-        return row.parent, row.name
-    inode = records.INODE.load(txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX else None
-    if inode is None or not inode.is_dir or inode.nlink == 0:
-        return None
-    for key, value in txn.range(*keys.under(b"D", inode.parent)):
-        if records.DENTRY.decode(key, value).ino == ino:
-            return inode.parent, keys.name_of(key)
-    return None
+class _Place(NamedTuple):
+    """A directory that exists or is in the trash. ``removed``: those of it and above it that are in the trash."""
+
+    inode: Inode | None
+    path: bytes
+    removed: tuple[InodeId, ...] = ()
+    depth: int = 0
+
+
+_UNKNOWN: Final = _Place(None, b"?")
+
+
+class _View:
+    """The trash below ``top`` as a user sees it. ``elsewhere`` stands for the directories that are not known to be
+    below; None hides what was in them."""
+
+    def __init__(
+        self,
+        txn: ReadTxn,
+        who: Credentials,
+        top: Inode,
+        grants: tuple[InodeId, ...],
+        names: DirectoryNames,
+        budget: Budget,
+        elsewhere: _Place | None,
+    ) -> None:
+        self._txn = txn
+        self._who = who
+        self._grants = grants
+        self._names = names
+        self._budget = budget
+        self._elsewhere = elsewhere
+        self._places: dict[InodeId, _Place | None] = {ROOT_INODE: elsewhere, top.ino: _Place(top, b"")}
+        self._covered: dict[InodeId, bool] = {}
+        self._withheld = 0
+
+    def page(self, query: ListTrash, bytes_max: int) -> TrashListing:
+        reached = _clamped(query.after_ns), _clamped(query.after_ino)
+        first = keys.trash_by_time(reached[0], InodeId(reached[1])) + b"\0"
+        end = keys.trash_by_time(_clamped(keys.U64_MAX if query.until_ns is None else query.until_ns), InodeId(0))
+        count, size_bytes, items = max(1, min(query.count, TRASH_LIST_MAX)), 0, list[Trashed]()
+        for key, _ in self._txn.range(first, max(first, end)):
+            if len(items) == count or size_bytes > bytes_max or self._budget.rows <= 0:
+                break
+            try:
+                item = self._item(InodeId(keys.second_field(key)), query)
+            except BudgetSpentError:
+                break
+            reached = keys.first_field(key), keys.second_field(key)
+            if item is not None:
+                items.append(item)
+                size_bytes += _ENTRY_BYTES + len(item.path) + len(item.name) + 9 * len(item.removed_above)
+        else:
+            return TrashListing(tuple(items), True, reached, self._withheld)
+        return TrashListing(tuple(items), False, reached, self._withheld)
+
+    def _item(self, ino: InodeId, query: ListTrash) -> Trashed | None:
+        inode, row = self._load(ino)
+        if row is None or inode is None or query.uid not in (None, inode.uid):  # the check reports a missing row
+            return None
+        is_own = own_trash.is_own(self._who, inode, row)
+        if not (is_own or row.remover == self._who.uid) or not self._is_covered(inode):
+            return None
+        if (place := self._place(row.parent)) is None:
+            return None
+        path = place.path + b"/" + row.name
+        if query.below and path != query.below and not path.startswith(query.below + b"/"):
+            return None
+        if not is_own or (place.inode is not None and not own_trash.may_take(self._who, place.inode, inode)):
+            self._withheld += row.remover == self._who.uid
+            return None
+        shown = replace(inode, acl=b"", default_acl=b"")  # they might not fit into a page
+        return Trashed(
+            shown, row.deleted_ns, row.parent, row.name, path, bool(place.removed), place.removed, row.remover
+        )
+
+    def _load(self, ino: InodeId) -> tuple[Inode | None, records.TrashRow | None]:
+        self._budget.rows -= 3
+        inode = records.INODE.load(self._txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX else None
+        return inode, None if inode is None or inode.nlink else trash.row_of(self._txn, ino)
+
+    def _place(self, directory: InodeId) -> _Place | None:
+        """Raises BudgetSpentError."""
+        chain: list[tuple[Inode, records.TrashRow | None]] = []
+        at = directory
+        while at not in self._places:
+            inode, row = self._load(at)
+            if inode is None or not inode.is_dir or not (inode.nlink or row) or len(chain) == TRASH_DEPTH_MAX:
+                place = self._elsewhere
+                break
+            chain.append((inode, row))
+            at = inode.parent if row is None else row.parent
+        else:
+            place = self._places[at]
+        is_cut = at not in self._places and len(chain) == TRASH_DEPTH_MAX  # those higher up may be within reach
+        for inode, row in reversed(chain):
+            place = place and self._below(place, inode, row)
+            if not is_cut:
+                self._places[inode.ino] = place
+        self._places[directory] = place
+        return place
+
+    def _below(self, parent: _Place, directory: Inode, row: records.TrashRow | None) -> _Place | None:
+        if parent.inode is not None and not own_trash.may_name(self._who, parent.inode, directory, row):
+            return None
+        if not self._is_covered(directory):
+            return None
+        name = row.name if row is not None else self._find_name(directory)
+        if name is None or parent.depth == TRASH_DEPTH_MAX or len(parent.path) + len(name) >= _PATH_BYTES_MAX:
+            return self._elsewhere
+        removed = () if row is None else (*parent.removed, directory.ino)
+        return _Place(directory, parent.path + b"/" + name, removed, parent.depth + 1)
+
+    def _find_name(self, directory: Inode) -> bytes | None:
+        self._budget.rows -= 1
+        return self._names.find(self._txn, directory, self._budget)
+
+    def _is_covered(self, inode: Inode) -> bool:
+        """Whether it is under the grant that is listed. What was removed before a directory was granted is not."""
+        if self._grants and inode.realm not in self._covered:
+            nearest = next((root for root in realm.enclosing(self._txn, inode.realm) if root in self._grants), None)
+            self._covered[inode.realm] = nearest == self._grants[0]
+        return self._covered.get(inode.realm, True)
+
+
+def _clamped(number: int) -> int:
+    return min(max(0, number), keys.U64_MAX)

@@ -64,11 +64,13 @@ class ChunkUse(Message, frozen=True, gc=False):
 
 
 class TrashRow(Message, frozen=True):
-    """When an inode in the trash lost its last name, and what that name was."""
+    """When an inode in the trash lost its last name, and what that name was. ``remover``: the user who removed it, from
+    cluster version 15 on."""
 
     deleted_ns: int
     parent: InodeId
     name: bytes
+    remover: int | None = None
 
 
 class GarbageRow(Message, frozen=True):
@@ -249,7 +251,7 @@ USAGE: Final = Codec(Usage)
 QUOTA: Final = Codec(Quota, optional_from="evict_above_bytes", later_from="default_ns")
 CHUNK_USE: Final = Codec(ChunkUse, optional_from="kept")
 GARBAGE: Final = Codec(GarbageRow, optional_from="scratch", later_from="size_bytes")
-TRASH: Final = Codec(TrashRow)
+TRASH: Final = Codec(TrashRow, optional_from="remover")
 RANGE: Final = Codec(RangeRow)
 SESSION: Final = Codec(SessionRow, optional_from="is_silent")
 RECORDED: Final = Codec(Recorded)

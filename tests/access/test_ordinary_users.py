@@ -320,3 +320,17 @@ def test_commands_show_a_user_what_they_show_root(cluster, mnt, home):
     for refused in (("--user", 0), ("--group", TEAM), (mnt / "closed",)):
         assert "Permission denied" in as_user(lambda refused=refused: command("quota", "get", *refused))
     assert "Permission denied" in as_user(lambda: command("tier", "where", mnt))
+
+
+def test_user_finds_the_trash_without_naming_a_mount(cluster, mnt, home):
+    cluster.run("trash", "retention", "1h", "--state", cluster.state)
+    try:
+        as_user(lambda: (home / "file").write_text("data"))
+        as_user((home / "file").unlink)
+        command("trash", "list", home)  # with the modules of root
+        assert [row["path"] for row in as_user(lambda: command("trash", "list"))] == [str(home / "file")]
+        assert "only operators can purge" in as_user(lambda: command("trash", "purge", home))
+        assert as_user(lambda: command("trash", "restore", home))["restored"] == [{"path": str(home / "file")}]
+        assert (home / "file").read_text() == "data"
+    finally:
+        cluster.run("trash", "retention", "0", "--state", cluster.state)

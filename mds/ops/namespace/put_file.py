@@ -50,7 +50,7 @@ def put_file(txn: Txn, context: Context, request: PutFile) -> Renamed:
         inodes.store(txn, dentry.insert(txn, parent, name, file, now_ns, context.cluster_version))
         return Renamed(file, None)
     # Only now, or a usage above a soft limit would dip below it, and begin a new grace period.
-    replaced = inodes.unlinked(txn, old, now_ns, parent.ino, name)
+    replaced = inodes.unlinked(txn, context, who, old, parent.ino, name)
     dentry.put_rows(txn, parent, name, file, entry.cookie, context.cluster_version)
     inodes.store(txn, inodes.content_changed(parent, now_ns))
     return Renamed(file, replaced)

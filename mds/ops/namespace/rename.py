@@ -76,7 +76,7 @@ def rename(txn: Txn, context: Context, request: Rename) -> Renamed:
     whiteout = None
     if flags & RenameFlags.WHITEOUT:
         whiteout = make_entry.make_inode(txn, context, request.who, old.parent, stat.S_IFCHR)
-    return _move(txn, context, old, new, whiteout)
+    return _move(txn, context, request.who, old, new, whiteout)
 
 
 # --- checks -------------------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ def _moved(txn: ReadTxn, source: _Side, target: _Side) -> quota.Pair:
 # --- effects ------------------------------------------------------------------------------------------------
 
 
-def _move(txn: Txn, context: Context, old: _Side, new: _Side, whiteout: Inode | None) -> Renamed:
+def _move(txn: Txn, context: Context, who: Credentials, old: _Side, new: _Side, whiteout: Inode | None) -> Renamed:
     assert old.entry is not None
     assert old.inode is not None
     now_ns = context.now_ns
@@ -166,7 +166,7 @@ def _move(txn: Txn, context: Context, old: _Side, new: _Side, whiteout: Inode | 
         replaced = None
         target = dentry.insert(txn, target, new.name, moved, now_ns, context.cluster_version)
     else:
-        replaced = inodes.unlinked(txn, new.inode, now_ns, new.parent.ino, new.name, context.late_ns)
+        replaced = inodes.unlinked(txn, context, who, new.inode, new.parent.ino, new.name)
         dentry.put_rows(txn, target, new.name, moved, new.entry.cookie, context.cluster_version)
         nlink = target.nlink + moved.is_dir - replaced.is_dir
         target = inodes.content_changed(target, now_ns, nlink=nlink)

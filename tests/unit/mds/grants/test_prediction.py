@@ -199,4 +199,4 @@ def test_every_inode_in_a_reply_is_mapped_back():
         for hint in typing.get_type_hints(kind).values()
         if has_inode(hint) and hint not in (m.Inode, m.Inode | None)
     }
-    assert nested == {m.Listing, m.Listings, m.FoundMany, m.FetchedMany}
+    assert nested == {m.Listing, m.Listings, m.FoundMany, m.FetchedMany, m.TrashListing}

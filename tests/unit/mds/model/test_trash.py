@@ -4,12 +4,16 @@ import errno
 import stat
 
 import pytest
+from msgspec.structs import replace
 
+from harness.in_process import mending
 from harness.in_process.mending import Desk
 from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import BadMessage, PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.cli.commands import trash as command
+from shoalfs.cli.commands import trash_restore
+from shoalfs.cli.commands.trash_sources import OperatorsTrash
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads, scans, trash
 from shoalfs.mds.store import keys
@@ -27,6 +31,10 @@ def md():
 
 def listed(md):
     return md.read(trash.list_trash, m.ListTrash()).items
+
+
+async def restore(operator, path, to=None, **query):
+    return await trash_restore.restore(OperatorsTrash(operator), path, to, m.ListTrash(**query), lambda *_: None)
 
 
 def counts(md):
@@ -126,15 +134,10 @@ async def test_a_removed_tree_is_given_back_from_the_top(md):
     md.do(m.Rmdir(ROOT, ROOT_INODE, b"top"))
     assert {item.path for item in listed(md)} == {b"/top/below/x", b"/top/below/y", b"/top/below", b"/top"}
     operator = Desk(md).operator
-    with pytest.raises(UserError, match="no deleted file had this path"):
-        await command.restore_path(operator, path=b"/else", to=None)
-    assert await command.restore_path(operator, path=b"/top/below/x", to=None) == [
-        b"/top",
-        b"/top/below",
-        b"/top/below/x",
-    ]
+    assert not (await restore(operator, b"/else")).has_found
+    assert (await restore(operator, b"/top/below/x")).restored == [b"/top", b"/top/below", b"/top/below/x"]
     assert names(md, below) == [b"x"]
-    assert await command.restore_path(operator, path=b"/top", to=None) == [b"/top/below/y"]
+    assert (await restore(operator, b"/top")).restored == [b"/top/below/y"]
     assert sorted(names(md, below)) == [b"x", b"y"]
     assert counts(md)[0] == 0
     assert md.findings() == []
@@ -149,7 +152,7 @@ async def test_a_file_is_given_back_elsewhere_and_the_rest_is_purged(md):
     md.do(m.Rmdir(ROOT, ROOT_INODE, b"d"))
     newest = listed(md)[1].inode.ino
     operator = Desk(md).operator
-    assert await command.restore_path(operator, path=b"/d/f", to=b"/other/again") == [b"/d/f"]
+    assert (await restore(operator, b"/d/f", b"/other/again")).restored == [b"/other/again"]
     assert names(md, other) == [b"again"]
     found = md.read(reads.lookup, m.Lookup(ROOT, other, b"again")).inode
     assert (found.ino, stat.S_ISREG(found.mode)) == (newest, True)
@@ -160,15 +163,49 @@ async def test_a_file_is_given_back_elsewhere_and_the_rest_is_purged(md):
     assert md.findings() == []
 
 
-async def test_what_cannot_be_given_back_says_where_and_what_to_do(md):
-    md.create(b"f")
-    md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
+async def test_what_cannot_be_given_back_says_where_and_what_to_do_and_stops_nothing_else(md):
+    for name in (b"f", b"g"):
+        md.create(name)
+        md.do(m.Unlink(ROOT, ROOT_INODE, name))
     md.create(b"f")
     operator = Desk(md).operator
-    with pytest.raises(UserError, match=r"^trash: /f: File exists: restore it elsewhere with --to PATH$"):
-        await command.restore_path(operator, path=b"/f", to=None)
-    with pytest.raises(UserError, match=r"^trash: --to /no/f: /no: No such file or directory$"):
-        await command.restore_path(operator, path=b"/f", to=b"/no/f")
-    with pytest.raises(UserError, match=r"^trash: --to : expected the new PATH, including its name$"):
-        await command.restore_path(operator, path=b"/f", to=b"")
+    with pytest.raises(UserError, match="this directory still exists"):
+        await restore(operator, b"/", b"/else")
+    report = await restore(operator, b"/")
+    assert report.failed == [(b"/f", "File exists: restore it elsewhere with --to PATH")]
+    assert report.restored == [b"/g"]
+    assert (await restore(operator, b"/f", b"/no/f")).failed[0][1].startswith("/no: No such file or directory")
     assert counts(md)[0] == 1
+
+
+def removed_tree(md, *files):
+    top = md.mkdir(b"out").ino
+    for name in files:
+        md.create(name, parent=top)
+        md.do(m.Unlink(ROOT, top, name))
+    md.do(m.Rmdir(ROOT, ROOT_INODE, b"out"))
+    return md.now_ns + 1
+
+
+async def test_trees_of_one_path_are_not_mixed_and_a_time_chooses_among_them(md):
+    between_ns = removed_tree(md, b"a", b"b")
+    removed_tree(md, b"a", b"c")
+    operator = Desk(md).operator
+    assert (await restore(operator, b"/out")).restored == [b"/out", b"/out/a", b"/out/c"]
+    md.do(m.Unlink(ROOT, md.read(reads.lookup, m.Lookup(ROOT, ROOT_INODE, b"out")).inode.ino, b"c"))
+    report = await restore(operator, b"/out")
+    assert (report.restored, [path for path, _ in report.failed], report.left) == ([b"/out/c"], [b"/out"], 3)
+    assert (await restore(operator, b"/out", b"/old", until_ns=between_ns)).restored == [b"/old", b"/old/a", b"/old/b"]
+    assert md.findings() == []
+
+
+async def test_a_tree_is_restored_by_a_leader_of_the_previous_release(md, monkeypatch):
+    def as_before(txn, request):
+        page = trash.list_trash(txn, m.ListTrash(request.after_ns, request.after_ino, count=2))
+        return m.TrashListing(tuple(replace(item, removed_above=()) for item in page.items), page.eof)
+
+    md.create(b"other")
+    md.do(m.Unlink(ROOT, ROOT_INODE, b"other"))
+    removed_tree(md, b"a", b"b")
+    monkeypatch.setitem(mending._READS, m.LIST_TRASH, as_before)
+    assert (await restore(Desk(md).operator, b"/out/b")).restored == [b"/out", b"/out/b"]

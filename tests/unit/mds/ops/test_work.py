@@ -154,6 +154,13 @@ def change_names(md, names, large):
     md.alone(m.Upkeep(trash_retention_ms=60_000))
     md.do(m.Steps(tuple(step(m.Unlink(ROOT, top, name), ino) for name, ino in names.items())))
     md.alone(m.RestoreTrash(inos[0], top, b"restored"))
+    way, md.version = [top], NEWEST_VERSION - 1  # not checked: each of these changes the usage of all above it
+    for _ in range(60):
+        way.append(md.do(m.Mkdir(ROOT, way[-1], b"deep", 0o755)).inode.ino)
+    for parent in reversed(way[:-1]):
+        md.do(m.Rmdir(ROOT, parent, b"deep"))
+    md.version = NEWEST_VERSION
+    md.alone(m.RestoreOwn(ROOT, way[-1], top, top, b"deepest"))
     md.alone(m.PurgeTrash(inos))
 
 

@@ -1,0 +1,179 @@
+"""The two ways to the trash: an operator's connection, and a user's mount.
+
+An operator's paths begin at the root of the filesystem. A user's are those of this machine.
+"""
+
+import errno
+import os
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, Protocol
+
+import trio
+from msgspec.structs import replace
+
+from shoalfs.base.errors import PosixError, UserError
+from shoalfs.base.ids import NO_SESSION, InodeId
+from shoalfs.host.connection import Operator
+from shoalfs.host.trash_attribute import Result, TrashAttribute
+from shoalfs.mds import messages as m
+
+_ADVICE: Final = {
+    errno.EROFS: "the trash is only open where you may write: use a mount and a grant that are not read-only",
+    errno.EACCES: "name a directory that you may enter, and that this machine is granted",
+    errno.EOPNOTSUPP: "the mount or the cluster runs a release before 0.9.0: ask an operator to restore it",
+}
+
+
+OnPage = Callable[[m.TrashListing], None]
+
+
+class Source(Protocol):
+    async def search(self, path: bytes, query: m.ListTrash, on_page: OnPage) -> None:
+        """Find what was removed at ``path`` and below it, and matches the query. Raises UserError, ShoalError."""
+
+    async def restore(
+        self, directory: bytes, entries: Sequence[tuple[int, bytes]], origin: bytes | None
+    ) -> list[Result]:
+        """Give at most RESTORED_TOGETHER_MAX inodes these names. ``origin``: the nearest directory above their old
+        names that still exists; None: they return to where they were."""
+
+
+def origin_of(path: bytes, removed_above: Sequence[int]) -> bytes:
+    """The nearest directory above an entry that still exists."""
+    return path.rsplit(b"/", len(removed_above) + 1)[0] or b"/"
+
+
+def is_within(path: bytes, top: bytes) -> bool:
+    return top in (path, b"/") or path.startswith(top + b"/")
+
+
+def _matching(page: m.TrashListing, path: bytes, query: m.ListTrash) -> m.TrashListing:
+    """A leader of 0.8.0 filters nothing, and none filters by user for a restricted client."""
+
+    def matches(item: m.Trashed) -> bool:
+        is_in_time = query.until_ns is None or item.deleted_ns < query.until_ns
+        return is_in_time and query.uid in (None, item.inode.uid) and is_within(item.path, path)
+
+    return replace(page, items=tuple(filter(matches, page.items)))
+
+
+async def _search(ask: Callable[[m.ListTrash], Awaitable[m.TrashListing]], query: m.ListTrash, on_page: OnPage) -> None:
+    while True:
+        on_page(page := await ask(replace(query, is_resumable=True)))
+        if page.eof:
+            return
+        after_ns, after_ino = page.reached or (page.items[-1].deleted_ns, page.items[-1].inode.ino)
+        query = replace(query, after_ns=after_ns, after_ino=after_ino)
+
+
+class OperatorsTrash:
+    """All of the trash."""
+
+    def __init__(self, operator: Operator) -> None:
+        self._leader = operator.leader
+
+    async def search(self, path: bytes, query: m.ListTrash, on_page: OnPage) -> None:
+        unlinked: list[m.Trashed] = []  # from a leader of 0.8.0, whose entries lack their removed directories
+
+        def take(page: m.TrashListing) -> None:
+            if page.reached is None:
+                unlinked.extend(page.items)
+            else:
+                on_page(_matching(page, path, query))
+
+        await _search(self._ask, replace(query, below=path.rstrip(b"/")), take)
+        if unlinked:
+            on_page(_matching(m.TrashListing(_with_directories(unlinked), eof=True), path, query))
+
+    async def _ask(self, query: m.ListTrash) -> m.TrashListing:
+        return (await self._leader.call(m.LIST_TRASH, query)).body
+
+    async def restore(
+        self, directory: bytes, entries: Sequence[tuple[int, bytes]], origin: bytes | None
+    ) -> list[Result]:
+        parent = InodeId(0)
+        if origin is not None:
+            try:
+                parent = (await self._leader.call(m.RESOLVE, m.ResolvePath(directory))).body.inode.ino
+            except PosixError as error:
+                return [(error.errno, f"{os.fsdecode(directory)}: {error}")] * len(entries)
+        requests = [m.RestoreTrash(InodeId(ino), parent, name) for ino, name in entries]
+        commands = tuple(m.command_of(m.Op.RESTORE_TRASH, request) for request in requests)
+        mutated = (await self._leader.call(m.MUTATE, m.Mutate(NO_SESSION, commands))).body
+        return [(outcome.code, outcome.text) for outcome in mutated.outcomes]
+
+
+def _with_directories(items: Sequence[m.Trashed]) -> tuple[m.Trashed, ...]:
+    parents = {item.inode.ino: item.parent for item in items if item.inode.is_dir}
+
+    def linked(item: m.Trashed) -> m.Trashed:
+        chain, at = list[InodeId](), item.parent
+        while at in parents and len(chain) < len(parents):
+            chain.append(at)
+            at = parents[at]
+        return replace(item, removed_above=tuple(reversed(chain)))
+
+    return tuple(map(linked, items))
+
+
+def _is_directory(path: bytes) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)
+
+
+class MountedTrash:
+    """What the caller may restore through the mount at ``point``."""
+
+    def __init__(self, point: bytes) -> None:
+        self._point = point
+        self._attribute = TrashAttribute()
+
+    async def search(self, path: bytes, query: m.ListTrash, on_page: OnPage) -> None:
+        """A directory on the way may have been removed and made again. What the earlier one had is found only from
+        above it, so that is searched first, from as high up as the user may."""
+        way = [path]
+        while way[-1] != self._point and way[-1] != b"/":
+            way.append(os.path.dirname(way[-1]))
+        nearest = next(filter(_is_directory, way), self._point)
+
+        def take_earlier(page: m.TrashListing) -> None:
+            items = [one for one in page.items if not is_within(origin_of(one.path, one.removed_above), nearest)]
+            on_page(m.TrashListing(tuple(items), page.eof))
+
+        if highest := next(filter(self._is_open, reversed(way[way.index(nearest) + 1 :])), None):
+            await self._search_from(highest, path, query, take_earlier)
+        await self._search_from(nearest, path, query, on_page)
+
+    def _is_open(self, directory: bytes) -> bool:
+        with suppress(OSError):  # the search from the nearest directory reports what concerns the path itself
+            self._attribute.search(directory, m.ListTrash(until_ns=0))
+            return True
+        return False
+
+    async def _search_from(self, top: bytes, path: bytes, query: m.ListTrash, on_page: OnPage) -> None:
+        prefix = top.rstrip(b"/")
+
+        def take(page: m.TrashListing) -> None:
+            items = tuple(replace(item, path=prefix + item.path) for item in page.items)
+            on_page(_matching(replace(page, items=items), path, query))
+
+        await _search(partial(self._ask, top), replace(query, below=path[len(prefix) :].rstrip(b"/")), take)
+
+    async def _ask(self, top: bytes, query: m.ListTrash) -> m.TrashListing:
+        await trio.lowlevel.checkpoint()
+        try:
+            return self._attribute.search(top, query)
+        except OSError as error:
+            advice = _ADVICE.get(error.errno or 0, "see `shoal status`")
+            raise UserError(f"trash: {os.fsdecode(top)}: {error.strerror}: {advice}") from error
+
+    async def restore(
+        self, directory: bytes, entries: Sequence[tuple[int, bytes]], origin: bytes | None
+    ) -> list[Result]:
+        try:
+            return self._attribute.restore(origin or directory, directory, tuple(entries))
+        except OSError as error:
+            if error.errno == errno.EOPNOTSUPP:
+                return [(error.errno, "the cluster's upgrade is not finished: ask an operator")] * len(entries)
+            return [(error.errno or errno.EIO, f"{os.fsdecode(error.filename)}: {error.strerror}")] * len(entries)

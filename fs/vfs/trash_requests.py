@@ -1,0 +1,112 @@
+"""TrashRequests: searches and restores the trash for the users of a mount, as `host/trash_attribute.py` describes.
+
+The leader decides what the user may see and restore. A restore is sent outside of the session, like an operator's, so
+the leader recalls this mount's leases too. That invalidates names in the kernel, which needs the directory's lock.
+setxattr(2) holds that lock and getxattr(2) does not, which is why a request is carried out only when it is read.
+"""
+
+import errno
+from collections import Counter
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from shoalfs.base.errors import NotAllowed, PosixError, UnknownMethod, from_wire
+from shoalfs.base.ids import NO_SESSION, InodeId
+from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.host.trash_attribute import RENEWAL, Destination, Request, Restore, Result, Search
+from shoalfs.mds import messages as m
+
+KEPT_MAX: Final = 64  # requests, each with an answer of up to 64 KiB; the user who has the most loses the oldest
+
+_decode: Final = msgspec.msgpack.Decoder(Request).decode
+
+
+@dataclass(slots=True)
+class _Kept:
+    request: Search | Restore
+    origin: InodeId
+    directory: InodeId
+    answer: bytes | None = None  # programs read an attribute again if their buffer was too small
+    restored: frozenset[int] = frozenset()
+
+
+class TrashRequests:
+    """All methods raise ShoalError."""
+
+    def __init__(self, metadata: MetadataCache, pending: PendingChanges) -> None:
+        self._metadata = metadata
+        self._pending = pending
+        self._kept: dict[tuple[int, bytes], _Kept] = {}  # by user and attribute, the oldest first
+
+    def put(self, who: m.Credentials, ino: InodeId, name: bytes, value: bytes) -> None:
+        """As setxattr(2)."""
+        try:
+            request = _decode(value)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise PosixError(errno.EINVAL) from error
+        if isinstance(request, Restore) and not all(_is_name(entry[1]) for entry in request.entries):
+            raise PosixError(errno.EINVAL)
+        before = self._kept.pop((who.uid, name), None)
+        if not isinstance(request, Destination):
+            self._kept[who.uid, name] = _Kept(request, ino, ino)
+        elif before is not None and isinstance(before.request, Restore):
+            self._kept[who.uid, name] = _Kept(before.request, before.origin, ino)
+        else:
+            raise PosixError(errno.ENODATA)
+        if len(self._kept) > KEPT_MAX:
+            ((busiest, _),) = Counter(uid for uid, _ in self._kept).most_common(1)
+            del self._kept[next(key for key in self._kept if key[0] == busiest)]
+
+    async def answer(self, who: m.Credentials, ino: InodeId, name: bytes) -> bytes:
+        """As getxattr(2)."""
+        kept = self._kept.get((who.uid, name))
+        if kept is None or kept.directory != ino:
+            raise PosixError(errno.ENODATA)
+        if kept.answer is None:
+            await self._pending.commit_closed()  # a removal reaches the trash when it is committed
+            try:
+                kept.answer = msgspec.msgpack.encode(await self._carry_out(who, kept))
+            except (UnknownMethod, NotAllowed) as error:
+                raise PosixError(errno.EOPNOTSUPP, "the cluster's version is too old for this") from error
+        return kept.answer
+
+    async def _carry_out(self, who: m.Credentials, kept: _Kept) -> m.TrashListing | list[Result]:
+        if isinstance(kept.request, Search):
+            search = m.ListOwnTrash(who, kept.directory, kept.request.query)
+            return (await self._metadata.read(m.LIST_OWN_TRASH, search)).body
+        commands = tuple(
+            m.command_of(m.Op.RESTORE_OWN, m.RestoreOwn(who, InodeId(ino), kept.origin, kept.directory, name))
+            for ino, name in kept.request.entries
+        )
+        mutated = (await self._metadata.read(m.MUTATE, m.Mutate(NO_SESSION, commands))).body
+        pairs = zip(kept.request.entries, mutated.outcomes, strict=True)
+        kept.restored = frozenset(ino for (ino, _), outcome in pairs if not outcome.code)
+        return [_result(outcome) for outcome in mutated.outcomes]
+
+    async def to_renew(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
+        """The directory for a lookup that begins with RENEWAL. Programs that stand in it get EIO afterwards, so this is
+        only for its owner, for root, and for the user who has just restored it."""
+        inode = await self._metadata.lookup(who, parent, name.removeprefix(RENEWAL))
+        if inode is None or not inode.is_dir:
+            raise PosixError(errno.ENAMETOOLONG)
+        has_restored = any(uid == who.uid and inode.ino in kept.restored for (uid, _), kept in self._kept.items())
+        if not has_restored and who.uid not in (0, inode.uid):
+            raise PosixError(errno.EPERM)
+        return inode
+
+
+def _is_name(name: bytes) -> bool:
+    """The leader passes names on to other mounts before it checks them."""
+    return b"/" not in name and b"\0" not in name and name not in (b".", b"..")
+
+
+def _result(outcome: m.Outcome) -> Result:
+    """Raises NotAllowed if the cluster does not have the operation yet."""
+    if not outcome.code:
+        return 0, ""
+    if isinstance(error := from_wire(outcome.code, outcome.text), NotAllowed):
+        raise error
+    return error.errno, outcome.text[:200]

@@ -1,0 +1,226 @@
+"""Users who are not root get their files back from the trash, through mounts that root has made."""
+
+import contextlib
+import errno
+import itertools
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+
+import msgspec
+import pytest
+
+from harness.cluster import require_fuse
+from harness.daemons.certified import Certified
+from harness.users import run_as
+from shoalfs.__main__ import main
+from shoalfs.fs.vfs.trash_requests import KEPT_MAX
+from shoalfs.host import mountinfo
+from shoalfs.host.trash_attribute import PREFIX, RENEWAL, Restore, Search, TrashAttribute
+from shoalfs.mds.messages import ListTrash
+
+ALICE, BOB, TEAM = 41_000, 41_001, 42_000
+
+_numbers = itertools.count()
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+
+
+@pytest.fixture(scope="module")
+def site():
+    """``whole``: an operator's mount. ``narrow``: of a machine that has /granted, and whose 1000 is ALICE."""
+    require_fuse()
+    with Certified() as site:
+        site.root.chmod(0o711)
+        site.run("trash", "retention", "1h")
+        site.whole, name = site.mount("admin"), site.machine()
+        (site.whole / "granted").mkdir()
+        (site.whole / "granted").chmod(0o777)
+        site.allow(name, "/granted", "--uids", f"1000-1000:{ALICE}")
+        site.narrow = site.mount(name)
+        yield site
+        for point in (site.narrow, site.whole):
+            site.umount(point)
+        assert "are lost" not in site.logs()
+        site.run("fsck")
+
+
+@pytest.fixture(autouse=True)
+def only_this_cluster(site, monkeypatch):
+    every = mountinfo.mounts
+    monkeypatch.setattr(
+        mountinfo, "mounts", lambda: [one for one in every() if not one.is_shoal or str(site.root) in one.point]
+    )
+    for name in ("SHOAL_CONFIG", "SHOAL_STATE", "SHOAL_MOUNT", "XDG_STATE_HOME", "XDG_RUNTIME_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("HOME", str(site.root))
+    monkeypatch.setenv("SHOAL_CONFIG_DIR", str(site.root / "none"))
+    command("list", "--config", site.config("admin"))  # loads the modules, which other users may not be allowed to read
+
+
+@pytest.fixture
+def team(site):
+    path = site.whole / f"team{next(_numbers)}"
+    path.mkdir()
+    os.chown(path, 0, TEAM)
+    path.chmod(0o2775)
+    return path
+
+
+def command(*arguments):
+    with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as errors:
+        with contextlib.redirect_stdout(out), contextlib.redirect_stderr(errors):
+            code = main(["trash", *map(str, arguments)])
+        out.seek(0)
+        errors.seek(0)
+        return [code, out.read(), errors.read()]
+
+
+def by(uid, function, *arguments, groups=(TEAM,)):
+    return run_as(lambda: function(*arguments), uid, uid, groups)
+
+
+def listed(uid, *arguments, **options):
+    code, out, errors = by(uid, command, "list", *arguments, "--json", **options)
+    assert code == 0, errors
+    return [row["path"] for row in json.loads(out)]
+
+
+def fill(top, files, mode=0o664):
+    os.umask(0o002)
+    for name, data in files.items():
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
+        (top / name).write_bytes(data.encode())
+        (top / name).chmod(mode)
+
+
+def fill_and_remove(top, files):
+    fill(top, files)
+    shutil.rmtree(top)
+
+
+def state(top):
+    return {
+        str(path.relative_to(top)): (one.st_mode, one.st_uid, one.st_gid, path.is_file() and path.read_text())
+        for path in (top, *top.rglob("*"))
+        for one in [path.lstat()]
+    }
+
+
+def test_user_undoes_the_removal_of_a_shared_tree(site, team):
+    tree = team / "run"
+    by(ALICE, fill, tree, {f"data/{number}": str(number) for number in range(300)} | {"deep/er/large": "x" * 300_000})
+    by(ALICE, fill, tree, {"private": "secret"}, 0o600)
+    by(BOB, fill, tree, {"of bob": "b"})
+    by(BOB, os.symlink, "data/1", tree / "link")
+    before = state(tree)
+    by(BOB, shutil.rmtree, tree)
+    assert not tree.exists()
+    assert (listed(BOB + 1, team), listed(BOB, team, groups=())) == ([], [])
+    assert sorted(listed(ALICE, tree / "deep")) == [str(tree / name) for name in ("deep", "deep/er", "deep/er/large")]
+    assert listed(BOB, team, "--user", BOB, "--since", "1h") == listed(BOB, f"/{team.name}", "--user", BOB) != []
+    assert listed(BOB, team, "--until", "1h") == []
+    code, out, errors = by(BOB, command, "restore", tree, "--json")
+    assert (code, json.loads(out)["withheld"], json.loads(out)["failed"]) == (2, 1, []), errors
+    assert "1 more there that you may not read" in errors
+    assert str(tree / "private") in listed(ALICE)
+    assert by(ALICE, command, "restore", tree / "private") == [0, "", f"restored {tree}/private\n"]
+    assert state(tree) == before
+    assert site.run("trash", "list", f"/{team.name}") == ""
+
+
+def test_restore_replaces_nothing_and_finds_the_tree_before_the_present_one(site, team):
+    by(ALICE, fill_and_remove, team / "out", {"sub/result": "old"})
+    by(ALICE, fill, team / "out", {"sub/result": "new"})
+    assert listed(ALICE, team / "out/sub/result") == [str(team / "out/sub/result")]
+    rows = site.run("trash", "list", f"/{team.name}/out/sub/result", "--user", ALICE).splitlines()
+    assert [row.split()[-2:] for row in rows] == [["user", "path"], [str(ALICE), f"/{team.name}/out/sub/result"]]
+    code, _, errors = by(ALICE, command, "restore", team / "out")
+    assert (code, "File exists: restore it elsewhere with --to" in errors) == (2, True), errors
+    assert "Permission denied" in by(ALICE, command, "restore", team / "out", "--to", site.whole / "mine")[2]
+    assert by(ALICE, command, "restore", team / "out/sub", "--to", team / "out/old")[0] == 0
+    assert [(team / "out" / name / "result").read_text() for name in ("old", "sub")] == ["old", "new"]
+
+
+@pytest.mark.parametrize("is_operator", [False, True])
+def test_directory_comes_back_although_a_shell_still_stands_in_it(site, team, is_operator):
+    by(ALICE, fill, team / "d", {"sub/f": "data"})
+    stands = os.open(team / "d/sub", os.O_PATH)
+    try:
+        by(BOB, shutil.rmtree, team / "d")
+        if is_operator:
+            by(BOB, lambda: os.fsync(os.open(team, os.O_RDONLY)))
+            site.run("trash", "restore", team / "d")
+        else:
+            assert by(BOB, command, "restore", team / "d")[0] == 0
+        by(ALICE, fill, team / "d", {"sub/g": "more"})
+        assert (sorted(os.listdir(team / "d/sub")), (team / "d/sub/f").read_text()) == (["f", "g"], "data")
+        with pytest.raises(PermissionError):
+            by(BOB + 1, os.lstat, os.path.join(bytes(team), RENEWAL + b"d"))
+    finally:
+        os.close(stands)
+
+
+def test_quota_stops_a_restore_which_goes_on_when_there_is_room(site, team):
+    by(ALICE, fill_and_remove, team / "d", dict.fromkeys("abc", "data"))
+    site.run("quota", "set", f"/{team.name}", "--files", "2")
+    code, _, errors = by(ALICE, command, "restore", team / "d")
+    assert (code, "is used up: make room" in errors, len(os.listdir(team / "d")) < 3) == (2, True, True), errors
+    site.run("quota", "remove", f"/{team.name}")
+    assert by(ALICE, command, "restore", team / "d")[0] == 0
+    assert sorted(os.listdir(team / "d")) == ["a", "b", "c"]
+
+
+def test_volumes_show_only_their_own_trash_and_read_only_ones_none(site, team):
+    for name in ("rw", "ro"):
+        by(ALICE, fill, team / name, {"f": name})
+        ino = (team / name / "f").stat().st_ino
+        (team / name / "f").unlink()
+    with contextlib.ExitStack() as undo:
+        for name in ("rw", "ro"):
+            (site.root / name).mkdir()
+            subprocess.run(["mount", "--bind", "-o", name, team / name, site.root / name], check=True)
+            undo.callback(subprocess.run, ["umount", site.root / name], check=True)
+        writable, read_only = (os.fsencode(site.root / name) for name in ("rw", "ro"))
+        assert listed(ALICE, site.root / "rw") == [str(site.root / "rw/f")]
+        assert "Read-only file system" in by(ALICE, command, "restore", site.root / "ro/f")[2]
+        restore = TrashAttribute().restore
+        assert by(ALICE, restore, writable, writable, ((ino, b"taken"),))[0][0] == errno.ENOENT
+        for origin, directory in ((read_only, writable), (writable, read_only)):
+            with pytest.raises(OSError, match="Read-only"):
+                by(ALICE, restore, origin, directory, ((ino, b"taken"),))
+        assert by(ALICE, command, "restore", site.root / "rw/f")[0] == 0
+    point = site.mount("admin", f"subdir=/{team.name}/ro")
+    try:
+        assert by(ALICE, command, "restore", point / "f") == [0, "", f"restored {point}/f\n"]
+        assert (point / "f").read_text() == "ro"
+    finally:
+        site.umount(point)
+
+
+def test_restricted_machine_restores_for_its_mapped_users_alone(site):
+    here = site.narrow / "granted"
+    by(1000, fill_and_remove, here / "d", {"f": "data"})
+    assert listed(ALICE, here) == []
+    rows = json.loads(by(1000, command, "list", here, "--user", 1000, "--json")[1])
+    assert {row["path"]: row["removed_by_uid"] for row in rows} == {f"{here}/d/f": 1000, f"{here}/d": 1000}
+    assert "that this machine is granted" in by(1000, command, "list", site.narrow)[2]
+    assert "no deleted file had this path" in command("restore", here / "d")[2], "root is not mapped"
+    assert by(1000, command, "restore", here / "d")[0] == 0
+    assert ((here / "d/f").read_text(), (site.whole / "granted/d/f").stat().st_uid) == ("data", ALICE)
+
+
+def test_mount_keeps_the_requests_of_users_apart_and_refuses_bad_ones(team):
+    name, search = PREFIX + b"same", msgspec.msgpack.encode(Search(ListTrash()))
+    by(ALICE, os.setxattr, team, name, search)
+    for uid, directory in ((BOB, team), (ALICE, team.parent)):
+        with pytest.raises(OSError, match="No data"):
+            by(uid, os.getxattr, directory, name)
+    by(BOB, lambda: [os.setxattr(team, PREFIX + b"%d" % number, search) for number in range(2 * KEPT_MAX)])
+    assert by(ALICE, lambda: len(os.getxattr(team, name)))
+    for entries in ((), ((5, b"a/b"),), ((5, b".."),), ((0, b"a"),), ((5, b"a" * 256),), ((5, b"a"),) * 129):
+        with pytest.raises(OSError, match="Invalid argument"):
+            os.setxattr(team, name, msgspec.msgpack.encode(Restore(entries)))
+    assert TrashAttribute().restore(bytes(team), bytes(team), (((1 << 64) - 1, b"a"),))[0][0] == errno.ENOENT
