@@ -6,8 +6,8 @@ setxattr(2) holds that lock and getxattr(2) does not, which is why a request is 
 """
 
 import errno
-from collections import Counter
-from dataclasses import dataclass
+from collections import Counter, deque
+from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
@@ -21,7 +21,9 @@ from shoalfs.mds import messages as m
 
 KEPT_MAX: Final = 64  # requests, each with an answer of up to 64 KiB; the user who has the most loses the oldest
 
+_REMOVED_MAX: Final = 65_536
 _decode: Final = msgspec.msgpack.Decoder(Request).decode
+_created: Final = msgspec.msgpack.Decoder(m.Created).decode
 
 
 @dataclass(slots=True)
@@ -30,7 +32,7 @@ class _Kept:
     origin: InodeId
     directory: InodeId
     answer: bytes | None = None  # programs read an attribute again if their buffer was too small
-    restored: frozenset[int] = frozenset()
+    restored: set[InodeId] = field(default_factory=set)
 
 
 class TrashRequests:
@@ -40,6 +42,7 @@ class TrashRequests:
         self._metadata = metadata
         self._pending = pending
         self._kept: dict[tuple[int, bytes], _Kept] = {}  # by user and attribute, the oldest first
+        self._removed = deque[InodeId](maxlen=_REMOVED_MAX)
 
     def put(self, who: m.Credentials, ino: InodeId, name: bytes, value: bytes) -> None:
         """As setxattr(2)."""
@@ -82,19 +85,27 @@ class TrashRequests:
             for ino, name in kept.request.entries
         )
         mutated = (await self._metadata.read(m.MUTATE, m.Mutate(NO_SESSION, commands))).body
-        pairs = zip(kept.request.entries, mutated.outcomes, strict=True)
-        kept.restored = frozenset(ino for (ino, _), outcome in pairs if not outcome.code)
+        replies = [_created(outcome.body) for outcome in mutated.outcomes if not outcome.code]
+        kept.restored = {reply.inode.ino for reply in replies if reply.created}
         return [_result(outcome) for outcome in mutated.outcomes]
 
+    def removed(self, directory: InodeId) -> None:
+        """A program has removed the directory through this mount."""
+        self._removed.append(directory)
+
     async def to_renew(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
-        """The directory for a lookup that begins with RENEWAL. Programs that stand in it get EIO afterwards, so this is
-        only for its owner, for root, and for the user who has just restored it."""
+        """The directory for a lookup that begins with RENEWAL. Programs that stand in it get EIO afterwards, and mounts
+        on it are detached. So it is allowed once: to the user who has just restored the directory, or, after an
+        operator's restore, to root if this mount has removed it."""
         inode = await self._metadata.lookup(who, parent, name.removeprefix(RENEWAL))
         if inode is None or not inode.is_dir:
             raise PosixError(errno.ENAMETOOLONG)
-        has_restored = any(uid == who.uid and inode.ino in kept.restored for (uid, _), kept in self._kept.items())
-        if not has_restored and who.uid not in (0, inode.uid):
+        own = [kept for (uid, _), kept in self._kept.items() if uid == who.uid and inode.ino in kept.restored]
+        if not own and (who.uid or inode.ino not in self._removed):
             raise PosixError(errno.EPERM)
+        for kept in own:
+            kept.restored.remove(inode.ino)
+        self._removed = deque((ino for ino in self._removed if ino != inode.ino), _REMOVED_MAX)
         return inode
 
 

@@ -141,12 +141,14 @@ class Vfs:
         removed = await self._pending.change_name(request)
         if removed is None:
             removed = (await self._metadata.mutate(m.Op.RMDIR, request, m.Unlinked)).inode
+        self.trash.removed(removed.ino)
         self.files.removed(removed)
         return self.attributes.seen(removed)
 
     def rmdir_now(self, who: m.Credentials, parent: InodeId, name: bytes) -> bool:
         """Remove the directory without a wait. False: use :meth:`rmdir`."""
         if (removed := self._pending.remove_now(m.Rmdir(who, parent, name))) is not None:
+            self.trash.removed(removed.ino)
             self.files.removed(removed)
         return removed is not None
 
@@ -197,6 +199,8 @@ class Vfs:
         if renamed.other is not None:
             if not is_step:
                 await self.files.report_open(renamed.other.ino)
+            if renamed.other.is_dir and not renamed.other.nlink:
+                self.trash.removed(renamed.other.ino)
             self.attributes.seen(renamed.other)
             self.files.removed(renamed.other)
 

@@ -156,7 +156,7 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.MEND: Row(m.ApplyRepair, Nothing, apply_repair, m.OPERATORS, NEVER),
     m.Op.PURGE_TRASH: Row(m.PurgeTrash, Nothing, purge_trash, m.OPERATORS, NEVER),
     m.Op.RESTORE_TRASH: Row(m.RestoreTrash, m.Entry, restore_trash, m.OPERATORS, NEVER),
-    m.Op.RESTORE_OWN: Row(m.RestoreOwn, m.Entry, restore_own, m.CLIENTS, NEVER, OWN_TRASH),
+    m.Op.RESTORE_OWN: Row(m.RestoreOwn, m.Created, restore_own, m.CLIENTS, NEVER, OWN_TRASH),
     m.Op.REMOVE_POOL: Row(m.RemovePool, m.MapChanged, remove_pool, m.OPERATORS, NEVER),
     m.Op.SET_QUOTA: Row(m.SetQuota, Nothing, set_quota, m.OPERATORS, NEVER),
     m.Op.REMOVE_QUOTA: Row(m.RemoveQuota, Nothing, remove_quota, m.OPERATORS, NEVER),

@@ -157,10 +157,21 @@ def test_directory_comes_back_although_a_shell_still_stands_in_it(site, team, is
             assert by(BOB, command, "restore", team / "d")[0] == 0
         by(ALICE, fill, team / "d", {"sub/g": "more"})
         assert (sorted(os.listdir(team / "d/sub")), (team / "d/sub/f").read_text()) == (["f", "g"], "data")
-        with pytest.raises(PermissionError):
-            by(BOB + 1, os.lstat, os.path.join(bytes(team), RENEWAL + b"d"))
     finally:
         os.close(stands)
+
+
+def test_nobody_can_make_the_kernel_discard_a_directory_that_was_not_removed(team):
+    by(ALICE, fill, team / "d", {"f": "data"})
+    entries = (((team / "d").stat().st_ino, b"d"),)
+
+    def after_a_pretended_restore():
+        assert TrashAttribute().restore(bytes(team), bytes(team), entries) == [(0, "")]
+        os.lstat(os.path.join(bytes(team), RENEWAL + b"d"))
+
+    for uid in (BOB, ALICE, 0):
+        with pytest.raises(PermissionError):
+            by(uid, after_a_pretended_restore)
 
 
 def test_quota_stops_a_restore_which_goes_on_when_there_is_room(site, team):

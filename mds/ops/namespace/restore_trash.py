@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import TRASH_DEPTH_MAX
-from shoalfs.mds.messages import ROOT_CREDENTIALS, Credentials, Entry, Inode, Link, RestoreOwn, RestoreTrash
+from shoalfs.mds.messages import ROOT_CREDENTIALS, Created, Credentials, Entry, Inode, Link, RestoreOwn, RestoreTrash
 from shoalfs.mds.model import dentry, permission, quota, trash
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import own_trash, realm
@@ -37,8 +37,8 @@ def restore_trash(txn: Txn, context: Context, request: RestoreTrash) -> Entry:
     return _restored(txn, context, ROOT_CREDENTIALS, inode, row, parent, place[1])
 
 
-def restore_own(txn: Txn, context: Context, request: RestoreOwn) -> Entry:
-    """Succeeds also if the inode has that name already, because a retry is applied again. Raises as
+def restore_own(txn: Txn, context: Context, request: RestoreOwn) -> Created:
+    """Succeeds without ``created`` if the inode has that name already, because a retry is applied again. Raises as
     :func:`restore_trash`, and what rename(2) raises. What the user may not restore is as if it were not there."""
     who = replace(request.who, is_checked=False)
     inodes.check_credentials(who)
@@ -46,7 +46,7 @@ def restore_own(txn: Txn, context: Context, request: RestoreOwn) -> Entry:
     origin, row = dentry.search(txn, who, request.origin), trash.row_of(txn, request.ino)
     entry = dentry.find(txn, dentry.search(txn, who, request.parent), request.name)
     if entry is not None and entry.ino == request.ino:
-        return Entry(inodes.load(txn, request.ino))
+        return Created(inodes.load(txn, request.ino), False)
     if row is None or not _may_restore(txn, who, request, row):
         raise PosixError(errno.ENOENT, "it is not in the trash, or you may not restore it")
     inode, is_in_place = inodes.load(txn, request.ino), (request.parent, request.name) == (row.parent, row.name)
@@ -56,7 +56,7 @@ def restore_own(txn: Txn, context: Context, request: RestoreOwn) -> Entry:
     if inode.is_dir and parent.ino != row.parent and not own_trash.may(who, inode, permission.WRITE):
         raise PosixError(errno.EACCES)
     context.check_growth()
-    return _restored(txn, context, who, inode, row, parent, request.name)
+    return Created(_restored(txn, context, who, inode, row, parent, request.name).inode, True)
 
 
 def _may_restore(txn: ReadTxn, who: Credentials, request: RestoreOwn, row: records.TrashRow) -> bool:
