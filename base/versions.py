@@ -56,6 +56,9 @@ GROWN_CHUNKS: Final = Feature("grown-chunks", 14)
 TRIM_FIRST: Final = Feature("trim-first", 15)
 DEFAULT_QUOTAS: Final = Feature("default-quotas", 15)
 OWN_TRASH: Final = Feature("own-trash", 15)
+NOTED_DUMPS: Final = Feature("noted-dumps", 15)
+GARBAGE_SIZES: Final = Feature("garbage-sizes", 15)
+ABANDONED_FILES: Final = Feature("abandoned-files", 15)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -89,6 +92,9 @@ FEATURES: Final[tuple[Feature, ...]] = (
     TRIM_FIRST,
     DEFAULT_QUOTAS,
     OWN_TRASH,
+    NOTED_DUMPS,
+    GARBAGE_SIZES,
+    ABANDONED_FILES,
 )
 
 OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused

@@ -306,7 +306,7 @@ async def _serve(
         history = HistoryService(store, state, batcher, metadata, network, service)
         GroupService(raft, cluster_id, lambda: machine.cluster_version).install(service)
         dumps, backups = DumpServer(store, directory / DUMPING), Backups(store, options.table, directory / DUMPING)
-        dumps.install(service, metadata.leading)
+        dumps.install(service, metadata.leading, batcher.submit)
         backups.install(service)
         survey = DumpSurvey(store, raft, network, backups, state.garbage)
         checkers = CheckWorkers(store, Path(options.data_dir, STORE), Path(options.data_dir, CHECKING))

@@ -243,7 +243,10 @@ class Runner:
             return math.inf
         capacity, used = _room(status, home)
         lacking_bytes = (capacity * policy.keep_free_percent / 100 - (capacity - used)) * home.data / home.replicas
-        return lacking_bytes - sum(size_bytes for _, pool, size_bytes in self._freed if pool == home.id)
+        moved_bytes = sum(size_bytes for _, pool, size_bytes in self._freed if pool == home.id)
+        # After a dump, the old chunks of moved files stay for longer than their grace period.
+        kept_bytes = sum(one.garbage_bytes for one in status.pool_usage if status.kept_for_dump and one.pool == home.id)
+        return lacking_bytes - max(moved_bytes, kept_bytes * home.data / home.replicas)
 
 
 def _stops_all(outcome: int | OSError) -> bool:

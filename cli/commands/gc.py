@@ -6,7 +6,7 @@ from typing import Annotated, Any
 import typer
 
 from shoalfs.base.errors import ShoalError, UserError
-from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, DELAY_YIELDS_PERCENT, DELETION_DELAY_MS, REQUEST_TIMEOUT_MS_MAX
+from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, DELETION_DELAY_MS, REQUEST_TIMEOUT_MS_MAX, TRASH_YIELDS_PERCENT
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, SurveyBucket
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
@@ -23,14 +23,16 @@ def status(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
     """Show how many chunks wait for deletion, and whether that is delayed or suspended. Exit code 1 if suspended."""
-    found = describe(call(locate(mds, config, state), ask_status))
+    found = describe(asked := call(locate(mds, config, state), ask_status))
     if output is Format.JSON:
         print_json(found)
     else:
-        delay = f"delayed by {DELETION_DELAY_MS // 3_600_000} hours, or until a target is {DELAY_YIELDS_PERCENT} % full"
+        delay = f"delayed by {DELETION_DELAY_MS // 3_600_000} hours, or until a pool is {TRASH_YIELDS_PERCENT} % full"
         how = "suspended" if found["held"] else delay if found["delayed"] else ""
         print_line(f"deletion is {how}: {found['reason']}" if how else "deletion is running")
         print_line(f"{found['garbage_chunks']} chunks are waiting for deletion")
+        if asked.kept_for_dump:
+            print_line(_kept_for_dump(asked.kept_for_dump))
         print_line(f"mass-deletion limit: {found['brake_percent']} % of all chunks")
         if found["held"]:
             print_line("to delete them: `shoal gc release`")
@@ -63,18 +65,36 @@ def release(mds: MdsOption = None, config: ConfigOption = None, state: StateOpti
 
 
 @app.command()
-def now(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def now(
+    forget_dump: Annotated[
+        bool, typer.Option("--forget-dump", help="Also delete what the last `shoal dump` needs to restore files.")
+    ] = False,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
     """Delete unreferenced chunks now, without the grace period, and orphan objects in object stores. Files in the trash
-    are not affected."""
+    are not affected, nor are the chunks that compaction or a move has replaced since a recent dump."""
     reach = locate(mds, config, state)
     found = call(reach, ask_status)
     if found.upkeep.deletions_held:
         raise UserError(f"deletion is suspended: {found.upkeep.held_reason}: to resume it, run `shoal gc release`")
-    call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(deletions_due_ns=NOW)))
-    say(f"{found.garbage_chunks} chunks are being deleted")
+    request = Upkeep(deletions_due_ns=NOW, dumped_ns=0 if forget_dump else None)
+    call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+    kept = call(reach, ask_status).kept_for_dump if found.kept_for_dump else 0
+    say(f"{max(0, found.garbage_chunks - kept)} chunks are being deleted")
+    if kept:
+        say(_kept_for_dump(kept))
     for target in found.map.targets:
         if target.media == OBJECT_STORE and target.state is not TargetState.OUT:
             say(f"target {target.id}: {call(reach, partial(_clear_bucket, target))}")
+
+
+def _kept_for_dump(count: int) -> str:
+    return (
+        f"up to {count} replaced chunks stay for a day after a dump or an upgrade: "
+        "once the upgrade is finished, `shoal gc now --forget-dump` deletes them"
+    )
 
 
 async def _clear_bucket(target: Target, operator: Operator) -> str:

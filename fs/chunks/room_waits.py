@@ -13,7 +13,7 @@ import trio
 from shoalfs.base.errors import SessionGone, ShoalError, UnknownMethod
 from shoalfs.base.ids import PoolId
 from shoalfs.fs.base.interfaces import Metadata
-from shoalfs.mds.messages.space import MAKE_ROOM, MakeRoom, RoomOutlook
+from shoalfs.mds.messages.space import GET_ROOM, MAKE_ROOM, GetRoom, MakeRoom, RoomOutlook
 
 # The time until the leader has heard of full targets, of closed files, and of a client that has died.
 SETTLE_S: Final = 3.0
@@ -21,6 +21,7 @@ STARVED_S: Final = 120.0  # other writers may take all that is freed, for ever
 URGENT_S: Final = 40.0  # longer than a client that has died can delay the deletion of garbage
 
 _POLL_S: Final = 0.1
+_ASK_AGAIN_S: Final = 0.5
 _RESERVES_RETRY_S: Final = 1.0
 _FORGOTTEN_S: Final = 10.0
 
@@ -52,6 +53,19 @@ class RoomWaits:
         self._metadata = metadata
         self.forget_full = forget_full
         self._shortages = defaultdict[PoolId, _Shortage](_Shortage)
+
+    async def may_fit(self, pool: PoolId, size_bytes: int) -> bool:
+        """Whether writes of so many bytes would get room. This frees none. A file that was just removed takes a moment
+        to count."""
+        for _ in range(round(SETTLE_S / _ASK_AGAIN_S)):
+            try:
+                room = (await self._metadata.read(GET_ROOM, GetRoom(self._metadata.session, pool))).body
+            except UnknownMethod:  # the leader is of the release before
+                return False
+            if size_bytes <= room.size_bytes:
+                return True
+            await trio.sleep(_ASK_AGAIN_S)
+        return False
 
     async def run(self, pool: PoolId, size_bytes: int, attempt: Callable[[], Awaitable[T]]) -> T:
         """As :meth:`retry`, with the first attempt."""

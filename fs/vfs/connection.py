@@ -84,6 +84,7 @@ class Dispatcher:
             read_bytes=self._read_bytes,
             slow=lambda: self.parts.core.files.slow_targets.report() if self.parts else (),
             reserves=lambda: self.parts.reserves if self.parts else False,
+            maps_files=lambda: handles.mappings.is_recording,
             extra=lambda: self.parts.core.files.reservation.report_extra() if self.parts else (0, 0),
             fenced=lambda: self.parts.core.files.fence.names() if self.parts else (),
             unacknowledged=lambda: self.parts.core.files.losses.count if self.parts else None,

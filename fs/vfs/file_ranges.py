@@ -3,7 +3,6 @@
 import errno
 import os
 from collections.abc import Awaitable, Callable
-from functools import partial
 
 from shoalfs.base.errors import LayoutConflict, PosixError
 from shoalfs.base.ids import InodeId
@@ -37,8 +36,8 @@ class FileRanges:
         self._mapped = mapped
 
     async def allocate(self, number: int, offset_bytes: int, length_bytes: int, mode: int) -> None:
-        """As fallocate(2). Raises PosixError: EOPNOTSUPP for collapsing and inserting ranges, ENOSPC if there is less
-        free space than requested. No space is reserved."""
+        """As fallocate(2). Raises PosixError: EOPNOTSUPP for collapsing and inserting ranges, ENOSPC if writes of that
+        size would not fit. No space is reserved or freed."""
         handle = self._writable(number)
         if mode & ~_KNOWN:
             raise PosixError(errno.EOPNOTSUPP)
@@ -46,16 +45,17 @@ class FileRanges:
             end_bytes = offset_bytes + length_bytes
             if self._sizes and self._sizes.allocate(handle, end_bytes, length_bytes, keeps_size=bool(mode)):
                 return
-            check = partial(self._require_free, handle.file.ino, length_bytes)
-            await handle.file.room.run(handle.file.committed_inode.pool, length_bytes, check)
+            await self._require_room(handle, length_bytes)
         handle.check_locks()
         await handle.file.allocate(Allocate(handle.file.ino, offset_bytes, length_bytes, mode, handle.file.opener.uid))
         if mode & _HOLE and (given := self._handles.mappings.given.get(handle.file.ino)) is not None:
             given.note_span(Hole(offset_bytes, offset_bytes + length_bytes))  # the kernel zeroes parts of pages
 
-    async def _require_free(self, ino: InodeId, size_bytes: int) -> None:
-        usage = await self._usage(ino)
-        if usage.capacity_bytes and size_bytes > usage.free_bytes:
+    async def _require_room(self, handle: FileHandle, size_bytes: int) -> None:
+        file, usage = handle.file, await self._usage(handle.file.ino)
+        if not usage.capacity_bytes or size_bytes <= usage.free_bytes:
+            return
+        if size_bytes > usage.capacity_bytes or not await file.room.may_fit(file.committed_inode.pool, size_bytes):
             raise PosixError(errno.ENOSPC)
 
     async def seek(self, number: int, offset_bytes: int, whence: int) -> int:

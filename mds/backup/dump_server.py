@@ -9,7 +9,7 @@ import errno
 import logging
 import os
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -17,10 +17,23 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.errors import BadMessage, DamagedRecord, Overloaded, PosixError, StorageFailed
+from shoalfs.base.errors import BadMessage, DamagedRecord, NotLeader, Overloaded, PosixError, ShoalError, StorageFailed
+from shoalfs.base.ids import NO_SESSION, SessionId
 from shoalfs.base.limits import DUMP_PIECE_BYTES
 from shoalfs.mds.backup import dump_file
-from shoalfs.mds.messages import OPEN_DUMP, READ_DUMP, DumpOffer, DumpPiece, OpenDump, ReadDump
+from shoalfs.mds.messages import (
+    NOW,
+    OPEN_DUMP,
+    READ_DUMP,
+    Command,
+    DumpOffer,
+    DumpPiece,
+    Op,
+    OpenDump,
+    ReadDump,
+    Upkeep,
+    command_of,
+)
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.process import large_files
 from shoalfs.transport.rpc.service import Call, Service
@@ -31,6 +44,8 @@ log: Final = logging.getLogger("shoal.mds.dump_server")
 
 _SWEEP_SECONDS: Final = 5.0
 _PAUSE_SECONDS: Final = 0.05  # before an empty piece is sent
+
+Submit = Callable[[SessionId, Sequence[Command]], Awaitable[object]]
 
 
 @dataclass(slots=True)
@@ -56,11 +71,12 @@ class DumpServer:
         self._number = 0
         self._nursery: trio.Nursery | None = None
 
-    def install(self, service: Service, leading: Callable[[], Awaitable[None]]) -> None:
+    def install(self, service: Service, leading: Callable[[], Awaitable[None]], submit: Submit) -> None:
         """``leading`` returns once this node leads and has all that was acknowledged, or raises."""
 
         async def handle_open(call: Call, request: OpenDump, payload: memoryview) -> DumpOffer:
             await leading()
+            await _record(submit)
             return self._open()
 
         service.add(OPEN_DUMP, handle_open)
@@ -134,6 +150,17 @@ class DumpServer:
         await made.ended.wait()
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(large_files.remove, made.path)
+
+
+async def _record(submit: Submit) -> None:
+    """Have the chunks kept that the dump will name (`mds/redundancy/protected_garbage.py`). A log that takes no entries
+    must not prevent a dump; nothing is compacted or moved meanwhile."""
+    try:
+        await submit(NO_SESSION, [command_of(Op.SET_UPKEEP, Upkeep(dumped_ns=NOW))])
+    except NotLeader:
+        raise
+    except ShoalError as error:
+        log.warning("this dump is not recorded, so replaced chunks are not kept for it: %s: repeat it later", error)
 
 
 def _piece(path: Path, offset_bytes: int) -> bytes:

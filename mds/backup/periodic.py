@@ -7,8 +7,8 @@ complete backups than are to be kept. If a backup fails, the node goes on and tr
 `shoal status`, `shoal doctor` and a metric report the failure.
 
 Compaction and moves replace the chunks of files that no program has changed, and the leader keeps the old ones until
-a later dump exists (`mds/backup/dump_survey.py`). So while there is such garbage, an *interim* dump is written in each
-half of the grace period. The next dump replaces it, so it displaces none of the regular ones.
+a later dump exists (`mds/backup/dump_survey.py`). So while such garbage is newer than the last dump, an *interim* dump
+is written in each half of the grace period. The next dump replaces it, so it displaces none of the regular ones.
 """
 
 import errno
@@ -30,8 +30,10 @@ from shoalfs.base.method import Nothing
 from shoalfs.mds.backup import dump_file, dump_format
 from shoalfs.mds.messages.backups import GET_BACKUP, GET_DUMPED, BackupStatus, Dumped
 from shoalfs.mds.query import scans
+from shoalfs.mds.redundancy import protected_garbage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.process import large_files
 from shoalfs.process.config import MdsTable
 from shoalfs.process.new_file import new_file
@@ -43,6 +45,7 @@ _RETRY_S: Final = 5.0  # doubled after each failure, up to the interval
 _LATE_S: Final = 3_600.0
 _INTERIM_S_MIN: Final = 60.0
 _REST_FACTOR: Final = 4  # interim dumps of a large store must not follow each other without a pause
+_LOOKED_AT_MAX: Final = 1_000
 _HEADER_BYTES_MAX: Final = 4_096
 T = TypeVar("T")
 
@@ -122,7 +125,7 @@ class Backups:
             while True:
                 await trio.sleep(max(_INTERIM_S_MIN, self._table.garbage_grace_ms / 2000, _REST_FACTOR * self._took_s))
                 with self._store.read() as txn:
-                    if scans.counts(txn).merged_garbage:
+                    if _has_replaced_after(txn, self.dumped_ns or 0):
                         return True
         return False
 
@@ -133,6 +136,14 @@ class Backups:
             return await work
         finally:
             self._late_at = math.inf
+
+
+def _has_replaced_after(txn: ReadTxn, dumped_ns: int) -> bool:
+    """Whether chunks were replaced after this time. With much newer garbage that is assumed."""
+    if not scans.counts(txn).merged_garbage:
+        return False
+    newer = scans.garbage_before(txn, keys.U64_MAX, _LOOKED_AT_MAX, (dumped_ns + 1, 0))
+    return len(newer) == _LOOKED_AT_MAX or any(protected_garbage.row_of(txn, chunk).merged for _, chunk in newer)
 
 
 async def _set_on_cancel(stopping: threading.Event) -> None:

@@ -143,6 +143,7 @@ class SessionOwner:
     read_bytes: Callable[[], int] = int  # see Renew
     slow: Callable[[], tuple[SlowTarget, ...]] = tuple  # likewise
     reserves: Callable[[], bool] = bool  # likewise
+    maps_files: Callable[[], bool] = bool  # likewise
     lost: Callable[[], int] = int  # likewise
     fenced: Callable[[], tuple[str, ...]] = tuple  # likewise
     unacknowledged: Callable[[], int | None] = lambda: None  # likewise
@@ -501,6 +502,7 @@ class MdsClient:
                 grants=self.ids.serials,
                 waits=self.outages.described(),
                 reserves=self._owner.reserves(),
+                maps_files=self._owner.maps_files(),
                 lost=self._owner.lost(),
                 extra_wanted=extra_wanted,
                 extra_held=extra_held,

@@ -25,7 +25,7 @@ from shoalfs.mds.messages.grants import NOBODY, Grant
 from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
 from shoalfs.mds.messages.jobs import REPORT_LOAD
 from shoalfs.mds.messages.membership import WHO_LEADS
-from shoalfs.mds.messages.space import MAKE_ROOM
+from shoalfs.mds.messages.space import GET_ROOM, MAKE_ROOM
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import ids
 from shoalfs.mds.model.permission import EXECUTE, READ, WRITE
@@ -301,6 +301,8 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
 }
 """For MUTATE see :mod:`shoalfs.mds.grants.commands`."""
 
-FOR_ALL: Final = frozenset({WHO_LEADS, m.GET_MAP, m.RELEASE, m.CANCEL_LOCK, m.REPORT_REPLICAS, REPORT_LOAD, MAKE_ROOM})
+FOR_ALL: Final = frozenset(
+    {WHO_LEADS, m.GET_MAP, m.RELEASE, m.CANCEL_LOCK, m.REPORT_REPLICAS, REPORT_LOAD, MAKE_ROOM, GET_ROOM}
+)
 """These requests reveal nothing about files, and change only the session's own state. A reported replica is
 verified, and so is a lack of space."""

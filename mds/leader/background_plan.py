@@ -26,10 +26,11 @@ from shoalfs.mds.cluster import map_store, new_groups
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases import fair_share
+from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import usage
 from shoalfs.mds.ops.work import items_of
 from shoalfs.mds.query import scans, trash
-from shoalfs.mds.redundancy import deletion_guard, map_planner, trash_reclaim
+from shoalfs.mds.redundancy import deletion_guard, map_planner, protected_garbage, trash_reclaim
 from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.mds.redundancy.target_table import Amount
 from shoalfs.mds.store import keys, records
@@ -54,7 +55,6 @@ _ITEMS_PER_TASK: Final = 4_096  # in one pass (`mds/ops/work.py`), so that dead 
 _RELIEVED_PER_ROUND: Final = 4  # sessions, of each a sixteenth of its share of leases
 _TRIMMED_PER_ROUND: Final = 16  # files, in turns
 _CHUNKS_PER_COMMAND: Final = ENTRY_ITEMS_MAX
-_PURGED_FREE_MS: Final = 60_000  # by then the targets have reported the space of purged files
 _TALLY_REST_MS: Final = 60_000  # because removed files that are still open can grow
 # After the last close of a removed file, no client can begin to read it. Reads that are under way end, or get an error.
 _REMOVED_GRACE_MS: Final = 5_000
@@ -141,7 +141,6 @@ class BackgroundPlan:
         self._share_at_ms = 0
         self._rebalance_at_ms = 0
         self._yield_at_ms = 0
-        self._purged: list[tuple[int, int]] = []  # when the trash has yielded, and how many bytes
         self._yield_after: dict[tuple[PoolId, ...], tuple[int, int]] = {}  # by the pools that need space
 
     def one(self) -> Steps:
@@ -283,27 +282,16 @@ class BackgroundPlan:
             self._yield_at_ms = now_ms + TRASH_YIELD_MS
             state.nearly_full = trash_reclaim.nearly_full(index, state.targets)
             is_full = self._is_full()
-            if not (state.nearly_full or is_full or wanted_bytes) or not (trashed := scans.counts(txn).trashed):
-                self._yield_after.clear()
+            if not (is_full or wanted_bytes) or not (trashed := scans.counts(txn).trashed):
+                if not (state.nearly_full or state.pressure.is_on(now_ms)):
+                    self._yield_after.clear()
                 return
-            pools = pools or tuple(full.pool for full in state.nearly_full)
-            self._purged = [(at_ms, size) for at_ms, size in self._purged if now_ms - at_ms < _PURGED_FREE_MS]
-            step = trash_reclaim.next_step(
-                txn,
-                index,
-                state.targets,
-                self._yield_after.get(pools, (0, 0)),
-                pools,
-                is_store_full=is_full,
-                wanted_bytes=wanted_bytes,
-                freed_chunks=state.garbage.freed,
-                purged_bytes=sum(size for _, size in self._purged),
-            )
+            after = self._yield_after.get(pools, (0, 0))
+            step = trash_reclaim.next_step(txn, index, state.targets, after, pools, wanted_bytes, is_store_full=is_full)
         if wanted_bytes:
             state.pressure.spent_trash[pools[0]] = 0 if step.inos or step.after != (0, 0) else trashed
         self._yield_after[pools] = step.after
         if step.inos:
-            self._purged.append((now_ms, step.freed_bytes))
             which = f"the {len(step.inos)} oldest removed files"
             why = f"targets are {state.nearly_full[0].percent} % full" if state.nearly_full else "a writer needs space"
             text = (
@@ -321,9 +309,17 @@ class BackgroundPlan:
         # A file that was just created without a name counts as open a moment later, so only orphans seen twice are
         # removed.
         due = self._closed_before
-        self._closed_before = [i for i in orphans if not self._state.sessions.may_be_open(i)]
+        self._closed_before = self._closed_among(orphans)
         yield from self._reap(deque(due))
         yield from self._count_open(after, set(orphans).difference(self._closed_before))
+
+    def _closed_among(self, orphans: Sequence[InodeId]) -> list[InodeId]:
+        with self._store.read() as txn:
+            return [ino for ino in orphans if self._is_closed(txn, ino)]
+
+    def _is_closed(self, txn: ReadTxn, ino: InodeId) -> bool:
+        """A file that is partly removed is of no use to a client that has returned to it."""
+        return not self._state.sessions.may_be_open(ino) or inodes.is_partly_reaped(txn, ino)
 
     def _count_open(self, after: int, opened: set[InodeId]) -> Steps:
         """Count removed files again that stay open. ``opened``: those among the orphans of this pass, which began
@@ -363,7 +359,7 @@ class BackgroundPlan:
             bounds = _bounds(txn)
             while due and items < STEP_ITEMS_MAX:
                 ino = due.popleft()
-                if not scans.is_orphan(txn, ino) or self._state.sessions.may_be_open(ino):
+                if not scans.is_orphan(txn, ino) or not self._is_closed(txn, ino):
                     reaping.discard(ino)
                 elif ino not in closed:
                     closed.append(ino)
@@ -396,9 +392,9 @@ class BackgroundPlan:
             if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):
                 strays.clear()
                 return
-            needs_space = deletion_guard.is_space_short(index, targets) or self._is_full()
+            is_short, is_store_full = deletion_guard.is_space_short(index, targets), self._is_full()
             gone = garbage.early(self._clock.now_ms() - self._grace_ms)
-            reason = "" if needs_space else deletion_guard.reason_to_delay(txn, index, targets, gone)
+            reason = "" if is_store_full else deletion_guard.reason_to_delay(txn, index, targets, gone)
         was_delayed, garbage.delay_reason = garbage.delay_reason, reason
         if reason and not was_delayed:
             yield PAUSE._replace(text=f"deletion is delayed: {reason}: see `shoal gc status`", level=logging.WARNING)
@@ -407,13 +403,14 @@ class BackgroundPlan:
             text = f"{len(found)} chunks belong to no file and no live session: added to the garbage"
             yield Proposal(m.Op.ADD_GARBAGE, [m.ChunkList(found)], text)
             strays.difference_update(found)
-        yield from self._order_deletions(needs_space=needs_space)
+        grace_ms = max(self._grace_ms, DELETION_DELAY_MS if reason and not is_short else 0)
+        yield from self._order_deletions(grace_ms, is_store_full=is_store_full)
         while done := garbage.take_done(_CHUNKS_PER_COMMAND):
             yield Proposal(m.Op.DROP_GARBAGE, [m.ChunkList(done)])
 
-    def _order_deletions(self, *, needs_space: bool) -> Steps:
+    def _order_deletions(self, grace_ms: int, *, is_store_full: bool) -> Steps:
+        """A full metadata store protects no garbage, because its rows have to go."""
         garbage = self._state.garbage
-        grace_ms = max(self._grace_ms, DELETION_DELAY_MS if garbage.delay_reason else 0)
         garbage.rewind(self._clock.now_ms())
         for _ in range(_GARBAGE_READS):
             with self._store.read() as txn:
@@ -423,19 +420,20 @@ class BackgroundPlan:
                     return
                 now_ns, ordered_ns = self._clock.now_ns(), map_store.load_upkeep(txn).deletions_due_ns or 0
                 before_ns = max(now_ns - grace_ms * 1_000_000, ordered_ns + 1)
+                kept = {} if is_store_full else protected_garbage.kept_after(txn, garbage, now_ns)
+                garbage.add(protected_garbage.released(txn, garbage, kept, count), index)
                 due = scans.garbage_before(txn, before_ns, count, garbage.due_through)
-                if garbage.dumped_ns is not None and not needs_space:
-                    due = deletion_guard.until_needed_by_dump(txn, due, max(garbage.dumped_ns, ordered_ns), now_ns)
-                garbage.add((chunk for _, chunk in due), index)
+                garbage.add(protected_garbage.pass_over(txn, garbage, kept, due), index)
                 garbage.due_through = due[-1] if due else garbage.due_through
                 if len(due) < count:
-                    self._order_early(txn, index, before_ns, now_ns, needs_space=needs_space)
+                    self._order_early(txn, index, before_ns, now_ns, is_store_full=is_store_full)
                     return
             yield PAUSE
 
-    def _order_early(self, txn: ReadTxn, index: MapIndex, after_ns: int, now_ns: int, *, needs_space: bool) -> None:
-        """Delete chunks of removed files within seconds: all those of scratch directories, and all if space is short.
-        Otherwise at most half of what the mass-deletion limit allows, so that most of a mistaken removal remains."""
+    def _order_early(self, txn: ReadTxn, index: MapIndex, after_ns: int, now_ns: int, *, is_store_full: bool) -> None:
+        """Delete chunks of removed files within seconds: all those of scratch directories, and all if the metadata
+        store is full. Otherwise at most half of what the mass-deletion limit allows, so that most of a mistaken removal
+        remains."""
         garbage, now_ms = self._state.garbage, self._clock.now_ms()
         before_ns = now_ns - _REMOVED_GRACE_MS * 1_000_000
         after = max(garbage.scratch_through, (after_ns, 0))
@@ -445,12 +443,12 @@ class BackgroundPlan:
         garbage.add(scratch, index)
         room, gone = deletion_guard.room(txn, index, self._state.targets), garbage.early(now_ms - self._grace_ms)
         may_go = room.chunks // 2 - gone.chunks
-        bytes_max = U64_MAX if needs_space else room.size_bytes // 2 - gone.size_bytes
-        if (count := garbage.room() if needs_space else min(garbage.room(), may_go)) > 0:
+        bytes_max = U64_MAX if is_store_full else room.size_bytes // 2 - gone.size_bytes
+        if (count := garbage.room() if is_store_full else min(garbage.room(), may_go)) > 0:
             after = max(garbage.looked_through, (after_ns, 0))
             removed, garbage.looked_through = scans.removed_garbage(
                 txn, after, before_ns, _GARBAGE_ROWS, count, bytes_max=bytes_max
             )
             garbage.add(removed, index)
-            if removed and not needs_space:
+            if removed and not is_store_full:
                 garbage.note_early(now_ms, Amount(len(removed), sum(removed.values())))

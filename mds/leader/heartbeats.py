@@ -147,9 +147,6 @@ class Heartbeats:
         if target not in index.targets:
             return
         self._pace.found_missing(state.repairs.compared(index, asked, found, now_ms))
-        for session, chunk in found.uncommitted:
-            if state.sessions.knows(session) and (group := index.groups.get(chunk_pg(chunk))) is not None:
-                state.pressure.uncommitted.setdefault(session, {})[group.pool] = chunk
         if not found.others:
             return
         state.evictions.consider(index, target, found.others, now_ms)

@@ -58,6 +58,7 @@ from shoalfs.mds.query.stored_replies import (
 )
 from shoalfs.mds.query.usage import get_usage, list_owners, list_quotas, list_usage, statfs
 from shoalfs.mds.raft.interfaces import ReplicatedLog
+from shoalfs.mds.redundancy import protected_garbage
 from shoalfs.mds.redundancy.target_owners import check_registrations, check_reports
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.read_ahead import ReadAhead
@@ -677,6 +678,7 @@ class MdsService:
             trashed_bytes=self._state.trash_tally.total_bytes,
             store=self._store.room(),
             pool_usage=self._state.pool_usage(txn),
+            kept_for_dump=counts.merged_garbage * protected_garbage.has_recent_dump(txn, time.time_ns()),
             deletions_delayed=self._state.garbage.delay_reason,
             held_back=self.jobs.held_back(txn),
             snapshots=history.status(txn, time.time_ns(), self._state.schedule_failures),

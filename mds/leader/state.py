@@ -110,7 +110,6 @@ class LeaderState:
         """The session was fenced and has ended: release what it had open and locked, and its leases."""
         self.sessions.ended(session)
         self.locks.ended(session)
-        self.pressure.uncommitted.pop(session, None)
         if self.coherence is not None:
             self.coherence.ended(session)
 

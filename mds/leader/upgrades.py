@@ -13,6 +13,7 @@ from typing import Final
 import trio
 
 from shoalfs.base.errors import NotAllowed, ShoalError
+from shoalfs.base.ids import NO_SESSION
 from shoalfs.base.method import Nothing
 from shoalfs.base.versions import FEATURES, NEWEST_VERSION
 from shoalfs.mds import messages as m
@@ -68,7 +69,7 @@ class Upgrades:
             more = f"; `shoal cluster upgrade status` names {len(obstacles) - 1} more" if obstacles[1:] else ""
             raise NotAllowed(f"the cluster stays at version {found.cluster_version}: {obstacles[0]}{more}")
         if found.newest > found.cluster_version:
-            await self.raft.propose(encode_entry(self.raft.time_ns(), [], cluster_version=found.newest))
+            await self.raft.propose(finishing_entry(self.raft.time_ns(), found.newest))
             self.service.require(self.machine.cluster_version)
             log.warning("the cluster has version %d now, as %s asked", found.newest, call.connection)
         return Versions(self.machine.cluster_version, found.features, found.processes)
@@ -111,6 +112,12 @@ class Upgrades:
             link = self.state.coherence.recalls.link(session)
             found.append(_process(m.CLIENT, client, link.peer if link in self.service.accepted and link else None))
         return found
+
+
+def finishing_entry(now_ns: int, version: int) -> bytes:
+    """The only way back is a dump from before, so this counts as one (`mds/redundancy/protected_garbage.py`)."""
+    noted = m.command_of(m.Op.SET_UPKEEP, m.Upkeep(dumped_ns=m.NOW))
+    return encode_entry(now_ns, [(NO_SESSION, noted)], cluster_version=version)
 
 
 def _process(role: str, name: str, hello: Hello | None) -> Process:

@@ -287,6 +287,8 @@ class Coherence:
             inodes = () if outcome.code else inodes_in_reply(command.op, outcome.body)
             each = []
             for inode in inodes:
+                if not inode.nlink and command.op in (m.Op.UNLINK, m.Op.RENAME):
+                    self._sessions.note_removed(change.session, inode.ino)
                 if self._may_last(change.session, inode):
                     each.append(self._lease(change.session, inode, change))
                 else:
@@ -305,6 +307,7 @@ class Coherence:
         knows the number yet. Returns whether all were granted."""
         for ino in reply.removed:
             self.table.drop_inode(session, ino)
+            self._sessions.note_removed(session, ino)
         if reply.removed:
             made = {_stepped_file.decode(outcome.body).inode.ino for outcome in reply.outcomes if _has_file(outcome)}
             for ino in made.intersection(reply.removed):  # a program may still have it open

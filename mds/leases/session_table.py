@@ -17,7 +17,7 @@ ahead of the real one, so a client's leases always end before its session counts
 from collections import Counter
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Final
 
 from shoalfs.base.certificate import is_proof
@@ -61,6 +61,7 @@ class _Live:
     last_locks_lost: tuple[str, ...] = ()  # likewise
     fenced: tuple[str, ...] = ()  # likewise
     unacknowledged: int | None = None  # likewise
+    maps_files: bool = True  # likewise
 
 
 _Texts = tuple[str, ...]
@@ -79,6 +80,7 @@ class SessionTable:
         self._live: dict[SessionId, _Live] = {}  # Invariant: in the order of ``renewed_ms``
         # Invariant: the number of sessions that have the inode in their ``opens``; no zero entries.
         self._holders: Counter[InodeId] = Counter()
+        self._removers: dict[InodeId, SessionId] = {}  # of those of them that were removed under this leader
         self.unreported: set[SessionId] = set()  # Invariant: those of ``_live`` that are not ``reported``
 
     def lead(
@@ -100,6 +102,7 @@ class SessionTable:
             self._live[session].renewed_ms -= self.ttl_ms
         self.unreported = set(self._live)
         self._holders.clear()
+        self._removers.clear()
         self.unanswered.clear()
         self.silent, self.marked = set(silent), set(silent)
 
@@ -244,6 +247,41 @@ class SessionTable:
         """The sessions that are known to have some of these inodes open, and which."""
         return {session: found for session, live in self._live.items() if (found := live.opens & inos)}
 
+    def holders_among(self, inos: set[InodeId]) -> dict[InodeId, set[SessionId]]:
+        """For each of the inodes that may be open, the sessions that have reported them or have missed their recall."""
+        holders: dict[InodeId, set[SessionId]] = {}
+        missed = ((session, own & inos) for session, own in self.unanswered.items())
+        for session, found in chain(self.opens_among(inos).items(), missed):
+            for ino in found:
+                holders.setdefault(ino, set()).add(session)
+        return holders
+
+    def note_removed(self, session: SessionId, ino: InodeId) -> None:
+        """The session has removed the inode's last name."""
+        if ino in self._holders:
+            self._removers[ino] = session
+
+    def may_have_removed(self, session: SessionId, ino: InodeId) -> bool:
+        """Whether the session has the inode open, and no other is known to have removed it."""
+        return self.may_have_open(session, ino) and self._removers.get(ino, session) == session
+
+    def abandon(self, ino: InodeId) -> None:
+        """The inode no longer counts as open in silent sessions."""
+        for session in self.silent:
+            self.release(session, [ino])
+            if ino in (missed := self.unanswered.get(session, set())):
+                missed.remove(ino)
+                if not missed:
+                    del self.unanswered[session]
+
+    def silent_ms(self, session: SessionId, now_ms: int) -> int:
+        """For how long a known session has been silent, at least."""
+        return max(0, self._clock_ms(now_ms) - self._live[session].heard_ms - self.ttl_ms - self.slack_ms)
+
+    def mappers(self) -> set[SessionId]:
+        """Those whose clients may have mapped files."""
+        return {session for session, live in self._live.items() if live.maps_files}
+
     def lapse(self, now_ms: int) -> list[SessionId]:
         """Count the sessions as silent that were not renewed within their TTL. Returns those that were not before."""
         clock_ms = self._clock_ms(now_ms)
@@ -292,6 +330,7 @@ class SessionTable:
 
     def note_troubles(self, renewal: Renew) -> None:
         live = self._live[renewal.session]
+        live.maps_files = renewal.maps_files
         live.slow, live.lost = renewal.slow[:SLOW_REPORTED_MAX], renewal.lost
         live.waits = tuple(wait[: 2 * WAIT_CHARS_MAX] for wait in renewal.waits[:WAITS_REPORTED_MAX])
         live.locks_lost, locks = renewal.locks_lost, renewal.last_locks_lost[:LOST_LOCKS_REPORTED_MAX]
@@ -310,3 +349,5 @@ class SessionTable:
     def _drop(self, ino: InodeId) -> None:
         if left := self._holders.pop(ino) - 1:
             self._holders[ino] = left
+        else:
+            self._removers.pop(ino, None)

@@ -164,6 +164,7 @@ class MdsStatus(Message, frozen=True):
     snapshots: SnapshotStatus = SnapshotStatus()
     held_back: tuple[str, ...] = ()  # the limits that make calls wait now
     pool_usage: tuple[PoolUsage, ...] = ()  # of the pools that the leader has counted
+    kept_for_dump: int = 0  # of ``garbage_chunks``, at most: replaced ones that stay for a day after `shoal dump`
 
 
 class ListPoolUsers(Message, frozen=True):

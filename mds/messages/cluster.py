@@ -79,6 +79,7 @@ class Upkeep(Message, frozen=True):
     brake_percent: int | None = None  # mass-deletion limit: share of chunks that may become garbage at once; 100: none
     trash_retention_ms: int | None = None  # how long the trash keeps removed files; 0: no trash
     deletions_due_ns: int | None = None  # older garbage is deleted without a grace period; NOW in a request
+    dumped_ns: int | None = None  # of the last `shoal dump` or upgrade; NOW in a request, or 0 to forget it
 
 
 class CreatePool(Message, frozen=True):

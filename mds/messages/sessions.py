@@ -75,6 +75,7 @@ class Renew(Message, frozen=True):
     fenced: tuple[str, ...] = ()  # the jobs and users whose changes get EIO after a loss
     is_partial: bool = False  # further ``opens`` and ``writes`` follow; only after ``Renewed.takes_parts``
     unacknowledged: int | None = None  # the lost changes on its list; None: it keeps none
+    maps_files: bool = True  # False: it needs no garbage, and is not asked before an early deletion
 
 
 class Room(Message, frozen=True):

@@ -24,6 +24,15 @@ class RoomOutlook(Message, frozen=True):
     is_freeing: bool  # more will become available without an operator
 
 
+class GetRoom(Message, frozen=True):
+    session: SessionId
+    pool: PoolId
+
+
+class PossibleRoom(Message, frozen=True):
+    size_bytes: int  # what is free, and about what garbage and the trash would yield to writes
+
+
 class Compact(Message, frozen=True):
     """Pack the extents of these chunks that begin in this range of the file into new chunks of the pool."""
 
@@ -44,6 +53,8 @@ class Compacted(Message, frozen=True):
 
 
 MAKE_ROOM: Final = Method(520, "mds.make_room", MakeRoom, RoomOutlook, roles=CLIENTS)
+GET_ROOM: Final = Method(525, "mds.get_room", GetRoom, PossibleRoom, roles=CLIENTS)
+"""For fallocate, which reserves nothing, and so makes no room."""
 LIST_NEEDED: Final = Method(521, "client.list_needed", ChunkList, ChunkList, roles=frozenset({MDS}))
 """These garbage chunks are to be deleted before their time. The reply has those that the client still needs."""
 COMPACT: Final = Method(522, "client.compact", Compact, Compacted, roles=frozenset({MDS}))

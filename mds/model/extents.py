@@ -25,6 +25,7 @@ import msgspec
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
+from shoalfs.base.versions import GARBAGE_SIZES
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode, Storage
 from shoalfs.mds.model import inode as inodes
@@ -57,8 +58,13 @@ class ChunkDelta:
         """
         unused = [chunk for chunk, delta in self._extents.items() if not _count_use(txn, self._chunks[chunk], delta)]
         if unused:
-            sizes = [self._chunks[chunk].chunk_bytes for chunk in unused] if with_sizes and removed else ()
+            has_sizes = (with_sizes and removed) or _records_all_sizes(txn)
+            sizes = [self._chunks[chunk].chunk_bytes for chunk in unused] if has_sizes else ()
             add_garbage(txn, unused, now_ns, merged=merged, removed=removed, scratch=scratch, sizes_bytes=sizes)
+
+
+def _records_all_sizes(txn: ReadTxn) -> bool:
+    return GARBAGE_SIZES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 def _count_use(txn: Txn, extent: Extent, delta: int) -> int:
@@ -102,7 +108,7 @@ def count_kept(txn: Txn, extent: Extent, sign: int, now_ns: int) -> None:
     else:
         txn.delete(key)
         count_held(txn, -use.held_bytes)
-        add_garbage(txn, [extent.chunk], now_ns)
+        add_garbage(txn, [extent.chunk], now_ns, sizes_bytes=[extent.chunk_bytes] if _records_all_sizes(txn) else ())
 
 
 def count_held(txn: Txn, more_bytes: int) -> None:

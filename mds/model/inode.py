@@ -18,15 +18,21 @@ from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
 FIRST_COOKIE = 3  # 0, 1 and 2 stand for the start, "." and ".."
+PARTLY_REAPED = b"\1"  # as the value of an orphan's row
 _ID_MAX = (1 << 32) - 2  # of users and groups; 2^32 - 1 means "no change" to chown(2)
 
 
 def load(txn: ReadTxn, ino: InodeId) -> Inode:
     """The inode. Raises ESTALE if there is none: the caller kept the number of an inode that was removed."""
     inode = records.INODE.load(txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX else None
-    if inode is None:
+    if inode is None or (not inode.nlink and is_partly_reaped(txn, ino)):
         raise PosixError(errno.ESTALE)
     return inode
+
+
+def is_partly_reaped(txn: ReadTxn, ino: InodeId) -> bool:
+    """Whether some extents of this orphan are gone. A client that returns to it would read zeros in their place."""
+    return txn.get(keys.orphan(ino)) == PARTLY_REAPED
 
 
 def store(txn: Txn, inode: Inode) -> None:

@@ -22,7 +22,8 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 16     limits; the change log; a shared directory keeps the mtime of its last change; a step may be a day old
 17     a command removes fewer extents and kept rows at a time
 18     a clone or an allocation trims before a quota refuses it; default quotas;
-       users restore from the trash, which records who removed a file
+       users restore from the trash, which records who removed a file;
+       times of dumps; sizes of all garbage; marks of files that are partly removed
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later

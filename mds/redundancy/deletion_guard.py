@@ -4,7 +4,7 @@
 chunk is deleted anywhere, and unreferenced chunks do not become garbage: they may be all that is left of newer files.
 
 **Delayed**, while more chunks of removed files wait than the mass-deletion limit allows, as after a script has removed
-the wrong tree. Garbage is then kept for DELETION_DELAY_MS, unless space is short. Operations keep the number
+the wrong tree. Garbage is then kept for DELETION_DELAY_MS while there is room. Operations keep the number
 (``Counters.removed_garbage``), so the decision takes no time, and a new leader makes the same one. These chunks do not
 count: those from before a release (``deletions_released_ns``), those of scratch directories, and those that were
 overwritten, truncated or merged, of which a database leaves very many.
@@ -16,14 +16,13 @@ chunks, and a tree of images few of the bytes.
 from collections.abc import Iterator
 from typing import Final
 
-from shoalfs.base.ids import ChunkId, TargetId
-from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, DELAY_YIELDS_PERCENT, DELETION_DELAY_MS, MIB
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, DELAY_YIELDS_PERCENT, MIB
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import TargetState, Upkeep
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy.target_table import Amount, TargetTable
-from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
 BRAKE_CHUNKS_MIN: Final = 10_000
@@ -43,7 +42,7 @@ def all_heard(index: MapIndex, targets: TargetTable) -> bool:
 
 
 def is_space_short(index: MapIndex, targets: TargetTable) -> bool:
-    """Whether a target that takes new chunks is so full that the mass-deletion limit must not keep garbage."""
+    """Whether a target that takes new chunks is so full that ordinary garbage must go sooner."""
     return next(short_targets(index, targets), None) is not None
 
 
@@ -75,20 +74,6 @@ def room(txn: ReadTxn, index: MapIndex, targets: TargetTable) -> Amount:
         return _NOTHING
     limit, counts = _limit(_stored(index, targets), _percent(upkeep)), scans.counts(txn)
     return Amount(max(0, limit.chunks - counts.removed_garbage), max(0, limit.size_bytes - counts.removed_bytes))
-
-
-def until_needed_by_dump(
-    txn: ReadTxn, due: list[tuple[int, ChunkId]], dumped_ns: int, now_ns: int
-) -> list[tuple[int, ChunkId]]:
-    """``due`` (time, chunk) up to the first chunk that was merged into another after the newest dump. Dumps that fail
-    are reported, and delay deletion by at most DELETION_DELAY_MS."""
-    after_ns = max(dumped_ns, now_ns - DELETION_DELAY_MS * 1_000_000)
-    for at, (since_ns, chunk) in enumerate(due if scans.counts(txn).merged_garbage else ()):
-        if since_ns > after_ns:
-            (row,) = records.GARBAGE.decode_intact([txn.get(keys.garbage(chunk))])
-            if row is not None and row.merged:
-                return due[:at]
-    return due
 
 
 def _percent(upkeep: Upkeep) -> int:

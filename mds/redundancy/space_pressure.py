@@ -4,7 +4,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-from shoalfs.base.ids import ChunkId, PoolId, SessionId
+from shoalfs.base.ids import PoolId
 
 PRESSED_MS: Final = 10_000  # after a writer has last asked: it is likely to fill the freed space, too
 
@@ -14,8 +14,6 @@ class Pressure:
     until_ms: int = 0
     trash_wanted_bytes: dict[PoolId, int] = field(default_factory=dict)  # each background pass serves one pool
     spent_trash: dict[PoolId, int] = field(default_factory=dict)  # its entries when none had chunks on those targets
-    # One of the chunks that inventories have listed before the session committed them.
-    uncommitted: dict[SessionId, dict[PoolId, ChunkId]] = field(default_factory=dict)
     last_resort_until_ms: int = 0  # only compaction can still free space
     last_resort_pools: dict[PoolId, int] = field(default_factory=dict)  # until when that holds for each
     compacting: Counter[PoolId] = field(default_factory=Counter)  # orders that are being carried out

@@ -5,7 +5,7 @@ chunks) is replicated state, and changes only through the log.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain, filterfalse, islice, takewhile
 
 import msgspec
@@ -20,6 +20,7 @@ GARBAGE_WINDOW_MAX = 60_000  # chunks whose deletion is ordered and not yet conf
 FREED_MAX = 500_000  # further chunks that are deleted ahead of their rows still count as garbage
 _REWIND_CHUNKS_MAX = 1_000  # so few are looked at again in each pass
 _REWIND_MS = 30_000
+_REWIND_PROTECTED_MS = 3_600_000  # while chunks are passed over, each of which is then read again
 _SUMMED_PER_MS = 4  # targets: a sum over all is used for so long that making it takes a hundredth of the time
 _RATE_MAX = 1 << 32  # whatever targets report, sums of their rates fit a message
 
@@ -180,16 +181,19 @@ class GarbageWindow:
         self._early: deque[tuple[int, Amount]] = deque()  # each with its time
         self.looked_through = 0, 0  # (time, chunk) of the last garbage that was considered for early deletion
         self.due_through = 0, 0  # the same for garbage whose grace period is over
+        # For each kind of protected garbage, the place before the first chunk that ``due_through`` has passed over.
+        self.passed_after: dict[int, tuple[int, int]] = {}
         self.scratch_through = 0, 0  # the same for garbage of scratch directories
         self.delay_reason = ""  # why the mass-deletion limit delays deletion; empty: it does not
         # The time of the newest periodic dump of any node. 0: there is none, or it is unknown; None: none are written.
         self.dumped_ns: int | None = None
-        self._rewind_at_ms = 0
+        self._rewound_ms = 0
 
     def clear(self) -> None:
         self._early.clear()
         self.looked_through = self.due_through = self.scratch_through = 0, 0
         self.delay_reason = ""
+        self.passed_after.clear()
         self._waiting.clear()
         self._by_target.clear()
         self._done.clear()
@@ -202,8 +206,10 @@ class GarbageWindow:
     def rewind(self, now_ms: int) -> None:
         """Begin at the oldest garbage again, now and then: a repair may have added old rows, or rows were not removed.
         That costs a look at all chunks that are here."""
-        if GARBAGE_WINDOW_MAX - self.room() <= _REWIND_CHUNKS_MAX or now_ms >= self._rewind_at_ms:
-            self.due_through, self._rewind_at_ms = (0, 0), now_ms + _REWIND_MS
+        is_cheap = not self.passed_after and GARBAGE_WINDOW_MAX - self.room() <= _REWIND_CHUNKS_MAX
+        if is_cheap or now_ms - self._rewound_ms >= (_REWIND_PROTECTED_MS if self.passed_after else _REWIND_MS):
+            self.due_through, self._rewound_ms = (0, 0), now_ms
+            self.passed_after.clear()
 
     def knows(self, chunk: ChunkId) -> bool:
         return chunk in self._waiting or chunk in self._done
@@ -261,6 +267,14 @@ class GarbageWindow:
         if not (ahead or pending):
             return ()
         return tuple(dict.fromkeys(islice(chain(ahead, pending), ORDERS_PER_HEARTBEAT_MAX)))
+
+    def ordered(self, targets: Collection[TargetId], count: int) -> tuple[int, list[tuple[TargetId, ChunkId]]]:
+        """How many deletions these targets have yet to confirm, and up to ``count`` of them."""
+        lists = [
+            (target, each[target]) for each in (self._ahead, self._by_target) for target in targets if target in each
+        ]
+        sample = islice(((target, chunk) for target, chunks in lists for chunk in chunks), count)
+        return sum(len(chunks) for _, chunks in lists), list(sample)
 
     def confirm(self, target: TargetId, deleted: Iterable[ChunkId]) -> None:
         ahead, pending = self._ahead.get(target, {}), self._by_target.get(target, {})

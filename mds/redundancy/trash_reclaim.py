@@ -2,7 +2,7 @@
 
 Users do not expect a filesystem to refuse writes while it keeps removed files, so the trash keeps them only as long as
 there is space (docs/decisions/0022-the-trash-yields.md). The space of purged files is free once their chunks are
-deleted. So purging begins some percent before writes are refused, and counts garbage as deleted already.
+deleted, so purging begins some percent before writes are refused. `mds/space/reclaim.py` decides how much has to go.
 
 Nothing is purged while deletion is suspended.
 """
@@ -10,10 +10,9 @@ Nothing is purged while deletion is suspended.
 from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from itertools import islice
 
-from shoalfs.base.ids import ChunkId, InodeId, PoolId, TargetId, chunk_pg
-from shoalfs.base.limits import TRASH_LIST_MAX, TRASH_YIELDED_PERCENT, TRASH_YIELDS_PERCENT
+from shoalfs.base.ids import InodeId, PoolId, TargetId
+from shoalfs.base.limits import TRASH_LIST_MAX, TRASH_YIELDS_PERCENT
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.model import trash
@@ -24,7 +23,6 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
 _LOOKED_AT_MAX = 4 * TRASH_LIST_MAX  # inodes looked at in one step, including those without chunks
-_GARBAGE_SAMPLE = 500  # the newest chunks stand for all
 
 
 @dataclass(frozen=True)
@@ -63,30 +61,20 @@ def next_step(
     targets: TargetTable,
     after: tuple[int, int],
     pools: Collection[PoolId],
+    wanted_bytes: int,
     *,
     is_store_full: bool = False,
-    wanted_bytes: int = 0,
-    freed_chunks: Collection[ChunkId] = (),
-    purged_bytes: int = 0,
 ) -> Step:
-    """The oldest removed files with chunks after ``after``, as many as it takes to bring the targets to
-    TRASH_YIELDED_PERCENT; if the metadata store is full, as many entries of all kinds as may go at a time. Call this
-    only in one of these cases. Empty while deletion is suspended. ``wanted_bytes``: at least so much, for a writer
-    that waits. ``freed_chunks``: garbage that takes no space any more. Only the targets of ``pools`` count, and the
-    files with chunks on them. ``purged_bytes``: by recent steps."""
+    """The oldest removed files after ``after`` that have chunks on the targets of ``pools``, as many as take
+    ``wanted_bytes`` on the disks; if the metadata store is full, as many entries of all kinds as may go at a time.
+    Empty while deletion is suspended."""
     if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):
         return Step((), 0, (0, 0))
-    short = pool_overlap.targets_of(index, pools)
-    sharing, own = pool_overlap.pools_on(index, short), {t: u for t, u in _usages(index, targets) if t in short}
-    wanted = sum(max(0, u.used_bytes - u.capacity_bytes * TRASH_YIELDED_PERCENT // 100) for u in own.values())
-    coming_bytes = _garbage_bytes(txn, index, own, freed_chunks)
-    if scans.counts(txn).garbage_chunks > _GARBAGE_SAMPLE:  # newer garbage of other pools may fill the sample
-        coming_bytes = max(coming_bytes, purged_bytes)
-    wanted = max(wanted - coming_bytes, wanted_bytes)
+    sharing = pool_overlap.pools_on(index, pool_overlap.targets_of(index, pools))
     inos: list[InodeId] = []
     freed = looked_at = 0
     for looked_at, (place, inode) in enumerate(_from(txn, after), start=1):
-        has_freed_enough = wanted <= freed and not is_store_full
+        has_freed_enough = wanted_bytes <= freed and not is_store_full
         if has_freed_enough or len(inos) == TRASH_LIST_MAX or looked_at > _LOOKED_AT_MAX:
             break
         after = place
@@ -97,20 +85,6 @@ def next_step(
     else:
         after = 0, 0
     return Step(tuple(inos), freed, after)
-
-
-def _garbage_bytes(txn: ReadTxn, index: MapIndex, usages: dict[TargetId, Usage], freed: Collection[ChunkId]) -> int:
-    """About what garbage takes on these targets. A chunk whose size is not recorded counts with the mean size there.
-    Those that were merged into others are mostly small and very many, and do not count."""
-    newest = islice(txn.range(*keys.all_of(b"z"), reverse=True), _GARBAGE_SAMPLE)
-    sample = [chunk for key, _ in newest if (chunk := ChunkId(keys.second_field(key))) not in freed]
-    mean_bytes = sum(u.used_bytes for u in usages.values()) // max(1, sum(u.chunks for u in usages.values()))
-    rows, total_bytes = records.GARBAGE.decode_intact([txn.get(keys.garbage(chunk)) for chunk in sample]), 0
-    for chunk, row in zip(sample, rows, strict=True):
-        if row is not None and not row.merged and (group := index.groups.get(chunk_pg(chunk))) is not None:
-            each_bytes = row.size_bytes // index.pools[group.pool].data if row.size_bytes else mean_bytes
-            total_bytes += each_bytes * sum(target in usages for target in group.targets)
-    return total_bytes * max(0, scans.counts(txn).garbage_chunks - len(freed)) // max(1, len(sample))
 
 
 def _usages(index: MapIndex, targets: TargetTable) -> Iterator[tuple[TargetId, Usage]]:

@@ -15,12 +15,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from shoalfs.base.fragments import fragment_bytes, fragment_hash
-from shoalfs.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, SessionId, TargetId, chunk_pg
+from shoalfs.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, TargetId, chunk_pg
 from shoalfs.base.method import Message
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import ChunkClass
 from shoalfs.mds.messages.heartbeat import decoded_ids, id_count
-from shoalfs.mds.model.chunk_ranges import reserved_by
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
@@ -63,14 +62,12 @@ class Missing(Message, frozen=True):
 class Difference(Message, frozen=True):
     """The result of comparing a part of an inventory up to ``through``, which may be less than it covers. ``missing``:
     all, in rising order. ``used_bytes``: what the target should have of each group. ``others``: chunks that it has and
-    that may have to go, because they are of other groups or nothing refers to them. ``uncommitted``: one chunk for
-    each group and each session that may still commit some there."""
+    that may have to go, because they are of other groups or nothing refers to them."""
 
     through: int
     missing: list[Missing]
     used_bytes: dict[PgId, int]
     others: dict[ChunkId, ChunkClass]
-    uncommitted: tuple[tuple[SessionId, ChunkId], ...] = ()
 
 
 class _Run(NamedTuple):
@@ -110,7 +107,7 @@ def compare(txn: BulkTxn, part: InventoryPart) -> Difference:
         used_bytes[run.group] = before_bytes + sum(run.lengths)
         last, rows_left = run.chunks[-1], rows_left - len(run.chunks)
     unused = scans.classified(txn, inventory.unused(through))
-    return Difference(through, missing, used_bytes, _others(part, unused), _uncommitted(txn, unused))
+    return Difference(through, missing, used_bytes, _others(part, unused))
 
 
 def _missing(run: _Run, here: dict[ChunkId, bytes], before_bytes: int) -> Iterator[Missing]:
@@ -118,12 +115,6 @@ def _missing(run: _Run, here: dict[ChunkId, bytes], before_bytes: int) -> Iterat
         if digest and here.get(chunk) != digest:
             yield Missing(chunk, length, digest, chunk in here, before_bytes)
         before_bytes += length
-
-
-def _uncommitted(txn: ReadTxn, unused: dict[ChunkId, ChunkClass]) -> tuple[tuple[SessionId, ChunkId], ...]:
-    reserved = islice((chunk for chunk, known in unused.items() if known is ChunkClass.RESERVED), OTHERS_MAX)
-    found = {(reserved_by(txn, chunk), chunk_pg(chunk)): chunk for chunk in reserved}
-    return tuple((session, chunk) for (session, _), chunk in found.items() if session is not None)
 
 
 def _others(part: InventoryPart, unused: dict[ChunkId, ChunkClass]) -> dict[ChunkId, ChunkClass]:

@@ -19,6 +19,7 @@ from shoalfs.mds.space.traffic import Traffic
 
 REST_MS: Final = 5_000  # a file that has not changed for so long is at rest
 FILES_MAX: Final = 10_000
+SEEN_MAX: Final = 200_000  # files whose state is remembered; the oldest is forgotten first
 CREDIT_MS: Final = 24 * 3_600_000  # after this time a file may be put in order once more
 
 _BUSY_BYTES_MIN: Final = 64 * MIB  # a file that never rests is looked at after so many written bytes, or its size
@@ -80,6 +81,7 @@ class Candidate:
 class Candidates:
     def __init__(self) -> None:
         self._files: dict[InodeId, Candidate] = {}
+        self._seen: dict[InodeId, int] = {}  # a hash of all that mattered when the census last made the file due
 
     def applied(self, request: m.Mutate, outcomes: Sequence[m.Outcome], now_ms: int) -> None:
         for command, outcome in zip(request.commands, outcomes, strict=True):
@@ -101,6 +103,18 @@ class Candidates:
         elif len(self._files) < FILES_MAX:
             file = self._files[ino] = Candidate(ino, now_ms, now_ms)
         return file
+
+    def add_unless_seen(self, ino: InodeId, mark: int, now_ms: int) -> None:
+        if self._seen.get(ino) != mark and self.add(ino, now_ms) is not None:
+            self._seen.pop(ino, None)
+            self._seen[ino] = mark
+            if len(self._seen) > SEEN_MAX:
+                del self._seen[next(iter(self._seen))]
+
+    def all_again(self) -> None:
+        self._seen.clear()
+        for file in self._files.values():
+            file.again()
 
     def due(self, need: Need, now_ms: int) -> list[Candidate]:
         for file in self._files.values():

@@ -44,14 +44,15 @@ def _pages(read: Read, first: bytes, end: bytes) -> Iterator[tuple[Sequence[byte
         first = found[-1] + b"\0"
 
 
-def find_candidates(read: Read, found: Callable[[InodeId], object]) -> Rows:
-    """Call ``found`` for each file that compaction may improve. Raises DamagedRecord."""
+def find_candidates(read: Read, found: Callable[[InodeId], int | None]) -> Rows:
+    """Call ``found`` for each file that compaction may improve. It may return how many rows it has read. Raises
+    DamagedRecord."""
     ino, layout = InodeId(0), None
     for row_keys, values in _pages(read, *keys.all_of(b"X")):
         for key, extent in zip(row_keys, records.EXTENT.decode_all(row_keys, values), strict=True):
             if keys.first_field(key) != ino:
                 if layout is not None and layout.may_gain:
-                    found(ino)
+                    yield found(ino) or 0
                 ino, layout = InodeId(keys.first_field(key)), None
                 if extent.length_bytes == extent.chunk_bytes:
                     continue  # most files have nothing else
@@ -59,7 +60,7 @@ def find_candidates(read: Read, found: Callable[[InodeId], object]) -> Rows:
             layout.add(extent)
         yield len(row_keys)
     if layout is not None and layout.may_gain:
-        found(ino)
+        yield found(ino) or 0
 
 
 class Census:

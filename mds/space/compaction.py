@@ -7,7 +7,7 @@ file's last writer is asked first, then any mount. Nothing depends on an order: 
 import errno
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Final
@@ -17,14 +17,23 @@ import trio
 
 from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod
 from shoalfs.base.ids import InodeId, PoolId, SessionId, chunk_pg
-from shoalfs.base.limits import EXTENTS_PER_FILE_MAX, FILE_SIZE_BYTES_MAX, MIB, reserve_bytes
+from shoalfs.base.limits import (
+    DELAY_YIELDS_PERCENT,
+    EXTENTS_PER_FILE_MAX,
+    FILE_SIZE_BYTES_MAX,
+    MIB,
+    TRASH_YIELDED_PERCENT,
+    reserve_bytes,
+)
 from shoalfs.base.versions import PACKED_MERGES
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.leader.background_plan import Clock
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.messages.space import COMPACT, FORGET_EXTENTS, Compact
 from shoalfs.mds.model import extents
-from shoalfs.mds.redundancy import deletion_guard
+from shoalfs.mds.query import scans
+from shoalfs.mds.redundancy import deletion_guard, protected_garbage
 from shoalfs.mds.space.candidates import Candidate, Candidates
 from shoalfs.mds.space.compaction_plan import Planner, batches
 from shoalfs.mds.space.file_layout import ChunkPart, FileLayout, Need
@@ -46,6 +55,8 @@ _ORDER_MS: Final = 60_000
 _NOTICE_MS: Final = 2_000
 _PAGE_ROWS: Final = 500
 _PAGE_REST_S: Final = 0.02  # reading a page takes a tenth of that
+_PLANNING_REST_FACTOR: Final = 9  # likewise for planning that ends without an order
+_SAMPLED_EXTENTS: Final = 8
 _FAILURES_MAX: Final = 3  # clients that try one order
 
 
@@ -56,16 +67,31 @@ def _may_pack(txn: ReadTxn) -> bool:
 class Compaction:
     """Of one leadership."""
 
-    def __init__(self, store: LmdbStore, state: LeaderState, now_ms: Callable[[], int], reclaim: Reclaim) -> None:
+    def __init__(self, store: LmdbStore, state: LeaderState, clock: Clock, reclaim: Reclaim) -> None:
         self._store = store
         self._state = state
-        self._now_ms = now_ms
+        self._now_ms, self._now_ns = clock.now_ms, clock.now_ns
         self._reclaim = reclaim
         self._budgets = defaultdict[PoolId, ReserveBudget](ReserveBudget)
         self.candidates = Candidates()
         self._changed: set[InodeId] = set()  # of which clients have not been notified
         self._unwilling: set[SessionId] = set()  # they compact no files of others
         self._newest = 0  # of the sessions at the last pass
+        self._was_limited = self._lacked_room = False  # at some look since all files were last due
+
+    def found(self, ino: InodeId) -> int:
+        """The census has found a file that may be worth compacting. It becomes due unless all is as at the last census:
+        the file, the snapshots, the clones of its first chunks, and the lack of space. Returns the rows read."""
+        state, now_ms = self._state, self._now_ms()
+        with self._store.read() as txn:
+            if (inode := records.INODE.load(txn, keys.inode(ino))) is None:
+                return 1
+            first = islice(extents.visible(txn, inode, 0, FILE_SIZE_BYTES_MAX), _SAMPLED_EXTENTS)
+            uses = tuple(txn.get(keys.chunk_use(one.chunk)) for one in first)
+        need = state.targets.has_filled(DELAY_YIELDS_PERCENT), now_ms < state.pressure.last_resort_until_ms
+        snapshots = tuple(one.view for one in state.history().living)
+        self.candidates.add_unless_seen(ino, hash((inode.version, uses, snapshots, need)), now_ms)
+        return 1 + 2 * len(uses)
 
     async def one_pass(self) -> None:
         """Look at all files that are due. Raises ShoalError."""
@@ -73,6 +99,7 @@ class Compaction:
         if newest > self._newest:
             self.candidates.retry_failed()
         self._newest = max(newest, self._newest)
+        self._resume()
         if not newest or not self.candidates.due(Need.LAST, self._now_ms()) or (need := self._need()) is None:
             return
         self._settle_budgets()
@@ -81,6 +108,20 @@ class Compaction:
         async with trio.open_nursery() as nursery:
             for _ in range(FILES_AT_ONCE):
                 nursery.start_soon(self._work, due, need)
+
+    def _resume(self) -> None:
+        """Files that were left as they are for the time being are due again when that time is over."""
+        if self._was_limited:
+            with self._store.read() as txn:
+                if not self._is_limited(txn):
+                    self._was_limited = False
+                    self.candidates.all_again()
+        if self._lacked_room and not self._is_pressed():
+            self._lacked_room = False
+            self.candidates.all_again()
+
+    def _is_pressed(self) -> bool:
+        return bool(self._state.nearly_full) or self._state.pressure.is_on(self._now_ms())
 
     def _settle_budgets(self) -> None:
         with self._store.read() as txn:
@@ -112,7 +153,21 @@ class Compaction:
 
     def _is_limited(self, txn: ReadTxn) -> bool:
         """Whether compaction can free no space now. It still keeps down the extents of files that are being written."""
-        return not (_may_pack(txn) and self._reclaim.may_delete(txn))
+        is_limited = not (_may_pack(txn) and self._reclaim.may_delete(txn)) or self._keeps_old_chunks(txn)
+        self._was_limited |= is_limited
+        return is_limited
+
+    def _keeps_old_chunks(self, txn: ReadTxn) -> bool:
+        """During a delay, until space is short; and for a dump, where new chunks would fill the pool until the old ones
+        have to yield."""
+        state, garbage = self._state, self._state.garbage
+        if self._is_pressed():
+            return False
+        if garbage.delay_reason and not deletion_guard.is_space_short(state.map_index(txn), state.targets):
+            return True
+        if not (state.targets.has_filled(TRASH_YIELDED_PERCENT) and scans.counts(txn).merged_garbage):
+            return False
+        return protected_garbage.Kind.REPLACED in protected_garbage.kept_after(txn, garbage, self._now_ns())
 
     async def _work(self, due: Iterator[Candidate], need: Need) -> None:
         for file in due:
@@ -139,6 +194,7 @@ class Compaction:
         file.begin_look(need, self._now_ms(), inode)
         layout, has_moved = await self._layout(inode), False
         file.traffic.looked(layout)
+        rested_s = trio.current_time()
         for orders, is_for_readers in self._orders(file, inode, layout, need):
             if orders and self._need() is not need:
                 file.again()
@@ -151,7 +207,10 @@ class Compaction:
                 file.traffic.copied(max(moved_bytes, order.size_bytes), is_for_readers=is_for_readers)
                 file.copied_ms = self._now_ms()
                 has_moved |= moved_bytes > 0
-            await self._pause(0 if orders else _PAGE_REST_S)
+            await self._pause(
+                0 if orders else min(_PAGE_REST_S, _PLANNING_REST_FACTOR * (trio.current_time() - rested_s))
+            )
+            rested_s = trio.current_time()
         file.failures = 0
         if has_moved:
             file.again()
@@ -205,7 +264,7 @@ class Compaction:
         while windows and (is_crowded or not is_resting or file.rests(self._now_ms())):
             is_short = any(full.pool == inode.pool for full in self._state.nearly_full)
             if not is_crowded and (is_short or self._state.pressure.is_on(self._now_ms())):
-                file.was_resting = False  # it stays due
+                self._lacked_room = True
                 return
             with self._store.read() as txn:
                 if is_resting and self._is_limited(txn):

@@ -1,76 +1,116 @@
-"""What is given up for a writer that waits for space, and whether its wait can still succeed. Pure; leader memory.
+"""What a pool that is nearly full gives up, and whether a writer's wait can still succeed. Pure; leader memory.
 
-Each kind is touched only when those before it have nothing left: garbage, the trash, what silent sessions hold, and
-the last waste within files. Snapshots, open files of living clients, and all that a suspension or the mass-deletion
-limit keeps, are never touched.
-
-Failed attempts and other writers can make new garbage for ever. So for a writer that is starved, garbage counts as
-spent.
+ENOSPC for one writer is better than a loss for anybody else. Ordinary garbage costs nobody anything, and goes as soon
+as space is short. All else yields only when the targets report that the pool is nearly full, and only by as much as it
+lacks once all that is already being freed is counted. The order is: removed files that silent clients keep, protected
+garbage, the trash. No session ends for space. Snapshots, open files of living clients, and all that a suspension keeps,
+are never touched.
 """
 
-from collections.abc import Callable
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Final
 
-from shoalfs.base.ids import PoolId, SessionId, TargetId
-from shoalfs.base.limits import CHUNK_BYTES_MAX, SESSION_TTL_MS
+from shoalfs.base.ids import InodeId, PoolId, TargetId
+from shoalfs.base.limits import CHUNK_BYTES_MAX, SESSION_TTL_MS, TRASH_YIELDED_PERCENT, fill_bytes_max
 from shoalfs.mds import messages as m
-from shoalfs.mds.leader import peer_pace
+from shoalfs.mds.leader.background_plan import TRASH_YIELD_MS, Clock
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.messages.space import MakeRoom, RoomOutlook
 from shoalfs.mds.query import scans
-from shoalfs.mds.redundancy import deletion_guard, pool_overlap
+from shoalfs.mds.redundancy import deletion_guard, pool_overlap, trash_reclaim
 from shoalfs.mds.redundancy.space_pressure import PRESSED_MS
-from shoalfs.mds.space.early_deletion import EarlyDeletion
-from shoalfs.mds.store import keys, records
+from shoalfs.mds.space import removed_files
+from shoalfs.mds.space.early_deletion import MUCH_BYTES, EarlyDeletion
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
+log = logging.getLogger("shoal.mds.space")
+
 SHORT_GRACE_MS: Final = 2 * SESSION_TTL_MS  # while a target is filling up, and no writer waits yet
-_LOOK_MS: Final = 100  # all writers of a pool get the same answer for so long
+_LOOK_MS: Final = 100  # writers of similar chunks get the same answer for so long
 _LAST_RESORT_MS: Final = 2_000  # compaction has begun by then, if it finds anything
-_STARVED_MS: Final = 1_000  # a writer that is still starved has asked again by then
-_STARVED_DELAY_MS: Final = 40_000  # the garbage may yet suffice, and a session that ends loses its writes
 _NEW_LEADER_MS: Final = 5_000  # until it has begun its census, and found chunks that no file uses
-_ORPHANS_MAX: Final = 1_000
+
+
+@dataclass(frozen=True)
+class _Wait:
+    """The last request of a writer that has found no room in a pool, and its answer."""
+
+    asked_ms: int
+    size_bytes: int
+    is_freeing: bool
+
+
+@dataclass
+class _Lack:
+    """What a pool has lacked at least, on its disks, at every look since then."""
+
+    since_ms: int
+    size_bytes: int
 
 
 class Reclaim:
     """Of one leadership."""
 
-    def __init__(self, state: LeaderState, now_ms: Callable[[], int]) -> None:
+    def __init__(self, state: LeaderState, clock: Clock) -> None:
         self._state = state
-        self._now_ms = now_ms
-        self.early = EarlyDeletion(state.garbage, lambda target: state.targets.answers(target, now_ms()))
-        # The first and the last look in a row that found nothing to free.
-        self._stuck_ms: dict[PoolId, tuple[int, int]] = {}
-        self._starved_until_ms: dict[PoolId, int] = {}
-        self._looked: dict[PoolId, tuple[int, bool]] = {}  # until when, and whether space is being freed
+        self._now_ms: Callable[[], int] = clock.now_ms
+        self.early = EarlyDeletion(
+            state.garbage, lambda target: state.targets.answers(target, clock.now_ms()), clock.now_ns
+        )
+        self._waits = defaultdict[PoolId, dict[int, _Wait]](dict)  # by the order of magnitude of their sizes
+        self._lacks: dict[PoolId, _Lack] = {}
+        self._rests_until_ms: dict[PoolId, int] = {}  # some disks report freed space late
 
     def may_delete(self, txn: ReadTxn) -> bool:
-        index, targets = self._state.map_index(txn), self._state.targets
-        if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):
-            return False
-        if deletion_guard.is_space_short(index, targets):
-            return True
-        return not (self._state.garbage.delay_reason or deletion_guard.reason_to_delay(txn, index, targets))
+        state = self._state
+        return not deletion_guard.is_held(txn) and deletion_guard.all_heard(state.map_index(txn), state.targets)
 
     def targets_with_room(self, txn: ReadTxn) -> set[TargetId]:
         """Those whose pools neither fill up nor have writers that wait."""
-        state, index, now_ms = self._state, self._state.map_index(txn), self._now_ms()
+        state, index = self._state, self._state.map_index(txn)
         pools = pool_overlap.pools_on(index, set(deletion_guard.short_targets(index, state.targets)))
-        pools.update(pool for pool, (at_ms, _) in self._looked.items() if now_ms < at_ms + PRESSED_MS)
-        pools.update(full.pool for full in state.nearly_full)
-        return index.targets.keys() - pool_overlap.targets_of(index, pools)
+        return index.targets.keys() - pool_overlap.targets_of(index, pools | self._pressed_pools())
+
+    def _pressed_pools(self) -> set[PoolId]:
+        return {*filter(self._awaited_bytes, self._waits), *(full.pool for full in self._state.nearly_full)}
+
+    def _awaited_bytes(self, pool: PoolId) -> int:
+        """The largest chunk for which a writer waits; 0: none does."""
+        waits, since_ms = self._waits.get(pool, {}).values(), self._now_ms() - PRESSED_MS
+        return max((wait.size_bytes for wait in waits if wait.asked_ms > since_ms), default=0)
 
     def grace_ms(self, txn: ReadTxn) -> int | None:
-        """For how long garbage keeps its space now. None: as usual."""
+        """For how long ordinary garbage keeps its space now. None: as usual."""
         state = self._state
         if state.pressure.is_on(self._now_ms()) or state.nearly_full:
             return 0 if self.may_delete(txn) else None
         is_short = deletion_guard.is_space_short(state.map_index(txn), state.targets)
         return SHORT_GRACE_MS if is_short and self.may_delete(txn) else None
 
+    # --- answers to clients ------------------------------------------------------------------------------------------
+
+    def possible_bytes(self, txn: BulkTxn, number: PoolId) -> int:
+        """About how much could be written to the pool if all yielded. Asking gives nothing up."""
+        state, index = self._state, self._state.map_index(txn)
+        if (pool := index.pools.get(number)) is None:
+            return 0
+        space = state.targets.space(index, pool, self._now_ms())
+        if space.lacks_reports or not deletion_guard.all_heard(index, state.targets):
+            return space.capacity_bytes
+        if deletion_guard.is_held(txn):
+            return space.available_bytes
+        removed = self._removed_files(txn, pool)
+        disk_bytes = removed.closed_bytes + sum(removed.of_others.values()) + removed.doubtful_bytes
+        disk_bytes += self.early.garbage_bytes(txn, index, self._targets(txn, pool))
+        more_bytes = disk_bytes * pool.data // pool.replicas + state.trash_tally.bytes_in(self._sharing(txn, pool))
+        return min(fill_bytes_max(space.capacity_bytes), space.available_bytes + more_bytes)
+
     def make_room(self, txn: BulkTxn, request: MakeRoom) -> RoomOutlook:
-        """The targets' reports must confirm the shortage: a request alone gives nothing up."""
+        """The targets' reports must confirm the shortage: a request alone gives nothing up. One for more than a chunk
+        is no write, but the fallocate of an older client."""
         state, now_ms = self._state, self._now_ms()
         index = state.map_index(txn)
         if (pool := index.pools.get(request.pool)) is None:
@@ -80,104 +120,137 @@ class Reclaim:
             return RoomOutlook(space.available_bytes, is_freeing=True)
         # Some room is in no group whose other members have room, too.
         usable_bytes = space.available_bytes - space.capacity_bytes // 20
-        is_short = usable_bytes < request.size_bytes or self._is_nearly_full(pool)
-        if not is_short:
-            self._stuck_ms.pop(pool.id, None)
-        if not is_short or not 0 < request.size_bytes <= space.capacity_bytes:
+        is_short = usable_bytes < request.size_bytes or any(full.pool == pool.id for full in state.nearly_full)
+        if not is_short or not 0 < request.size_bytes <= min(CHUNK_BYTES_MAX, space.capacity_bytes):
             return RoomOutlook(space.available_bytes, is_freeing=False)
         state.pressure.until_ms = now_ms + PRESSED_MS
-        if request.is_starved and request.size_bytes <= CHUNK_BYTES_MAX:
-            self._starved_until_ms[pool.id] = now_ms + _STARVED_MS
-        until_ms, is_freeing = self._looked.get(pool.id, (0, False))
-        if now_ms >= until_ms:
-            is_freeing = self.may_delete(txn) and self._free(txn, pool, request, space.available_bytes)
-            self._looked[pool.id] = now_ms + _LOOK_MS, is_freeing
-        is_new = state.targets.led_ms(now_ms) < _NEW_LEADER_MS
-        return RoomOutlook(space.available_bytes, is_freeing or is_new)
+        wait = self._waits[pool.id].get(magnitude := request.size_bytes.bit_length())
+        if wait is None or now_ms >= wait.asked_ms + _LOOK_MS:
+            is_freeing = self.may_delete(txn) and self._is_freeing(txn, pool, request, space.available_bytes)
+            wait = self._waits[pool.id][magnitude] = _Wait(now_ms, request.size_bytes, is_freeing)
+        return RoomOutlook(space.available_bytes, wait.is_freeing or state.targets.led_ms(now_ms) < _NEW_LEADER_MS)
 
-    def _is_nearly_full(self, pool: m.Pool) -> bool:
-        return any(full.pool == pool.id for full in self._state.nearly_full)
-
-    def _free(self, txn: BulkTxn, pool: m.Pool, request: MakeRoom, available_bytes: int) -> bool:
-        """Begin with the next kind if necessary. Returns whether anything is being freed."""
+    def _is_freeing(self, txn: BulkTxn, pool: m.Pool, request: MakeRoom, available_bytes: int) -> bool:
+        """Whether enough for the writer may come free. If not, or if others take it, compaction goes to its limit."""
         state, index, now_ms = self._state, self._state.map_index(txn), self._now_ms()
-        sharing = pool_overlap.pools_on(index, pool_overlap.targets_of(index, [pool.id]))
-        is_freeing = any(state.pressure.compacting[one] for one in sharing) or self._expects_garbage(txn, pool)
-        if is_freeing and now_ms >= self._starved_until_ms.get(pool.id, 0):
-            self._stuck_ms.pop(pool.id, None)
-            return True
-        delay_ms = _STARVED_DELAY_MS if is_freeing else _LAST_RESORT_MS
-        return self._give_up(txn, pool, sharing, request, available_bytes, delay_ms) or is_freeing
-
-    def _give_up(
-        self,
-        txn: BulkTxn,
-        pool: m.Pool,
-        sharing: set[PoolId],
-        request: MakeRoom,
-        available_bytes: int,
-        delay_ms: int,
-    ) -> bool:
-        """As :meth:`_free`, for the kinds after garbage. ``sharing``: the pools on the same targets.
-        ``delay_ms``: until silent sessions end, once the trash is spent."""
-        state, now_ms = self._state, self._now_ms()
-        since_ms, last_ms = self._stuck_ms.pop(pool.id, (now_ms, now_ms))
-        if available_bytes >= 2 * request.size_bytes and not self._is_nearly_full(pool):
-            return False  # the writer has yet to try what was freed last
-        lacking_bytes = request.size_bytes - available_bytes
-        is_chunk = request.size_bytes <= CHUNK_BYTES_MAX  # an allocation that fails in any case must cost nothing
-        has_trash = scans.counts(txn).trashed not in (0, state.pressure.spent_trash.get(pool.id))
-        if has_trash and (is_chunk or 0 < lacking_bytes <= state.trash_tally.bytes_in(sharing)):
-            state.pressure.trash_wanted_bytes[pool.id] = max(1, lacking_bytes) * pool.replicas // pool.data
-            return True
-        if not is_chunk:
-            return False
-        if now_ms - last_ms >= _LAST_RESORT_MS:
-            since_ms = now_ms
-        self._stuck_ms[pool.id] = since_ms, now_ms
-        state.pressure.last_resort_until_ms = now_ms + _LAST_RESORT_MS
-        has_holders = self._end_silent(txn, request.session, sharing, is_due=now_ms - since_ms >= delay_ms)
-        if not has_holders:  # the last waste comes in a trickle that never ends, so they would keep their space
+        sharing, removed = self._sharing(txn, pool), self._removed_files(txn, pool)
+        needed_bytes = max(1, request.size_bytes - available_bytes) * pool.replicas // pool.data
+        is_freeing = bool(state.strays) or self._coming_bytes(txn, pool, removed) >= needed_bytes
+        if not is_freeing and self._excess_bytes(txn, pool, request.size_bytes):
+            is_freeing = (
+                bool(removed.of_others)
+                or sum(removed.own.values()) >= needed_bytes
+                or self.early.has_protected(txn, index, pool.id, self._targets(txn, pool))
+                or self._has_trash(txn, pool)
+            )
+        is_compacting = any(state.pressure.compacting[one] for one in sharing)
+        if request.is_starved or not (is_freeing or is_compacting):
+            state.pressure.last_resort_until_ms = now_ms + _LAST_RESORT_MS
             state.pressure.last_resort_pools.update(dict.fromkeys(sharing, now_ms + _LAST_RESORT_MS))
-        return has_holders
+        return is_freeing or is_compacting
 
     def has_garbage(self, txn: ReadTxn, pool: m.Pool) -> bool:
-        """Whether some still takes space on its targets."""
-        state, index, now_ms = self._state, self._state.map_index(txn), self._now_ms()
-        targets = {t for t in pool_overlap.targets_of(index, [pool.id]) if state.targets.answers(t, now_ms)}
-        return self.early.will_free(txn, index, targets)
-
-    def _expects_garbage(self, txn: BulkTxn, pool: m.Pool) -> bool:
-        """Whether there is some, or something is about to become garbage."""
-        if self._state.strays or scans.cut_off(txn, 1) or self.has_garbage(txn, pool):
+        """Whether some that is about to be deleted still takes space on its targets."""
+        index, targets = self._state.map_index(txn), self._targets(txn, pool)
+        if self.early.coming_bytes(txn, index, targets):
             return True
-        return not all(map(self._state.sessions.may_be_open, scans.orphans(txn, _ORPHANS_MAX)))
+        is_yielding = self._excess_bytes(txn, pool, self._awaited_bytes(pool.id)) > 0
+        return is_yielding and self.early.has_protected(txn, index, pool.id, targets)
 
-    def _end_silent(self, txn: BulkTxn, waiter: SessionId, pools: set[PoolId], *, is_due: bool) -> bool:
-        """Fence the silent sessions that keep space in these pools. Returns whether there are any, or sessions that are
-        about to fall silent and may turn out to be such."""
-        sessions, now_ms = self._state.sessions, self._now_ms()
-        due_ms = 7 * peer_pace.renewal_period_ms(sessions.count, sessions.ttl_ms) // 5
-        late = {session for session, _, _, ago_ms in sessions.describe(now_ms) if ago_ms > due_ms} | sessions.unreported
-        holders = self._holders_among(txn, late, pools) if late else []
-        if is_due:
-            sessions.revoke(waiter, holders, now_ms)
-        # Inventories take a while to list the last chunks of a client that has just died.
-        return bool(holders) or any(next(txn.range(*keys.under(b"n", one)), None) for one in late - sessions.silent)
+    # --- yielding ----------------------------------------------------------------------------------------------------
 
-    def _holders_among(self, txn: BulkTxn, late: set[SessionId], pools: set[PoolId]) -> list[SessionId]:
-        """Those with uncommitted chunks in these pools, or with removed files there that no other client has open."""
-        sessions, index = self._state.sessions, self._state.map_index(txn)
-        inodes = (records.INODE.load(txn, keys.inode(ino)) for ino in scans.orphans(txn, _ORPHANS_MAX))
-        orphans = {one.ino for one in inodes if one and pools & pool_overlap.pools_of_file(txn, index, one)}
-        orphans.difference_update(*(inos for one, inos in sessions.opens_among(orphans).items() if one not in late))
+    def give_way(self, txn: BulkTxn) -> bool:
+        """One bounded step for each pool that lacks space. Returns whether the next one is due at once."""
+        pools = self._pressed_pools() if self.may_delete(txn) else set()
+        self._lacks = {number: lack for number, lack in self._lacks.items() if number in pools}
+        known = self._state.map_index(txn).pools
+        goes_on = [self._give_way(txn, known[number]) for number in sorted(pools) if number in known]
+        return any(goes_on)
 
-        def holds_space(session: SessionId) -> bool:
-            listed = self._state.pressure.uncommitted.get(session, {})
-            classes = scans.classified(txn, (chunk for pool, chunk in listed.items() if pool in pools))
-            if m.ChunkClass.RESERVED in classes.values():
-                return True
-            missed = sessions.unanswered.get(session, ())
-            return any(sessions.may_have_open(session, ino) or ino in missed for ino in orphans)
+    def _give_way(self, txn: BulkTxn, pool: m.Pool) -> bool:
+        """A target may confirm a deletion one heartbeat before it reports the space. So a lack counts only once it has
+        outlasted the next report of each."""
+        state, now_ms, awaited_bytes = self._state, self._now_ms(), self._awaited_bytes(pool.id)
+        lack = self._lacks.pop(pool.id, None)
+        if not awaited_bytes and now_ms < self._rests_until_ms.get(pool.id, 0):
+            return False
+        removed = self._removed_files(txn, pool)
+        lacking_bytes = self._excess_bytes(txn, pool, awaited_bytes) - self._coming_bytes(txn, pool, removed)
+        if lacking_bytes <= 0 or state.pressure.trash_wanted_bytes:
+            return False
+        lack = (
+            _Lack(now_ms, lacking_bytes) if lack is None else _Lack(lack.since_ms, min(lack.size_bytes, lacking_bytes))
+        )
+        usages = filter(None, map(state.targets.usage, self._targets(txn, pool)))
+        if any(usage.seen_ms <= lack.since_ms for usage in usages):
+            self._lacks[pool.id] = lack
+            return False
+        if (left_bytes := self._give_up(txn, pool, removed, lack.size_bytes)) > 0:
+            self._lacks[pool.id] = _Lack(lack.since_ms, left_bytes)
+            return True
+        for number in self._sharing(txn, pool):
+            self._lacks.pop(number, None)
+            self._rests_until_ms[number] = now_ms + TRASH_YIELD_MS
+        return False
 
-        return list(filter(holds_space, late))
+    def _give_up(self, txn: BulkTxn, pool: m.Pool, removed: removed_files.RemovedFiles, size_bytes: int) -> int:
+        """So much of the first kind that is left. Returns how much more the next step has to find."""
+        state, index, targets = self._state, self._state.map_index(txn), self._targets(txn, pool)
+        if removed.of_others:
+            self._abandon(removed.of_others.items(), size_bytes)
+        elif self.early.has_protected(txn, index, pool.id, targets):
+            return size_bytes - self.early.give_up(txn, index, pool.id, targets, size_bytes)
+        elif self._has_trash(txn, pool):
+            state.pressure.trash_wanted_bytes[pool.id] = size_bytes
+        elif removed.own:
+            space = state.targets.space(index, pool, self._now_ms())
+            lacking_bytes = self._awaited_bytes(pool.id) - space.available_bytes
+            if 0 < (disk_bytes := lacking_bytes * pool.replicas // pool.data) <= sum(removed.own.values()):
+                self._abandon(removed.own.items(), disk_bytes)
+        return 0
+
+    def _abandon(self, files: Iterable[tuple[InodeId, int]], wanted_bytes: int) -> None:
+        """As few as have so many bytes."""
+        for ino, size_bytes in sorted(files, key=lambda file: -file[1]):
+            if wanted_bytes > 0:
+                self._state.sessions.abandon(ino)
+                log.warning("removed inode %d is deleted for its space, although a silent client may have it open", ino)
+                wanted_bytes -= size_bytes
+
+    def _excess_bytes(self, txn: ReadTxn, pool: m.Pool, awaited_bytes: int) -> int:
+        """How much has to leave the pool's disks; 0 unless it is nearly full, or has no room for the awaited chunk."""
+        state, index = self._state, self._state.map_index(txn)
+        # A sum of rooms may fit on no group.
+        short_bytes = 2 * awaited_bytes - state.targets.space(index, pool, self._now_ms()).available_bytes
+        excess_bytes = max(0, short_bytes) * pool.replicas // pool.data
+        if any(full.pool == pool.id for full in trash_reclaim.nearly_full(index, state.targets)):
+            usages = filter(None, map(state.targets.usage, self._targets(txn, pool)))
+            above = (one.used_bytes - one.capacity_bytes * TRASH_YIELDED_PERCENT // 100 for one in usages)
+            excess_bytes = max(excess_bytes, sum(max(0, size_bytes) for size_bytes in above))
+        return excess_bytes
+
+    def _coming_bytes(self, txn: ReadTxn, pool: m.Pool, removed: removed_files.RemovedFiles) -> int:
+        """What comes free on its disks without a further decision, and what may do so once late clients are known."""
+        if scans.cut_off(txn, 1):
+            return MUCH_BYTES
+        garbage_bytes = self.early.coming_bytes(txn, self._state.map_index(txn), self._targets(txn, pool))
+        return garbage_bytes + removed.closed_bytes + removed.doubtful_bytes
+
+    def _has_trash(self, txn: ReadTxn, pool: m.Pool) -> bool:
+        return scans.counts(txn).trashed not in (0, self._state.pressure.spent_trash.get(pool.id))
+
+    def _removed_files(self, txn: BulkTxn, pool: m.Pool) -> removed_files.RemovedFiles:
+        return removed_files.survey(txn, self._state, self._sharing(txn, pool), self._now_ms())
+
+    def _targets(self, txn: ReadTxn, pool: m.Pool) -> set[TargetId]:
+        """Those that take orders."""
+        index, now_ms = self._state.map_index(txn), self._now_ms()
+        serving = (
+            t for t in pool_overlap.targets_of(index, [pool.id]) if index.targets[t].state is not m.TargetState.OUT
+        )
+        return {target for target in serving if self._state.targets.answers(target, now_ms)}
+
+    def _sharing(self, txn: ReadTxn, pool: m.Pool) -> set[PoolId]:
+        """The pools on the same targets."""
+        index = self._state.map_index(txn)
+        return pool_overlap.pools_on(index, pool_overlap.targets_of(index, [pool.id]))

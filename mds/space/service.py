@@ -14,7 +14,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Clock
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.messages.admin import PoolUsage
-from shoalfs.mds.messages.space import LIST_NEEDED, MAKE_ROOM, MakeRoom, RoomOutlook
+from shoalfs.mds.messages.space import GET_ROOM, LIST_NEEDED, MAKE_ROOM, GetRoom, MakeRoom, PossibleRoom, RoomOutlook
 from shoalfs.mds.model.store_format import load_applied
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy import deletion_guard
@@ -34,6 +34,7 @@ CENSUS_DELAY_MS_MAX: Final = 60_000  # from the end of one to the next, while th
 _HURRIED_ROWS: Final = 10_000
 _REST_S: Final = 1.0
 _PRESSED_REST_S: Final = 0.1
+_STEP_REST_S: Final = 0.02  # between two steps through the garbage
 _REST_S_PER_SESSION: Final = 0.002  # asking one takes a tenth of that
 _ASK_MS: Final = 2_000
 _BATCH_CHUNKS: Final = 2_000
@@ -73,11 +74,12 @@ class SpaceService:
         )
         state.pool_usage = self._pool_usage
         service.add(MAKE_ROOM, self._make_room)
+        service.add(GET_ROOM, self._get_room)
 
     def _now(self) -> _Leadership:
         if self._last is None or self._last.term != self._state.term:
-            reclaim = Reclaim(self._state, self._clock.now_ms)
-            compaction = Compaction(self._store, self._state, self._clock.now_ms, reclaim)
+            reclaim = Reclaim(self._state, self._clock)
+            compaction = Compaction(self._store, self._state, self._clock, reclaim)
             self._last = _Leadership(self._state.term, reclaim, compaction)
         return self._last
 
@@ -92,6 +94,12 @@ class SpaceService:
         with self._store.read() as txn:
             return self._now().reclaim.make_room(txn, request)
 
+    async def _get_room(self, call: Call, request: GetRoom, payload: memoryview) -> PossibleRoom:
+        await self._lead()
+        self._state.sessions.check(request.session, call.connection.proved)
+        with self._store.read() as txn:
+            return PossibleRoom(self._now().reclaim.possible_bytes(txn, request.pool))
+
     async def run(self) -> None:
         """Until cancelled."""
         while True:
@@ -100,7 +108,7 @@ class SpaceService:
                 continue
             own = self._now()
             async with trio.open_nursery() as nursery:
-                for work in (self._delete_early, own.compaction.one_pass, self._notify, self._count):
+                for work in (self._delete_early, self._give_way, own.compaction.one_pass, self._notify, self._count):
                     nursery.start_soon(self._repeat, work)
                 while self._term() == own.term:
                     await next_period(_REST_S)
@@ -120,6 +128,12 @@ class SpaceService:
                     )
                 complaint = repr(error)
             await next_period(_PRESSED_REST_S if self._state.pressure.is_on(self._clock.now_ms()) else _REST_S)
+
+    async def _give_way(self) -> bool:
+        with self._store.read() as txn:
+            goes_on = self._now().reclaim.give_way(txn)
+        await trio.sleep(goes_on * _STEP_REST_S)
+        return goes_on
 
     async def _notify(self) -> None:
         await self._now().compaction.notify()
@@ -143,9 +157,7 @@ class SpaceService:
         census, began_s = Census(index, state.targets, now_ms()), trio.current_time()
         rows = len(index.targets) + await self._paced(census.count(self._store.read, state.garbage.freed))
         own.census, own.counted_index = census, applied
-        rows += await self._paced(
-            find_candidates(self._store.read, lambda ino: own.compaction.candidates.add(ino, now_ms()))
-        )
+        rows += await self._paced(find_candidates(self._store.read, own.compaction.found))
         own.census_due_ms = now_ms() + CENSUS_DELAY_MS_MAX
         await trio.sleep_until(began_s + max(_REST_S, rows / CENSUS_ROWS_PER_S))
 
@@ -171,24 +183,36 @@ class SpaceService:
             reclaim.early.spare(reclaim.targets_with_room(txn))
             before_ns = self._clock.now_ns() - grace_ms * 1_000_000
             batch = reclaim.early.next_batch(txn, before_ns, _BATCH_CHUNKS)
-        if not batch.chunks:
-            return False
-        needed = await self._needed(batch.chunks, spares_older=grace_ms > 0)
+        needed = await self._needed(batch.chunks, spares_older=grace_ms > 0) if batch.chunks else set()
         with self._store.read() as txn:
             if needed is not None and self._term() == term and reclaim.may_delete(txn):
                 reclaim.early.order(txn, self._state.map_index(txn), batch, needed)
-        await trio.sleep(self._state.sessions.count * _REST_S_PER_SESSION)
-        return needed is not None and len(batch.chunks) == _BATCH_CHUNKS
+        await trio.sleep(self._state.sessions.count * _REST_S_PER_SESSION if batch.chunks else _STEP_REST_S)
+        return needed is not None and not batch.is_last
 
     async def _needed(self, chunks: Sequence[ChunkId], *, spares_older: bool) -> set[ChunkId] | None:
         """Those that clients still need. None: a session has not answered. Silent ones and clients of an older release
-        cannot answer, and count only with ``spares_older``."""
+        cannot answer, and count only with ``spares_older``.
+
+        Otherwise a client that has died is waited for until it is silent. Sessions that begin meanwhile have never seen
+        these chunks, so clients that die one after the other do not prolong that."""
         sessions = self._state.sessions
-        if spares_older and sessions.silent:
-            return None
+        concerned = sessions.mappers()
+        if spares_older:
+            return None if concerned & sessions.silent else await self._ask(concerned, chunks, spares_older=True)
+        with trio.move_on_after(2 * sessions.ttl_ms / 1000):
+            while (needed := await self._ask(concerned, chunks, spares_older=False)) is None:  # noqa: ASYNC110 - no event
+                await trio.sleep(_PRESSED_REST_S + sessions.count * _REST_S_PER_SESSION)
+            return needed
+        return None
+
+    async def _ask(
+        self, asked: set[SessionId], chunks: Sequence[ChunkId], *, spares_older: bool
+    ) -> set[ChunkId] | None:
+        sessions = self._state.sessions
         coherence, request, needed = self._state.coherence, m.ChunkList(tuple(chunks)), set[ChunkId]()
         assert coherence is not None
-        unanswered = set(sessions.live())
+        unanswered = asked.intersection(sessions.live(), sessions.mappers())
 
         async def ask(session: SessionId) -> None:
             if (link := coherence.recalls.link(session)) is None:

@@ -81,7 +81,7 @@ class GarbageRow(Message, frozen=True):
     merged: bool = False
     removed: bool = False
     scratch: bool = False
-    size_bytes: int = 0  # recorded only for chunks of removed files; 0: unknown
+    size_bytes: int = 0  # 0: unknown, as of a chunk that was never committed
 
     def counts_as_removed(self, released_ns: int | None) -> bool:
         """Whether the chunk counts towards the mass-deletion limit. ``released_ns``: when an operator last released the
@@ -260,7 +260,7 @@ MAP_EPOCH: Final = Codec(MapEpoch)
 COUNTERS: Final = Codec(Counters, optional_from="held_bytes", later_from="removed_bytes")
 APPLIED: Final = Codec(Applied)
 MEMBERS: Final = Codec(Members, optional_from="readers")
-UPKEEP: Final = Codec(Upkeep)
+UPKEEP: Final = Codec(Upkeep, optional_from="dumped_ns")
 GRANTS: Final = Codec(Grants)
 GRANT_POLICY: Final = Codec(GrantPolicy)
 HISTORY: Final = Codec(HistoryRow)

@@ -1,6 +1,7 @@
 """REAP: remove an orphan, a bounded number of extents and extended attributes at a time.
 
-The leader proposes it once no client has the inode open.
+The leader proposes it once no client has the inode open, but for silent ones that have lost it
+(`mds/space/removed_files.py`).
 """
 
 import errno
@@ -10,7 +11,7 @@ import msgspec
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.versions import REMOVED_BYTES
+from shoalfs.base.versions import ABANDONED_FILES, REMOVED_BYTES
 from shoalfs.mds.messages import Inode, Reap, Reaped
 from shoalfs.mds.model import extents, inline, trash, usage
 from shoalfs.mds.model import inode as inodes
@@ -31,6 +32,8 @@ def reap(txn: Txn, context: Context, request: Reap) -> Reaped:
         is_empty, fields["xattr_bytes"] = _remove_xattrs(txn, inode, context.bounds.xattrs_max)
     if not is_empty:
         inodes.store(txn, inodes.changed(inode, context.now_ns, **fields))
+        if inode.is_file and ABANDONED_FILES.is_in(context.cluster_version):
+            txn.put(keys.orphan(inode.ino), inodes.PARTLY_REAPED)
         return Reaped(done=False)
     if inode.is_file:
         inline.store(txn, inode.ino, inline.load(txn, inode.ino), b"")

@@ -34,6 +34,7 @@ class Mapper:
         self.client, self.files = client, client.vfs.files
         self.mapped = MappedPages(client.handles, client.kernel, self.files)
         client.handles.mappings.is_recording = True
+        client.session.renew_soon()  # which tells the leader
         self.records = PageRecords(client.handles, self.mapped.collect)
 
     async def open(self):

@@ -15,6 +15,7 @@ from shoalfs.mds.backup import dump_file, periodic
 from shoalfs.mds.backup.dump_survey import DumpSurvey
 from shoalfs.mds.messages.backups import BackupStatus, Dumped
 from shoalfs.mds.messages.membership import Member
+from shoalfs.mds.model import extents
 from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.redundancy.target_table import GarbageWindow
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -62,7 +63,7 @@ def test_group_without_dumps_is_noted_only_if_all_nodes_say_so():
     assert not backups.notes({1: BackupStatus()}, 3), "the others are down, or of an older release"
 
 
-@pytest.mark.parametrize(("merged", "kept"), [(0, [1]), (1, [1, 4])])
+@pytest.mark.parametrize(("merged", "kept"), [("never", [1]), ("once", [1, 2]), ("always", [1, 4])])
 async def test_interim_dumps_follow_compaction_and_displace_no_other(
     tmp_path, monkeypatch, autojump_clock, merged, kept
 ):
@@ -74,7 +75,10 @@ async def test_interim_dumps_follow_compaction_and_displace_no_other(
     source = SimpleNamespace(store=store, write=lambda file, is_wanted: next(numbers))
     monkeypatch.setattr(dump_file, "in_thread", lambda store, scratch, work: at_once(work, source))
     monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
-    monkeypatch.setattr(periodic.scans, "counts", lambda txn: SimpleNamespace(merged_garbage=merged))
+    monkeypatch.setattr(periodic, "_dumped_ns", lambda store, directory: 7 * len(list(directory.glob("*.jsonl"))))
+    if merged != "never":
+        with store.write() as txn:
+            extents.add_garbage(txn, [1], 10 if merged == "once" else 100, merged=True)
     with trio.move_on_after(25 * 60):
         await periodic.Backups(store, MdsTable(backup_dir=str(tmp_path), backup_keep=1), tmp_path).run()
     assert sorted(int(path.stem.rpartition("-")[2]) for path in tmp_path.glob("*.jsonl")) == kept

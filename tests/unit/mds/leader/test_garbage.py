@@ -152,10 +152,13 @@ def test_mass_deletion_is_freed_after_the_delay_without_an_operator(delayed):
     assert not delayed.state.garbage.delay_reason
 
 
-def test_mass_deletion_is_freed_within_seconds_when_a_target_fills_up(delayed):
-    delayed.remove(b"next", delayed.file(b"next", 30))
+def test_mass_deletion_stays_when_a_target_fills_up_and_other_garbage_does_not(delayed):
+    delayed.md.write(delayed.file(b"kept", 2), 0, 20)
+    assert delayed.deleted(2 * GRACE_MS // 1000) == 0
     fill_one_target(delayed)
-    assert delayed.deleted(6) == 60
+    assert delayed.deleted(6) == 2
+    delayed.md.do(m.Upkeep(deletions_held=False, deletions_released_ns=m.NOW), session=0)
+    assert delayed.deleted(0) == 30
 
 
 def test_release_ends_the_delay(delayed):
@@ -177,18 +180,24 @@ def test_scratch_garbage_neither_waits_nor_counts(delayed):
     assert delayed.deleted(6) == 25
 
 
-@pytest.mark.parametrize("end", ["dump", "day", "full target", "gc now"])
-def test_merged_chunks_stay_for_the_newest_dump(desk, end):
-    md = desk.md
-    md.write(ino := desk.file(b"f", 2), 0, 10)
-    desk.state.garbage.dumped_ns = 0
+@pytest.mark.parametrize(
+    ("dump", "end"), [("periodic", "dump"), ("periodic", "day"), ("by hand", "day"), ("by hand", "forget")]
+)
+def test_replaced_chunks_stay_for_the_newest_dump_and_hold_up_no_other_garbage(desk, dump, end):
+    md, ino = desk.md, desk.file(b"f", 2)
+    if dump == "periodic":
+        desk.state.garbage.dumped_ns = 0
+    else:
+        md.do(m.Upkeep(dumped_ns=m.NOW), session=0)
     merged = md.extent(md.chunk(), 0, 20)
     md.do(m.MergeExtents(ino, pieces_of(md, ino), merged, md.receipts(merged.chunk)))
+    md.write(desk.file(b"other", 1), 0, 10)
     assert desk.deleted(2 * GRACE_MS // 1000) == 1, "the overwritten one"
+    fill_one_target(desk)
+    md.do(m.Upkeep(deletions_due_ns=m.NOW), session=0)
+    assert desk.deleted(1) == 0
     if end == "dump":
         desk.state.garbage.dumped_ns = md.now_ns
-    elif end == "full target":
-        fill_one_target(desk)
-    elif end == "gc now":
-        md.do(m.Upkeep(deletions_due_ns=m.NOW), session=0)
+    elif end == "forget":
+        md.do(m.Upkeep(dumped_ns=0), session=0)
     assert desk.deleted(DELETION_DELAY_MS // 1000 if end == "day" else 0) == 2

@@ -25,7 +25,6 @@ from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChan
 from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.work import COUNTS, items_of
-from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import BOUNDS
 
@@ -89,7 +88,7 @@ class Counted(Metadata):
         return ino
 
     def extents(self, ino):
-        return self.read(reads.getattr_, m.GetAttr(ino)).inode.extents
+        return self.read(records.INODE.require, keys.inode(ino)).extents
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy.trash_reclaim import Tally, nearly_full
+from shoalfs.mds.space.reclaim import Reclaim
 
 CAPACITY = 100_000
 HOUR_MS = 3_600_000
@@ -28,17 +29,20 @@ class Desk:
         self.state = LeaderState(SessionTable(20_000))
         with self.md.store.read() as txn:
             self.state.lead(txn, 1, 0)
-        self.now_ms = 0
+        self.now_ms, self.reports = 0, []
         clock = Clock(lambda: self.now_ms, lambda: self.md.now_ns)
+        self.reclaim = Reclaim(self.state, clock)
         self.is_full = False
         self.rounds = BackgroundPlan(
             self.md.store, self.state, clock, grace_ms=1, out_ms=1, is_full=lambda: self.is_full
         )
 
     def fill(self, *percents, chunks=100):
+        self.reports.clear()
         for target, percent in zip(self.md.map().targets, percents, strict=True):
             report = m.TargetReport(target.id, target.epoch, CAPACITY, CAPACITY * percent // 100, chunks)
             self.state.targets.report(report, self.now_ms)
+            self.reports.append(report)
 
     def removed(self, name, size_bytes):
         ino = self.md.create(name).ino
@@ -50,7 +54,15 @@ class Desk:
     def round(self):
         """One look, TRASH_YIELD_MS after the last. Returns what is said."""
         self.now_ms += TRASH_YIELD_MS
+        self.state.sessions.renew(self.md.session, (), self.now_ms)
         said = []
+        with self.md.store.read() as txn:
+            self.state.nearly_full = nearly_full(self.state.map_index(txn), self.state.targets)
+            self.reclaim.give_way(txn)
+            self.now_ms += 1
+            for report in self.reports:
+                self.state.targets.report(report, self.now_ms)
+            self.reclaim.give_way(txn)
         steps = self.rounds.yield_trash()
         proposal = next(steps, None)
         while proposal is not None:
@@ -104,23 +116,6 @@ def test_what_waits_for_its_deletion_counts_as_gone(desk):
     desk.fill(96, 96, 96, chunks=10)  # a copy has 9,600 bytes on the mean: more than enough
     assert desk.round() == []
     assert desk.kept() == [b"first", b"second"]
-
-
-def test_what_merging_left_does_not_count_as_gone(desk):
-    """A log that grows by a line at a time leaves thousands of small chunks, which free next to nothing."""
-    for name in (b"first", b"second"):
-        desk.removed(name, 3000)
-    log = desk.md.create(b"log").ino
-    for end in range(10, 120, 10):
-        pieces = tuple(desk.md.extent(desk.md.chunk(), at, 5) for at in (end - 10, end - 5))
-        desk.md.commit(log, *pieces)
-        merged = desk.md.extent(desk.md.chunk(), end - 10, 10)
-        desk.md.do(m.MergeExtents(log, pieces, merged, desk.md.receipts(merged.chunk)))
-    counts = desk.md.read(lambda txn, _: scans.counts(txn), None)
-    assert counts.merged_garbage == counts.garbage_chunks == 22
-    desk.fill(96, 96, 96, chunks=60)
-    assert len(desk.round()) == 1
-    assert desk.kept() == []
 
 
 def test_what_takes_no_chunks_stays(desk):

@@ -11,17 +11,23 @@ from msgspec.structs import replace
 from harness.in_process.metadata import ROOT, Metadata
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import BadMessage, LayoutConflict
-from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.ids import ROOT_INODE, chunk_id
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.leader.background_plan import Clock
+from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.model import extents
 from shoalfs.mds.redundancy.space_pressure import Pressure
 from shoalfs.mds.redundancy.target_table import TargetTable
+from shoalfs.mds.redundancy.trash_reclaim import nearly_full
 from shoalfs.mds.space import candidates
 from shoalfs.mds.space.census import Census, find_candidates
 from shoalfs.mds.space.compaction import Compaction
 from shoalfs.mds.space.compaction_plan import Planner
 from shoalfs.mds.space.file_layout import FileLayout, Need, taken_bytes
+from shoalfs.mds.space.reclaim import Reclaim
 from shoalfs.mds.space.traffic import Traffic
 from unit.fs.data.test_tail import make_log
 from unit.mds.ops.data.test_merge_extents import in_pieces, inode_of, pieces_of
@@ -92,8 +98,73 @@ def test_last_resort_is_only_for_the_pool_that_is_full(md):
     for pool, count in ((2, 0), (1, 4)):
         state.pressure.last_resort_pools[pool] = 1
         assert (
-            len(Compaction(md.store, state, lambda: 0, None)._wasteful(MapIndex(md.map()), layout, Need.LAST)) == count
+            len(Compaction(md.store, state, Clock(int, int), None)._wasteful(MapIndex(md.map()), layout, Need.LAST))
+            == count
         )
+
+
+class Idle:
+    """A leader whose clients take every order, and change nothing."""
+
+    def __init__(self, md):
+        self.md, self.now_ms, self.looks, self.orders = md, 0, 0, 0
+        self.state = LeaderState(SessionTable(20_000), history=lambda: md.machine.history)
+        md.read(lambda txn, _: self.state.lead(txn, 1, 0), None)
+        clock = Clock(lambda: self.now_ms, lambda: md.now_ns)
+        self.compaction = compaction = Compaction(md.store, self.state, clock, Reclaim(self.state, clock))
+        layout = compaction._layout
+
+        async def counted(inode):
+            self.looks += 1
+            return await layout(inode)
+
+        async def send(file, order):
+            self.orders += 1
+            return 0
+
+        compaction._layout, compaction._send = counted, send
+
+    async def work(self, percent=10):
+        """A census and a minute of passes. Returns whether it has looked at files, and whether it has sent orders."""
+        self.looks = self.orders = 0
+        for target in self.md.map().targets:
+            self.state.targets.report(m.TargetReport(target.id, target.epoch, 100 << 30, percent << 30, 0), 0)
+        self.state.nearly_full = nearly_full(MapIndex(self.md.map()), self.state.targets)
+        list(find_candidates(self.md.store.read, self.compaction.found))
+        for _ in range(6):
+            self.now_ms += 10_000
+            await self.compaction.one_pass()
+        return self.looks > 0, self.orders > 0
+
+
+@pytest.mark.parametrize("obstacle", ["full pool", "snapshot", "clone", "hold"])
+async def test_file_that_cannot_be_compacted_is_left_alone_until_that_changes(md, obstacle, autojump_clock):
+    ino, percent = in_pieces(md, 20, 64 * KIB), 96 if obstacle == "full pool" else 10
+    if obstacle == "snapshot":
+        snapshot(md)
+    elif obstacle == "clone":
+        md.do(m.CloneRange(ino, copy := md.create(b"copy").ino, 0, 0, 20 * 64 * KIB))
+    elif obstacle == "hold":
+        md.do(m.Upkeep(deletions_held=True), session=0)
+    idle = Idle(md)
+    assert [await idle.work(percent), await idle.work(percent)] == [(True, False), (False, False)]
+    if obstacle == "snapshot":
+        md.do(m.RemoveSnapshot(md.machine.history.living[0].generation), session=0)
+    elif obstacle == "clone":
+        md.do(m.SetAttr(ROOT, copy, size_bytes=0))
+    elif obstacle == "hold":
+        md.do(m.Upkeep(deletions_held=False), session=0)
+    assert await idle.work() == (True, True)
+
+
+async def test_compaction_does_not_fill_the_pool_that_keeps_replaced_chunks_for_a_dump(md, autojump_clock):
+    punched(md)
+    md.do(m.Upkeep(dumped_ns=m.NOW), session=0)
+    with md.store.write() as txn:
+        extents.add_garbage(txn, [chunk := chunk_id(1, 1 << 30)], md.now_ns, merged=True)
+    idle = Idle(md)
+    assert [(await idle.work(percent))[1] for percent in (93, 92, 93, 95)] == [False, True, False, True]
+    md.do(m.ChunkList((chunk,)), op=m.Op.DROP_GARBAGE, session=0)
 
 
 def test_updates_at_the_head_of_a_large_chunk_do_not_copy_its_rest(md):

@@ -2,15 +2,19 @@
 
 import errno
 import os
+from functools import partial
 from random import Random
 
 import pytest
 import trio
 
 from harness.in_process.vfs_world import world
-from shoalfs.base.errors import PosixError
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
 from shoalfs.fs.chunks import room_waits
+from shoalfs.fs.vfs.file_ranges import FileRanges
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.vfs.test_page_stores import Mapper, columns, opened, upkeep
 
 pytestmark = pytest.mark.long
@@ -40,6 +44,56 @@ async def test_file_is_saved_over_itself_until_only_files_fill_the_pool(cluster,
         with trio.fail_after(room_waits.STARVED_S / 2), pytest.raises(PosixError) as caught:
             await save(writer, bytes(40 * MIB))
         assert caught.value.errno == errno.ENOSPC
+
+
+async def test_fallocate_counts_garbage_and_frees_nothing(cluster, monkeypatch):
+    monkeypatch.setattr(room_waits, "SETTLE_S", 2.0)
+    async with cluster.client() as writer:
+        await writer.write_file(b"last.pt", bytes(20 * MIB))
+        await writer.parts.commit_all()
+        number, _ = await writer.open(b"last.pt", os.O_WRONLY | os.O_TRUNC)
+        ranges = FileRanges(writer.handles, partial(writer.vfs.statfs, only_pool=True), None)
+        await ranges.allocate(number, 0, 25 * MIB, 0)
+        with pytest.raises(PosixError) as caught:
+            await ranges.allocate(number, 0, 32 * MIB, 0)
+        assert caught.value.errno == errno.ENOSPC
+        assert (await writer.vfs.statfs(ROOT_INODE)).free_bytes < 12 * MIB
+
+
+async def test_paused_client_loses_only_the_file_that_another_has_removed(tmp_path, monkeypatch):
+    monkeypatch.setattr(room_waits, "SETTLE_S", 60.0)
+    async with (
+        world(tmp_path, chunkservers=1, replicas=1, target_bytes=32 * MIB, session_ttl_ms=2_000) as cluster,
+        cluster.client() as writer,
+        cluster.client() as paused,
+    ):
+        await writer.write_file(b"last.pt", b"")
+        await writer.write_file(b"old", bytes(16 * MIB))
+        await writer.parts.commit_all()
+        removed, _ = await paused.open(b"old", os.O_RDONLY)
+        await paused.write_file(b"scratch", data := Random(1).randbytes(2 * MIB))
+        own, _ = await paused.open(b"scratch", os.O_RDONLY)
+        await paused.vfs.unlink(ROOT, ROOT_INODE, b"scratch")
+        await paused.parts.commit_all()
+        await writer.vfs.unlink(ROOT, ROOT_INODE, b"old")
+        session, resumed, call = paused.session.session, trio.Event(), paused.session._leader.call
+
+        async def call_later(*arguments, **options):
+            await resumed.wait()
+            return await call(*arguments, **options)
+
+        monkeypatch.setattr(paused.session._leader, "call", call_later)
+        try:
+            await save(writer, bytes(24 * MIB))
+            await writer.parts.commit_all()
+        finally:
+            resumed.set()
+        paused.data_path.drop_cached()
+        assert bytes(await paused.vfs.files.read(own, 0, MIB)) == data[:MIB]
+        with pytest.raises(ShoalError) as caught:
+            await paused.vfs.files.read(removed, 0, MIB)
+        assert caught.value.errno in (errno.ESTALE, errno.EIO)
+        assert paused.session.session == session
 
 
 async def test_stores_to_mapped_pages_survive_early_deletion(cluster, monkeypatch):

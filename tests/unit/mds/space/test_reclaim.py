@@ -1,26 +1,29 @@
 """What yields to a writer that has found no room, in which order, and what never does."""
 
+import errno
 from types import SimpleNamespace
 
 import pytest
+import trio
 
-from harness.in_process.metadata import ROOT
-from shoalfs.base.errors import ChunkNotReserved
+from harness.in_process.metadata import ROOT, command
+from shoalfs.base.errors import ChunkNotReserved, PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.limits import MIB, TARGET_DOWN_MS, reserve_bytes
+from shoalfs.base.limits import MIB, STEP_ITEMS_MAX, TARGET_DOWN_MS, reserve_bytes
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.mds import messages as m
-from shoalfs.mds.leader.background_plan import Clock
-from shoalfs.mds.leader.heartbeats import Heartbeats
-from shoalfs.mds.messages.heartbeat import encoded_ids
+from shoalfs.mds.leader.background_plan import TRASH_YIELD_MS, Clock
 from shoalfs.mds.messages.pool_space import Space
 from shoalfs.mds.messages.space import MakeRoom
-from shoalfs.mds.redundancy import deletion_guard
-from shoalfs.mds.redundancy.trash_reclaim import next_step
+from shoalfs.mds.ops.log_entry import encode_entry
+from shoalfs.mds.query import reads
+from shoalfs.mds.redundancy.trash_reclaim import nearly_full
 from shoalfs.mds.space.reclaim import SHORT_GRACE_MS, Reclaim
 from shoalfs.mds.space.reserve_budget import ReserveBudget
 from shoalfs.mds.space.service import CENSUS_DELAY_MS_MAX, SpaceService
-from shoalfs.mds.store.keys import U64_MAX
+from shoalfs.mds.store import keys
 from unit.mds.leader.test_garbage import GRACE_MS, Desk
+from unit.mds.ops.data.test_merge_extents import pieces_of
 
 
 class Leader(Desk):
@@ -28,7 +31,7 @@ class Leader(Desk):
         super().__init__()
         self.now_ms = 0
         self.state.targets.lead(-GRACE_MS)
-        self.reclaim = Reclaim(self.state, lambda: self.now_ms)
+        self.reclaim = Reclaim(self.state, Clock(lambda: self.now_ms, lambda: self.md.now_ns))
         self.targets = [target.id for target in self.md.map().targets]
         self.fill(98)
 
@@ -47,11 +50,32 @@ class Leader(Desk):
         with self.md.store.read() as txn:
             return self.reclaim.grace_ms(txn)
 
-    def overwritten(self):
-        ino, extent = self.md.create(b"file").ino, self.md.extent(self.md.chunk(), 0, 10)
+    def overwritten(self, size_bytes=MIB, name=b"file"):
+        ino, extent = self.md.create(name).ino, self.md.extent(self.md.chunk(), 0, size_bytes)
         self.md.commit(ino, extent)
-        self.md.write(ino, 0, 10)
+        self.md.write(ino, 0, size_bytes)
         return ino, extent
+
+    def large(self, name, chunks=1):
+        ino = self.md.create(name).ino
+        for at in range(chunks):
+            self.md.write(ino, at * 10 * MIB, 10 * MIB)
+        return ino
+
+    def gives_way(self, percent):
+        """Two looks, with reports between them. Returns the bytes that are wanted of the trash."""
+        self.now_ms += TRASH_YIELD_MS
+        for _ in range(2):
+            self.now_ms += 100
+            self.fill(percent)
+            self.state.sessions.renew(self.md.session, (), self.now_ms)
+            with self.md.store.read() as txn:
+                self.state.nearly_full = nearly_full(self.state.map_index(txn), self.state.targets)
+                self.reclaim.give_way(txn)
+        return self.state.pressure.trash_wanted_bytes.pop(1, 0)
+
+    def possible_mib(self):
+        return self.md.read(self.reclaim.possible_bytes, 1) // MIB
 
     def delete_early(self, needed=()):
         """Returns the targets that have deleted anything."""
@@ -93,7 +117,7 @@ def test_repeated_commit_of_a_chunk_that_went_early_is_refused(leader):
 def test_chunk_stays_while_a_client_needs_it(leader):
     _, extent = leader.overwritten()
     assert not leader.delete_early(needed={extent.chunk})
-    assert leader.is_freeing()
+    assert not leader.is_freeing(), "that client may itself be waiting for space"
     assert leader.delete_early()
 
 
@@ -113,37 +137,134 @@ def test_hold_keeps_everything(leader):
     assert (leader.is_freeing(), leader.grace_ms()) == (False, None)
 
 
-def test_large_allocation_does_not_end_the_delay_of_a_mass_deletion(leader, monkeypatch):
-    monkeypatch.setattr(deletion_guard, "BRAKE_CHUNKS_MIN", 2)
-    leader.remove(b"gone", leader.file(b"gone", 3))
+def test_garbage_that_is_too_small_for_the_writer_gives_no_hope(leader):
+    leader.overwritten(MIB // 16)
+    assert [leader.is_freeing(size_bytes) for size_bytes in (4 * MIB, MIB // 16)] == [False, True]
+    assert leader.state.pressure.last_resort_pools
+
+
+def test_allocation_gives_nothing_up_and_counts_garbage_and_trash(leader):
     leader.fill(50)
-    assert (leader.is_freeing(1000 * MIB), leader.grace_ms()) == (False, None)
-
-
-def test_trash_is_wanted_only_after_the_garbage(leader):
+    before = leader.possible_mib()
+    leader.remove(b"gone", leader.large(b"gone", 2))
     leader.md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
-    leader.overwritten()
-    leader.md.do(m.Unlink(ROOT, ROOT_INODE, b"file"))
-    assert (leader.is_freeing(), leader.state.pressure.trash_wanted_bytes) == (True, {})
+    leader.large(b"kept", 3)
+    leader.md.do(m.Unlink(ROOT, ROOT_INODE, b"kept"))
+    assert not list(leader.rounds.yield_trash())
+    assert leader.possible_mib() == before + 50
+    assert (leader.is_freeing(1000 * MIB), leader.grace_ms(), leader.gives_way(50)) == (False, None, 0)
+    leader.md.do(m.Upkeep(deletions_held=True), session=0)
+    assert leader.possible_mib() == before
+
+
+def replace_chunks(leader, ino):
+    for old in pieces_of(leader.md, ino):
+        new = leader.md.extent(leader.md.chunk(), old.offset_bytes, old.length_bytes)
+        leader.md.do(m.MergeExtents(ino, (old,), new, leader.md.receipts(new.chunk), is_packed=True))
+
+
+@pytest.mark.parametrize("kind", ["removed", "replaced"])
+def test_protected_garbage_yields_as_far_as_a_nearly_full_pool_needs_and_before_the_trash(leader, kind):
+    md, ino = leader.md, leader.large(b"f", 7)
+    md.do(m.Upkeep(dumped_ns=m.NOW), session=0)
+    leader.remove(b"f", ino) if kind == "removed" else replace_chunks(leader, ino)
+    md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
+    leader.large(b"kept")
+    md.do(m.Unlink(ROOT, ROOT_INODE, b"kept"))
+    freed = []
+    for percent in (94, 96, 94, 95):
+        assert not leader.gives_way(percent)
+        leader.delete_early()
+        freed.append(len(leader.state.garbage.freed))
+    assert freed == [0, 5, 5, 7], "three targets are 30 MiB above their 93 % each, and a chunk takes 20"
+    assert leader.gives_way(95) == pytest.approx(20 * MIB, rel=0.01), "what the last two chunks left to find"
+
+
+def test_garbage_that_is_being_freed_saves_the_trash(leader):
+    leader.md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
+    replace_chunks(leader, leader.large(b"f", 3))
+    leader.md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
+    assert leader.gives_way(95) == 0
     leader.delete_early()
-    assert not leader.is_freeing(1000 * MIB), "all of it would not be enough"
-    assert (leader.is_freeing(), leader.state.pressure.trash_wanted_bytes) == (True, {1: 2 * MIB})
+    assert leader.gives_way(95) == 60 * MIB
 
 
-def test_removed_file_stays_until_the_session_that_has_it_open_is_silent(leader):
-    sessions, (holder, idle) = leader.state.sessions, (71, 72)
-    ino = leader.file(b"open", 1)
-    for session in (holder, idle):
-        sessions.opened(session, "test", 0)
-    sessions.hold(holder, ino)
-    leader.md.do(m.Unlink(ROOT, ROOT_INODE, b"open"))
-    assert not leader.is_freeing()
-    while not sessions.lapse(leader.now_ms):
-        leader.now_ms += 5_000
+def test_deletion_that_is_confirmed_before_its_space_is_reported_costs_no_trash(leader):
+    leader.md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
+    leader.large(b"f")
+    leader.md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
+    for _ in range(5):
         assert leader.is_freeing()
-        assert sessions.accepts(holder)
-    assert all(leader.is_freeing() for _ in range(30))
-    assert sessions.expire(leader.now_ms) == [holder]
+        leader.md.read(lambda txn, _: leader.reclaim.give_way(txn), None)
+    assert not leader.state.pressure.trash_wanted_bytes
+
+
+HOLDER = 71
+
+
+def pause_holder(leader, seconds):
+    sessions = leader.state.sessions
+    for _ in range(seconds // 5):
+        leader.now_ms += 5_000
+        sessions.renew(leader.md.session, (), leader.now_ms)
+        sessions.lapse(leader.now_ms)
+
+
+def removed_while_open(leader, remover, size_bytes=10 * MIB):
+    sessions = leader.state.sessions
+    leader.md.write(ino := leader.md.create(b"open").ino, 0, size_bytes)
+    sessions.opened(HOLDER, "test", 0)
+    if remover == "missed":
+        sessions.unanswered[HOLDER] = {ino}
+    else:
+        sessions.hold(HOLDER, ino)
+    leader.md.do(m.Unlink(ROOT, ROOT_INODE, b"open"))
+    if remover in ("other", "holder"):
+        sessions.note_removed(HOLDER if remover == "holder" else leader.md.session, ino)
+    return ino
+
+
+@pytest.mark.parametrize("remover", ["other", "missed"])
+def test_file_that_others_have_removed_leaves_a_silent_reader_whose_session_stays(leader, remover):
+    sessions, ino = leader.state.sessions, removed_while_open(leader, remover)
+    assert not leader.is_freeing()
+    pause_holder(leader, 10)
+    assert leader.is_freeing(), "it may be dead"
+    leader.gives_way(98)
+    pause_holder(leader, 20)
+    leader.gives_way(94)
+    assert sessions.may_be_open(ino)
+    leader.gives_way(96)
+    assert not sessions.may_be_open(ino)
+    assert sessions.accepts(HOLDER)
+
+
+@pytest.mark.parametrize("remover", ["holder", "unknown"])
+@pytest.mark.parametrize("size_bytes", [MIB // 16, 10 * MIB])
+def test_own_file_of_a_silent_client_goes_after_ten_minutes_if_that_satisfies_the_writer(leader, remover, size_bytes):
+    sessions, ino = leader.state.sessions, removed_while_open(leader, remover, size_bytes)
+    for seconds, is_freeing in ((600, False), (30, size_bytes > MIB)):
+        pause_holder(leader, seconds)
+        leader.gives_way(98)
+        assert sessions.may_be_open(ino)
+        assert leader.is_freeing() == is_freeing
+        leader.gives_way(98)
+        assert sessions.may_be_open(ino) != is_freeing
+    assert sessions.accepts(HOLDER)
+
+
+def test_file_that_is_partly_removed_gives_an_error_and_goes_although_a_client_returns(leader):
+    ino = leader.file(b"f", STEP_ITEMS_MAX + 1)
+    leader.md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
+    leader.md.apply(encode_entry(0, [(0, command(m.Reap(ino), seq=0))], cluster_version=NEWEST_VERSION))
+    assert len(leader.md.read(lambda txn, _: list(txn.range(*keys.under(b"X", ino))), None)) == 1
+    with pytest.raises(PosixError) as caught:
+        leader.md.read(reads.get_extents, m.GetExtents(ino, 0, 50))
+    assert caught.value.errno == errno.ESTALE
+    assert leader.md.findings() == []
+    leader.state.sessions.hold(leader.md.session, ino)
+    assert not list(leader.rounds.reap_orphans())
+    assert next(leader.rounds.reap_orphans()).requests == [m.Reap(ino)]
 
 
 def other_pool(leader):
@@ -156,73 +277,6 @@ def other_pool(leader):
     return next(group for group in md.map().groups if group.pool != 1)
 
 
-def listed_chunk(leader, group=1):
-    """A new one, which an inventory has shown to the leader."""
-    chunk = leader.md.chunk(group)
-    number = leader.md.receipts(chunk)[0].target
-    epoch = next(target.epoch for target in leader.md.map().targets if target.id == number)
-    report = m.TargetReport(
-        number, epoch, 1000 * MIB, 980 * MIB, 1, inventory=encoded_ids([chunk]), inventory_through=U64_MAX
-    )
-    leader.md.read(Heartbeats(leader.state, lambda: leader.now_ms).heartbeat, m.Heartbeat("node", (report,)))
-    return chunk
-
-
-def fall_silent(leader):
-    """The session of ``leader.md`` does. Returns another one."""
-    sessions, waiter = leader.state.sessions, 71
-    sessions.renew(leader.md.session, (), 0)
-    sessions.opened(waiter, "test", 0)
-    while not sessions.lapse(leader.now_ms):
-        leader.now_ms += 5_000
-        sessions.renew(waiter, (), leader.now_ms)
-    return waiter
-
-
-@pytest.mark.parametrize("has", ["uncommitted", "committed", "chunk_elsewhere", "file_elsewhere"])
-def test_silent_session_is_fenced_only_if_that_frees_space_in_the_pool(leader, has):
-    md, sessions = leader.md, leader.state.sessions
-    chunk = listed_chunk(leader, other_pool(leader).id if "elsewhere" in has else 1)
-    if has in ("committed", "file_elsewhere"):
-        md.commit(ino := md.create(b"f").ino, md.extent(chunk, 0, 10))
-    if has == "file_elsewhere":
-        sessions.hold(md.session, ino)
-        md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
-    waiter = fall_silent(leader)
-    assert {leader.is_freeing(session=waiter) for _ in range(30)} == {has == "uncommitted"}
-    assert sessions.accepts(md.session) == (has != "uncommitted")
-    assert bool(leader.state.pressure.last_resort_pools) == (has != "uncommitted"), "the last waste comes after that"
-
-
-def test_no_session_is_fenced_while_other_space_is_freed(leader):
-    listed_chunk(leader)
-    waiter = fall_silent(leader)
-    for look in range(50):
-        leader.state.pressure.compacting[1] = look % 10 == 0
-        assert leader.is_freeing(session=waiter)
-    assert leader.state.sessions.accepts(leader.md.session)
-
-
-def test_garbage_that_never_ends_saves_neither_trash_nor_silent_session_from_a_starved_writer(leader):
-    md = leader.md
-    md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
-    leader.overwritten()
-    md.do(m.Unlink(ROOT, ROOT_INODE, b"file"))
-    listed_chunk(leader)
-    waiter = fall_silent(leader)
-    for is_starved in False, True:
-        leader.fill(98)
-        assert all(leader.is_freeing(session=waiter, is_starved=is_starved) for _ in range(30))
-        assert bool(leader.state.pressure.trash_wanted_bytes) == is_starved
-        assert leader.state.sessions.accepts(md.session)
-    leader.state.pressure.spent_trash[1] = 1
-    for look in range(401):
-        assert leader.state.sessions.accepts(md.session)
-        leader.fill(98)
-        assert leader.is_freeing(session=waiter, is_starved=look % 2 == 0)
-    assert not leader.state.sessions.accepts(md.session)
-
-
 def test_trash_and_compaction_on_other_targets_keep_no_writer_waiting(leader):
     md, group = leader.md, other_pool(leader)
     md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
@@ -230,6 +284,7 @@ def test_trash_and_compaction_on_other_targets_keep_no_writer_waiting(leader):
     md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
     leader.state.pressure.compacting[group.pool] = 1
     leader.is_freeing()
+    leader.state.pressure.trash_wanted_bytes[1] = leader.gives_way(98)
     assert not list(leader.rounds.yield_trash())
     assert not leader.is_freeing()
     assert [leader.state.trash_tally.bytes_in({pool}) for pool in (1, group.pool)] == [0, 10]
@@ -245,19 +300,45 @@ def test_garbage_on_other_targets_stays_until_these_fill_up(leader):
         leader.fill(98)
 
 
-def test_delay_that_counts_deleted_chunks_holds_until_space_is_short(leader):
-    leader.state.garbage.delay_reason = "too many"
-    leader.fill(50)
-    assert (leader.is_freeing(1000 * MIB), leader.grace_ms()) == (False, None)
-    leader.fill(98)
-    assert leader.grace_ms() == 0
+def service_of(leader):
+    clock = Clock(lambda: leader.now_ms, lambda: 0)
+    return SpaceService(leader.md.store, leader.state, clock, None, lambda: 1, SimpleNamespace(add=lambda *_: None))
 
 
-async def test_silent_session_keeps_garbage_unless_the_pool_is_full(leader):
-    leader.state.session_ended(fall_silent(leader))
-    service = SimpleNamespace(_state=SimpleNamespace(sessions=leader.state.sessions, coherence=object()))
-    assert await SpaceService._needed(service, [1], spares_older=True) is None
-    assert await SpaceService._needed(service, [1], spares_older=False) == set()
+def without_links(leader):
+    leader.state.coherence = SimpleNamespace(recalls=SimpleNamespace(link=lambda session: None))
+    leader.state.sessions.note_troubles(m.Renew(leader.md.session, maps_files=False))
+    leader.state.sessions.opened(HOLDER, "test", 0)
+    return service_of(leader)
+
+
+async def test_silent_mount_keeps_garbage_unless_the_pool_is_full(leader):
+    service = without_links(leader)
+    pause_holder(leader, 30)
+    assert await service._needed([1], spares_older=True) is None
+    assert await service._needed([1], spares_older=False) == set()
+
+
+async def test_dead_client_that_maps_no_files_keeps_no_garbage(leader):
+    service = without_links(leader)
+    leader.state.sessions.note_troubles(m.Renew(HOLDER, maps_files=False))
+    assert await service._needed([1], spares_older=True) == set()
+
+
+async def test_mounts_that_die_one_after_the_other_delay_deletion_only_once(leader, autojump_clock):
+    service, sessions = without_links(leader), leader.state.sessions
+
+    async def die():
+        for session in range(HOLDER + 1, HOLDER + 100):
+            await trio.sleep(5)
+            sessions.opened(session, "test", leader.now_ms)
+            pause_holder(leader, 5)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(die)
+        assert await service._needed([1], spares_older=False) == set()
+        assert 20 <= trio.current_time() < 30
+        nursery.cancel_scope.cancel()
 
 
 def test_compaction_takes_half_of_the_reserves_until_its_garbage_is_deleted():
@@ -273,30 +354,14 @@ def test_compaction_takes_half_of_the_reserves_until_its_garbage_is_deleted():
 def test_garbage_on_other_targets_does_not_save_the_trash(leader):
     md, group = leader.md, other_pool(leader)
     md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
-    ino = leader.file(b"f", 1)
+    leader.file(b"f", 1)
     md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
-    for number, purged in ((group.id, (ino,)), (1, ())):
-        md.do(m.DiscardChunks((md.chunk(number),)))
-        with md.store.read() as txn:
-            assert next_step(txn, leader.state.map_index(txn), leader.state.targets, (0, 0), [1]).inos == purged
-
-
-def test_trash_is_not_purged_again_when_other_garbage_hides_its_own(leader, monkeypatch):
-    monkeypatch.setattr("shoalfs.mds.redundancy.trash_reclaim._GARBAGE_SAMPLE", 1)
-    md, group = leader.md, other_pool(leader)
-    md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
-    ino = leader.file(b"f", 1)
-    md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
-    for number in 1, group.id:
-        md.do(m.DiscardChunks((md.chunk(number),)))
-    with md.store.read() as txn:
-        asked = txn, leader.state.map_index(txn), leader.state.targets, (0, 0), [1]
-        assert [next_step(*asked, purged_bytes=size).inos for size in (0, 1 << 50)] == [(ino,), ()]
+    md.do(m.DiscardChunks(tuple(md.chunk(group.id) for _ in range(50))))
+    assert leader.gives_way(95) == 60 * MIB
 
 
 async def test_census_waits_for_a_pause_a_minute_or_a_lack_of_space(leader, autojump_clock):
-    clock, md = Clock(lambda: leader.now_ms, lambda: 0), leader.md
-    service = SpaceService(md.store, leader.state, clock, None, lambda: 1, SimpleNamespace(add=lambda *_: None))
+    service, md = service_of(leader), leader.md
     names = (b"%d" % number for number in range(99))
 
     async def counts(percent=10, *, after_change=True):

@@ -115,7 +115,8 @@ class History:
 
 @pytest.mark.parametrize("is_coded", [False, True])
 @pytest.mark.parametrize("cluster_version", [RELEASED_VERSION, RELEASED_VERSION + 1])
-def test_rows_and_refusals_are_those_of_the_release(is_coded, cluster_version):
+def test_rows_and_refusals_are_those_of_the_release(is_coded, cluster_version, monkeypatch):
+    monkeypatch.setattr("shoalfs.mds.model.store_format.NEWEST_VERSION", RELEASED_VERSION + 1)
     history = History(is_coded)
     assert history.run(cluster_version) == RELEASED_DIGESTS[is_coded]
     assert history.texts[""] > 300

@@ -11,7 +11,7 @@ from shoalfs.base.ids import ROOT_INODE, ChunkId, TargetId, chunk_id
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads, scans
-from shoalfs.mds.store import keys
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import WIDE_BOUNDS
 
 E = errno
@@ -394,7 +394,7 @@ def test_reaping_is_bounded(md, ino):
     md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
     assert not md.do(m.Reap(ino), session=0).done
     assert md.findings() == []
-    assert md.read(reads.getattr_, m.GetAttr(ino)).inode.used_bytes == 100
+    assert md.read(records.INODE.require, keys.inode(ino)).used_bytes == 100
     assert md.do(m.Reap(ino), session=0).done
     assert set(classes(md, *chunks)) == {"GARBAGE"}
     assert md.read(lambda txn, _: scans.counts(txn), None).garbage_chunks == count

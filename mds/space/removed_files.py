@@ -1,0 +1,79 @@
+"""Sorts the removed files on some targets by who still has them open. Pure.
+
+A client that has died must not keep the space of files that others have removed. Such a file can be *abandoned*: the
+leader forgets that silent sessions have it open, and removes it. Their sessions stay, and a program that returns to the
+file gets an error. A file that the client may have removed itself, or is writing, is its own data, and is safe for ten
+minutes.
+"""
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from shoalfs.base.ids import InodeId, PoolId, SessionId
+from shoalfs.base.versions import ABANDONED_FILES
+from shoalfs.mds.leader import peer_pace
+from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.query import scans
+from shoalfs.mds.redundancy import pool_overlap
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import BulkTxn
+
+OWN_FILES_KEPT_MS: Final = 600_000  # of silence
+
+_ORPHANS_MAX: Final = 1_000
+
+
+@dataclass
+class RemovedFiles:
+    """All sizes are those on the disks."""
+
+    closed_bytes: int = 0  # of those that are about to become garbage
+    of_others: dict[InodeId, int] = field(default_factory=dict)  # only silent sessions have them open
+    own: dict[InodeId, int] = field(default_factory=dict)  # likewise, and their ten minutes are over
+    doubtful_bytes: int = 0  # of those that depend on whether a session renews, or on its report to a new leader
+
+
+def survey(txn: BulkTxn, state: LeaderState, pools: set[PoolId], now_ms: int) -> RemovedFiles:
+    """Looks at the first _ORPHANS_MAX removed files."""
+    found, sessions, index = RemovedFiles(), state.sessions, state.map_index(txn)
+    if not (orphans := scans.orphans(txn, _ORPHANS_MAX)):
+        return found
+    late = _late_sessions(txn, state, now_ms)
+    holders = sessions.holders_among(set(orphans))
+    for ino in orphans:
+        if not late.issuperset(held_by := holders.get(ino, ())):
+            continue
+        inode = records.INODE.load(txn, keys.inode(ino))
+        if inode is None or not pools & pool_overlap.pools_of_file(txn, index, inode):
+            continue
+        pool = index.pools.get(inode.pool)
+        size_bytes = inode.used_bytes * pool.replicas // pool.data if pool else inode.used_bytes
+        if sessions.unreported:
+            found.doubtful_bytes += size_bytes
+        elif not held_by:
+            found.closed_bytes += size_bytes
+        elif any(_is_own(state, session, ino) for session in held_by):
+            if all(sessions.silent_ms(session, now_ms) >= OWN_FILES_KEPT_MS for session in held_by):
+                found.own[ino] = size_bytes
+        elif sessions.silent.issuperset(held_by):
+            found.of_others[ino] = size_bytes
+        else:
+            found.doubtful_bytes += size_bytes
+    return found
+
+
+def _late_sessions(txn: BulkTxn, state: LeaderState, now_ms: int) -> set[SessionId]:
+    """Those that are silent, or have missed a renewal. None before the upgrade is finished: until then a
+    client that returns to a file that is partly removed would read zeros."""
+    if not ABANDONED_FILES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version):
+        return set()
+    sessions = state.sessions
+    due_ms = 7 * peer_pace.renewal_period_ms(sessions.count, sessions.ttl_ms) // 5
+    return {session for session, _, _, ago_ms in sessions.describe(now_ms) if ago_ms > due_ms}
+
+
+def _is_own(state: LeaderState, session: SessionId, ino: InodeId) -> bool:
+    coherence = state.coherence
+    if coherence is not None and (ino in coherence.sharing.inodes or ino in coherence.table.written(session)):
+        return True
+    return state.sessions.may_have_removed(session, ino)
