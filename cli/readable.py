@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from shoalfs.base.units import duration, period, size
 
-__all__ = ["ago", "cell", "date", "duration", "period", "size", "user"]
+__all__ = ["ago", "cell", "date", "duration", "limit_name", "period", "size", "user"]
 
 
 def ago(ms: int) -> str:
@@ -31,6 +31,13 @@ def user(uid: int) -> str:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
         return str(uid)
+
+
+def limit_name(name: str) -> str:
+    """With the name of its user, as it may be typed: all:alice for all:1000."""
+    kind, _, number = name.partition(":")
+    is_of_user = kind in ("user", "all") and number.isdecimal() and len(number) <= 10 and int(number) < 1 << 32
+    return f"{kind}:{user(int(number))}" if is_of_user else name
 
 
 _BY_UNIT: Final[Mapping[str, Callable[[Any], str]]] = {

@@ -27,6 +27,7 @@ SECTIONS: Final = {
         "bench": ("bench:bench", "Measure a filesystem with the work of training jobs."),
         "du": ("quotas.du:du", "Show the size of directories, or where your files are."),
         "info": ("info:info", "Show a file's inode, extents and targets."),
+        "status": ("status:status", "Show your mounts and quotas, or the cluster's health."),
         "acknowledge": ("acknowledge:acknowledge", "List what a mount has lost, and let jobs write again."),
         "doctor": ("doctor:doctor", "Check the set-up of this machine."),
     },
@@ -44,7 +45,6 @@ SECTIONS: Final = {
         "client": ("client:app", "Restrict what client machines may access."),
     },
     "For operators, to monitor and inspect": {
-        "status": ("status:status", "Show the health of the cluster."),
         "ui": ("ui:ui", "Serve a web page that shows the cluster."),
         "top": ("operate:top", "Show the load of each server, mount or job, live."),
         "session": ("session:app", "List and evict client sessions."),

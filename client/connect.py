@@ -94,7 +94,9 @@ async def connect_direct(
     """As :func:`connect_async`, but never through a mount: for services that act for other users."""
     cluster, root = find_cluster(target, root, config, state)
     if usable_mounts.has_no_socket(cluster.nodes) and usable_mounts.of_cluster(cluster.nodes):
-        raise _NotAdmitted(f"{', '.join(cluster.nodes)}: this process cannot see the socket: use sudo", cluster.nodes)
+        raise _NotAdmitted(
+            f"{', '.join(cluster.nodes)}: this process cannot see the socket: ask an operator", cluster.nodes
+        )
     places = directory_of(cluster.nodes)
     sharing = share(cluster, root, budget or Budget(), places=places, label=label, syncs_early=syncs_early)
     is_connected = False

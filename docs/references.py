@@ -37,6 +37,7 @@ from shoalfs.cli.commands import (
     gc,
     info,
     limit,
+    own_status,
     pool,
     raft,
     repair,
@@ -61,6 +62,7 @@ from shoalfs.cli.reports import config_check, origins, rates
 from shoalfs.cli.reports.connections import Server
 from shoalfs.cli.reports.fsck_findings import Finding
 from shoalfs.cli.reports.host_checks import Line, Mark
+from shoalfs.cli.reports.own_mounts import OwnMount
 from shoalfs.cli.table import SECTIONS
 from shoalfs.client import removal
 from shoalfs.client.change_log import Change
@@ -68,7 +70,7 @@ from shoalfs.client.checkpoints import Published
 from shoalfs.client.datasets.catalog import Listed
 from shoalfs.client.transfer.report import Report
 from shoalfs.fs.base.profile import Profile, Spent
-from shoalfs.host.mount_attributes import LossPage, LostChange
+from shoalfs.host.mount_attributes import LossPage, LostChange, OwnLimit, Uncommitted
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages import (
     AccountStatus,
@@ -218,7 +220,7 @@ def commands() -> str:
 
 def _common(root: Any) -> dict[str, Any]:
     """Options that say where the cluster is, and how to print; by their help text, which is the same everywhere."""
-    return {p.help: p for p in root.commands["status"].params}
+    return {p.help: p for p in root.commands["status"].params if p.param_type_name != "argument"}
 
 
 def _commands(name: str, command: Any, common: Mapping[str, Any]) -> Iterator[tuple[str, Any, list[Any]]]:
@@ -252,6 +254,8 @@ def _family(family: str, top: Any, common: Mapping[str, Any], shapes: dict[str, 
             shape = _shape(JSON[name]())
             first = shapes.setdefault(shape, name)
             yield f"```\n{shape}\n```\n\n" if first == name else f"Its JSON is that of `{first}`.\n\n"
+        if name == "shoal status":
+            yield f"With PATH, or without an operator's rights:\n\n```\n{_shape(_own_status())}\n```\n\n"
 
 
 def _lacking(command: Any) -> str:
@@ -359,6 +363,12 @@ def _status() -> object:
     found = _of(MdsStatus)
     found = msgspec.structs.replace(found, raft=msgspec.structs.replace(found.raft, readers=(2,)))
     return status.as_json(found, {1: True}, status.Health("healthy", ("text",)), links, ("text",), nodes)
+
+
+def _own_status() -> object:
+    quotas, limits = [("path", _of(AccountStatus))], [_of(OwnLimit)]
+    found = OwnMount("/mnt", True, "", _of(Uncommitted), 1, ("text",), 1, quotas, limits)
+    return {"mounts": [own_status.as_json(found)]}
 
 
 def _losses() -> LossPage:

@@ -30,6 +30,10 @@ LEADER_TIMEOUT_MS: Final = 5_000  # fail fast when there is no leader; an electi
 T = TypeVar("T")
 
 
+class NoCluster(UserError):
+    """A cluster is mounted, but no option, state directory or configuration names one."""
+
+
 @dataclass(frozen=True)
 class Reach:
     """``cluster_id`` empty: any cluster at these addresses is accepted."""
@@ -128,10 +132,14 @@ def _of_state(state: StateDir, *, is_named: bool) -> Reach:
     record = state.cluster
     if record is None and not is_named and (mounts := usable_mounts.trusted(mountinfo.mounts())):
         options = shlex.join(word for node in mounts[0].mds for word in ("--mds", node))
-        rights = "" if mounts[0].owner == os.geteuid() else "this command needs an operator's rights: use sudo, and "
-        raise UserError(
+        if usable_mounts.is_foreign(mounts[0]):
+            raise NoCluster(
+                f"this command needs an operator's rights on the cluster that is mounted at {mounts[0].point}: "
+                f"{usable_mounts.ASK_OPERATOR}"
+            )
+        raise NoCluster(
             f"cluster: {state.path}: no cluster in this directory, but one is mounted at {mounts[0].point}: "
-            f"{rights}name it with its --state DIR, its --config FILE, or {options}"
+            f"name it with its --state DIR, its --config FILE, or {options}"
         )
     if record is None:
         raise UserError(

@@ -28,6 +28,7 @@ COMMIT: Final = b"system.shoal.commit"  # empty; reading it waits until the moun
 CONTENT: Final = b"system.shoal.content"  # not JSON: files with the same value have the same bytes, unless it is empty
 FETCHED: Final = b"system.shoal.fetched"  # int: the bytes that the mount has fetched from chunkservers, for all users
 INODE: Final = b"system.shoal.inode"  # Described
+LIMITS: Final = b"system.shoal.limits"  # list[OwnLimit]
 LOSSES: Final = b"system.shoal.losses"  # with ".NUMBER": the LossPage after that change, as msgpack
 PAGE_WRITES: Final = b"system.shoal.page_writes"  # tuple[int, int] of the mount: see Mappings.count_writes
 PLACES: Final = b"system.shoal.places"  # dict[str, int]: the bytes of a file by pool, or in "metadata"
@@ -35,6 +36,7 @@ QUOTA: Final = b"system.shoal.quota"  # AccountStatus of a directory; see also :
 SERVERS: Final = b"system.shoal.servers"  # dict[str, int]: the bytes of a file that each server of its pool stores
 SERVERS_MAX: Final = 500  # those that store most, so that the value fits
 UNCOMMITTED: Final = b"system.shoal.uncommitted"  # Uncommitted; the mount answers without the cluster, too
+WAITS: Final = b"system.shoal.waits"  # Uncommitted, at once, and with its ``waits`` even if nothing is uncommitted
 WARM: Final = b"system.shoal.warm"  # with ".OFFSET": Warmed; reading it puts WARM_BYTES of a file into the node's cache
 WARM_BYTES: Final = 4 << 20
 WRITTEN: Final = b"system.shoal.written"  # bool: whether any client has the file open for writing, or may have
@@ -94,6 +96,15 @@ class LossPage(Message, frozen=True):
     last: int  # the number of the mount's newest loss
 
 
+class OwnLimit(Message, frozen=True):
+    """A limit that applies to the caller on this mount. A rate of 0 is none."""
+
+    name: str
+    bytes_per_s: int
+    changes_per_s: int
+    is_held_back: bool
+
+
 class Warmed(Message, frozen=True):
     """The bytes that are not in the node's cache: because it did not take them, or because they are in no chunk."""
 
@@ -113,7 +124,7 @@ def read(path: str, name: bytes, kind: type[T], *, follow: bool = True) -> T:
         return msgspec.json.decode(os.getxattr(path, name, follow_symlinks=follow), type=kind)
     except OSError as error:
         if error.errno == errno.EOPNOTSUPP:
-            raise UserError(f"{path}: its mount runs an older release: mount it again, or use sudo") from error
+            raise UserError(f"{path}: its mount runs an older release: ask an operator to upgrade it") from error
         raise
 
 

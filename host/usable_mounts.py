@@ -8,6 +8,7 @@ from shoalfs.base.errors import NotAllowed, PosixError, UserError, leaves
 from shoalfs.host import mountinfo
 
 MOUNT_ENV: Final = "SHOAL_MOUNT"
+ASK_OPERATOR: Final = "ask an operator; `shoal status` shows what concerns you"
 
 
 def is_not_admitted(error: BaseException) -> bool:
@@ -47,6 +48,39 @@ def of_only_cluster() -> list[mountinfo.Mount]:
         points = ", ".join(mount.point for mount in found)
         raise UserError(f"several clusters are mounted here: name one of {points}, or set {MOUNT_ENV} to it")
     return found
+
+
+def without_access() -> list[mountinfo.Mount]:
+    """The mount that MOUNT_ENV names, or else one place of each that this user may use. This does not wait for a
+    cluster that is away. Raises UserError."""
+    if chosen := os.environ.get(MOUNT_ENV):
+        return [containing(chosen)]
+    found: dict[str, mountinfo.Mount] = {}
+    for mount in sorted(trusted(mountinfo.mounts()), key=lambda mount: len(mount.root)):
+        if mount.owner == os.geteuid() or "allow_other" in mount.options:
+            found.setdefault(mount.device, mount)
+    return [mount for mount in found.values() if os.access(os.path.dirname(mount.point), os.X_OK, effective_ids=True)]
+
+
+def containing(path: str) -> mountinfo.Mount:
+    """The mount of a path. Symlinks are followed only if the path is in none as it is written, because that may wait
+    for the cluster. Raises UserError."""
+    mounts = mountinfo.mounts()
+    for resolve in (os.path.abspath, os.path.realpath):
+        if (mount := mountinfo.mount_of(resolve(path), mounts)) is not None and mount.is_shoal:
+            return mount
+    raise UserError(f"{path}: not in a mount of shoalfs: `findmnt -t fuse.shoalfs` lists them")
+
+
+def is_foreign(mount: mountinfo.Mount) -> bool:
+    """Whether this user is neither root nor the one who has mounted it."""
+    return mount.is_shoal and os.geteuid() not in (0, mount.owner)
+
+
+def check_own(command: str, point: str) -> None:
+    """Raises UserError if the mount at this point :func:`is_foreign`."""
+    if (mount := mountinfo.mounted_at(point, mountinfo.mounts())) is not None and is_foreign(mount):
+        raise UserError(f"{command}: {point}: only root and the user who mounted it may do this: {ASK_OPERATOR}")
 
 
 def trusted(mounts: Sequence[mountinfo.Mount]) -> list[mountinfo.Mount]:

@@ -46,7 +46,7 @@ class MachineFiles:
         except ValueError as error:
             raise UserError(f"{path}: {error}: `shoal cluster leave --force`, then join again") from error
         except PermissionError as error:
-            raise UserError(f"{path}: {error.strerror}: run this as root") from error
+            raise UserError(f"{path}: {error.strerror}: this command needs root's rights: ask an operator") from error
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}: `shoal cluster leave --force`, then join again") from error
 

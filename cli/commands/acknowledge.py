@@ -11,6 +11,7 @@ from shoalfs.cli import readable
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.host import lost_changes, mount_attributes, mountinfo
 from shoalfs.host.mount_attributes import LossPage, LostChange
+from shoalfs.host.typed_paths import read_mounted
 from shoalfs.process.progress import say
 
 
@@ -23,7 +24,7 @@ def acknowledge(
 ) -> None:
     """List the changes that a mount has lost, and let their jobs and users make changes there again.
 
-    After a loss their changes get EIO, so that no job marks incomplete output as done. So look at --list first: after
+    After a loss their changes get EIO, so that no job marks incomplete output as done. Look at --list first: after
     the acknowledgement only the mount's log has the paths. Root and the mount's owner see and acknowledge all losses,
     and other users their own.
     """
@@ -50,11 +51,8 @@ def acknowledge(
 
 def _point_of(path: str) -> str:
     """A mount point is not accessed, because that would wait for the cluster. Raises UserError."""
-    mounts = mountinfo.mounts()
-    mount = mountinfo.mounted_at(os.path.abspath(path), mounts) or mountinfo.mount_of(os.path.realpath(path), mounts)
-    if mount is None or not mount.is_shoal:
-        raise UserError(f"acknowledge: {path}: not in a mount of shoalfs: `findmnt -t fuse.shoalfs` lists them")
-    return mount.point
+    mount = mountinfo.mounted_at(os.path.abspath(path), mountinfo.mounts())
+    return (mount if mount is not None and mount.is_shoal else read_mounted(path)[0]).point
 
 
 def as_json(point: str, seen: LossPage) -> dict[str, Any]:

@@ -415,7 +415,7 @@ def mount(
 
     reference, point = _parse(version), mountpoint.absolute(mnt)
     if os.geteuid():
-        raise UserError("dataset mount: only root can mount EROFS: use sudo, or shoalfs.open_dataset in Python")
+        raise UserError("dataset mount: only root can mount EROFS: use shoalfs.open_dataset, or ask an operator")
     if (above := mountinfo.mount_of(point, mountinfo.mounts())) is not None and above.is_shoal:
         raise UserError(f"dataset mount: {point}: in a shoalfs mount, which would detach it: name another directory")
     # The cluster is mounted there until the image is open. Detached, that mount lasts as long as the image is in use.

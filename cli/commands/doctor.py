@@ -1,5 +1,6 @@
 """`shoal doctor`: whether this machine can mount, serve and use RDMA, and what to do about what it cannot."""
 
+from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Annotated
 
@@ -7,10 +8,10 @@ import typer
 
 from shoalfs.cli.options import ConfigOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
-from shoalfs.cli.reports import path_checks
-from shoalfs.cli.reports.host_checks import Line, Mark, examine
+from shoalfs.cli.reports import own_mounts, path_checks
+from shoalfs.cli.reports.host_checks import Line, Mark, examine, examine_for_user
 from shoalfs.cli.reports.this_machine import ThisMachine
-from shoalfs.host import joined
+from shoalfs.host import joined, mountinfo, usable_mounts
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.config import load
 
@@ -20,13 +21,22 @@ def doctor(
     transport: Annotated[
         str | None, typer.Option(metavar="auto|rdma|tcp", help="Run the checks as if [net] transport had this value.")
     ] = None,
+    checks_all: Annotated[
+        bool, typer.Option("--all", help="Check whether you could mount and serve, although root has mounted here.")
+    ] = False,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Check this machine: FUSE, limits, certificates, RDMA, paths to the servers. Exit code 1 if something is wrong."""
-    found = load(config or joined.default_config(StateDir()), {"net.transport": transport})
+    """Check this machine: its mounts, FUSE, limits, certificates, RDMA, paths to the servers. Exit code 1 if something
+    is wrong. For an ordinary user on a machine where root has mounted, it checks only those mounts."""
+    mounts = [] if config or transport or checks_all else usable_mounts.without_access()
+    if mounts and all(map(usable_mounts.is_foreign, mounts)) and StateDir().cluster is None:
+        lines = chain(examine_for_user(ThisMachine()), _of_mounts(mounts, Mark.WRONG))
+    else:
+        found = load(config or joined.default_config(StateDir()), {"net.transport": transport})
+        lines = chain(examine(ThisMachine(), found), path_checks.examine(found), _of_mounts(mounts, Mark.NOTE))
     wrong = False
     rows = []
-    for line in chain(examine(ThisMachine(), found), path_checks.examine(found)):
+    for line in lines:
         wrong = wrong or line.mark is Mark.WRONG
         if output is Format.JSON:
             rows.append(as_json(line))
@@ -38,6 +48,13 @@ def doctor(
         print_json(rows)
     if wrong:
         raise typer.Exit(1)
+
+
+def _of_mounts(mounts: Sequence[mountinfo.Mount], mark: Mark) -> Iterator[Line]:
+    """``mark``: of a problem. To an operator it is no fault of the machine's set-up."""
+    for one in own_mounts.ask(mounts):
+        problems = [Line(mark, "mount", f"{one.point}: {what}", remedy) for what, remedy in one.problems()]
+        yield from problems or [Line(Mark.OK, "mount", f"{one.point} is well")]
 
 
 def as_json(line: Line) -> dict[str, str]:

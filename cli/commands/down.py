@@ -16,7 +16,7 @@ import typer
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.options import StateOption
-from shoalfs.host import mountinfo, processes, unmounting
+from shoalfs.host import mountinfo, processes, unmounting, usable_mounts
 from shoalfs.host.state_dir import KINDS, RunRecord, StateDir
 from shoalfs.process.progress import say
 
@@ -33,6 +33,8 @@ def down(
     """Unmount and stop the cluster of this machine. Exit code 1 if changes cannot be committed, or were lost."""
     directory = StateDir(state)
     if directory.cluster is None:
+        for mount in usable_mounts.without_access() if state is None else ():
+            usable_mounts.check_own("down", mount.point)
         raise UserError(f"state: {directory.path}: no cluster in this directory: name its directory with --state")
     if purge and not yes:
         _confirm_purge(directory)

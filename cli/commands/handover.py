@@ -10,7 +10,7 @@ import typer
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.options import StateOption
 from shoalfs.fs.holder import status
-from shoalfs.host import mountpoint, processes
+from shoalfs.host import mountpoint, processes, usable_mounts
 from shoalfs.host.kernel_limits import NO_HOLDER, limits_of
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.progress import say
@@ -25,6 +25,7 @@ def handover(
 ) -> None:
     """Hand a mount over to the installed release, without unmounting it. Programs only see a pause."""
     point = mountpoint.absolute(mnt)
+    usable_mounts.check_own("handover", point)
     paths = [status.path_of(path) for path in StateDir(state).session_files(point)]
     before = _status(paths)
     if before is None or not processes.send(before.identity, signal.SIGUSR2):

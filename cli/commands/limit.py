@@ -11,7 +11,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.base.job_names import ALL_OF_USER, NAME, all_of_user, client_of
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_rows
-from shoalfs.cli.readable import size
+from shoalfs.cli.readable import limit_name, size
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.operator_calls import apply_new, ask_new, ask_status
 from shoalfs.mds.messages import Op
@@ -20,7 +20,7 @@ from shoalfs.process.progress import say
 
 _KINDS: Final = "slurm:JOB, pod:UID, user:USER, all:USER, s3:KEY or client:HOST"
 _CHANGES_PER_S_MAX: Final = 10**9
-_TITLES: Final = {"name": "name", "bytes_per_s": "bytes", "changes_per_s": "changes/s", "held_back": "held back"}
+TITLES: Final = {"shown_name": "name", "bytes_per_s": "bytes", "changes_per_s": "changes/s", "held_back": "held back"}
 
 app = typer.Typer(rich_markup_mode=None)
 
@@ -68,7 +68,7 @@ def set_(
             if text is not None and not number and not values.is_none(text):
                 say(f"{option} {text} means no limit, as {values.NONE} does: to slow a job down, give a small rate")
         if request.name not in known:
-            say(f"{request.name} is not active now: check its name with `shoal top --jobs` or `shoal session list`")
+            say(f"{name} is not active now: check its name with `shoal top --jobs` or `shoal session list`")
 
     call(locate(mds, config, state), work)
 
@@ -92,26 +92,32 @@ def list_(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
     """List the limits, and whether each makes calls wait now."""
-    print_rows(output, as_rows(call(locate(mds, config, state), partial(ask_new, LIST_JOBS))), _TITLES)
+    print_rows(output, as_rows(call(locate(mds, config, state), partial(ask_new, LIST_JOBS))), TITLES)
 
 
 def as_rows(found: JobListing) -> list[dict[str, object]]:
-    """Keys are only ever added."""
     return [
-        {
-            "name": one.name,
-            "bytes_per_s": one.bytes_per_s or None,
-            "changes_per_s": one.changes_per_s or None,
-            "held_back": one.name in found.held_back,
-        }
+        as_row(one.name, one.bytes_per_s, one.changes_per_s, is_held_back=one.name in found.held_back)
         for one in found.limits
     ]
+
+
+def as_row(name: str, bytes_per_s: int | None, changes_per_s: int | None, *, is_held_back: bool) -> dict[str, object]:
+    """Keys are only ever added."""
+    return {
+        "name": name,
+        "shown_name": limit_name(name),
+        "bytes_per_s": bytes_per_s or None,
+        "changes_per_s": changes_per_s or None,
+        "held_back": is_held_back,
+    }
 
 
 def described(limit: Limit) -> str:
     rates = [size(limit.bytes_per_s)] if limit.bytes_per_s else []
     rates += [f"{limit.changes_per_s} changes"] if limit.changes_per_s else []
-    return f"{limit.name} is limited to {' and '.join(rates)} a second" if rates else f"{limit.name} has no limit"
+    name = limit_name(limit.name)
+    return f"{name} is limited to {' and '.join(rates)} a second" if rates else f"{name} has no limit"
 
 
 def _checked(name: str) -> str:

@@ -21,6 +21,7 @@ from shoalfs.host import (
     processes,
     shutdown_order,
     unmounting,
+    usable_mounts,
 )
 from shoalfs.host.connection import carriers_of, locate
 from shoalfs.host.mount_options import parse_options
@@ -127,6 +128,7 @@ def umount(
         return
     if not mounted.is_shoal:
         raise UserError(f"umount: {point}: not a mount of shoalfs: use umount")
+    usable_mounts.check_own("umount", point)
     is_dead = commit_check.is_dead(point)
     if lazy and not is_dead:
         mountpoint.unmount(point, lazy=True)

@@ -1,19 +1,20 @@
 """`shoal status`: shows the cluster on one screen, and its health in one word."""
 
+import os
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 import trio
 import typer
 
-from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, ShoalError
+from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, ShoalError, UserError
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import HEARTBEAT_MS_MAX, STORE_FULL_PERCENT, TARGET_DOWN_MS
-from shoalfs.cli.commands import pool, raft, session
+from shoalfs.cli.commands import own_status, pool, raft, session
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
@@ -29,8 +30,8 @@ from shoalfs.cli.reports.diagnosis import (
     targets_away,
 )
 from shoalfs.cli.reports.risks import risks
-from shoalfs.host import mount_waits
-from shoalfs.host.connection import Operator, Reach, call, locate, own_name
+from shoalfs.host import mount_waits, mountinfo, usable_mounts
+from shoalfs.host.connection import NoCluster, Operator, Reach, call, locate, own_name
 from shoalfs.host.operator_calls import ask_status, machines_of
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client.availability import unreadable_groups
@@ -67,6 +68,10 @@ class Nodes:
 
 
 def status(
+    path: Annotated[
+        str | None,
+        typer.Argument(metavar="PATH", help="Show only what concerns you on the mount of this path, with its quotas."),
+    ] = None,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
@@ -74,12 +79,23 @@ def status(
 ) -> None:
     """Show the health of the cluster. Exit code 0 if it is healthy or at risk, 1 if it is degraded or broken. "At risk"
     means that everything works, but one more failure could lose data or stop the service; JSON reports this as
-    "healthy" with a list of `risks`."""
-    reach = locate(mds, config, state)
+    "healthy" with a list of `risks`.
+
+    With PATH, or without an operator's rights, show what concerns you on the mounts of this machine: whether each is
+    well or waiting, what you have lost there, and your quotas and limits. Exit code 1 if one waits, has failed, or has
+    lost something of yours."""
+    if path is not None:
+        own_status.show([usable_mounts.containing(path)], os.path.abspath(path), output)
+        return
+    reach = None
     try:
+        reach = locate(mds, config, state)
         found, members, links, nodes = call(reach, partial(_ask_all, reach))
-    except (ShoalError, ExceptionGroup):
-        for line in mount_waits.of_this_machine(StateDir(state)):
+    except (ShoalError, UserError, PermissionError, ExceptionGroup) as error:
+        if mounts := _mounts_instead(error, reach, is_named=bool(mds or config or state)):
+            own_status.show(mounts, None, output)
+            return
+        for line in mount_waits.of_this_machine(StateDir(state)) if reach else ():
             say(line)
         raise
     exact = report(found, members, links, nodes, certificates.check_all(reach, found))
@@ -89,6 +105,23 @@ def status(
         _print(found, exact)
     if exact["health"] != "healthy":
         raise typer.Exit(1)
+
+
+def _mounts_instead(error: Exception, reach: Reach | None, *, is_named: bool) -> list[mountinfo.Mount]:
+    """The mounts that answer in place of the cluster. ``reach`` None: that was not found. To the owner of a mount any
+    other failure may be news, such as a revoked certificate, and must not look like health."""
+    if reach is not None:
+        mounts = [mount for mount in usable_mounts.without_access() if not set(mount.mds).isdisjoint(reach.mds)]
+        return list(filter(usable_mounts.is_foreign, mounts))
+    if is_named or not usable_mounts.is_not_admitted(error):
+        return []
+    mounts = usable_mounts.without_access()
+    if all(map(usable_mounts.is_foreign, mounts)):
+        return mounts
+    if isinstance(error, NoCluster):
+        say(f"only the mounts are shown: {error}")
+        return mounts
+    return []
 
 
 def report(

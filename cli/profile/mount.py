@@ -15,6 +15,7 @@ import trio
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.method import Nothing
 from shoalfs.cli.output import print_line, print_table
+from shoalfs.cli.readable import limit_name
 from shoalfs.fs.base.profile import ATTRIBUTE, END, LAST, LEASE_S, Profile, Spent
 from shoalfs.host.connection import LEADER_TIMEOUT_MS, Reach, own_name
 from shoalfs.host.mountinfo import Mount
@@ -28,7 +29,7 @@ SATURATED_PERCENT: Final = 85  # of the time, for which a main thread has run
 
 _ASK_MS: Final = 10_000
 _REMEDIES: Final = {
-    errno.EPERM: "only root and the user who mounted it may profile it: use sudo, or `shoal profile -- COMMAND`",
+    errno.EPERM: "only root and the user who mounted it may profile it: for your job, use `shoal profile -- COMMAND`",
     errno.EBUSY: "too many profiles of it are running: wait until one has ended",
     errno.ENODATA: "its process runs an older release: mount it again",
     errno.EOPNOTSUPP: "its process runs an older release: mount it again",
@@ -227,7 +228,8 @@ def show(report: Mapping[str, Any]) -> None:
         print_line(line)
     for row in report["held_back"]:
         print_line(
-            f"{row['name']} was held back by its limit for {row['total_ms'] / 1000:.1f} s: see `shoal limit list`"
+            f"{limit_name(row['name'])} was held back by its limit for {row['total_ms'] / 1000:.1f} s: "
+            "`shoal status MNT` shows yours"
         )
     if report["trouble"]:
         print_line(f"not all disks are counted: {report['trouble']}")

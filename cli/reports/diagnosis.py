@@ -8,7 +8,7 @@ from typing import Final
 
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import DISK_RESERVE_BYTES, STORE_FULL_PERCENT
-from shoalfs.cli.readable import duration, size
+from shoalfs.cli.readable import duration, limit_name, size
 from shoalfs.cli.reports import space
 from shoalfs.mds.messages import (
     BEING_OPENED,
@@ -124,7 +124,7 @@ def _lost_by(session: SessionInfo) -> str:
     if session.fenced:
         what += f", and gives EIO to changes of {', '.join(session.fenced)}"
     if session.unacknowledged is not None:
-        return f"{what}: on its machine `{command} --list` names them; write them again, then run `{command}`"
+        return f"{what}: on its machine `{command} --list` names them; run `{command}`, and write them again"
     ending = f"run `{command}` on its machine" if session.fenced else "restart it to end this message"
     return f"{what}: it does not list them: check what its programs wrote last, then {ending}"
 
@@ -157,7 +157,7 @@ def full_targets(found: MdsStatus) -> list[str]:
 def notes(found: MdsStatus) -> list[str]:
     """Operations that an operator has started, with what they wait for, and what a failure would lose. None of these is
     a problem yet."""
-    lines = [f"{name} is held back by its limit: see `shoal limit list`" for name in found.held_back]
+    lines = [f"{limit_name(name)} is held back by its limit: see `shoal limit list`" for name in found.held_back]
     groups = groups_by_target(found.map)
     for target in found.map.targets:
         held = groups[target.id]

@@ -168,6 +168,14 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
     yield from _peers(machine, config)
 
 
+def examine_for_user(machine: Machine) -> Iterator[Line]:
+    """For one who only uses the mounts of others, and so needs nothing of the above but the kernel."""
+    yield Line(Mark.OK, "version", f"shoalfs {__version__}")
+    yield Line(Mark.OK, "linux", machine.kernel_release())
+    text = "not checked whether you could mount or serve: the mounts here need nothing of you"
+    yield Line(Mark.NOTE, "set-up", text, "for a mount or cluster of your own: shoal doctor --all")
+
+
 def _kernel(release: str) -> Iterator[Line]:
     limits = kernel_limits.limits_of(release)
     yield Line(Mark.OK, "linux", release)
@@ -236,9 +244,9 @@ def _mounting(machine: Machine) -> Iterator[Line]:
     if not trouble:
         yield Line(Mark.OK, "fuse", "/dev/fuse can be opened")
     elif machine.module("fuse"):
-        yield Line(Mark.WRONG, "fuse", trouble, f"chmod 666 /dev/fuse; {IN_CONTAINER}")
+        yield Line(Mark.WRONG, "fuse", trouble, f"as root: chmod 666 /dev/fuse; {IN_CONTAINER}")
     else:
-        yield Line(Mark.WRONG, "fuse", trouble, f"modprobe fuse; {IN_CONTAINER}")
+        yield Line(Mark.WRONG, "fuse", trouble, f"as root: modprobe fuse; {IN_CONTAINER}")
     if machine.program("fusermount3"):
         yield Line(Mark.OK, "fusermount3", "installed")
     else:

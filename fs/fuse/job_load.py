@@ -11,6 +11,7 @@ from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.thread_state import Fate, fates_of
 from shoalfs.fs.native.load_interface import Metering
 from shoalfs.fs.vfs.meters import Meters
+from shoalfs.host.mount_attributes import OwnLimit
 from shoalfs.mds.messages.jobs import Load
 from shoalfs.process.shared_timer import next_period
 
@@ -26,6 +27,7 @@ class JobLoad:
         self._native = native
         self.meters = meters
         self._is_counting = False
+        self._callers: set[tuple[int, str]] = set()  # each user and job that has used the mount lately
         self._caps = {meters.client: 0}  # the extension's numbers of the limits that concern this mount
 
     async def run(self) -> None:
@@ -50,13 +52,23 @@ class JobLoad:
                         if fate is Fate.KILLED:
                             self._native.release_thread(thread)
 
+    async def limits_of(self, uid: int) -> list[OwnLimit]:
+        """Those of the user, of their jobs on this mount, and of this machine. Raises ShoalError."""
+        limits = await self.meters.ask_limits()
+        self.exchange()
+        own = {job_of(b"", uid), all_of_user(uid), self.meters.client}
+        own.update(job for user, job in self._callers if user == uid)
+        return [OwnLimit(name, *limits[name]) for name in sorted(own & limits.keys())]
+
     def exchange(self) -> None:
         """Give the extension's counts to the meters and the fence, and the limits to the extension."""
         if not self._is_counting:
             return
         meters, jobs, users = self.meters, {}, dict[str, str]()
+        self._callers.clear()
         for group, uid, cgroup, counts in self._native.take_load():
             jobs[group] = OTHERS if cgroup is None else job_of(cgroup, uid)
+            self._callers.add((uid, jobs[group]))
             meters.add(jobs[group], uid, load := Load(*counts))
             # A cap may hold a change back long after it was counted.
             is_capped = not meters.rates.keys().isdisjoint((jobs[group], all_of_user(uid), meters.client))

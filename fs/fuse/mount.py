@@ -359,7 +359,8 @@ async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
                     await held.commit_steps()
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 nursery.start_soon(mount.losses.name_paths, parts, root.ino)
-                handlers = _handlers(mount, parts, root, locks, known, written, nursery)
+                reports = UserReports(parts, root.ino, load.limits_of)
+                handlers = _handlers(mount, parts, root, locks, known, written, reports, nursery)
                 operations, native, _ = handlers
                 kept = None if held is None else held.files
                 nursery.start_soon(parts.gathering.run, loader.shim, kept)
@@ -390,6 +391,7 @@ def _handlers(
     locks: FileLocks,
     known: KnownFiles | None,
     written: WrittenPages,
+    reports: UserReports,
     nursery: trio.Nursery,
 ) -> _Handlers:
     """``nursery`` watches the requests that wait."""
@@ -399,7 +401,6 @@ def _handlers(
     timeouts = name_caching.timeouts(options.table)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
-    reports = UserReports(parts.core, root.ino)
     operations = Operations(
         vfs, locks, credentials, kernel, root, timeouts, mapped, written, known, always=always, reports=reports
     )

@@ -1,14 +1,14 @@
-"""UserReports: tells each user what they have lost on this mount, and takes their acknowledgement.
+"""UserReports: tells each user what concerns them on this mount: its waits, their limits, and what they have lost.
 
-It answers attributes of `host/mount_attributes.py`, without the cluster. Root and the mount's owner get the losses of
-all users. Everybody gets only those below the directory that they ask: a container sees one directory of a mount that
-others use too, and may have a root of its own.
+It answers attributes of `host/mount_attributes.py`; only the limits need the cluster. Root and the mount's owner get
+the losses of all users. Everybody gets only those below the directory that they ask: a container sees one directory of
+a mount that others use too, and may have a root of its own.
 """
 
 import logging
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 import msgspec
@@ -16,8 +16,9 @@ import msgspec
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.loss_fence import ANY_USER
 from shoalfs.fs.base.loss_list import Loss, Place
-from shoalfs.fs.meta.core import Core
-from shoalfs.host.mount_attributes import ACKNOWLEDGE, LOSSES, LossPage, LostChange
+from shoalfs.fs.vfs import uncommitted
+from shoalfs.fs.vfs.parts import Parts
+from shoalfs.host.mount_attributes import ACKNOWLEDGE, LIMITS, LOSSES, WAITS, LossPage, LostChange, OwnLimit
 
 log = logging.getLogger("shoal.fs.losses")
 
@@ -31,16 +32,24 @@ _ELSEWHERE: Final = b"?"
 class UserReports:
     """``top``: the root of the mount."""
 
-    def __init__(self, core: Core, top: InodeId) -> None:
+    def __init__(self, parts: Parts, top: InodeId, limits_of: Callable[[int], Awaitable[list[OwnLimit]]]) -> None:
+        core = parts.core
+        self._parts = parts
+        self._limits_of = limits_of
         self._session = core.session
         self._fence = core.files.fence
         self._losses = core.files.losses
         self._top = top
 
     async def get(self, uid: int, ino: InodeId, name: bytes) -> bytes | None:
-        """None: the name is not one of these."""
+        """None: the name is not one of these. Raises ShoalError."""
         if not name.startswith(b"system.shoal."):
             return None
+        if name == WAITS:
+            held = uncommitted.count(self._parts.core, self._parts.pending)
+            return msgspec.json.encode(msgspec.structs.replace(held, waits=self._session.outages.described()))
+        if name == LIMITS:
+            return msgspec.json.encode(await self._limits_of(uid))
         if name == ACKNOWLEDGE:
             return msgspec.json.encode((self._fence.acknowledge(uid), self._fence.names()))
         if found := _ACKNOWLEDGE_UP_TO.fullmatch(name):

@@ -13,6 +13,7 @@ from typing import Final
 import trio
 
 from shoalfs.base.errors import ShoalError, UnknownMethod
+from shoalfs.base.ids import NO_SESSION
 from shoalfs.base.job_names import OTHERS, all_of_user, client_of
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages.jobs import BURST_MS, JOBS_REPORTED_MAX, REPORT_LOAD, Load, ReportLoad
@@ -170,6 +171,11 @@ class Meters:
         if self._jobs:
             with trio.move_on_after(_LAST_REPORT_S):
                 await self._report()
+
+    async def ask_limits(self) -> dict[str, tuple[int, int, bool]]:
+        """As ``Shares.limits``. A leader before 0.9.0 gives only their names, so the rates are 0. Raises ShoalError."""
+        shares = (await self._session.read(REPORT_LOAD, ReportLoad(NO_SESSION, 0, self.client, 1, {}, {}))).body
+        return dict.fromkeys(shares.rates, (0, 0, False)) if shares.limits is None else shares.limits
 
     def _collect(self) -> None:
         for meter in self._meters.values():

@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from shoalfs.base.method import Nothing
 from shoalfs.base.metrics.families import Family, counter, gauge
 from shoalfs.mds.leader.background_plan import Readable
@@ -57,6 +59,10 @@ class JobService:
         if sessions.accepts(request.session) and sessions.belongs(request.session, call.connection.proved):
             self._table.add(job_users.stored_report(ranges, request) if ranges else request, self._now_s())
         shares = self._table.shares(limits, self._now_s())
+        if not request.session:
+            held = self._table.held_back(limits, self._now_s())
+            whole = {one.name: (one.bytes_per_s or 0, one.changes_per_s or 0, one.name in held) for one in limits}
+            shares = replace(shares, limits=whole)
         return job_users.shown_shares(ranges, shares) if ranges else shares
 
     async def _list(self, call: Call, request: Nothing, payload: memoryview) -> JobListing:

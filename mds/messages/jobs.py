@@ -63,10 +63,14 @@ class ReportLoad(Message, frozen=True):
 
 
 class Shares(Message, frozen=True):
-    """``rates``: by limit, the bytes and the changes a second that one client may use. ``pause_s``: between reports."""
+    """``rates``: by limit, the bytes and the changes a second that one client may use. ``pause_s``: between reports.
+
+    ``limits``: only in the reply to a report without a session, which is not counted. For each limit its bytes and its
+    changes a second over all clients, and whether it makes calls wait now."""
 
     rates: dict[str, tuple[float, float]]
     pause_s: float
+    limits: dict[str, tuple[int, int, bool]] | None = None
 
 
 class JobStatus(Message, frozen=True):

@@ -6,6 +6,7 @@ import json
 import multiprocessing
 import os
 import pickle  # noqa: TID251 - the client is sent to other processes in this way
+import re
 import stat
 import subprocess
 import tempfile
@@ -263,6 +264,51 @@ def command(*arguments):
             code = main([*map(str, arguments), "-o", "json"])
         printed.seek(0)
         return json.load(printed) if code == 0 else printed.read()
+
+
+def test_status_shows_a_user_their_own_quotas_and_limits(cluster, mnt, home):
+    def operate(*arguments):
+        cluster.run(*arguments, "--state", cluster.state)
+
+    (home / "run").mkdir()
+    quotas = (("--group", TEAM), ("--group", TEAM + 1), (home,))
+    limits = (f"all:{USER}", "all:bin")
+    for quota in quotas:
+        operate("quota", "set", *quota, "--files", 1)
+    for name in limits:
+        operate("limit", "set", name, "--changes", 500)
+    try:
+        (shown,) = as_user(lambda: command("status", home / "run"), [TEAM])["mounts"]
+        assert "all:bin " in cluster.run("limit", "list", "--state", cluster.state)
+    finally:
+        for quota in quotas:
+            operate("quota", "remove", *quota)
+        for name in limits:
+            operate("limit", "remove", name)
+    assert (shown["state"], shown["problems"]) == ("well", [])
+    states = [(one["name"], one["state"]) for one in shown["quotas"]]
+    assert states == [(str(USER), "unlimited"), (str(TEAM), "ok"), (str(home), "full")]
+    assert [(one["name"], one["changes_per_s"]) for one in shown["limits"]] == [(f"all:{USER}", 500)]
+    assert {one["state"] for one in as_user(lambda: command("status"))["mounts"]} == {"well"}
+
+
+def test_no_command_sends_a_user_to_an_operators_remedy(cluster, mnt, home):
+    def said(*arguments):
+        with tempfile.TemporaryFile("w+") as printed, contextlib.redirect_stderr(printed):
+            code = main([*map(str, arguments)])
+            printed.seek(0)
+            return code, printed.read()
+
+    point = mountinfo.mount_of(str(mnt), mountinfo.mounts()).point
+    refused = [("top",), ("quota", "set", home, "--files", 1), ("snapshot", "create", home, "x"), ("pin", home)]
+    for arguments in (*refused, ("scratch", "set", home), ("umount", point), ("handover", point), ("down",)):
+        code, text = as_user(lambda arguments=arguments: said(*arguments))
+        assert code, arguments
+        assert "operator" in text, (arguments, text)
+        assert not re.search("sudo|--state|as root|no cluster", text), (arguments, text)
+    lines = as_user(lambda: command("doctor"))
+    assert {line["mark"] for line in lines if line["topic"] == "mount"} == {"ok"}
+    assert "chmod" not in str(lines)
 
 
 def test_user_lists_compares_and_restores_from_snapshots(cluster, mnt, home):

@@ -29,7 +29,9 @@ def test_user_without_fuse_owns_and_fills_the_filesystem():
 
     with Cluster() as cluster:
         os.chown(cluster.root, NOBODY, NOBODY)
-        checks = {row["topic"]: row for row in json.loads(python("-m", "shoalfs", "doctor", "-o", "json", code=1))}
+        checks = {
+            row["topic"]: row for row in json.loads(python("-m", "shoalfs", "doctor", "--all", "-o", "json", code=1))
+        }
         assert "--cap-add SYS_ADMIN" in checks["right to mount"]["next"]
 
         python("-m", "shoalfs", "up", "--no-mount", "--no-ui", "--nodes", "1", "-d", "--state", cluster.state)

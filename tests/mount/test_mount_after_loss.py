@@ -19,7 +19,9 @@ from harness.refusals import failing
 from harness.users import run_as
 from harness.waits import sync
 from shoalfs.base.printable import printable
-from shoalfs.host import lost_changes
+from shoalfs.cli.commands import own_status
+from shoalfs.cli.reports import own_mounts
+from shoalfs.host import lost_changes, mountinfo
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
 
@@ -228,3 +230,28 @@ def test_a_loss_during_a_takeover_fences_its_user_in_all_successors(cluster, mnt
             run_as(partial(save, here / "other"), BOB)
             assert lost_of(ALICE, here) == [["create", "/part"]]
         cluster.umount(NAME, may_have_lost=True)
+
+
+@pytest.mark.release
+def test_status_tells_a_user_of_their_loss_also_while_the_cluster_is_away(cluster, here):
+    def status(uid):
+        def ask():
+            (found,) = own_mounts.ask([mounted], [str(here)])
+            return own_status.as_json(found)
+
+        return run_as(ask, uid)
+
+    mounted = mountinfo.mounted_at(str(here.parent), mountinfo.mounts())
+    run_as(partial(save, here / "part"), ALICE)
+    lose(cluster)
+    assert status(BOB)["problems"] == []
+    servers = [record.process.pid for record in cluster.records() if record.kind == "mds"]
+    for pid in servers:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        shown = status(ALICE)
+        assert [call for call, _ in lost_of(ALICE, here.parent)] == ["create"]
+    finally:
+        for pid in servers:
+            os.kill(pid, signal.SIGCONT)
+    assert (shown["state"], shown["lost_changes"], shown["fenced"]) == ("waiting", 1, [f"user:{ALICE}"])

@@ -36,7 +36,7 @@ as_user mkdir disk
 as_user env/bin/shoal cluster init --address 127.0.0.1 --disk "$PWD/disk" --replicas 1
 env/bin/python -B -c 'import shoalfs; shoalfs.connect("shoal").chmod("/", 0o777)'
 as_user env/bin/python -c "$0"
-as_user env/bin/shoal doctor | grep "ready-made package"
+as_user env/bin/shoal doctor --all | grep "ready-made package"
 as_user env/bin/shoal cluster stop
 """
 

@@ -145,7 +145,8 @@ def _from_files(paths: TlsPaths, settings: Settings) -> Context:
         try:
             read_pem(path)
         except OSError as error:
-            raise UserError(f"cannot read the TLS {what} {path}: {error.strerror}") from error
+            remedy = ": ask an operator" if isinstance(error, PermissionError) else ""
+            raise UserError(f"cannot read the TLS {what} {path}: {error.strerror}{remedy}") from error
         except ValueError as error:
             raise UserError(f"cannot read the TLS {what} {path}: {error}") from error
     try:

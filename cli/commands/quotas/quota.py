@@ -43,7 +43,7 @@ DefaultUserOption = Annotated[
 ]
 DefaultGroupOption = Annotated[bool, typer.Option("--default-group", help="The same for groups.")]
 SHOWN_MAX: Final = 1_000  # users or groups in a table
-_TITLES: Final = {
+TITLES: Final = {
     "kind": "kind",
     "name": "name",
     "used_bytes": "used",
@@ -165,7 +165,7 @@ def get(
     if output is Format.JSON:
         print_json(row)
     else:
-        print_rows(output, [row], _TITLES)
+        print_rows(output, [row], TITLES)
 
 
 @app.command("list")
@@ -189,7 +189,7 @@ def list_(
     if not kinds and (order or top):
         raise UserError("quota list: --sort and --top are for users or groups: add --users or --groups")
     if not kinds:
-        print_rows(output, rows := call(locate(mds, config, state), fetch), _TITLES)
+        print_rows(output, rows := call(locate(mds, config, state), fetch), TITLES)
         if not rows and output is Format.TABLE:
             say("no quota is set; `shoal quota list --users` shows who has the space")
         return
@@ -197,7 +197,7 @@ def list_(
     rankings = {kind: Ranking(order or Order.SIZE, most) for kind in kinds}
     call(locate(mds, config, state), partial(_rank, rankings))
     rows = [row for ranking in rankings.values() for row in owner_rows(ranking)]
-    print_rows(output, rows, _TITLES)
+    print_rows(output, rows, TITLES)
     if top is None and (left_out := sum(ranking.count for ranking in rankings.values()) - len(rows)):
         say(f"{left_out} more are not shown: see --top and --json")
 

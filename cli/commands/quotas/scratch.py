@@ -105,7 +105,9 @@ def _ask(
             remedy = _REMEDIES.get(error.errno, "name a directory in shoalfs")
             raise UserError(f"scratch: {subject.name}: {error}: {remedy}") from error
         except NotAllowed as error:
-            remedy = "run it as an operator, after `shoal cluster upgrade finish`"
+            if isinstance(error.__cause__, PermissionError):
+                raise
+            remedy = "it takes an operator, and `shoal cluster upgrade finish`"
             raise UserError(f"scratch: {subject.name}: the cluster refuses ({error}): {remedy}") from error
         ino = InodeId(status.account.id)
         while not (inode := (await operator.leader.call(GETATTR, GetAttr(ino))).body.inode).is_scratch:

@@ -41,5 +41,5 @@ def ask(reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T]])
     except (NotAllowed, UserError, PermissionError) as error:
         if str(error).startswith(what) or not usable_mounts.is_not_admitted(error):
             raise
-        remedy = "run it as root on a machine with an operator's keys; users have `versions`, `diff` and `restore`"
+        remedy = "ask one; users have `versions`, `diff` and `restore`"
         raise UserError(f"{what}: this is for operators: {remedy} ({error})") from error

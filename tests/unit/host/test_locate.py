@@ -10,7 +10,11 @@ from shoalfs.host import connection, joined, mountinfo
 
 @pytest.mark.parametrize(
     ("owner", "remedy"),
-    [(0, "at /mnt: .*sudo.* --mds unix:/mds$"), (1000, "at /mnt: name it"), (1001, "start one")],
+    [
+        (0, "^this command needs an operator.* at /mnt: ask an operator"),
+        (1000, "at /mnt: name it.* --mds unix:/mds$"),
+        (1001, "start one"),
+    ],
 )
 def test_user_without_a_cluster_is_told_of_a_trusted_mount(monkeypatch, tmp_path, owner, remedy):
     mount = mountinfo.Mount("0:1", "/", "/mnt", "fuse.shoalfs", "shoalfs:unix:/mds", (f"user_id={owner}",))

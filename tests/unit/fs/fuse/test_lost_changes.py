@@ -46,7 +46,8 @@ class Mount:
             cache=SimpleNamespace(inode=lambda ino: None, names=lambda directory: {}),
             files=SimpleNamespace(fence=LossFence(), losses=self.losses),
         )
-        self.paths, self.reports = LossPaths(core, self.losses, TOP, "/mnt"), UserReports(core, TOP)
+        self.paths = LossPaths(core, self.losses, TOP, "/mnt")
+        self.reports = UserReports(SimpleNamespace(core=core), TOP, limits_of=None)
 
     @staticmethod
     def inode(ino):

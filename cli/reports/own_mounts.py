@@ -1,0 +1,137 @@
+"""What concerns one user on the mounts of this machine, for `shoal status` and `shoal doctor`.
+
+All of it comes through the mounts (`host/mount_attributes.py`), so it takes no operator's rights. A mount first answers
+what it knows by itself; the cluster is asked only if the mount is not waiting for it.
+"""
+
+import errno
+import os
+import shlex
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+from shoalfs.base.errors import UserError
+from shoalfs.host import lost_changes, mount_attributes, mountinfo
+from shoalfs.host.mount_attributes import OwnLimit, Uncommitted
+from shoalfs.mds.messages import Account, AccountKind, AccountStatus
+
+ANSWER_S: Final = 6.0  # for each answer; a mount notices an outage sooner
+_LOOK_S: Final = 0.02
+_DEAD: Final = (errno.ENOTCONN, errno.ECONNABORTED)
+
+
+@dataclass
+class OwnMount:
+    """``trouble``: why the rest is not known. ``quotas``: each with the path at which it was asked for."""
+
+    point: str
+    has_answered: bool = False
+    trouble: str = ""
+    held: Uncommitted = field(default_factory=Uncommitted)
+    lost: int = 0
+    fenced: tuple[str, ...] = ()
+    free_bytes: int | None = None
+    quotas: list[tuple[str, AccountStatus]] = field(default_factory=list)
+    limits: Sequence[OwnLimit] = ()
+    asked_s: float = field(default_factory=time.monotonic)
+
+    @property
+    def state(self) -> str:
+        """One of "well", "waiting", "unknown" and "failed"."""
+        if not self.has_answered:
+            return "failed"
+        return "waiting" if self.held.waits else "unknown" if self.trouble else "well"
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Each with what the user can do."""
+        if not self.has_answered:
+            yield self.trouble, "tell an operator"
+        elif self.trouble:
+            yield f"quotas and limits are not known: {self.trouble}", "try again; if that stays so, tell an operator"
+        for wait in self.held.waits:
+            yield f"the mount is waiting for {wait}", "calls pause and then go on; if that lasts, tell an operator"
+        if self.held.waits and self.held:
+            yield f"{self.held} are not committed yet", "they are kept as long as this machine and its mount run"
+        if self.lost or self.fenced:
+            command = f"shoal acknowledge {shlex.quote(self.point)}"
+            what = f"{self.lost or 'some'} changes were lost"
+            if self.fenced:
+                what += f", so further ones of {', '.join(self.fenced)} get EIO"
+            yield what, f"`{command} --list` names them; run `{command}`, and write them again"
+
+
+def ask(mounts: Sequence[mountinfo.Mount], directories: Sequence[str] | None = None) -> list[OwnMount]:
+    """All at once, so that one that hangs holds up no other. With ``directories`` also the quotas and limits, with the
+    quotas that apply in those directories."""
+    found = [OwnMount(mount.point) for mount in mounts]
+    threads = [threading.Thread(target=_fill, args=(one, directories), daemon=True) for one in found]
+    for thread in threads:
+        thread.start()
+    for one, thread in zip(found, threads, strict=True):
+        while thread.is_alive() and time.monotonic() < one.asked_s + ANSWER_S:
+            thread.join(_LOOK_S)
+        if thread.is_alive():  # its call cannot be cancelled, and ends with this process
+            _give_up(one)
+    return found
+
+
+def _give_up(one: OwnMount) -> None:
+    if one.has_answered:
+        one.held = Uncommitted(waits=(f"an answer of the cluster ({ANSWER_S:g} s so far)",))
+    else:
+        one.trouble = f"the mount has not answered for {ANSWER_S:g} s"
+
+
+def _fill(one: OwnMount, directories: Sequence[str] | None) -> None:
+    try:
+        one.held = mount_attributes.read(one.point, mount_attributes.WAITS, Uncommitted)
+        if (losses := lost_changes.first_page(one.point)) is not None:
+            one.lost, one.fenced = losses.count, losses.fenced
+        one.has_answered = True
+        if directories is not None and not one.held.waits:
+            _fill_from_cluster(one, directories)
+    except UserError:
+        one.has_answered, one.trouble = True, "the mount runs a release before 0.9.0"
+    except OSError as error:
+        one.trouble = "the process of the mount has ended" if error.errno in _DEAD else error.strerror or str(error)
+
+
+def _fill_from_cluster(one: OwnMount, directories: Sequence[str]) -> None:
+    def answer(call: Callable[[], Any]) -> Any:
+        one.asked_s = time.monotonic()
+        return call()
+
+    def add_quota(path: str, attribute: bytes, *, also_without: bool = False) -> None:
+        status = answer(partial(mount_attributes.read, path, attribute, AccountStatus))
+        if also_without or status.quota is not None:
+            one.quotas.append((path, status))
+
+    own = mount_attributes.quota_of(Account(AccountKind.USER, os.geteuid()))
+    with suppress(PermissionError):  # a grant may give this user no id of their own
+        add_quota(one.point, own, also_without=True)
+    for gid in sorted({os.getegid(), *os.getgroups()}):
+        with suppress(PermissionError):
+            add_quota(one.point, mount_attributes.quota_of(Account(AccountKind.GROUP, gid)))
+    for directory in sorted({one.point, *(up for path in directories for up in _up_to(one.point, path))}):
+        with suppress(PermissionError, FileNotFoundError, NotADirectoryError):
+            if answer(partial(_is_directory_of, one.point, directory)):
+                add_quota(directory, mount_attributes.QUOTA)
+    one.limits = answer(partial(mount_attributes.read, one.point, mount_attributes.LIMITS, list[OwnLimit]))
+    space = answer(partial(os.statvfs, one.point))
+    one.free_bytes = space.f_bavail * space.f_frsize
+
+
+def _up_to(point: str, path: str) -> Iterator[str]:
+    """The path and those above it, as far as they are below the mount point."""
+    while path.startswith(point.rstrip("/") + "/") and path != point:
+        yield path
+        path = os.path.dirname(path)
+
+
+def _is_directory_of(point: str, path: str) -> bool:
+    return os.path.isdir(path) and os.stat(path).st_dev == os.stat(point).st_dev
