@@ -127,6 +127,10 @@ class CommittedReads:
         failures = {one.chunk: got for one, got in zip(extents, read, strict=True) if isinstance(got, ShoalError)}
         return failures or into[: end - start]
 
+    async def read_extent(self, extent: Extent) -> list[memoryview]:
+        """The bytes of an extent, also of one that the file no longer has. Raises ShoalError."""
+        return await self._reader.read(extent)
+
     def fills_window(self, size_bytes: int) -> bool:
         """As :meth:`ChunkReader.fills_window`. Such a read into a buffer bypasses the cache."""
         return self._reader.fills_window(size_bytes)

@@ -6,10 +6,11 @@ mapped for writing. A **span** refers to a hole, or to an extent, whose chunk ne
 where no chunk has them yet or this mount no longer knows which does.
 
 A record is **current** if no other client is known to have changed the file since. It then equals what a read on this
-mount returns, so it may be replaced by another record of that. A range without a record counts as current.
+mount returns, so it may be replaced by another record of that.
 
 The kernel does not report which pages it drops. So a record stays until another replaces it, or until the mount has had
-all pages dropped (`fs/vfs/page_records.py`).
+all pages dropped (`fs/vfs/page_records.py`). Nothing proves that no WRITE of one is left in the kernel then. So a range
+without a record is current only as long as all forgotten records would be.
 """
 
 import mmap
@@ -20,7 +21,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import ChunkId
-from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, KIB
 from shoalfs.base.range_map import Piece, RangeMap
 from shoalfs.fs.data.extent_map import Hole, Span, cut
 from shoalfs.fs.data.file_data import FileData
@@ -28,6 +29,7 @@ from shoalfs.mds.messages import Extent
 
 _RECORD_BYTES: Final = 256  # the memory of a record, besides the bytes of a copy
 _JOINED_MAX: Final = 256  # records that are handled in one step
+_COPY_BYTES: Final = 64 * KIB  # of one copy of an extent, all of which stays in memory while a part does
 _OUTDATED: Final = -1
 _ALL: Final = (0, FILE_SIZE_BYTES_MAX + mmap.PAGESIZE)
 
@@ -56,6 +58,7 @@ class GivenPages:
         self._spans = RangeMap[_Record[Span]]()
         self._copies = RangeMap[_Record[Copy]]()
         self._serials = count()
+        self._forgotten_at: int | None = None  # the least ``foreign_changes`` of the records that were forgotten
         self.holds_garbage = False  # the leader waits to delete chunks that records refer to
 
     # --- recording ---------------------------------------------------------------------------------------------------
@@ -77,7 +80,7 @@ class GivenPages:
         file = self.file
         if foreign_changes == file.foreign_changes and start + len(data) == max(start, min(end, file.size_bytes)):
             low, high = start - start % file.committed_inode.chunk_bytes, end + -end % file.committed_inode.chunk_bytes
-            if not any(self._records(low, high)):
+            if not any(self._records(low, high)) and self.is_current(low, high):
                 self.note_present(low, high)  # so random reads need no record each
             if self.note_present(start, end):
                 return
@@ -128,7 +131,13 @@ class GivenPages:
     # --- using -------------------------------------------------------------------------------------------------------
 
     def is_current(self, start: int, end: int) -> bool:
+        if self._forgotten_at != self.file.foreign_changes and self.is_forgotten(start, end):
+            return False
         return all(map(self._is_current, self._records(start, end)))
+
+    def is_forgotten(self, start: int, end: int) -> bool:
+        """Whether a part of this range has no record, and may have had one."""
+        return self._forgotten_at is not None and any(self._copies.gaps(*gap) for gap in self._spans.gaps(start, end))
 
     def contents(self, start: int, end: int) -> list[Span | Copy]:
         """What is recorded of this range, in any order."""
@@ -149,12 +158,29 @@ class GivenPages:
         frees."""
         uncommitted = 0
         for start, end in _joined(one[:2] for one in self._copies.pieces(*_ALL) if self._is_current(one.value)):
-            pieces, gaps = self.file.in_memory(start, end)
-            uncommitted += sum(len(data) for _, data in pieces)
-            for gap in gaps:
-                self._note_committed(*gap)
+            uncommitted += self.renew(start, end)
         copied = sum(end - start for start, end, _ in self._copies.pieces(*_ALL))
         return copied - uncommitted + (len(self._spans) + len(self._copies)) * _RECORD_BYTES
+
+    def renew(self, start: int, end: int) -> int:
+        """Let these current records refer to the file's present extents. Returns how many of the bytes are uncommitted.
+        Their records stay, because they may be the stores of a WRITE that will fail."""
+        pieces, gaps = self.file.in_memory(start, end)
+        for gap in gaps:
+            self._note_committed(*gap)
+        return sum(len(data) for _, data in pieces)
+
+    def hold(self, extent: Extent, data: bytes) -> None:
+        """Replace the references to this extent by copies of its bytes, so that its chunk may be deleted."""
+        for start, end, span in list(self._spans.pieces(extent.offset_bytes, extent.end_bytes)):
+            if _part(span.content, start, end) != cut(extent, start, end):
+                continue
+            self._spans.clear(start, end)
+            for low in range(start, end, _COPY_BYTES):
+                high = min(end, low + _COPY_BYTES)
+                copy = Copy(low, data[low - extent.offset_bytes : high - extent.offset_bytes])
+                self._copies.set(low, high, _Record(span.foreign_changes, span.serial, copy))
+                self._grown(high - low + _RECORD_BYTES)
 
     def in_chunks(self) -> list[Range]:
         """The ranges of the records that refer to chunks."""
@@ -171,6 +197,8 @@ class GivenPages:
 
     def forget_before(self, mark: int) -> None:
         """The kernel has dropped all pages that it had at this mark."""
+        ages = [one.foreign_changes for one in self._records(*_ALL) if one.serial <= mark]
+        self._forgotten_at = min(ages if self._forgotten_at is None else [*ages, self._forgotten_at], default=None)
         self._spans, self._copies = _since(self._spans, mark), _since(self._copies, mark)
 
 

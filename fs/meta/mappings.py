@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from weakref import WeakSet
 
 import trio
 
@@ -33,6 +34,8 @@ class Mappings:
     _writes: dict[int, InodeId] = field(default_factory=dict)
     _writes_begun: int = 0
     _relying: dict[InodeId, list[trio.Event]] = field(default_factory=dict)  # see :meth:`relying_on_lease`
+    # The files that have fetched their extents since the leader last offered garbage. None: it never has.
+    _fetched: WeakSet[FileData] | None = None
     _work: trio.Event = field(default_factory=trio.Event)  # see :meth:`wait_work`
     _bytes_to_work: float = math.inf
 
@@ -63,7 +66,7 @@ class Mappings:
 
     def needed_among(self, garbage: Collection[ChunkId]) -> set[ChunkId]:
         """The chunks without which stores to mapped pages might be lost. Their records are replaced soon."""
-        needed, offered = set[ChunkId](), set(garbage)
+        needed, offered, self._fetched = set[ChunkId](), set(garbage), WeakSet()
         for given in self.given.values():
             if found := given.chunks() & offered:
                 given.holds_garbage = True
@@ -71,6 +74,13 @@ class Mappings:
         if needed:
             self._work.set()
         return needed
+
+    def forget_offered(self, file: FileData) -> None:
+        """The file is about to get records. Invalidate its extents if :meth:`needed_among` has passed them over, since
+        their chunks may be deleted by now."""
+        if self._fetched is not None and file.ino not in self.given and file not in self._fetched:
+            self._fetched.add(file)
+            file.compacted()
 
     def compacted(self, ino: InodeId) -> None:
         if (given := self.given.get(ino)) is not None:
@@ -118,6 +128,11 @@ class Mappings:
 
     def is_writing(self, ino: InodeId) -> bool:
         return ino in self._writes.values()
+
+    @property
+    def unanswered_writes(self) -> int:
+        """How many WRITEs of pages are in progress, of all files."""
+        return len(self._writes)
 
     def count_writes(self) -> tuple[int, int]:
         """How many WRITEs of pages have begun, and how many of the first ones have all ended."""

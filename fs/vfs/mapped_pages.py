@@ -12,6 +12,8 @@ from shoalfs.fs.vfs.open_files import OpenFiles
 
 _COLLECT_S: Final = 5.0  # the kernel writes page by page when it drops them
 _LOOK_S: Final = 0.002
+_QUIET_LOOKS: Final = 3  # the loop reads the kernel's requests between them
+_BACKGROUND_MIN: Final = 12  # the default of the kernel's max_background, which the mount only raises
 
 
 class MappedPages:
@@ -39,7 +41,19 @@ class MappedPages:
         with trio.move_on_after(_COLLECT_S):
             self._kernel.forget_pages(ino)
             await self._kernel.wait_for_pages(ino)
-            while self._mappings.is_writing(ino):  # noqa: ASYNC110 - rare: older kernels do not wait for earlier WRITEs
+            if not self._kernel.is_recent():
+                await self._wait_for_queue()
+            while self._mappings.is_writing(ino):  # noqa: ASYNC110 - rare, and no event ends it
                 await trio.sleep(_LOOK_S)
             return True
         return False
+
+    async def _wait_for_queue(self) -> None:
+        """Before Linux 6.16, a page is dropped while a copy of it still waits for its WRITE, behind those of all other
+        files. The kernel sends them without a pause, unless too many are unanswered."""
+        quiet_looks, (begun, _) = 0, self._mappings.count_writes()
+        while quiet_looks < _QUIET_LOOKS:
+            await trio.sleep(_LOOK_S)
+            before, (begun, _) = begun, self._mappings.count_writes()
+            is_quiet = begun == before and self._mappings.unanswered_writes < _BACKGROUND_MIN
+            quiet_looks = quiet_looks + 1 if is_quiet else 0

@@ -156,6 +156,8 @@ class OpenFiles:
             await file.flush(durable=False)  # SEEK_HOLE would, and `tar` fails if the ctime moves while it reads
         ino, mappings, before = file.ino, self._handles.mappings, file.foreign_changes
         is_recorded = flags & os.O_ACCMODE == os.O_RDWR and mappings.is_recording
+        if is_recorded:
+            mappings.forget_offered(file)
         if keep and is_recorded and ino not in self._given:
             keep = file.committed_inode.extents <= _RECORDED_EXTENTS_MAX
             if keep:
@@ -166,6 +168,8 @@ class OpenFiles:
             self._changing.extend_at_open(ino, file.size_bytes)
         if is_open or ino in self._changing.inodes:
             await self._attributes.update_kernel(ino, is_for_read=True)
+        if is_recorded:
+            mappings.forget_offered(file)
         if keep and is_recorded and ino not in self._given:  # the extents may have been invalidated meanwhile
             end = min(file.size_bytes, file.committed_inode.size_bytes)
             keep = file.foreign_changes == before and (not end or file.committed.known(0, end) is not None)

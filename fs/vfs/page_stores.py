@@ -199,31 +199,34 @@ class PageStores:
             await flush_own(file, dropped)
 
     async def _given_bytes(self, given: GivenPages, start: int, pages: Buffer) -> bytearray:
-        """What the pages were given. Where that is not recorded, as after a takeover, each byte counts as stored."""
-        found, extents = bytearray(pages).translate(_INVERTED), []
-        for one in given.contents(start, start + len(pages)):
-            if isinstance(one, Extent):
-                extents.append(one)
-                continue
-            data = one.data if isinstance(one, Copy) else bytes(one.end_bytes - one.offset_bytes)
-            found[one.offset_bytes - start : one.offset_bytes - start + len(data)] = data
-        read = await all_of([partial(self._read, given.file, extent) for extent in extents])
-        for extent, views in zip(extents, read, strict=True):
-            found[extent.offset_bytes - start : extent.end_bytes - start] = b"".join(views)
-        return found
-
-    async def _read(self, file: FileData, extent: Extent) -> list[memoryview]:
-        """Raises PosixError(EIO)."""
+        """What the pages were given. Raises PosixError(EIO)."""
         try:
-            return await self._files.reader.read(extent)
+            return await _recorded_bytes(given, start, pages)
         except ShoalError:
             await self._metadata.refresh_map()
         try:
-            return await self._files.reader.read(extent)
+            return await _recorded_bytes(given, start, pages)  # the records may have left a deleted chunk meanwhile
         except ShoalError as error:
-            what = f"inode {file.ino}: stores to mapped bytes from {extent.offset_bytes} on are lost"
+            what = f"inode {given.file.ino}: stores to mapped bytes from {start} on are lost"
             log.error("%s: what the pages had before cannot be read: %s: run `shoal status`", what, error)
             raise PosixError(errno.EIO, str(error)) from error
+
+
+async def _recorded_bytes(given: GivenPages, start: int, pages: Buffer) -> bytearray:
+    """Where the pages never had a record, as after a takeover, each byte counts as stored. Raises ShoalError."""
+    if given.is_forgotten(start, start + len(pages)):
+        raise PosixError(errno.EIO, "the kernel has sent them long after it dropped them")
+    found, extents = bytearray(pages).translate(_INVERTED), []
+    for one in given.contents(start, start + len(pages)):
+        if isinstance(one, Extent):
+            extents.append(one)
+            continue
+        data = one.data if isinstance(one, Copy) else bytes(one.end_bytes - one.offset_bytes)
+        found[one.offset_bytes - start : one.offset_bytes - start + len(data)] = data
+    read = await all_of([partial(given.file.committed.read_extent, extent) for extent in extents])
+    for extent, views in zip(extents, read, strict=True):
+        found[extent.offset_bytes - start : extent.end_bytes - start] = b"".join(views)
+    return found
 
 
 def _is_sparse_inline(file: FileData) -> bool:

@@ -258,6 +258,103 @@ async def test_references_follow_extents_that_are_merged_elsewhere(pair, monkeyp
     await check_columns(one, two, pages)
 
 
+async def replaced_elsewhere(one, two):
+    """Returns the pages that ``one`` had before, and their chunks."""
+    pages, chunks = await one.fault(), one.given.chunks()
+    await two.pwrite(0, OLD[::-1])
+    return pages, chunks
+
+
+def delete(mapper, monkeypatch, chunks):
+    reader = mapper.client.data_path.reader
+    read = reader.read
+
+    async def unless_deleted(extent):
+        if extent.chunk in chunks:
+            raise ChunkMissing
+        return await read(extent)
+
+    monkeypatch.setattr(reader, "read", unless_deleted)
+
+
+@pytest.mark.parametrize("is_drop_stuck", [False, True])
+@pytest.mark.parametrize("fits", [False, True])
+async def test_garbage_is_copied_if_it_fits_and_else_its_pages_are_dropped(pair, monkeypatch, fits, is_drop_stuck):
+    """In a full pool, the drop waits for a write-back that waits for this garbage."""
+    one, two = await opened(pair)
+    pages, chunks = await replaced_elsewhere(one, two)
+    mappings, collect = one.client.handles.mappings, AsyncMock(return_value=not is_drop_stuck)
+    one.records = PageRecords(one.client.handles, collect)
+    monkeypatch.setattr(page_records, "KEPT_BYTES_MAX", 2 * SIZE if fits else SIZE // 2)
+    assert mappings.needed_among(chunks) == chunks
+    async with upkeep(one, monkeypatch):
+        await until(lambda: collect.called or not mappings.needed_among(chunks))
+    assert collect.called != fits
+    assert mappings.needed_among(chunks) == (chunks if is_drop_stuck and not fits else set())
+    if fits:
+        delete(one, monkeypatch, chunks)
+        await one.msync(b"one" + pages[3:])
+        assert await two.client.read_file(b"f") == b"one" + OLD[::-1][3:]
+
+
+async def test_merge_follows_records_that_leave_their_chunk_meanwhile(pair, monkeypatch):
+    one, two = await opened(pair)
+    pages, _ = await replaced_elsewhere(one, two)
+
+    async def too_late(extent):
+        monkeypatch.undo()
+        one.given.hold(extent, OLD)
+        delete(one, monkeypatch, {extent.chunk})
+        raise ChunkMissing
+
+    monkeypatch.setattr(one.client.data_path.reader, "read", too_late)
+    await one.msync(b"one" + pages[3:])
+    assert await two.client.read_file(b"f") == b"one" + OLD[::-1][3:]
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_page_that_comes_after_its_record_has_gone_undoes_no_store(pair, is_changed):
+    one, two = await opened(pair)
+    pages = await one.fault()
+    one.given.forget_before(one.given.mark())
+    if is_changed:
+        await two.pwrite(10, b"two")
+        await one.client.vfs.attributes.getattr(one.file.ino)
+    await one.fault(PAGE, PAGE)
+    with pytest.raises(PosixError) if is_changed else nullcontext():
+        await one.msync(b"one" + pages[3:PAGE])
+    assert (await two.client.read_file(b"f"))[:13] == (OLD[:10] + b"two" if is_changed else b"one" + OLD[3:13])
+
+
+async def test_stores_of_a_failed_write_back_still_count_as_stores(pair, monkeypatch):
+    one, two = await opened(pair)
+    pages = b"one" + (await one.fault())[3:]
+
+    async def no_room(*_, **__):
+        await one.records._renew(one.given)
+        raise PosixError(errno.EDQUOT)
+
+    with monkeypatch.context() as patch, pytest.raises(PosixError):
+        patch.setattr(one.client.data_path.writer, "store", no_room)
+        patch.setattr(one.client.data_path.reservation, "covers", lambda *_, **__: False)
+        await one.msync(pages)
+    await two.pwrite(10, b"two")
+    await one.msync(pages)
+    assert await two.client.read_file(b"f") == pages[:10] + b"two" + pages[13:]
+
+
+async def test_closed_file_gets_no_record_of_a_chunk_that_was_deleted_early(pair, monkeypatch):
+    """The notice of a compaction may come later than the deletion."""
+    one, two = await opened(pair)
+    pages, chunks = await one.fault(), one.given.chunks()
+    await one.client.close(one.number)
+    assert await two.client.data_path.mover().compact(Compact(two.file.ino, 1, 0, SIZE, (*chunks,)), trio.Lock())
+    assert not one.client.handles.mappings.needed_among(chunks)
+    delete(one, monkeypatch, chunks)
+    assert await one.open()
+    await check_columns(one, two, pages)
+
+
 async def test_random_reads_of_one_extent_need_one_record(pair):
     await opened(pair[::-1])
     pair[0].given.forget_before(pair[0].given.mark())
