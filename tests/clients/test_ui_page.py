@@ -12,7 +12,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from harness.browser import chromium
-from harness.cluster import Cluster, require_fuse
+from harness.cluster import PATIENT, Cluster, require_fuse
 from harness.waits import sync
 from shoalfs.base.cgroups import own_job
 from shoalfs.base.limits import MIB
@@ -67,6 +67,22 @@ def test_failures_turn_the_page_red_and_repair_shows_progress():
         expect(page.get_by_role("alert")).to_contain_text(re.compile(r"The cluster has not answered since \d\d:\d\d"))
         cluster.kill("ui")
         expect(page.get_by_role("alert")).to_contain_text("The server of this page has not answered since")
+
+
+@pytest.mark.release
+def test_a_loss_is_shown_and_marks_its_client_until_it_is_acknowledged():
+    with opened() as (cluster, page):
+        point = cluster.mount("losing", "", (PATIENT,))
+        (point / "part").write_bytes(bytes(40_000))
+        (session,) = (one for one in cluster.status()["sessions"] if one["client"].endswith("losing"))
+        cluster.run("session", "evict", session["id"], "--state", cluster.state)
+        expect(page.locator(".hero > p", has_text="has lost 1 changes")).to_be_visible()
+        page.keyboard.press("3")
+        marks = page.get_by_role("row").filter(has_text="losing").locator(".pill")
+        expect(marks).to_have_text(["loss", "fenced"])
+        cluster.run("acknowledge", point)
+        expect(marks).to_have_count(0)
+        cluster.umount("losing", may_have_lost=True)
 
 
 def test_views_show_names_as_text_and_fit_a_phone():
