@@ -22,6 +22,7 @@ from shoalfs.mds.messages import Account, AccountKind, AccountStatus
 
 ANSWER_S: Final = 6.0  # for each answer; a mount notices an outage sooner
 _LOOK_S: Final = 0.02
+_OLD: Final = "the mount runs a release before 0.9.0, which does not report its waits, losses and limits"
 _DEAD: Final = (errno.ENOTCONN, errno.ECONNABORTED)
 
 
@@ -51,6 +52,8 @@ class OwnMount:
         """Each with what the user can do."""
         if not self.has_answered:
             yield self.trouble, "tell an operator"
+        elif self.trouble == _OLD:
+            yield _OLD, "`shoal quota get` shows your quotas; an operator can upgrade the mount"
         elif self.trouble:
             yield f"quotas and limits are not known: {self.trouble}", "try again; if that stays so, tell an operator"
         for wait in self.held.waits:
@@ -96,7 +99,7 @@ def _fill(one: OwnMount, directories: Sequence[str] | None) -> None:
         if directories is not None and not one.held.waits:
             _fill_from_cluster(one, directories)
     except UserError:
-        one.has_answered, one.trouble = True, "the mount runs a release before 0.9.0"
+        one.has_answered, one.trouble = True, _OLD
     except OSError as error:
         one.trouble = "the process of the mount has ended" if error.errno in _DEAD else error.strerror or str(error)
 
