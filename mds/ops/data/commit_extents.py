@@ -86,8 +86,6 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progre
     )
     inodes.store(txn, written)
     first_bytes = placed[0].offset_bytes if placed else base_bytes
-    if request.append and TRIM_FIRST.is_in(context.cluster_version):
-        left_from_bytes = 0  # a mount of 0.8.0 takes that many bytes of its append for linked
     return Progress(written, first_bytes, inode.data_version, left, left_from_bytes)
 
 

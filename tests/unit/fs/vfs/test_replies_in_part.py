@@ -9,7 +9,6 @@ from harness.in_process.metadata import bounded
 from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.versions import Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.quotas import QuotaClient
@@ -48,10 +47,7 @@ async def make_ragged(vfs, name):
 
 
 @pytest.mark.parametrize("flags", [0, os.O_SYNC], ids=["kept", "synced"])
-@pytest.mark.parametrize("is_new_reply", [True, False], ids=["version 15", "version 14"])
-async def test_an_append_after_a_truncation_keeps_its_first_bytes(cluster, monkeypatch, flags, is_new_reply):
-    if not is_new_reply:
-        monkeypatch.setattr(Feature, "is_in", is_in_14)
+async def test_an_append_after_a_truncation_keeps_its_first_bytes(cluster, flags):
     async with cluster.client() as one, cluster.client() as other:
         ino, _ = await make_ragged(one.vfs, b"f")
         number, _ = await one.open(b"f", os.O_WRONLY | os.O_APPEND | flags)
@@ -65,10 +61,6 @@ async def limit(cluster, size_bytes):
     async with open_network(cluster.carriers, Hello(cluster_id=b"", role=m.ADMIN, name="test")) as network:
         quotas = QuotaClient(LeaderFinder(network, (MDS,), 30_000))
         await quotas.set(m.Account(m.AccountKind.DIRECTORY, ROOT_INODE), m.Limits(size_bytes=size_bytes))
-
-
-def is_in_14(feature, version):
-    return min(version, 14) >= feature.version
 
 
 @pytest.mark.parametrize("way", ["clone", "allocate"])
