@@ -3,6 +3,7 @@
 import errno
 import logging
 from collections.abc import Sequence
+from functools import partial
 from typing import Final, Never
 
 import trio
@@ -15,6 +16,7 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
+from shoalfs.fs.vfs.trimming import again_after_trim
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
@@ -121,6 +123,12 @@ class Attributes:
         changed = await self._pending.set_attributes(request)
         if changed is not None:
             return self.seen(changed)
+        change = partial(self._set_at_leader, request, handle)
+        if (request.uid, request.gid) == (None, None):
+            return await change()
+        return await again_after_trim(change, partial(self._metadata.getattr, request.ino))
+
+    async def _set_at_leader(self, request: m.SetAttr, handle: int | None) -> m.Inode:
         file = self._file_table.find(request.ino)
         if request.size_bytes is not None:
             self._handles.invalidator.opens(request.ino)  # from now on reads must return the new content

@@ -31,6 +31,7 @@ from shoalfs.fs.vfs.outsiders import Outsiders
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.still_directories import StillDirectories
 from shoalfs.fs.vfs.trash_requests import TrashRequests
+from shoalfs.fs.vfs.trimming import again_after_trim
 from shoalfs.fs.vfs.whole_files import WholeFiles
 from shoalfs.fs.vfs.xattrs import Xattrs
 from shoalfs.mds import messages as m
@@ -118,8 +119,10 @@ class Vfs:
 
     async def link(self, who: m.Credentials, ino: InodeId, new_parent: InodeId, new_name: bytes) -> m.Inode:
         request = m.Link(who, ino, new_parent, new_name)
-        linked = await self._pending.change_name(request)
-        return await self.attributes.change(m.Op.LINK, request) if linked is None else self.attributes.seen(linked)
+        if (linked := await self._pending.change_name(request)) is not None:
+            return self.attributes.seen(linked)
+        link = partial(self.attributes.change, m.Op.LINK, request)
+        return await again_after_trim(link, partial(self._metadata.getattr, ino))
 
     async def unlink(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
         request = m.Unlink(who, parent, name)
@@ -172,8 +175,9 @@ class Vfs:
             return renamed
         is_step = renamed is not None
         if renamed is None:
-            async with self.files.unlinked_here(who, new_parent, new_name):
-                renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
+            moved = m.names_of(request)[: 2 if flags & m.RenameFlags.EXCHANGE else 1]
+            looks = [partial(self._metadata.lookup, who, *one) for one in moved]
+            renamed = await again_after_trim(partial(self._rename_at_leader, request), *looks)
             if parent != new_parent:
                 self._file_table.reservation.accounts_changed()
         is_uncached = was_uncached and self._cache.shared.leased >= {parent, new_parent}
@@ -184,6 +188,10 @@ class Vfs:
         await self._replaced(renamed, is_step=is_step)
         self.changed(*(inode.ino for inode in (renamed.moved, renamed.other) if inode is not None))
         return renamed.moved.ino
+
+    async def _rename_at_leader(self, request: m.Rename) -> m.Renamed:
+        async with self.files.unlinked_here(request.who, request.new_parent, request.new_name):
+            return await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
 
     async def put_file(self, directory: m.Inode, request: m.PutFile) -> m.Inode | None:
         """As :meth:`WholeFiles.put`. For clients without a kernel."""

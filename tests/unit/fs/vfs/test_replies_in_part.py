@@ -2,13 +2,16 @@
 
 import errno
 import os
+from functools import partial
 
 import pytest
+import trio
 
 from harness.in_process.metadata import bounded
 from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.fs.vfs import trimming
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.quotas import QuotaClient
@@ -19,6 +22,7 @@ from shoalfs.transport.wire.session import Hello
 
 RECORD, RECORDS = 2_000, 20
 OLD, NEW = b"o" * RECORD * RECORDS, b"n" * RECORD * RECORDS
+TRIM_FILES = BackgroundPlan.trim_files
 
 
 @pytest.fixture
@@ -57,10 +61,10 @@ async def test_an_append_after_a_truncation_keeps_its_first_bytes(cluster, flags
         assert await other.read_file(b"f") == OLD[:RECORD] + NEW
 
 
-async def limit(cluster, size_bytes):
+async def limit(cluster, size_bytes, kind=m.AccountKind.DIRECTORY, number=ROOT_INODE):
     async with open_network(cluster.carriers, Hello(cluster_id=b"", role=m.ADMIN, name="test")) as network:
         quotas = QuotaClient(LeaderFinder(network, (MDS,), 30_000))
-        await quotas.set(m.Account(m.AccountKind.DIRECTORY, ROOT_INODE), m.Limits(size_bytes=size_bytes))
+        await quotas.set(m.Account(kind, number), m.Limits(size_bytes=size_bytes))
 
 
 @pytest.mark.parametrize("way", ["clone", "allocate"])
@@ -85,3 +89,46 @@ async def test_an_allocation_beyond_a_quota_is_refused_after_the_trimming_and_le
         with pytest.raises(PosixError, check=lambda error: error.errno == errno.EDQUOT):
             await one.data_path.find(ino).allocate(m.Allocate(ino, RECORD, len(OLD) + 1))
         assert (await one.vfs.attributes.getattr(ino)).size_bytes == 0
+
+
+async def move_into_a_quota(cluster, one, way, size_bytes):
+    """Truncate a ragged file to one record. Returns the call that moves it into an account with this limit."""
+    ino, number = await make_ragged(one.vfs, b"f")
+    team = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"team", 0o755)).ino
+    if way == "link":
+        source = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"later", 0o755)).ino  # a link counts in the older directory
+        await one.vfs.rename(ROOT, ROOT_INODE, b"f", source, b"f", 0)
+    elif way == "exchange":
+        await one.write_file(b"g", b"", team)
+    await one.vfs.files.fsync(number)
+    await limit(cluster, size_bytes, *((m.AccountKind.USER, 7) if way == "chown" else (m.AccountKind.DIRECTORY, team)))
+    await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, size_bytes=RECORD))
+    return {
+        "chown": partial(one.vfs.attributes.setattr, m.SetAttr(ROOT, ino, uid=7)),
+        "link": partial(one.vfs.link, ROOT, ino, team, b"g"),
+        "rename": partial(one.vfs.rename, ROOT, ROOT_INODE, b"f", team, b"g", 0),
+        "exchange": partial(one.vfs.rename, ROOT, team, b"g", ROOT_INODE, b"f", m.RenameFlags.EXCHANGE),
+    }[way]
+
+
+@pytest.mark.parametrize("way", ["chown", "link", "rename", "exchange"])
+async def test_a_truncated_file_moves_into_a_quota_that_it_fits(cluster, monkeypatch, way):
+    async with cluster.client(ordered_names=False) as one:
+        move = await move_into_a_quota(cluster, one, way, RECORD)
+        with trio.fail_after(20):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(move)
+                await trio.sleep(0.1)
+                monkeypatch.setattr(BackgroundPlan, "trim_files", TRIM_FILES)
+
+
+@pytest.mark.parametrize("is_trimmed", [True, False], ids=["too large", "never trimmed"])
+async def test_a_truncated_file_that_does_not_fit_is_refused(cluster, monkeypatch, is_trimmed):
+    async with cluster.client(ordered_names=False) as one:
+        move = await move_into_a_quota(cluster, one, "rename", RECORD - is_trimmed)
+        if is_trimmed:
+            monkeypatch.setattr(BackgroundPlan, "trim_files", TRIM_FILES)
+        else:
+            monkeypatch.setattr(trimming, "TRIM_WAIT_S", 0.1)
+        with trio.fail_after(20), pytest.raises(PosixError, check=lambda error: error.errno == errno.EDQUOT):
+            await move()
