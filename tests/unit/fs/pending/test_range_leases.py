@@ -158,12 +158,16 @@ async def test_random_calls_of_three_mounts_give_one_file(cluster, monkeypatch):
         assert await handles[0][0].read_file(b"f") == expected
 
 
-async def test_fsync_with_own_writes_covers_those_of_another_writer(cluster):
+@pytest.mark.parametrize("has_new_leader", [False, True], ids=["same leader", "new leader"])
+async def test_fsync_with_own_writes_covers_those_of_another_writer(cluster, has_new_leader):
     async with writers(cluster) as ((one, first), (two, second)):
         for step in range(20):
             await two.vfs.files.write(second, (100 + step) * RECORD, record(step))
             await one.vfs.files.write(first, (50 + step) * RECORD, record(step))
         assert one.data_path.dirty_bytes
         assert two.data_path.dirty_bytes
+        if has_new_leader:
+            await cluster.stop_mds()
+            await cluster.start_mds()
         await one.vfs.files.fsync(first)
         assert not two.data_path.dirty_bytes
