@@ -50,6 +50,7 @@ class _Way(NamedTuple):
         """The path as its source names it. Raises UserError if it is out of reach."""
         if self.mount is None:
             assert self.reach is not None
+            _check_cluster(self.reach, typed)
             return os.fsencode(typed.path)
         if typed.mount is not None:
             if typed.mount.device != self.mount.device:
@@ -162,9 +163,9 @@ def purge(
     typed = typed_paths.read_path("shoal://" if path is None else path, follow=False)
     if typed.mount is not None and os.geteuid() and _way(mds, config, state, typed).reach is None:
         raise UserError(f"trash: {path}: only operators can purge: it expires by itself, and counts towards no quota")
-    count = call(
-        locate(mds, config, state, typed.mount), partial(empty, path=os.fsencode(typed.path), typed=typed.text)
-    )
+    reach = locate(mds, config, state, None if mds or config or state else typed.mount)
+    _check_cluster(reach, typed)
+    count = call(reach, partial(empty, path=os.fsencode(typed.path), typed=typed.text))
     if path is not None and not count:
         raise UserError(f"trash: {path}: {_NOTHING}")
     if output is Format.JSON:
@@ -236,6 +237,15 @@ def _way(mds: list[str] | None, config: str | None, state: str | None, typed: Ty
     return _Way(reach)
 
 
+def _check_cluster(reach: Reach, typed: TypedPath) -> None:
+    """Raises UserError for a path in a mount of another cluster: in this one, it would be that of other files."""
+    if typed.mount is not None and {*typed.mount.mds, *locate(None, None, None, typed.mount).mds}.isdisjoint(reach.mds):
+        raise UserError(
+            f"trash: {typed.text}: it is in a mount of another cluster than that at {reach.mds[0]}: "
+            "leave out --mds, --config and --state, or write shoal://PATH"
+        )
+
+
 def _is_stranger(reach: Reach, mount: mountinfo.Mount) -> bool:
     """Whether an ordinary user has nothing to prove an identity with. Servers with TLS would only let it time out."""
     has_proof = reach.tls.paths is not None or all(node.startswith("unix:") for node in reach.mds)
@@ -273,10 +283,6 @@ def _renew(directory: bytes) -> None:
 
 def _destination(way: _Way, to: str) -> bytes:
     typed = typed_paths.read_path(to, follow=False)
-    if way.reach is not None and typed.mount is not None:
-        nodes = {*typed.mount.mds, *locate(None, None, None, typed.mount).mds}
-        if nodes.isdisjoint(way.reach.mds):
-            raise UserError(f"trash: --to {to}: it is in another cluster: name a path in the same")
     if typed.path == "/":
         raise UserError(f"trash: --to {to}: expected the new PATH, including its name")
     return way.path_of(typed)

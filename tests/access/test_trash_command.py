@@ -1,7 +1,10 @@
 """`shoal trash` with paths inside a mount."""
 
+import json
+
 from harness.cluster import shoal
 from harness.waits import sync
+from shoalfs.host import mountinfo
 
 
 def test_paths_inside_a_mount_are_restored_and_purged(fresh):
@@ -20,3 +23,35 @@ def test_paths_inside_a_mount_are_restored_and_purged(fresh):
     fresh.run("trash", "restore", top / "b", "--to", top / "moved", *state)
     assert {path.name: path.read_text() for path in top.iterdir()} == {"a": "a", "moved": "b"}
     assert "no deleted file" in shoal("trash", "restore", "/top/c", *state).stderr
+
+
+def test_path_in_a_mount_of_another_cluster_is_not_taken_for_one_of_the_named_cluster(fresh, mnt):
+    fresh.up()
+    state = "--state", fresh.state
+    fresh.run("trash", "retention", "1d", *state)
+    same = fresh.point / mnt.name
+    same.write_text("kept")
+    sync(same)
+    same.unlink()
+    sync(fresh.point)
+    (node, *_) = mountinfo.mount_of(str(fresh.point), mountinfo.mounts()).mds
+    for words in (("purge", "--mds", node), ("restore", "--mds", node), ("purge", *state)):
+        assert "another cluster" in shoal("trash", *words, mnt).stderr
+    fresh.run("trash", "restore", same, "--mds", node)
+    assert same.read_text() == "kept"
+
+
+def test_purge_refuses_a_path_with_two_meanings(fresh):
+    fresh.up()
+    state = "--state", fresh.state
+    fresh.run("trash", "retention", "1d", *state)
+    typed = fresh.point / "f"
+    for path in (typed, fresh.point / typed.relative_to("/")):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+        sync(path)
+        path.unlink()
+        sync(path.parent)
+    for options in (state, ()):
+        assert "and another in the cluster" in shoal("trash", "purge", typed, *options).stderr
+    assert len(json.loads(fresh.run("trash", "list", "--json", *state))) == 2
