@@ -40,9 +40,10 @@ class Search(Message, frozen=True, tag=1):
 
 class Restore(Message, frozen=True, tag=2):
     """Give these inodes these names here. This directory is the nearest above their old names that still exists. The
-    answer has a Result for each."""
+    answer has a Result for each. ``only_in_place``: as in RestoreOwn."""
 
     entries: Annotated[tuple[tuple[Inode, Name], ...], msgspec.Meta(min_length=1, max_length=RESTORED_TOGETHER_MAX)]
+    only_in_place: bool = False
 
 
 class Destination(Message, frozen=True, tag=3):
@@ -87,9 +88,11 @@ class TrashAttribute:
     def search(self, directory: bytes, query: ListTrash) -> TrashListing:
         return self._ask([(directory, Search(query))], TrashListing)
 
-    def restore(self, origin: bytes, directory: bytes, entries: tuple[tuple[int, bytes], ...]) -> list[Result]:
-        moved = [] if directory == origin else [(directory, Destination())]
-        return self._ask([(origin, Restore(entries)), *moved], list[Result])
+    def restore(self, origin: bytes | None, directory: bytes, entries: tuple[tuple[int, bytes], ...]) -> list[Result]:
+        """``origin`` None: only those that had these names in this very directory."""
+        if origin is None:
+            return self._ask([(directory, Restore(entries, only_in_place=True))], list[Result])
+        return self._ask([(origin, Restore(entries)), (directory, Destination())], list[Result])
 
     def _ask(self, requests: list[tuple[bytes, Request]], kind: type[T]) -> T:
         """A mount forgets requests when it has too many, or is handed over. All may be repeated."""

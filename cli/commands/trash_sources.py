@@ -5,6 +5,7 @@ An operator's paths begin at the root of the filesystem. A user's are those of t
 
 import errno
 import os
+import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -22,6 +23,7 @@ from shoalfs.mds import messages as m
 _ADVICE: Final = {
     errno.EROFS: "the trash is only open where you may write: use a mount and a grant that are not read-only",
     errno.EACCES: "name a directory that you may enter, and that this machine is granted",
+    errno.EPERM: "root needs CAP_DAC_OVERRIDE and CAP_FOWNER: run this as the files' owner, or ask an operator",
     errno.EOPNOTSUPP: "the mount or the cluster runs a release before 0.9.0: ask an operator to restore it",
 }
 
@@ -60,8 +62,9 @@ def _matching(page: m.TrashListing, path: bytes, query: m.ListTrash) -> m.TrashL
 
 
 async def _search(ask: Callable[[m.ListTrash], Awaitable[m.TrashListing]], query: m.ListTrash, on_page: OnPage) -> None:
+    query = replace(query, is_resumable=True, search=secrets.randbits(63))
     while True:
-        on_page(page := await ask(replace(query, is_resumable=True)))
+        on_page(page := await ask(query))
         if page.eof:
             return
         after_ns, after_ino = page.reached or (page.items[-1].deleted_ns, page.items[-1].inode.ino)
@@ -172,7 +175,7 @@ class MountedTrash:
         self, directory: bytes, entries: Sequence[tuple[int, bytes]], origin: bytes | None
     ) -> list[Result]:
         try:
-            return self._attribute.restore(origin or directory, directory, tuple(entries))
+            return self._attribute.restore(origin, directory, tuple(entries))
         except OSError as error:
             if error.errno == errno.EOPNOTSUPP:
                 return [(error.errno, "the cluster's upgrade is not finished: ask an operator")] * len(entries)

@@ -8,8 +8,10 @@ groups of the same user for one second. Root needs no groups. They matter where 
 metadata service: the set-group-id bit of a new file, and a file that another mount created first.
 """
 
+import re
 from collections import OrderedDict
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
 from shoalfs.fs.base.thread_state import off_loop
@@ -19,6 +21,23 @@ GROUPS_MAX: Final = 1024  # supplementary groups in one request; Linux allows 65
 
 _KEEP_S = 1.0
 _ENTRIES_MAX = 4_096
+_OVERRIDING: Final = 1 << 1 | 1 << 3  # CAP_DAC_OVERRIDE and CAP_FOWNER
+
+
+async def overrides_permissions(pid: int) -> bool:
+    """Whether the kernel lets this thread pass the permissions of all files. Root of a container may lack the
+    capabilities, or have them only in a user namespace of its own. False if the mount cannot see the thread."""
+
+    def read() -> bool:
+        found = re.search(rb"^CapEff:\s*(\w+)", Path(f"/proc/{pid}/status").read_bytes(), re.MULTILINE)
+        maps = ({Path(f"/proc/{one}/{name}").read_bytes() for one in (pid, "self")} for name in ("uid_map", "gid_map"))
+        has_all_ids = all(len(different) == 1 for different in maps)
+        return has_all_ids and found is not None and int(found[1], 16) & _OVERRIDING == _OVERRIDING
+
+    try:
+        return await off_loop(read)
+    except OSError:
+        return False
 
 
 class CredentialsCache:

@@ -18,7 +18,7 @@ from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.binding import loader, pyfuse3
-from shoalfs.fs.fuse.credentials import CredentialsCache
+from shoalfs.fs.fuse.credentials import CredentialsCache, overrides_permissions
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS
@@ -31,7 +31,7 @@ from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.open_files import Caching
 from shoalfs.fs.vfs.vfs import Vfs
-from shoalfs.host.trash_attribute import RENEWAL
+from shoalfs.host import trash_attribute
 from shoalfs.mds.messages import NOW, Credentials, Inode, SetAttr
 
 P = ParamSpec("P")
@@ -194,7 +194,7 @@ class Operations(pyfuse3.Operations):
     async def lookup(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         if name in _DOTS:
             return await self._by_handle(ctx, self._ino(parent), name)
-        if name.startswith(RENEWAL):
+        if name.startswith(trash_attribute.RENEWAL):
             return await self._renewed(ctx, self._ino(parent), name)
         inode = await self._vfs.lookup_or_none(await self._who(ctx), self._ino(parent), name)
         if inode is None:
@@ -458,6 +458,8 @@ class Operations(pyfuse3.Operations):
     async def getxattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> bytes:
         if self._reports and (value := await self._reports.get(ctx.uid, self._ino(inode), name)) is not None:
             return value
+        if not ctx.uid and name.startswith(trash_attribute.PREFIX) and not await overrides_permissions(ctx.pid):
+            raise PosixError(errno.EPERM)  # the kernel checks nothing here, and the leader allows root everything
         return await self._vfs.xattrs.get(await self._who(ctx), self._ino(inode), name)
 
     @_handler

@@ -80,10 +80,11 @@ class TrashRequests:
         if isinstance(kept.request, Search):
             search = m.ListOwnTrash(who, kept.directory, kept.request.query)
             return (await self._metadata.read(m.LIST_OWN_TRASH, search)).body
-        commands = tuple(
-            m.command_of(m.Op.RESTORE_OWN, m.RestoreOwn(who, InodeId(ino), kept.origin, kept.directory, name))
+        requests = (
+            m.RestoreOwn(who, InodeId(ino), kept.origin, kept.directory, name, kept.request.only_in_place)
             for ino, name in kept.request.entries
         )
+        commands = tuple(m.command_of(m.Op.RESTORE_OWN, request) for request in requests)
         mutated = (await self._metadata.read(m.MUTATE, m.Mutate(NO_SESSION, commands))).body
         replies = [_created(outcome.body) for outcome in mutated.outcomes if not outcome.code]
         kept.restored = {reply.inode.ino for reply in replies if reply.created}

@@ -214,7 +214,7 @@ class MdsService:
             (m.RESOLVE, reads.resolve),
             (m.POOL_USERS, reads.pool_users),
             (m.LIST_TRASH, partial(trash.list_trash, names=self._directory_names)),
-            (m.LIST_OWN_TRASH, partial(trash.list_own_trash, names=self._directory_names)),
+            (m.LIST_OWN_TRASH, partial(trash.list_own_trash, names=self._directory_names, searches=trash.Searches())),
             (m.LIST_SNAPSHOTS, history.list_snapshots),
             (m.LIST_SCHEDULES, lambda txn, _: history.schedules(txn, time.time_ns(), self._state.schedule_failures)),
             (m.GET_USAGE, get_usage),

@@ -227,7 +227,8 @@ class NamespaceChecked(Message, frozen=True):
 class ListTrash(Message, frozen=True):
     """The oldest entries first, after (``after_ns``, ``after_ino``). Only those that were removed before ``until_ns``,
     at the path ``below`` or under it, and whose owner is ``uid``; a leader of 0.8.0 ignores these three.
-    ``is_resumable``: the caller goes on at ``reached``, so a page may end before it has an entry."""
+    ``is_resumable``: the caller goes on at ``reached``, so a page may end before it has an entry. ``search``: any
+    number that is the same for all pages of one search by a user, and for no other."""
 
     after_ns: int = 0
     after_ino: int = 0
@@ -236,6 +237,7 @@ class ListTrash(Message, frozen=True):
     below: bytes = b""
     uid: int | None = None
     is_resumable: bool = False
+    search: int = 0
 
 
 class ListOwnTrash(Message, frozen=True):

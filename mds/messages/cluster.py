@@ -136,13 +136,15 @@ class RestoreTrash(Message, frozen=True):
 
 class RestoreOwn(Message, frozen=True):
     """Restore an inode from the trash as ``name`` in ``parent``, with the rights of ``who``. ``origin``: the nearest
-    directory above its old name that still exists. The caller has reached both directories."""
+    directory above its old name that still exists. The caller has reached both directories. ``only_in_place``: refuse
+    any other name than the old one, because the caller's path may have come to lead elsewhere."""
 
     who: Credentials
     ino: InodeId
     origin: InodeId
     parent: InodeId
     name: bytes
+    only_in_place: bool = False
 
 
 class ApplyRepair(Message, frozen=True):

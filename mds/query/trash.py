@@ -23,10 +23,34 @@ from shoalfs.mds.store.txn import ReadTxn
 
 PAGE_ROWS: Final = 4_000  # read for one page, and those for the directories above its last entry
 
+_SEARCHES_MAX: Final = 10_000
 _PATH_BYTES_MAX: Final = 4096
 _REPLY_BYTES_MAX: Final = 512 << 10
 _OWN_REPLY_BYTES_MAX: Final = 52 << 10  # with the entry that exceeds it, a page still fits into an extended attribute
 _ENTRY_BYTES: Final = 250  # encoded, at most, without names, access control lists and directories
+
+
+Position = tuple[int, int]
+"""The time and the inode of an entry."""
+
+
+class Searches:
+    """How far the unfinished searches of users have come.
+
+    A reply names only the position of the user's last entry: any other would give away another's removal. How far the
+    page has read beyond it is kept here. A search that is forgotten, as by a new leader, reads that part again.
+    """
+
+    def __init__(self) -> None:
+        self._read_up_to: dict[tuple[int, InodeId, int, Position], Position] = {}  # the oldest first
+
+    def take(self, request: ListOwnTrash, named: Position) -> Position:
+        return self._read_up_to.pop((request.who.uid, request.ino, request.query.search, named), named)
+
+    def keep(self, request: ListOwnTrash, named: Position, read: Position) -> None:
+        self._read_up_to[request.who.uid, request.ino, request.query.search, named] = read
+        if len(self._read_up_to) > _SEARCHES_MAX:
+            del self._read_up_to[next(iter(self._read_up_to))]
 
 
 def due(txn: ReadTxn, now_ns: int, count: int) -> tuple[InodeId, ...]:
@@ -39,16 +63,21 @@ def list_trash(txn: ReadTxn, request: ListTrash, names: DirectoryNames | None = 
     """A page for an operator. A path begins with "?" where its directories are unknown."""
     root, budget = records.INODE.require(txn, keys.inode(ROOT_INODE)), PAGE_ROWS if request.is_resumable else inf
     view = _View(txn, ROOT_CREDENTIALS, root, (), names or DirectoryNames(), Budget(budget), _UNKNOWN)
-    return view.page(request, _REPLY_BYTES_MAX)
+    return view.page(request, _start(request), _REPLY_BYTES_MAX)
 
 
-def list_own_trash(txn: ReadTxn, request: ListOwnTrash, names: DirectoryNames) -> TrashListing:
+def list_own_trash(txn: ReadTxn, request: ListOwnTrash, names: DirectoryNames, searches: Searches) -> TrashListing:
     """A page for a user, as `mds/model/access/own_trash.py` allows. Raises PosixError."""
     if is_shown(request.ino):
         raise PosixError(errno.EROFS, "a snapshot has no trash")
     who = replace(request.who, is_checked=False)
     view = _View(txn, who, dentry.search(txn, who, request.ino), request.grants, names, Budget(PAGE_ROWS), None)
-    return view.page(request.query, _OWN_REPLY_BYTES_MAX)
+    start = _start(request.query)
+    page = view.page(request.query, searches.take(request, start), _OWN_REPLY_BYTES_MAX)
+    named = view.last_counted or start
+    if not page.eof and page.reached is not None:
+        searches.keep(request, named, page.reached)
+    return replace(page, reached=named)
 
 
 class _Place(NamedTuple):
@@ -65,7 +94,7 @@ _UNKNOWN: Final = _Place(None, b"?")
 
 class _View:
     """The trash below ``top`` as a user sees it. ``elsewhere`` stands for the directories that are not known to be
-    below; None hides what was in them."""
+    below; None hides what was in them. ``last_counted``: the last entry that was listed or withheld."""
 
     def __init__(
         self,
@@ -86,9 +115,10 @@ class _View:
         self._places: dict[InodeId, _Place | None] = {ROOT_INODE: elsewhere, top.ino: _Place(top, b"")}
         self._covered: dict[InodeId, bool] = {}
         self._withheld = 0
+        self.last_counted: Position | None = None
 
-    def page(self, query: ListTrash, bytes_max: int) -> TrashListing:
-        reached = _clamped(query.after_ns), _clamped(query.after_ino)
+    def page(self, query: ListTrash, after: Position, bytes_max: int) -> TrashListing:
+        reached = after
         first = keys.trash_by_time(reached[0], InodeId(reached[1])) + b"\0"
         end = keys.trash_by_time(_clamped(keys.U64_MAX if query.until_ns is None else query.until_ns), InodeId(0))
         count, size_bytes, items = max(1, min(query.count, TRASH_LIST_MAX)), 0, list[Trashed]()
@@ -119,8 +149,11 @@ class _View:
         path = place.path + b"/" + row.name
         if query.below and path != query.below and not path.startswith(query.below + b"/"):
             return None
-        if not is_own or (place.inode is not None and not own_trash.may_take(self._who, place.inode, inode)):
-            self._withheld += row.remover == self._who.uid
+        is_listed = is_own and (place.inode is None or own_trash.may_take(self._who, place.inode, inode))
+        if is_listed or row.remover == self._who.uid:
+            self.last_counted = row.deleted_ns, ino
+            self._withheld += not is_listed
+        if not is_listed:
             return None
         shown = replace(inode, acl=b"", default_acl=b"")  # they might not fit into a page
         return Trashed(
@@ -174,6 +207,10 @@ class _View:
             nearest = next((root for root in realm.enclosing(self._txn, inode.realm) if root in self._grants), None)
             self._covered[inode.realm] = nearest == self._grants[0]
         return self._covered.get(inode.realm, True)
+
+
+def _start(query: ListTrash) -> Position:
+    return _clamped(query.after_ns), _clamped(query.after_ino)
 
 
 def _clamped(number: int) -> int:

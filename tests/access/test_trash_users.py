@@ -7,15 +7,19 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 
 import msgspec
 import pytest
+import trio
 
 from harness.cluster import require_fuse
 from harness.daemons.certified import Certified
 from harness.users import run_as
 from shoalfs.__main__ import main
+from shoalfs.cli.commands import trash_restore
+from shoalfs.cli.commands.trash_sources import MountedTrash
 from shoalfs.fs.vfs.trash_requests import KEPT_MAX
 from shoalfs.host import mountinfo
 from shoalfs.host.trash_attribute import PREFIX, RENEWAL, Restore, Search, TrashAttribute
@@ -159,6 +163,38 @@ def test_directory_comes_back_although_a_shell_still_stands_in_it(site, team, is
         assert (sorted(os.listdir(team / "d/sub")), (team / "d/sub/f").read_text()) == (["f", "g"], "data")
     finally:
         os.close(stands)
+
+
+def test_symlink_in_place_of_a_restored_directory_does_not_divert_its_files(team):
+    by(ALICE, fill, team / "private", {"secret": "data"})
+    (team / "private").chmod(0o700)
+    by(ALICE, shutil.rmtree, team / "private")
+
+    def swap(path, is_directory):
+        if is_directory:
+            by(BOB, os.rmdir, path)
+            by(BOB, os.symlink, ".", path)
+
+    report = trio.run(trash_restore.restore, MountedTrash(bytes(team)), bytes(team), None, ListTrash(), swap)
+    assert (os.listdir(team), report.left) == (["private"], 1)
+
+
+@pytest.mark.parametrize(
+    ("confined", "is_refused"),
+    [
+        (["setpriv", "--bounding-set=-sys_admin"], False),
+        (["setpriv", "--bounding-set=-dac_override,-dac_read_search"], True),
+        (["setpriv", "--bounding-set=-fowner"], True),
+        (["unshare", "--map-root-user"], True),
+    ],
+)
+def test_root_of_a_container_needs_the_capabilities_that_pass_permissions(team, confined, is_refused):
+    by(ALICE, fill_and_remove, team / "private", {"secret": "data"})
+    name = PREFIX + b"confined"
+    os.setxattr(team, name, msgspec.msgpack.encode(Search(ListTrash())))
+    program = f"import os; print(os.getxattr({bytes(team)!r}, {name!r}))"
+    done = subprocess.run([*confined, sys.executable, "-Sc", program], capture_output=True, text=True, check=False)
+    assert ("secret" in done.stdout, "PermissionError" in done.stderr) == (not is_refused, is_refused), done.stderr
 
 
 def test_nobody_can_make_the_kernel_discard_a_directory_that_was_not_removed(team):

@@ -61,6 +61,8 @@ def restore_own(txn: Txn, context: Context, request: RestoreOwn) -> Created:
 
 def _may_restore(txn: ReadTxn, who: Credentials, request: RestoreOwn, row: records.TrashRow) -> bool:
     inode, is_in_place = inodes.load(txn, request.ino), (request.parent, request.name) == (row.parent, row.name)
+    if request.only_in_place and not is_in_place:
+        return False
     if not (own_trash.is_own(who, inode, row) or (is_in_place and own_trash.is_shared(who, inode))):
         return False
     return _is_reached(txn, who, row.parent, request.origin) and own_trash.may_take(

@@ -18,6 +18,7 @@ from shoalfs.mds.messages.grants import Grant, Grants, IdRange, MarkRealm
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import trash
 from shoalfs.mds.query.directory_names import DirectoryNames
+from shoalfs.mds.query.trash import Searches
 from shoalfs.mds.store import keys, records
 
 TEAM = 2000
@@ -47,7 +48,7 @@ def removed(md, parent, name, owner=ALICE, by=ALICE, mode=0o664):
 
 def page(md, who, top=ROOT_INODE, names=None, **query):
     request = m.ListOwnTrash(replace(who, is_checked=True), top, m.ListTrash(**query))  # as a mount sends it
-    return md.read(lambda txn, _: trash.list_own_trash(txn, request, names or DirectoryNames()), None)
+    return md.read(lambda txn, _: trash.list_own_trash(txn, request, names or DirectoryNames(), Searches()), None)
 
 
 def seen(md, who, top=ROOT_INODE, **query):
@@ -77,7 +78,7 @@ def test_opening_a_directory_does_not_give_away_what_was_removed_before(md):
     home = directory(md, b"home", 0o700, uid=ALICE.uid)
     ino = removed(md, home, b"secret", mode=0o666)
     md.do(m.SetAttr(ALICE, home, mode=0o777))
-    assert page(md, BOB) == replace(page(md, ALICE), items=())
+    assert (page(md, BOB), seen(md, ALICE)) == (m.TrashListing((), True, (0, 0)), [b"/home/secret"])
     assert restore(md, BOB, ino, home, b"secret") == restore(md, BOB, ino + 99, home, b"secret") == errno.ENOENT
 
 
@@ -226,8 +227,9 @@ def test_page_reads_few_rows_in_a_large_trash_and_below_a_large_directory(md, mo
     inner = [directory(md, b"d%d" % number, 0o777, md.team) for number in range(3)]
     for ino in reversed(inner):
         removed(md, ino, b"f")
+    searches = Searches()
     for listing in (
-        lambda txn, query, names: trash.list_own_trash(txn, m.ListOwnTrash(ALICE, ROOT_INODE, query), names),
+        lambda txn, query, names: trash.list_own_trash(txn, m.ListOwnTrash(ALICE, ROOT_INODE, query), names, searches),
         lambda txn, query, names: trash.list_trash(txn, replace(query, uid=ALICE.uid), names),
     ):
         names, query, found = DirectoryNames(), m.ListTrash(is_resumable=True), []
@@ -241,6 +243,33 @@ def test_page_reads_few_rows_in_a_large_trash_and_below_a_large_directory(md, mo
     md.do(m.Rename(ROOT, md.team, b"d0", md.team, b"renamed"))
     monkeypatch.undo()
     assert seen(md, ALICE, names=names)[-1] == b"/team/renamed/f"
+
+
+@pytest.mark.parametrize("mishap", [None, "new leader", "lost reply"])
+def test_pages_name_no_removal_of_another_user_and_count_each_entry_once(md, monkeypatch, mishap):
+    monkeypatch.setattr(trash, "PAGE_ROWS", 15)
+    own = []
+    for owner, mode in ((ALICE, 0o664), (BOB, 0o600), (ALICE, 0o664)):
+        own.append(removed(md, md.team, b"f", owner, ALICE, mode))
+        for _ in range(12):
+            removed(md, md.team, b"of bob", BOB, BOB)
+
+    def ask(query):
+        request = m.ListOwnTrash(ALICE, ROOT_INODE, query)
+        return md.read(lambda txn, _: trash.list_own_trash(txn, request, DirectoryNames(), searches), None)
+
+    for unlucky in range(9):
+        searches, query, pages = Searches(), m.ListTrash(search=1), []
+        while not (pages and pages[-1].eof) and len(pages) < 20:
+            if len(pages) == unlucky and mishap == "new leader":
+                searches = Searches()
+            elif len(pages) == unlucky and mishap == "lost reply":
+                ask(query)
+            pages.append(reply := ask(query))
+            query = replace(query, after_ns=reply.reached[0], after_ino=reply.reached[1])
+        assert {one.reached[1] for one in pages} == set(own)
+        assert [item.inode.ino for one in pages for item in one.items] == own[::2]
+        assert (pages[-1].eof, sum(one.withheld for one in pages)) == (True, 1)
 
 
 def test_page_of_long_paths_fits_into_an_extended_attribute(md):
@@ -261,7 +290,8 @@ def under(md, grants, who, top):
         reach = Reach(txn, RestrictedClient("gpu", Grants(grants)))
         claimed = m.ListOwnTrash(replace(who, is_checked=True), top, m.ListTrash(), grants=(ROOT_INODE,))
         request = requests.RULES[m.LIST_OWN_TRASH](reach, claimed)
-        return replies.adjusted(reach, m.LIST_OWN_TRASH, request, trash.list_own_trash(txn, request, DirectoryNames()))
+        listing = trash.list_own_trash(txn, request, DirectoryNames(), Searches())
+        return replies.adjusted(reach, m.LIST_OWN_TRASH, request, listing)
 
 
 def restore_under(md, grants, who, ino, origin, parent=None):
