@@ -101,8 +101,8 @@ class Heartbeats:
         if hash_bytes and hash_bytes != used_chunks.HASH_BYTES * id_count(report.inventory):
             raise BadMessage("an inventory has a hash of 16 bytes for each chunk")
         state.targets.report(report, now_ms, waiting_peers)
+        state.garbage.reported(target, report.deleted)
         if report.deleted:
-            state.garbage.confirm(target, report.deleted)
             state.evictions.confirm(target, report.deleted)
         if report.inventory_through and not report.inventory_after:
             self._pace.began(now_ms, target, index.members)

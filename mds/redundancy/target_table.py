@@ -177,6 +177,7 @@ class GarbageWindow:
         self._by_target: dict[TargetId, dict[ChunkId, None]] = {}
         self._done: dict[ChunkId, None] = {}  # deleted on all targets, but still in the list of garbage
         self._ahead: dict[TargetId, dict[ChunkId, None]] = {}  # see :meth:`add_ahead`; no empty entries
+        self._just_deleted: dict[TargetId, dict[ChunkId, None]] = {}  # as their last reports said
         self.freed: set[ChunkId] = set()  # those chunks, until their rows are removed
         self._early: deque[tuple[int, Amount]] = deque()  # each with its time
         self.looked_through = 0, 0  # (time, chunk) of the last garbage that was considered for early deletion
@@ -198,6 +199,7 @@ class GarbageWindow:
         self._by_target.clear()
         self._done.clear()
         self._ahead.clear()
+        self._just_deleted.clear()
         self.freed.clear()
 
     def room(self) -> int:
@@ -269,12 +271,20 @@ class GarbageWindow:
         return tuple(dict.fromkeys(islice(chain(ahead, pending), ORDERS_PER_HEARTBEAT_MAX)))
 
     def ordered(self, targets: Collection[TargetId], count: int) -> tuple[int, list[tuple[TargetId, ChunkId]]]:
-        """How many deletions these targets have yet to confirm, and up to ``count`` of them."""
-        lists = [
-            (target, each[target]) for each in (self._ahead, self._by_target) for target in targets if target in each
-        ]
+        """How many deletions these targets' last reports may not show yet, and up to ``count`` of them. A target can
+        measure its space before the deletions that it confirms in the same report."""
+        kinds = self._ahead, self._by_target, self._just_deleted
+        lists = [(target, each[target]) for each in kinds for target in targets if target in each]
         sample = islice(((target, chunk) for target, chunks in lists for chunk in chunks), count)
         return sum(len(chunks) for _, chunks in lists), list(sample)
+
+    def reported(self, target: TargetId, deleted: Collection[ChunkId]) -> None:
+        """For each report of a target."""
+        if deleted:
+            self.confirm(target, deleted)
+            self._just_deleted[target] = dict.fromkeys(deleted)
+        elif self._just_deleted:
+            self._just_deleted.pop(target, None)
 
     def confirm(self, target: TargetId, deleted: Iterable[ChunkId]) -> None:
         ahead, pending = self._ahead.get(target, {}), self._by_target.get(target, {})

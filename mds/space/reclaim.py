@@ -168,8 +168,7 @@ class Reclaim:
         return any(goes_on)
 
     def _give_way(self, txn: BulkTxn, pool: m.Pool) -> bool:
-        """A target may confirm a deletion one heartbeat before it reports the space. So a lack counts only once it has
-        outlasted the next report of each."""
+        """A lack counts only once it has outlasted the next report of each target: the last one may be outdated."""
         state, now_ms, awaited_bytes = self._state, self._now_ms(), self._awaited_bytes(pool.id)
         lack = self._lacks.pop(pool.id, None)
         if not awaited_bytes and now_ms < self._rests_until_ms.get(pool.id, 0):
@@ -194,12 +193,14 @@ class Reclaim:
         return False
 
     def _give_up(self, txn: BulkTxn, pool: m.Pool, removed: removed_files.RemovedFiles, size_bytes: int) -> int:
-        """So much of the first kind that is left. Returns how much more the next step has to find."""
+        """So much of the first kind that is left. Returns how much more of it the next step has to find. The next kind
+        waits for new reports."""
         state, index, targets = self._state, self._state.map_index(txn), self._targets(txn, pool)
         if removed.of_others:
             self._abandon(removed.of_others.items(), size_bytes)
         elif self.early.has_protected(txn, index, pool.id, targets):
-            return size_bytes - self.early.give_up(txn, index, pool.id, targets, size_bytes)
+            size_bytes -= self.early.give_up(txn, index, pool.id, targets, size_bytes)
+            return size_bytes if self.early.has_protected(txn, index, pool.id, targets) else 0
         elif self._has_trash(txn, pool):
             state.pressure.trash_wanted_bytes[pool.id] = size_bytes
         elif removed.own:

@@ -49,12 +49,12 @@ def an_upgrade_forgets_the_dump_before_it(patch):
 
 
 FOUND_BY = {
-    silent_sessions_end_for_a_writer: 0,
-    a_paused_job_loses_its_temporary_file: 0,
-    an_allocation_counts_as_a_writer: 0,
-    protected_garbage_goes_with_all_other: 0,
-    the_trash_yields_although_garbage_is_being_freed: 0,
+    silent_sessions_end_for_a_writer: 4,
+    a_paused_job_loses_its_temporary_file: 4,
+    an_allocation_counts_as_a_writer: 5,
+    protected_garbage_goes_with_all_other: 2,
+    the_trash_yields_although_garbage_is_being_freed: 2,
     a_dump_by_hand_keeps_nothing: 0,
-    an_upgrade_forgets_the_dump_before_it: 0,
+    an_upgrade_forgets_the_dump_before_it: 2,
 }
 """The first history that finds each. CI runs these without the bugs."""

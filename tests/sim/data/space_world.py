@@ -109,7 +109,7 @@ class SpaceWorld:
         for target in self._targets:
             for chunk in (orders := garbage.orders(target.id)):
                 self.rules.deleted(chunk)
-            garbage.confirm(target.id, orders)
+            garbage.reported(target.id, orders)
         used_bytes = self.chance.choice([before_bytes, self.rules.used_bytes])
         for target in self._targets:
             report = m.TargetReport(target.id, target.epoch, CAPACITY_BYTES, used_bytes, len(self.rules.disk))
@@ -187,6 +187,11 @@ class SpaceWorld:
         name = await self.create(CAPACITY_BYTES // CHUNK_BYTES, CHUNK_BYTES)
         if self.chance.random() < 0.7:
             self._unlink(name, self.md.session)
+
+    async def grow(self):
+        """A data set brings the pool close to its limits."""
+        if (room_bytes := CAPACITY_BYTES * self.chance.randint(80, 96) // 100 - self.rules.used_bytes) > CHUNK_BYTES:
+            await self.create(room_bytes // CHUNK_BYTES, CHUNK_BYTES)
 
     def _any_file(self):
         return self.chance.choice(sorted(self.files)) if self.files else None
@@ -285,12 +290,13 @@ class SpaceWorld:
 
     async def run(self, steps):
         weights = {
-            self.create: 6, self.overwrite: 3, self.remove: 4, self.fill: 2, self.allocate: 2, self.compact: 5,
-            self.open: 3, self.use_temporary_file: 2, self.close_all: 1, self.pause: 3, self.resume: 1,
+            self.create: 6, self.overwrite: 3, self.remove: 4, self.grow: 2, self.fill: 1, self.allocate: 2,
+            self.compact: 6, self.open: 3, self.use_temporary_file: 2, self.close_all: 1, self.pause: 3, self.resume: 1,
             self.wait: 2, self.wait_long: 1, self.skip_hours: 1,
             self.dump: 3, self.finish_upgrade: 1, self.delete_now: 1, self.fail_over: 1,
         }  # fmt: skip
-        await self.tick()
+        for action in (self.tick, *[self.create] * 4, self.dump):
+            await action()
         # Each history has its own mix: a pool that is filled again and again shows no loss while there is room.
         mix = [weight * self.chance.choice([0.1, 1, 1, 3]) for weight in weights.values()]
         for action in self.chance.choices(list(weights), mix, k=steps):

@@ -14,8 +14,10 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
 from shoalfs.fs.chunks import room_waits
 from shoalfs.fs.vfs.file_ranges import FileRanges
+from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.vfs.test_page_stores import Mapper, columns, opened, upkeep
+from unit.mds.leases.test_removed_files import ask_as_operator
 
 pytestmark = pytest.mark.long
 
@@ -58,6 +60,15 @@ async def test_fallocate_counts_garbage_and_frees_nothing(cluster, monkeypatch):
             await ranges.allocate(number, 0, 32 * MIB, 0)
         assert caught.value.errno == errno.ENOSPC
         assert (await writer.vfs.statfs(ROOT_INODE)).free_bytes < 12 * MIB
+
+
+async def test_dump_is_recorded_for_the_next_leader(cluster):
+    async with cluster.client() as client:
+        await ask_as_operator(cluster, m.OPEN_DUMP, m.OpenDump())
+        await cluster.stop_mds()
+        await cluster.start_mds()
+        await client.session.refresh_map()
+        assert (await ask_as_operator(cluster, m.STATUS, m.GetStatus())).upkeep.dumped_ns
 
 
 async def test_paused_client_loses_only_the_file_that_another_has_removed(tmp_path, monkeypatch):

@@ -177,7 +177,7 @@ def test_protected_garbage_yields_as_far_as_a_nearly_full_pool_needs_and_before_
         leader.delete_early()
         freed.append(len(leader.state.garbage.freed))
     assert freed == [0, 5, 5, 7], "three targets are 30 MiB above their 93 % each, and a chunk takes 20"
-    assert leader.gives_way(95) == pytest.approx(20 * MIB, rel=0.01), "what the last two chunks left to find"
+    assert leader.gives_way(95) == 60 * MIB
 
 
 def test_garbage_that_is_being_freed_saves_the_trash(leader):
