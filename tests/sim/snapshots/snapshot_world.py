@@ -24,6 +24,7 @@ from shoalfs.mds.model.store_format import format_store
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
+from sim.broken import Broken
 
 NAMES = [b"a", b"a\x01", b"b", b"c", b"n" * 255]
 SIZE_MAX = 600
@@ -254,24 +255,24 @@ class World(Metadata):
         with self.store.read() as txn:
             for snapshot, copy in self.copies.items():
                 found = copy_of(self.shown(txn), numbers.shown(snapshot.view, snapshot.root))
-                assert found == copy, f"snapshot {snapshot.name} has changed"
+                _require(found == copy, f"snapshot {snapshot.name} has changed")
                 for chunk in {extent.chunk for file in files_in(copy) for extent in file["extents"]}:
-                    assert txn.get(keys.chunk_use(chunk)), f"a chunk of {snapshot.name} is not counted"
-                    assert txn.get(keys.garbage(chunk)) is None, f"a chunk of {snapshot.name} is garbage"
+                    _require(txn.get(keys.chunk_use(chunk)), f"a chunk of {snapshot.name} is not counted")
+                    _require(txn.get(keys.garbage(chunk)) is None, f"a chunk of {snapshot.name} is garbage")
                 self.compared += 1
-        assert self.findings() == []
+        _require(not (findings := self.findings()), f"fsck finds {findings}")
 
     def check_nothing_is_left(self):
         while self.copies or self.removed:
             self.remove()
             self.sweep()
             self.compare()
-        assert not [*self.rows(b"b"), *self.rows(b"B"), *self.rows(b"Y")], "rows are left over"
+        _require(not [*self.rows(b"b"), *self.rows(b"B"), *self.rows(b"Y")], "rows are left over")
         used = {records.EXTENT.decode(*row).chunk for row in self.rows(b"X")}
-        assert {keys.first_field(key) for key, _ in self.rows(b"K")} == used, "chunks are left over"
-        assert {keys.first_field(key) for key, _ in self.rows(b"Z")} >= self.chunks - used, "chunks are left over"
+        _require({keys.first_field(key) for key, _ in self.rows(b"K")} == used, "chunks are left over")
+        _require({keys.first_field(key) for key, _ in self.rows(b"Z")} >= self.chunks - used, "chunks are left over")
         with self.store.read() as txn:
-            assert inodes.load_counters(txn).held_bytes == 0
+            _require(inodes.load_counters(txn).held_bytes == 0, "bytes still count as held")
 
     def check_other_node(self):
         store = MemoryStore()
@@ -282,7 +283,12 @@ class World(Metadata):
                 machine.apply(_crashing(batch) if self.random.random() < 0.2 else batch)
             if self.random.random() < 0.2:
                 machine = Machine(store, OnDamage.STOP)
-        assert contents(store) == contents(self.store), "the nodes differ"
+        _require(contents(store) == contents(self.store), "the nodes differ")
+
+
+def _require(holds, violation):
+    if not holds:
+        raise Broken(violation)
 
 
 def _crashing(batch):

@@ -1,9 +1,12 @@
 """Each snapshot equals a full copy, under random operations, crashes and orders of removal; then nothing is left."""
 
+import re
+
 import pytest
 
 from shoalfs.mds.model import extents
 from shoalfs.mds.model.history import coverage, kept_rows, recorder, view
+from sim.broken import Broken
 from sim.seeds import seeds
 from sim.snapshots import snapshot_world
 
@@ -16,20 +19,22 @@ def test_snapshots_equal_full_copies(seed, monkeypatch):
 
 
 BUGS = {
-    "moves are kept only where covered": (recorder, "gains_place", lambda before, after: False),
-    "kept extents are not counted": (extents, "count_kept", lambda *_: None),
-    "rows are not handed on": (kept_rows, "relabel", lambda txn, *row: kept_rows.drop(txn, *row[:3], 0)),
+    "moves are kept only where covered": (recorder, "gains_place", lambda before, after: False, "the nodes differ"),
+    "kept extents are not counted": (extents, "count_kept", lambda *_: None, "wrong-chunk-count"),
+    "rows are not handed on": (kept_rows, "relabel", lambda txn, *row: kept_rows.drop(txn, *row[:3], 0), "has changed"),
 }
+"""Each with what it replaces, and the checker's words."""
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", BUGS)
 def test_simulation_finds_injected_bug(bug, monkeypatch):
-    monkeypatch.setattr(*BUGS[bug])
-
-    def search():
-        for seed in range(20):
+    *patch, words = BUGS[bug]
+    monkeypatch.setattr(*patch)
+    for seed in range(20):
+        try:
             snapshot_world.run(seed)
-
-    with pytest.raises(AssertionError):
-        search()
+        except Broken as verdict:
+            if re.search(words, str(verdict)):
+                return
+    pytest.fail(f"no history has ended with {words!r}")
