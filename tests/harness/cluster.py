@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -127,7 +127,8 @@ class Cluster:
         ``own_pids``: in a PID namespace, from which it cannot see the programs that use it. ``release``: another than
         the cluster's."""
         point = self.root / name
-        point.mkdir(exist_ok=True)
+        with suppress(FileExistsError):  # a killed mount may still be there, which fails any stat
+            point.mkdir()
         # A fork would have other memory than a mount has, and not the command line that a holder repeats.
         may_fork = "memory" not in options and "holder" not in options
         command = [sys.executable, *program, "mount", point, "--state", self.state, "-o", options]
@@ -155,6 +156,12 @@ class Cluster:
         finally:
             process.kill()
             process.wait()
+
+    def kill_mount(self, name: str) -> None:
+        """SIGKILL to such a mount. Mounting again under its name ends its session."""
+        process = self._mounts.pop(name)
+        process.kill()
+        process.wait()
 
     def hide(self, name: str, *options: object) -> subprocess.Popen[bytes]:
         """Take such a mount out of sight; returns its process, which ends when nobody uses it any more."""

@@ -1,4 +1,4 @@
-"""Random calls on two mounts with tiny limits, older cluster versions and takeovers, beside a local directory.
+"""Random calls on several mounts with tiny limits, quotas, kills and takeovers, beside a local directory.
 
 A seed gives the same limits and calls again, but timers may fire at other moments. Root is needed.
 """
@@ -12,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from harness.faults import shrunken_run
+from harness.faults.catalogue import FAULTS
 
 
 def main() -> int:
@@ -20,14 +21,17 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=40, help="of each seed; a round has a hundred calls")
     parser.add_argument("--first", type=int, default=int(time.time()), help="seed; the next ones count on")
     parser.add_argument("--seeds", type=int, nargs="+", help="run only these")
+    parser.add_argument("--plant", choices=FAULTS, metavar="FAULT", help="of tests/harness/faults/catalogue.py")
     arguments = parser.parse_args()
     end_s, passed, failed = time.monotonic() + 60 * arguments.minutes, 0, []
+    plant = FAULTS[arguments.plant].plant if arguments.plant else None
     with TemporaryDirectory() as extensions:
         for seed in takewhile(lambda _: time.monotonic() < end_s, arguments.seeds or count(arguments.first)):
             try:
-                shrunken_run.run(seed, arguments.rounds, Path(extensions))
+                shrunken_run.run(seed, arguments.rounds, Path(extensions), plant)
                 passed += 1
-            except (AssertionError, OSError):
+                print(f"seed {seed} has passed", flush=True)
+            except Exception:
                 failed.append(seed)
                 print(f"{traceback.format_exc()}seed {seed} has failed", flush=True)
     print(f"{passed} seeds passed; failed: {failed or 'none'}")

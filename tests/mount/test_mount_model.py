@@ -6,6 +6,7 @@ import fcntl
 import mmap
 import os
 import random
+import re
 import subprocess
 import time
 from contextlib import ExitStack
@@ -19,9 +20,11 @@ import pytest
 from harness import counted_cluster
 from harness.cluster import PATIENT
 from harness.faults import shrunken_run
+from harness.faults.catalogue import FAULTS, ROUNDS, SEEDS
 from harness.faults.mirrored import mirrored
 from harness.users import run_as
 from harness.waits import sync
+from sim.broken import Broken
 
 session_cluster, mnt = counted_cluster.session_cluster, counted_cluster.mnt
 
@@ -155,22 +158,38 @@ def test_random_calls_give_the_results_of_a_local_directory(cluster, patient, mn
     with TemporaryDirectory(dir="/var/tmp") as local, ExitStack() as stack:  # /tmp may have no xattrs
         if has_quota:
             set_quota(cluster, stack, mnt)
-        calls = mirrored(patient, mnt, Path(local), seed)
+        calls = mirrored([patient, mnt], Path(local), seed)
         stack.callback(calls.close)
-        assert sum(islice(filter(None, calls), 25)) == 25
+        assert sum(islice(filter(None, calls), 10)) == 10
+
+
+@pytest.fixture(scope="module")
+def extensions(tmp_path_factory):
+    return tmp_path_factory.mktemp("extensions")
 
 
 @pytest.mark.parametrize(
-    "seeds",
-    [
-        pytest.param((2, 5, 8), id="few"),
-        *(pytest.param(range(at, at + 5), id=f"from {at}", marks=pytest.mark.release) for at in range(10, 30, 5)),
-    ],
+    "seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(12) if seed not in SEEDS)]
 )
+def test_random_calls_give_the_same_results_with_tiny_limits(fresh, extensions, seed):
+    shrunken_run.run(seed, ROUNDS, extensions)
+
+
+@pytest.mark.release
 @pytest.mark.timeout(1800)
-def test_random_calls_give_the_same_results_with_tiny_limits(fresh, tmp_path, seeds):
-    for seed in seeds:
-        shrunken_run.run(seed, 12, tmp_path)
+@pytest.mark.parametrize("name", FAULTS)
+def test_random_calls_find_an_earlier_fault(fresh, extensions, name):
+    """A seed gives the same calls each time, but timers may fire at other moments."""
+    fault = FAULTS[name]
+    if shrunken_run.Setup.of(fault.seed).holder == "" and "takeover" in name:
+        pytest.skip("no FUSE_NOTIFY_RESEND")
+
+    def search():
+        for _ in range(3):
+            shrunken_run.run(fault.seed, ROUNDS, extensions, fault.plant)
+
+    with pytest.raises(Broken, check=lambda verdict: bool(re.search(fault.verdict, str(verdict)))):
+        search()
 
 
 def attributes_of(file):

@@ -5,6 +5,11 @@ from pathlib import Path
 
 import pytest
 
+import shoalfs
+from harness.faults import catalogue
+from harness.faults.shrunken_run import Setup
+from mount import test_mount_model
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.fs.meta.expiring_names import ExpiringNames
 from sim.hunt import PLANTS, hunt
 from sim.patch_check import CheckedPatch
@@ -20,6 +25,30 @@ def test_patch_fits_the_code(name):
     with CheckedPatch() as patch:
         PLANTS[name](patch)
     assert patch.count
+
+
+@pytest.mark.parametrize("name", catalogue.FAULTS)
+def test_patch_of_the_model_test_fits_the_code(name):
+    for path, text in catalogue.FAULTS[name].patched(Path(shoalfs.__file__).parent).items():
+        compile(text, path, "exec")
+
+
+def test_catalogue_names_patches_and_tests_that_exist():
+    assert not {*catalogue.SIMULATED.values()} - PLANTS.keys()
+    for module, name in (test.split("::") for test in catalogue.GUARDED.values()):
+        assert f"def {name}(" in (Path(__file__).parents[1] / module).read_text(), name
+
+
+def test_ci_runs_the_seeds_of_the_model_test_that_find_its_patches():
+    test = test_mount_model.test_random_calls_give_the_same_results_with_tiny_limits
+    (seeds,) = [mark.args[1] for mark in test.pytestmark]
+    assert {fault.seed for fault in catalogue.FAULTS.values()} <= {seed for seed in seeds if isinstance(seed, int)}
+
+
+def test_most_seeds_of_the_model_test_have_plain_mounts_of_a_new_cluster():
+    for seeds in (catalogue.SEEDS, range(100)):
+        plain = [one.version == NEWEST_VERSION and not (one.holder or one.options) for one in map(Setup.of, seeds)]
+        assert sum(plain) > len(plain) / 2
 
 
 def test_each_search_outside_ci_names_its_patches():

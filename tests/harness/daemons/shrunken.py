@@ -10,7 +10,6 @@ import shutil
 from pathlib import Path
 
 import shoalfs
-from shoalfs.base.versions import NEWEST_VERSION
 
 SHRUNKEN_SHARES = (0.15, 0.4, 0.7)  # of the limits: a tiny one may keep calls from ever reaching another
 PYTHON_LIMITS = {
@@ -57,6 +56,7 @@ PYTHON_LIMITS = {
     "fs/pending/known_xattrs.py": {"_FILES_MAX": (1, 3)},
     "fs/pending/native_creates.py": {"_NUMBERS": (2, 6), "_NUMBERS_LEFT": (1,), "_ENTRIES_MAX": (4, 16)},
     "fs/pending/queue_sender.py": {"STEPS_MS": (2, 300)},
+    "fs/vfs/access_times.py": {"ASK_S": (0.05,), "SEND_S": (0.02,)},
     "fs/vfs/write_gathering.py": {"GATHERING_S": (0.005, 0.05)},
     "mds/client/report_parts.py": {"PART_INODES_MAX": (1, 4)},
     "mds/client/session.py": {"_RANGE": (1, 4)},
@@ -67,6 +67,33 @@ GROWTH_LIMITS = {  # chunks grow only with all of them
     "base/limits.py": {"CHUNK_BYTES_DEFAULT": (65_536,)},
     "fs/chunks/chunk_sizes.py": {"CHUNKS_PER_SIZE": (1,), "GROWTH_MAX": (2, 8)},
     "fs/data/chunk_growth.py": {"FAST_BYTES_PER_S": (0,), "_ROUND_S": (10, 1_000)},
+}
+COMMAND_LIMITS = {  # the leader divides commits, holes, clones and truncations
+    "base/limits.py": {
+        "COMMAND_ITEMS_MAX": (4, 8, 16),
+        "STEP_ITEMS_MAX": (2, 4),
+        "MERGED_EXTENTS_MAX": (4,),
+        "CREATE_EXTENTS_MAX": (1, 2, 4),
+    },
+}
+COMPACTION_LIMITS = {  # a small file is compacted within a short pause
+    "mds/space/candidates.py": {"REST_MS": (30, 300, 300), "_LOOK_MS": (10,), "_BUSY_PIECES_MIN": (16, 256)},
+    "mds/space/compaction.py": {"_PAGE_REST_S": (0,), "YIELD_FACTOR": (0,)},
+    "mds/space/file_layout.py": {"GAIN_BYTES_MIN": (1_000,), "DENSE_EXTENTS": (8, 128)},
+    "mds/space/service.py": {"_REST_S": (0.02,)},
+}
+NEVER_S = (3_600.0,)
+PATIENT_LIMITS = {  # no timer commits anything, so a busy machine has the same long queues as an idle one
+    "fs/data/writeback.py": {"_PERIOD_S": NEVER_S},
+    "fs/pending/closed_files.py": {"_PAUSE_S": NEVER_S},
+    "fs/pending/directory_leases.py": {"_WITHIN_S": NEVER_S, "_IDLE_S": NEVER_S},
+    "fs/pending/queue_sender.py": {"_PAUSE_S": NEVER_S, "_OPEN_S": NEVER_S},
+}
+GROUPS = {  # limits that are shrunk together, each with the share of the seeds that do so
+    "growth": (0.25, GROWTH_LIMITS),
+    "commands": (0.6, COMMAND_LIMITS),
+    "compaction": (0.4, COMPACTION_LIMITS),
+    "patient": (0.4, PATIENT_LIMITS),
 }
 C_LIMITS = {
     "fs/native/cache/invalidate.c": {"LOCKED_MAX": (1, 4)},
@@ -81,7 +108,7 @@ C_LIMITS = {
     "fs/native/read/contents.h": {"RANGES_MAX": (2, 4)},
     "fs/native/write/state.h": {"GATHERED_RUNS_MAX": (2, 4)},
 }
-SEEDS_PER_EXTENSION = 10  # share their C limits, because compiling takes longer than their calls
+SEEDS_PER_EXTENSION = 50  # share their C limits, because compiling takes longer than their calls
 
 
 def _replace(path: Path, pattern: str, value: object) -> None:
@@ -104,18 +131,17 @@ def _shrink(package: Path, limits: dict, definition: str, seed: int, share: floa
     return chosen
 
 
-def install(directory: Path, seed: int, extensions: Path) -> list[str]:
+def install(directory: Path, seed: int, extensions: Path, version: int, groups: tuple[str, ...]) -> list[str]:
     """Make ``directory`` a ``release`` for commands. ``extensions``: where compiled ones are kept for other seeds.
-    Returns what the seed has drawn."""
+    ``version``: of new clusters. Returns the limits that the seed has drawn."""
     package = shutil.copytree(Path(shoalfs.__file__).parent, directory / "shoalfs")
     chosen = _shrink(package, PYTHON_LIMITS, definition := r"^({}(?:: Final)? = )(\(\n.*\n\)|.*)", seed)
-    if seed % 4 == 0:
-        chosen += _shrink(package, GROWTH_LIMITS, definition, seed, share=1)
+    for name in groups:
+        chosen += _shrink(package, GROUPS[name][1], definition, seed, share=1)
     chosen += _shrink(package, C_LIMITS, r"^(#define {} )(.*)", group := seed // SEEDS_PER_EXTENSION)
-    version = NEWEST_VERSION - (0, 1, 2, 0, 0, 1, 1, 0)[seed % 8]  # an older one: as before `upgrade finish`
     _replace(package / "mds/model/store_format.py", r"(Format\(cluster_id, FORMAT_VERSION, )NEWEST_VERSION", version)
     if not (compiled := extensions / str(group)).exists():
         compiled.mkdir()
         runpy.run_path(str(package / "transport/native/compile.py"))["MOUNT"].compile(compiled, ("-O0", "-fno-lto"))
     shutil.copy(*compiled.iterdir(), package / "fs/native")
-    return [f"cluster version {version}", *chosen]
+    return chosen

@@ -5,8 +5,11 @@ What the file SWITCH contains at that moment decides:
 * ``reply``: before the reply to each request that changes something or opens a file, unless it has come again;
 * ``command``: as soon as the command of such a request has left;
 * ``records``: just before or after one in a hundred commits of its records;
+* a number: after so many further commits of its records and one more, once;
 * ``start``: before a successor serves;
 * ``fault``: a task in the background raises, once.
+
+With ``once`` before a moment, only the next one counts.
 """
 
 import os
@@ -38,7 +41,7 @@ first_time: set[int] = set()
 
 
 def is_set(moment: str) -> bool:
-    return SWITCH.read_text() == moment
+    return SWITCH.read_text().removeprefix("once ") == moment
 
 
 def reset() -> None:
@@ -47,6 +50,8 @@ def reset() -> None:
 
 def die_at(moment: str) -> None:
     if is_set(moment):
+        if SWITCH.read_text() != moment:
+            reset()
         os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -77,6 +82,10 @@ def write_or_die(self, changes):
     write(self, changes)
     if lot == 1:
         die_at("records")
+    if (left := SWITCH.read_text()).isdigit():
+        SWITCH.write_text(str(int(left) - 1) if int(left) else "")
+        if not int(left):
+            os.kill(os.getpid(), signal.SIGKILL)
 
 
 def restore_or_die(self, *arguments):

@@ -2,6 +2,7 @@
 directory streams with telldir(3) and seekdir(3)."""
 
 import ctypes
+import mmap
 import os
 import sys
 from pathlib import Path
@@ -154,3 +155,22 @@ def open_by_handle(mount: Path, handle: bytes, flags: int) -> int:
         return descriptor
     finally:
         os.close(root)
+
+
+_libc.mmap.restype = ctypes.c_void_p
+_libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
+
+
+def map_shared(descriptor: int, size_bytes: int) -> memoryview:
+    """Map a file for writing. Python's mmap would keep a copy of the descriptor, whose close commits the stores."""
+    address = _libc.mmap(None, size_bytes, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, descriptor, 0)
+    if address == ctypes.c_void_p(-1).value:
+        raise _failure(descriptor)
+    return memoryview((ctypes.c_char * size_bytes).from_address(address)).cast("B")
+
+
+def unmap(view: memoryview) -> None:
+    address, size_bytes = ctypes.addressof(view.obj), len(view)
+    view.release()
+    if _libc.munmap(ctypes.c_void_p(address), ctypes.c_size_t(size_bytes)) != 0:
+        raise _failure(address)

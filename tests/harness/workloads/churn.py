@@ -22,9 +22,9 @@ _fallocate.argtypes = ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64
 
 
 @contextmanager
-def small_cluster(target_bytes: int, *options: str) -> Iterator[Cluster]:
+def small_cluster(target_bytes: int, *options: str, release: str = "") -> Iterator[Cluster]:
     """With the settings of a new cluster, but for the size of its targets."""
-    with Cluster("--no-ui", *options) as cluster:
+    with Cluster("--no-ui", *options, release=release) as cluster:
         cluster.up()
         cluster.down()
         described = cluster.state / "cluster.json"

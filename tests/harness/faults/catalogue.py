@@ -1,0 +1,209 @@
+"""Every fault that has lost or damaged data since 0.6.0, and the test that would find it again.
+
+A random test has to find each without a case written for it. For the model test, a patch replaces text in its copy of
+the package. CI runs the seeds below without the patches, and the release check with them
+(`tests/mount/test_mount_model.py`). `tests/sim/test_patches.py` checks that all of this still fits the code.
+
+When the model test's calls change, so does what a seed finds. To look for another one:
+
+    python -m tests.long_runs shrunken --first 0 --rounds 12 --plant NAME
+"""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+ROUNDS = 12  # of a seed
+
+
+@dataclass(frozen=True)
+class Fault:
+    """``verdict``: a pattern for what the checker says. ``edits``: each is a file, a text that it has once, and what
+    replaces that."""
+
+    seed: int
+    verdict: str
+    edits: tuple[tuple[str, str, str], ...]
+
+    def patched(self, package: Path) -> dict[Path, str]:
+        texts: dict[Path, str] = {}
+        for name, old, new in self.edits:
+            text = texts.get(path := package / name) or path.read_text()
+            if text.count(old) != 1:
+                raise LookupError(f"{name} has {text.count(old)} places like {old!r}: update {__file__}")
+            texts[path] = text.replace(old, new)
+        return texts
+
+    def plant(self, package: Path) -> None:
+        for path, text in self.patched(package).items():
+            path.write_text(text)
+
+
+def _fault(seed: int, verdict: str, *edits: tuple[str, str, str]) -> Fault:
+    return Fault(seed, verdict, edits)
+
+
+_CONTENT = r"\('(read|look|stat|end|copy)', "
+_PROGRESS = "mds/messages/progress.py"
+
+FAULTS = {
+    # Fixed in 0.9.0
+    "an_append_after_a_truncation_loses_its_first_bytes": _fault(
+        21,
+        _CONTENT,
+        (_PROGRESS, "if request.append:  #", "if False:  #"),
+    ),
+    "the_rest_of_a_divided_commit_is_never_sent": _fault(
+        21,
+        _CONTENT,
+        (
+            _PROGRESS,
+            "if self.is_done:\n            return Committed",
+            "if self.is_done or hasattr(request, 'extents'):\n            return Committed",
+        ),
+    ),
+    "the_rest_of_a_divided_hole_is_never_sent": _fault(
+        21,
+        _CONTENT,
+        (
+            _PROGRESS,
+            "if self.is_done:\n            return Committed",
+            "if self.is_done or hasattr(request, 'mode'):\n            return Committed",
+        ),
+    ),
+    "fsync_misses_the_writes_of_other_mounts": _fault(
+        21,
+        _CONTENT,
+        (
+            "fs/vfs/open_files.py",
+            "self._pending.make_step(handle.file)",
+            "dirty = handle.file.is_dirty; self._pending.make_step(handle.file)",
+        ),
+        ("fs/vfs/open_files.py", "if not self._pending.is_leased(handle.file.ino):", "if not dirty:"),
+    ),
+    "stat_shows_the_old_mode_after_a_compaction": _fault(
+        21,
+        r"\('(stat|look)', ",
+        ("fs/vfs/attributes.py", "newest = inode if inode.version >=", "newest = inode if True or inode.version >="),
+        ("fs/vfs/attributes.py", "elif inode.ino in self._pending.stepped:", "elif False:"),
+    ),
+    "a_clone_counts_what_a_truncation_has_cut_off": _fault(
+        21, "'copy'.*quota exceeded", ("mds/ops/data/clone_range.py", "if not may_fit_after_trim(", "if True or (")
+    ),
+    "fallocate_counts_what_a_truncation_has_cut_off": _fault(
+        21, "'allocate'.*quota exceeded", ("mds/ops/data/allocate.py", "if not may_fit_after_trim(", "if True or (")
+    ),
+    "a_takeover_skips_an_append_that_was_put_off": _fault(
+        38, _CONTENT, ("fs/handover/requests.py", "return op != APPEND or", "return True or")
+    ),
+    # Fixed in 0.8.0
+    "the_extension_uses_inode_numbers_that_have_ended": _fault(
+        41, "not reserved for this session", ("fs/pending/commits.py", "self._retire_numbers(first)", "pass")
+    ),
+    "a_new_file_that_ends_in_a_hole_is_empty_after_a_rename": _fault(
+        41,
+        _CONTENT,
+        ("fs/pending/file_record.py", "return self.is_promised and not self.has_more", "return self.is_promised"),
+        ("fs/pending/change_queue.py", "if inode.data_version > shown.data_version and", "if False and"),
+    ),
+    "close_drops_the_writes_of_a_file_without_a_name": _fault(
+        21,
+        _CONTENT,
+        (
+            "fs/pending/close_commits.py",
+            "await file.commit_closed(content)",
+            "file.committed_inode.nlink and await file.commit_closed(content)",
+        ),
+        (
+            "fs/pending/closing.py",
+            "await self._commit(file, durable=False)",
+            "file.committed_inode.nlink and await self._commit(file, durable=False)",
+        ),
+        ("fs/pending/late_closes.py", "if file.is_dirty:", "if file.is_dirty and file.committed_inode.nlink:"),
+    ),
+    "a_late_commit_changes_a_ctime_that_was_shown": _fault(
+        41, "ctime has moved", ("fs/pending/kept_times.py", "if has_moved else ctime_ns", "if has_moved else None")
+    ),
+    "a_late_commit_removes_a_file_capability": _fault(
+        41, "'take_capability'", ("fs/vfs/xattrs.py", "if name in _AFTER_WRITES:", "if False:")
+    ),
+    "an_open_fails_if_the_extents_cannot_be_known": _fault(
+        38, "'open'.*Input/output error", ("fs/vfs/open_files.py", "with suppress(LayoutConflict):", "with suppress():")
+    ),
+    # Fixed in 0.7.0
+    "a_marker_passes_the_stores_of_a_mapping": _fault(
+        41,
+        _CONTENT,
+        ("fs/vfs/file_writes.py", "late.add(file)  #", "pass  #"),
+        ("fs/vfs/file_writes.py", "late.add(file)\n", "pass\n"),
+    ),
+    "a_read_replaces_an_access_time_that_was_set_later": _fault(
+        38,
+        "atime has moved",
+        ("fs/vfs/access_times.py", 'all earlier reads."""\n        self.opened_natively()', 'all earlier reads."""'),
+        ("fs/vfs/parts.py", "self._access_times.opened_natively()", "pass"),
+    ),
+    "a_kill_during_a_takeover_loses_the_queue": _fault(
+        38,
+        r"\('",
+        ("fs/handover/succession.py", "with self._records.together():  # the queue", "if True:  # the queue"),
+    ),
+    "a_takeover_drops_stores_beyond_the_size_at_the_open": _fault(
+        38, _CONTENT, ("fs/vfs/page_stores.py", "if start + len(mask) > file.size_bytes:", "if False:")
+    ),
+    "an_open_file_of_a_shared_directory_goes_at_a_takeover": _fault(
+        38, "Stale|No such|Input/output", ("fs/vfs/open_files.py", "name) if found is None else found.ino", "name)")
+    ),
+}
+"""What the model test finds."""
+
+SEEDS = sorted({fault.seed for fault in FAULTS.values()})
+
+SIMULATED = {
+    # Fixed in 0.9.0
+    "a paused job loses its writes for another's space": "test_space_sim: silent_sessions_end_for_a_writer",
+    "a failed fallocate empties the trash": "test_space_sim: an_allocation_counts_as_a_writer",
+    "a writer's need breaks the newest dump": "test_space_sim: protected_garbage_goes_with_all_other",
+    "a dump that was made by hand keeps no chunks": "test_space_sim: a_dump_by_hand_keeps_nothing",
+    "the way back from an upgrade gives EIO": "test_space_sim: an_upgrade_forgets_the_dump_before_it",
+    "mapped writers undo each other's synced stores": "test_mapped_sim: a_recall_passes_pages_that_wait_for_room",
+    "the same on older kernels": "test_mapped_sim: records_go_while_a_write_waits_in_the_kernel",
+    # Fixed in 0.8.0
+    "a failover loses open files": "test_absence_sim: a_new_leader_learns_only_of_the_first_open_files",
+    # Fixed in 0.7.0
+    "a job overwrites its successor's files": "test_absence_sim: a_lost_lock_fences_no_writer",
+    "two mounts hold one exclusive lock": "test_absence_sim: a_mount_decides_about_locks_after_its_lease",
+    "a job resumes from an older checkpoint": "test_absence_sim: a_directory_keeps_the_time_at_which_sharing_ended",
+    "a mount that is cut off loses a file": "test_absence_sim: files_that_a_silent_mount_has_cached_count_as_closed",
+}
+"""What simulations find: the test module and its patch. The module has the seeds, and CI runs them."""
+
+GUARDED = {
+    # Fixed in 0.9.0
+    "a takeover lets a marker pass a close; it shows only if the holder dies next": (
+        "unit/fs/handover/test_succession.py::test_a_close_that_is_committed_in_part_stays_before_its_marker"
+    ),
+    "a truncated file cannot move into a quota; an error, and no loss": (
+        "unit/fs/vfs/test_replies_in_part.py::test_a_truncated_file_moves_into_a_quota_that_it_fits"
+    ),
+    # Fixed in 0.8.0
+    "a log that is closed all the time is committed late; only a clock shows that": (
+        "unit/fs/pending/test_nothing_is_dropped.py::test_a_log_that_is_closed_all_the_time_is_committed"
+    ),
+    "a refused step is dropped; it takes another bug to refuse one": (
+        "unit/fs/pending/test_plain_commits.py::test_each_kind_of_step_arrives_although_it_is_refused"
+    ),
+    "restricted clients miss uncommitted steps; random tests have no grants": (
+        "mount/test_grants.py::test_renamed_way_to_a_grant_is_seen_at_once"
+    ),
+    "a container loses its volumes; it takes a mount inside the mount": (
+        "mount/test_mount_expiring_names.py::test_container_keeps_its_volume_through_recalls_and_a_takeover"
+    ),
+    # Fixed in 0.7.0
+    "`shoal down` loses closed files and exits with 0; it is a command's result": (
+        "mount/test_mount_ways_out.py::test_commands_refuse_until_changes_are_committed"
+    ),
+    "an append lands twice; it takes a debugger": (
+        "mount/test_mount_watched_threads.py::test_an_append_lands_once_if_a_debugger_discards_its_signal"
+    ),
+}
+"""What no random test reaches, each with the reason, and the test that was written for it."""
