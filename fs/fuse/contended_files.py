@@ -35,7 +35,7 @@ async def ask_contended(
         with trio.move_on_after(_ASKING_S):
             for one in (await ask(GET_CONTENTION, request)).items if inos else ():
                 try:
-                    inode = (await ask(m.GETATTR, m.GetAttr(one.ino))).inode
+                    inode = (await ask(m.GETATTR, m.GetAttr(one.ino, is_as_stored=True))).inode
                     found[one.ino] = Contended(inode.is_dir, one.recalls, one.waits, one.waited_ms)
                     may_name = one.ino in unnamed and (is_owner or inode.is_dir or inode.nlink == 1)
                     if may_name and (path := await find_path(ask, one.ino, top)) is not None:

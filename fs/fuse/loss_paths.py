@@ -136,7 +136,7 @@ class _Search:
         if not self._may_ask:
             return None if (file := self._core.files.peek(ino)) is None else file.committed_inode
         try:
-            return (await self._core.session.ask(m.GETATTR, m.GetAttr(ino))).inode
+            return (await self._core.session.ask(m.GETATTR, m.GetAttr(ino, is_as_stored=True))).inode
         except ShoalError as error:
             log.warning("inode %d, at or below which changes were lost: cannot find its path: %s", ino, error)
             return None

@@ -1,4 +1,7 @@
-"""Finds a path of an inode, for reports. An inode knows its directory but not its name, so directories are listed."""
+"""Finds a path of an inode, for reports. An inode knows its directory but not its name, so directories are listed.
+
+Only what is stored is read: making other clients commit would cost a silent one its session, and so its changes.
+"""
 
 from collections.abc import Awaitable, Collection
 from typing import Final, Protocol
@@ -21,7 +24,7 @@ async def find_path(ask: Ask, ino: InodeId, top: InodeId = ROOT_INODE) -> bytes 
     inode, as in a/#17. None: it was removed, or is not below ``top``. Raises ShoalError."""
     names: list[bytes] = []
     while ino != top:
-        inode = (await ask(m.GETATTR, m.GetAttr(ino))).inode
+        inode = (await ask(m.GETATTR, m.GetAttr(ino, is_as_stored=True))).inode
         if not inode.nlink or inode.parent in (0, ino) or len(names) == _DEPTH_MAX:
             return None
         found = await find_names(ask, m.ROOT_CREDENTIALS, inode.parent, (ino,), _ENTRIES_MAX)
@@ -36,7 +39,8 @@ async def find_names(
     """The names of those inodes that are among the first entries of the directory. Raises ShoalError."""
     cookie, names = 0, dict[InodeId, bytes]()
     for _ in range(entries_max // _PAGE_ENTRIES):
-        page = await ask(m.READDIR, m.ReadDir(who, directory, cookie, _PAGE_ENTRIES, is_uncached=True))
+        request = m.ReadDir(who, directory, cookie, _PAGE_ENTRIES, is_uncached=True, is_as_stored=True)
+        page = await ask(m.READDIR, request)
         names = {entry.inode.ino: entry.name for entry in page.entries if entry.inode.ino in inos} | names
         if len(names) == len(inos) or page.eof or not page.entries:
             break

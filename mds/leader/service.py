@@ -85,6 +85,8 @@ _PERIODIC = {m.Renew, m.Heartbeat, m.GetStatus}
 _REMEMBERED = {m.Op.CREATE, m.Op.TMPFILE, m.Op.OPEN_SESSION, m.Op.REGISTER_TARGET, m.Op.SET_SCRATCH, m.Op.END_SESSION}
 _RECALLING = {m.GetAttr, m.Claim, m.LeaseFree}
 _LOOKING = {m.Lookup, m.GetAttr, m.ReadDir}
+_REPORTING = {m.GetAttr, m.ReadDir}
+"""Requests that may ask for what is stored, so that they end no silent writer's session."""
 _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 """Requests that ask for leases if they name a session."""
 
@@ -92,6 +94,8 @@ _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 def _unsettled(txn: ReadTxn, coherence: Coherence, request: Any) -> Iterator[tuple[SessionId, InodeId, bytes | None]]:
     """What other sessions must commit before the read, as the arguments of :meth:`Coherence.settle`. Each is looked
     for only after the caller has settled the one before. Raises PosixError."""
+    if type(request) in _REPORTING and request.is_as_stored:
+        return
     session: SessionId = getattr(request, "session", SessionId(0))
     concerned: Iterable[tuple[InodeId, bytes | None]] = ()
     if type(request) is m.Lookup:
@@ -398,6 +402,8 @@ class MdsService:
     def _getattr(self, txn: ReadTxn, request: m.GetAttr) -> m.Stat:
         self.counters["questions"] += 1
         inode = reads.getattr_(txn, request).inode
+        if request.is_as_stored:
+            return m.Stat(inode)
         session, coherence = request.session, self._coherence
         if request.spent:
             coherence.sharing.spend(session, inode.ino, request.spent)
@@ -417,6 +423,8 @@ class MdsService:
 
     def _readdir(self, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, Payload]:
         self.counters["questions"] += 1
+        if request.is_as_stored:
+            return reads.readdir(txn, request), b""
         if not request.names_only:
             return self._coherence.listed(request, reads.readdir(txn, request)), b""
         listing, names = reads.read_names(txn, request)

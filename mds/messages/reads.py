@@ -114,6 +114,7 @@ class GetAttr(Message, frozen=True):
     shown_ns: int = 0  # the last running time of this directory that the mount has shown
     with_content: bool = False  # as in Lookup
     spent: tuple[SpentClaim, ...] = ()  # likewise
+    is_as_stored: bool = False  # for a report: no other session has to commit, and no lease is granted. From 0.9.0 on
 
 
 WHOLE_FILE: Final = b""
@@ -152,7 +153,7 @@ class ReadDir(Message, frozen=True):
     with_kinds: bool = False
     is_uncached: bool = False  # grant no leases, but name the inodes that would get none. Older leaders ignore it
     end_cookie: int = 0  # set: only entries before it. Older leaders ignore it
-    # Mounts of 0.5.0 send a further field.
+    is_as_stored: bool = False  # as in GetAttr
 
     def after(self, page: "Listing") -> "ReadDir":
         """The request for the page after this one, which has entries."""
