@@ -26,7 +26,7 @@ def acknowledge(
 
     After a loss their changes get EIO, so that no job marks incomplete output as done. Look at --list first: after
     the acknowledgement only the mount's log has the paths. Root and the mount's owner see and acknowledge all losses,
-    and other users their own.
+    and other users their own. The former also end the message of `shoal status` about lost locks.
     """
     point = _point_of(path)
     if (seen := lost_changes.read(point)) is None:
@@ -46,7 +46,7 @@ def acknowledge(
     if lifted := [name for name in seen.fenced if name not in left]:
         say(f"{', '.join(lifted)} may make changes again")
     if left:
-        raise ShoalError(f"acknowledge: {point}: the fence of {', '.join(left)} is not yours alone: ask an operator")
+        raise ShoalError(f"acknowledge: {point}: {', '.join(left)} may have lost more than you see: ask an operator")
 
 
 def _point_of(path: str) -> str:

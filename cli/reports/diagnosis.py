@@ -117,9 +117,13 @@ def lost_changes(found: MdsStatus) -> list[str]:
     return lines
 
 
+def _acknowledging(session: SessionInfo) -> str:
+    """The command. The name of a session is HOST:PID:PLACE."""
+    return f"shoal acknowledge {shlex.quote(session.client.split(':', 2)[-1])}"
+
+
 def _lost_by(session: SessionInfo) -> str:
-    """The name of a session is HOST:PID:PLACE."""
-    command = f"shoal acknowledge {shlex.quote(session.client.split(':', 2)[-1])}"
+    command = _acknowledging(session)
     what = f"client {session.client} has lost {open_losses(session) or 'some'} changes that it had accepted"
     if session.fenced:
         what += f", and gives EIO to changes of {', '.join(session.fenced)}"
@@ -130,15 +134,16 @@ def _lost_by(session: SessionInfo) -> str:
 
 
 def lost_locks(found: MdsStatus) -> list[str]:
-    """Clients whose programs have lost locks, with the last of these."""
-    losers = [session for session in found.sessions if session.locks_lost]
-    remedy = "files that were open for writing there give EIO: restart their programs, and remount to end this message"
+    """Clients whose programs have lost locks that are not acknowledged, with the last of these."""
+    losers = [session for session in found.sessions if session.last_locks_lost]
+    remedy = "files that were open for writing there give EIO: restart their programs"
     lines = []
     for session in losers[:_LOSERS_NAMED_MAX]:
         named = ", ".join(f"the {lock}" for lock in session.last_locks_lost)
         if (unnamed := session.locks_lost - len(session.last_locks_lost)) > 0:
             named += f", and {unnamed} more that its log names"
-        lines.append(f"client {session.client} has lost {named}: {remedy}")
+        ending = "restart it" if session.unacknowledged is None else f"run `{_acknowledging(session)}` on its machine"
+        lines.append(f"client {session.client} has lost {named}: {remedy}; to end this message, {ending}")
     if others := losers[_LOSERS_NAMED_MAX:]:
         lines.append(f"further clients have lost locks ({len(others)}): see `shoal session list -o json`")
     return lines

@@ -62,7 +62,7 @@ def _disks(status: MdsStatus, exact: Mapping[str, Any]) -> list[Row]:
 def clients(status: MdsStatus, mounts: Sequence[Row]) -> list[Row]:
     """The rows of `shoal top`, with reads from a client's own disks, which only it can report, and with its losses."""
     own = {session.session: session.read_bytes_per_s for session in status.sessions}
-    lost = {one.session for one in status.sessions if open_losses(one) or one.locks_lost}
+    lost = {one.session for one in status.sessions if open_losses(one) or one.last_locks_lost}
     fenced = {one.session for one in status.sessions if one.fenced}
     return [
         row

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.base.ids import InodeId
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.base.loss_fence import ANY_USER
 from shoalfs.fs.base.loss_list import Loss, Place
 from shoalfs.fs.vfs import uncommitted
@@ -51,7 +51,7 @@ class UserReports:
         if name == LIMITS:
             return msgspec.json.encode(await self._limits_of(uid))
         if name == ACKNOWLEDGE:
-            return msgspec.json.encode((self._fence.acknowledge(uid), self._fence.names()))
+            return msgspec.json.encode((self._lift(uid, ino), self._fence.names()))
         if found := _ACKNOWLEDGE_UP_TO.fullmatch(name):
             return msgspec.json.encode(self._acknowledge(uid, ino, int(found[1])))
         if found := _LOSSES_AFTER.fullmatch(name):
@@ -95,7 +95,11 @@ class UserReports:
         def path(place: Place) -> bytes:
             if loss.is_linked and not _is_admin(uid):
                 return b"#%d" % place.inos[-1]
-            return place.below(directory) or (place.as_far_as_known() if directory == self._top else _ELSEWHERE)
+            if (below := place.below(directory)) or directory != self._top:
+                return below or _ELSEWHERE
+            if place.inos[0] == ROOT_INODE:  # it has left the subdirectory that is mounted
+                place = Place(place.inos[-1:], place.names[len(place.inos) - 1 :])
+            return place.as_far_as_known()
 
         user = None if loss.uid == ANY_USER else loss.uid
         return LostChange(loss.number, user, loss.call, loss.at_ns, tuple(map(path, loss.places)))
@@ -109,9 +113,17 @@ class UserReports:
         self._losses.remove(seen, self._left_out(uid, directory))
         if seen:
             log.warning("user %d has acknowledged %d lost changes", uid, len(seen))
-        self._fence.acknowledge(uid)
+        self._lift(uid, directory)
+        if directory == self._top and _is_admin(uid):
+            self._session.lost_locks.acknowledge()
         self._session.renew_soon()
         return True
+
+    def _lift(self, uid: int, directory: InodeId) -> tuple[str, ...]:
+        """Returns the names of the lifted fences. A loss does not name its job, so one that the caller cannot see from
+        this directory may be the reason for any of them."""
+        sees_all = list(self._visible(uid, directory)) == list(self._visible(uid, self._top))
+        return self._fence.acknowledge(uid) if sees_all else ()
 
 
 def _is_admin(uid: int) -> bool:

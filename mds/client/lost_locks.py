@@ -40,8 +40,12 @@ class LostLocks:
         self._newest.extend(locks)
         self._added.set()
 
+    def acknowledge(self) -> None:
+        """An operator knows of them all. The log has them still."""
+        self._newest.clear()
+
     def described(self) -> tuple[str, ...]:
-        """The newest ones, for operators."""
+        """The newest ones that are not acknowledged, for operators."""
         return tuple(map(self._describe, self._newest))
 
     def _describe(self, lock: Lock) -> str:

@@ -199,7 +199,7 @@ class MdsClient:
         self.readers = Readers(cast("Network", leader.network), lambda: leader.address)
         self.ids = IdMapping()
         self.locks = LockClient(self, self._lose_locks, owner.is_pending, owner.is_leased)
-        self._lost_locks = LostLocks(self.ask)
+        self.lost_locks = LostLocks(self.ask)
         self._awaiting_lease = trio.lowlevel.ParkingLot()
         self._adopt(opened)
 
@@ -265,7 +265,7 @@ class MdsClient:
                 raise DeadlineExceeded("the metadata service does not renew the session: see `shoal status`")
 
     def _lose_locks(self, locks: Sequence[Lock], reason: str) -> None:
-        self._lost_locks.add(locks, reason)
+        self.lost_locks.add(locks, reason)
         self._owner.on_locks_lost({lock.ino for lock in locks})
 
     async def mutate(self, op: Op, request: Message, reply: type[M]) -> M:
@@ -466,7 +466,7 @@ class MdsClient:
             nursery.start_soon(self._leader.reconnect_after_cuts)
             nursery.start_soon(self._mutations.run)
             nursery.start_soon(self.renew_forever)
-            nursery.start_soon(self._lost_locks.run)
+            nursery.start_soon(self.lost_locks.run)
 
     async def renew_forever(self) -> None:
         """Renew the session until cancelled. For a new leader, invalidate what is cached under the leases of the old
@@ -506,8 +506,8 @@ class MdsClient:
                 lost=self._owner.lost(),
                 extra_wanted=extra_wanted,
                 extra_held=extra_held,
-                locks_lost=self._lost_locks.count,
-                last_locks_lost=self._lost_locks.described(),
+                locks_lost=self.lost_locks.count,
+                last_locks_lost=self.lost_locks.described(),
                 fenced=self._owner.fenced(),
                 unacknowledged=self._owner.unacknowledged(),
             )

@@ -13,6 +13,7 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.cli.reports.diagnosis import lost_locks
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.inode_path import find_path
 from shoalfs.mds.query import scans
 from sim.leases.file_world import TTL_S
 from sim.shared.ranks import DATA, run_job
@@ -114,6 +115,10 @@ def test_lost_session_without_locks_fences_no_writer():
 
 
 def test_log_and_status_name_the_lost_locks(caplog):
+    def notes(job, rank):
+        reported = job.group.states[job.group.leader].sessions.reported(rank.mount.session.session)
+        return lost_locks(SimpleNamespace(sessions=[m.SessionInfo(0, "old", 0, 0, 0, *reported)]))
+
     async def script(job):
         old, _ = await prepare(job)
         ino = await old.find("d/lock")
@@ -121,12 +126,13 @@ def test_log_and_status_name_the_lost_locks(caplog):
             await old.mount.session.locks.set(m.Lock(ino, False, 1, at, at, SHARED, 77))
         await evict(job, old)
         await trio.sleep(TTL_S)
-        sessions = job.group.states[job.group.leader].sessions
-        info = m.SessionInfo(0, "old", 0, 0, 0, *sessions.reported(old.mount.session.session))
-        (line,) = lost_locks(SimpleNamespace(sessions=[info]))
+        (line,) = notes(job, old)
         assert "the shared fcntl lock of process 77 on bytes 10-10 of /d/lock, and 2 more" in line
         assert caplog.text.count(f"of inode {ino}: its session has ended") == 6
         assert "is /d/lock" in caplog.text
+        old.mount.session.lost_locks.acknowledge()
+        await trio.sleep(TTL_S)
+        assert notes(job, old) == []
 
     run_job(2, script)
 
@@ -222,5 +228,24 @@ def test_silent_mount_keeps_a_removed_file_that_it_has_open(end):
             await evict(job, silent)
         await trio.sleep(2 * TTL_S)
         assert not orphans()
+
+    run_job(2, script)
+
+
+def test_search_for_a_lost_path_ends_no_silent_session():
+    async def script(job):
+        searching, silent = await prepare(job)
+        directory, ino = await searching.find("d"), await searching.find("d/data")
+        session = silent.mount.session.session
+        for number in range(3):
+            await silent.put(f"d/part-{number}")
+        silent.mount.line.cut()
+        assert job.coherence.table.writer(directory) == session
+        await trio.sleep(2 * TTL_S)
+        assert await find_path(searching.mount.session.ask, ino) == b"d/data"
+        silent.mount.line.heal()
+        await trio.sleep(TTL_S)
+        assert silent.mount.session.session == session
+        assert await searching.get("d/part-2") == DATA
 
     run_job(2, script)

@@ -4,6 +4,7 @@ import errno
 import os
 import stat
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -38,20 +39,21 @@ def written(ino, *users):
 class Mount:
     """With nothing cached, before a leader that lets only Alice list her home."""
 
-    def __init__(self):
-        self.losses = LossList()
+    def __init__(self, top=TOP):
+        self.losses, self.fence, self.lost_locks = LossList(), Mock(LossFence), Mock()
+        self.fence.names.return_value = self.fence.acknowledge.return_value = ()
         outages = SimpleNamespace(is_leader_away=False)
         core = SimpleNamespace(
-            session=SimpleNamespace(ask=self.ask, renew_soon=lambda: None, outages=outages),
+            session=SimpleNamespace(ask=self.ask, renew_soon=lambda: None, outages=outages, lost_locks=self.lost_locks),
             cache=SimpleNamespace(inode=lambda ino: None, names=lambda directory: {}),
-            files=SimpleNamespace(fence=LossFence(), losses=self.losses),
+            files=SimpleNamespace(fence=self.fence, losses=self.losses),
         )
-        self.paths = LossPaths(core, self.losses, TOP, "/mnt")
-        self.reports = UserReports(SimpleNamespace(core=core), TOP, limits_of=None)
+        self.paths = LossPaths(core, self.losses, top, "/mnt")
+        self.reports = UserReports(SimpleNamespace(core=core), top, limits_of=None)
 
     @staticmethod
     def inode(ino):
-        mode, parent = (stat.S_IFDIR, TOP) if ino == HOME else (stat.S_IFREG, HOME)
+        mode, parent = (stat.S_IFDIR, TOP) if ino in (TOP, HOME) else (stat.S_IFREG, HOME)
         return m.Inode(ino, mode, 1 + (ino in (HOME, LINKED)), *[0] * 11, parent=parent)
 
     async def ask(self, method, request):
@@ -73,8 +75,8 @@ class Mount:
     async def seen(self, uid, directory=TOP):
         return [path for change in (await self.page(uid, directory)).changes for path in change.paths]
 
-    async def acknowledge(self, uid, last):
-        return msgspec.json.decode(await self.reports.get(uid, TOP, b"%s.%d" % (ACKNOWLEDGE, last)))
+    async def acknowledge(self, uid, last, directory=TOP):
+        return msgspec.json.decode(await self.reports.get(uid, directory, b"%s.%d" % (ACKNOWLEDGE, last)))
 
 
 async def test_paths_are_found_in_large_and_private_directories_and_shown_only_to_their_users(caplog):
@@ -99,6 +101,29 @@ async def test_a_loss_that_the_user_has_not_seen_is_not_acknowledged():
     assert not await mount.acknowledge(ALICE, seen.last)
     assert await mount.acknowledge(BOB, seen.last)
     assert [loss.uid for loss in mount.losses] == [ALICE, ALICE]
+
+
+@pytest.mark.parametrize("uid", [0, ALICE])
+async def test_a_container_lifts_no_fence_while_there_are_losses_that_it_cannot_see(uid):
+    mount = Mount()
+    mount.losses.add([created(ALICE), created(ALICE, b"of another container", TOP)])
+    await mount.paths.finish()
+    await mount.acknowledge(uid, mount.losses.last, HOME)
+    await mount.reports.get(uid, HOME, ACKNOWLEDGE)
+    assert await mount.seen(uid) == [b"/of another container"]
+    assert not mount.fence.acknowledge.called
+    assert not mount.lost_locks.acknowledge.called
+    await mount.acknowledge(uid, mount.losses.last)
+    mount.fence.acknowledge.assert_called_once_with(uid)
+    assert mount.lost_locks.acknowledge.called == (uid == 0)
+
+
+async def test_a_mount_of_a_subdirectory_shows_no_name_outside_of_it():
+    volume = FAR + 1
+    mount = Mount(volume)
+    mount.losses.add([written(FAR, ALICE), created(ALICE)])  # both were moved out of the volume
+    await mount.paths.finish()
+    assert await mount.seen(0, volume) == await mount.seen(ALICE, volume) == [b"#5000", b"#2/part"]
 
 
 async def test_pages_have_all_changes_of_a_long_list():
