@@ -30,10 +30,6 @@ LEADER_TIMEOUT_MS: Final = 5_000  # fail fast when there is no leader; an electi
 T = TypeVar("T")
 
 
-class NoCluster(UserError):
-    """A cluster is mounted, but no option, state directory or configuration names one."""
-
-
 @dataclass(frozen=True)
 class Reach:
     """``cluster_id`` empty: any cluster at these addresses is accepted."""
@@ -133,11 +129,11 @@ def _of_state(state: StateDir, *, is_named: bool) -> Reach:
     if record is None and not is_named and (mounts := usable_mounts.trusted(mountinfo.mounts())):
         options = shlex.join(word for node in mounts[0].mds for word in ("--mds", node))
         if usable_mounts.is_foreign(mounts[0]):
-            raise NoCluster(
+            raise UserError(
                 f"this command needs an operator's rights on the cluster that is mounted at {mounts[0].point}: "
                 f"{usable_mounts.ASK_OPERATOR}"
             )
-        raise NoCluster(
+        raise UserError(
             f"cluster: {state.path}: no cluster in this directory, but one is mounted at {mounts[0].point}: "
             f"name it with its --state DIR, its --config FILE, or {options}"
         )

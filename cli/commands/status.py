@@ -1,6 +1,7 @@
 """`shoal status`: shows the cluster on one screen, and its health in one word."""
 
 import os
+import shlex
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -31,7 +32,7 @@ from shoalfs.cli.reports.diagnosis import (
 )
 from shoalfs.cli.reports.risks import risks
 from shoalfs.host import mount_waits, mountinfo, usable_mounts
-from shoalfs.host.connection import NoCluster, Operator, Reach, call, locate, own_name
+from shoalfs.host.connection import Operator, Reach, call, locate, own_name
 from shoalfs.host.operator_calls import ask_status, machines_of
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client.availability import unreadable_groups
@@ -81,9 +82,9 @@ def status(
     means that everything works, but one more failure could lose data or stop the service; JSON reports this as
     "healthy" with a list of `risks`.
 
-    With PATH, or without an operator's rights, show what concerns you on the mounts of this machine: whether each is
-    well or waiting, what you have lost there, and your quotas and limits. Exit code 1 if one waits, has failed, or has
-    lost something of yours."""
+    With PATH, show what concerns you on its mount: whether that is well or waiting, what you have lost there, and your
+    quotas and limits. Exit code 1 if it waits, has failed, or has lost something of yours. An ordinary user who names
+    no cluster gets this view of the mounts that root has made."""
     if path is not None:
         own_status.show([usable_mounts.containing(path)], os.path.abspath(path), output)
         return
@@ -92,9 +93,15 @@ def status(
         reach = locate(mds, config, state)
         found, members, links, nodes = call(reach, partial(_ask_all, reach))
     except (ShoalError, UserError, PermissionError, ExceptionGroup) as error:
-        if mounts := _mounts_instead(error, reach, is_named=bool(mds or config or state)):
+        is_refused, is_named = usable_mounts.is_not_admitted(error), bool(mds or config or state)
+        mounts = _mounts_of(reach) if reach is not None or (is_refused and not is_named) else []
+        # To monitoring, a host that cannot see the cluster must not look healthy.
+        if mounts and not is_named and all(map(usable_mounts.is_foreign, mounts)):
             own_status.show(mounts, None, output)
-            return
+            if is_refused:
+                return
+        elif mounts and is_refused:
+            say(f"`shoal status {shlex.quote(mounts[0].point)}` shows how that mount is doing, but not the cluster")
         for line in mount_waits.of_this_machine(StateDir(state)) if reach else ():
             say(line)
         raise
@@ -107,21 +114,9 @@ def status(
         raise typer.Exit(1)
 
 
-def _mounts_instead(error: Exception, reach: Reach | None, *, is_named: bool) -> list[mountinfo.Mount]:
-    """The mounts that answer in place of the cluster. ``reach`` None: that was not found. To the owner of a mount any
-    other failure may be news, such as a revoked certificate, and must not look like health."""
-    if reach is not None:
-        mounts = [mount for mount in usable_mounts.without_access() if not set(mount.mds).isdisjoint(reach.mds)]
-        return list(filter(usable_mounts.is_foreign, mounts))
-    if is_named or not usable_mounts.is_not_admitted(error):
-        return []
-    mounts = usable_mounts.without_access()
-    if all(map(usable_mounts.is_foreign, mounts)):
-        return mounts
-    if isinstance(error, NoCluster):
-        say(f"only the mounts are shown: {error}")
-        return mounts
-    return []
+def _mounts_of(reach: Reach | None) -> list[mountinfo.Mount]:
+    """The usable mounts of this cluster, or of all if none was found."""
+    return [one for one in usable_mounts.without_access() if reach is None or not set(one.mds).isdisjoint(reach.mds)]
 
 
 def report(

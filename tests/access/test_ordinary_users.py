@@ -10,6 +10,7 @@ import re
 import stat
 import subprocess
 import tempfile
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -17,7 +18,9 @@ import trio
 import shoalfs
 from harness.users import run_as
 from shoalfs.__main__ import main
+from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import MIB
+from shoalfs.cli.commands import status as status_command
 from shoalfs.client.mounted.client import MountClient
 from shoalfs.host import mountinfo
 from shoalfs.host.mount_attributes import COMMIT
@@ -290,6 +293,18 @@ def test_status_shows_a_user_their_own_quotas_and_limits(cluster, mnt, home):
     assert states == [(str(USER), "unlimited"), (str(TEAM), "ok"), (str(home), "full")]
     assert [(one["name"], one["changes_per_s"]) for one in shown["limits"]] == [(f"all:{USER}", 500)]
     assert {one["state"] for one in as_user(lambda: command("status"))["mounts"]} == {"well"}
+
+
+def test_a_well_mount_does_not_pass_for_a_healthy_cluster(cluster, mnt, capfd, monkeypatch):
+    """Monitoring reads the exit code."""
+    assert main(["status"]) == 2
+    assert f"shoal status {cluster.point}" in capfd.readouterr().err
+    assert main(["status", str(mnt)]) == 0
+    assert as_user(lambda: main(["status", "--state", str(cluster.state)])) != 0
+    reach = status_command.locate(None, None, str(cluster.state))
+    monkeypatch.setattr(status_command, "locate", Mock(return_value=reach))
+    monkeypatch.setattr(status_command, "call", Mock(side_effect=PeerUnreachable("no node answers")))
+    assert as_user(lambda: main(["status"])) == main(["status"]) != 0
 
 
 def test_no_command_sends_a_user_to_an_operators_remedy(cluster, mnt, home):
