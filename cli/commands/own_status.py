@@ -1,6 +1,7 @@
 """`shoal status` for a user without an operator's rights: what concerns them on the mounts of this machine."""
 
 import os
+import shlex
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -67,6 +68,13 @@ def _quota(path: str, status: AccountStatus) -> dict[str, Any]:
     return quota.as_json(name, status, time.time_ns())
 
 
+def _du(account: dict[str, Any], point: str) -> str:
+    """The command that shows where the files are that count for a quota."""
+    name = account["name"]
+    options = {"user": ("--mine", point), "group": ("--group", name, point)}
+    return shlex.join(("shoal", "du", *options.get(account["kind"], ("--depth", "1", "--sort", "size", name))))
+
+
 def _print(row: dict[str, Any]) -> None:
     has_lost = row["lost_changes"] or row["fenced"]
     free = "" if row["free_bytes"] is None else f"  {readable.size(row['free_bytes'])} free"
@@ -76,7 +84,7 @@ def _print(row: dict[str, Any]) -> None:
     for one in row["quotas"]:
         if over := _OVER.get(one["state"]):
             when = f" from {readable.date(one['grace_ends_ns'])} on" if one["state"] == "grace" else ""
-            remedy = "remove files (`shoal du` finds them), or ask an operator for more"
+            remedy = f"remove files (`{_du(one, row['mount'])}` finds them), or ask an operator for more"
             print_line(f"  the quota of {one['kind']} {one['name']} {over}{when}: {remedy}")
     if row["quotas"]:
         print_line()

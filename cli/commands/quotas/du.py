@@ -2,7 +2,8 @@
 
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Annotated, Any, Final
 
@@ -16,9 +17,9 @@ from shoalfs.cli.commands.quotas.tree_sums import Sums, TreeSums
 from shoalfs.cli.commands.quotas.trees import ClusterTree, Entry, MountedTree, Tree
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
-from shoalfs.host import typed_paths
+from shoalfs.host import mount_attributes, typed_paths, usable_mounts
 from shoalfs.host.connection import Operator, call, locate
-from shoalfs.mds.messages import Account, AccountKind, Usage
+from shoalfs.mds.messages import Account, AccountKind, AccountStatus, Usage
 from shoalfs.process.progress import say
 
 _TITLES: Final = {"size_bytes": "size", "files": "files", "directories": "directories", "path": "path"}
@@ -56,7 +57,7 @@ def du(
 ) -> None:
     """Show the bytes, files and directories below each path, without copies. They are counted already, so only the
     share of one owner takes a walk of the tree. Any user may query a path inside a mount. Exits with 1 if a directory
-    below cannot be read."""
+    below cannot be read, unless all of the owner's files were found."""
     owner = _owner(user, group, mine=mine)
     if only_tops and depth:
         raise UserError("du: -s means --depth 0: give one of them")
@@ -64,7 +65,8 @@ def du(
     rows: list[tuple[str, Usage]] = []
     for path in map(typed_paths.read_path, paths or ["."]):
         if path.mount is None:
-            found = call(locate(mds, config, state), partial(survey.in_cluster, path))
+            with _pointing_to_mount(path):
+                found = call(locate(mds, config, state), partial(survey.in_cluster, path))
         else:
             found = trio.run(survey.in_mount, path.text)
         rows += sorted(found.items(), key=_KEYS[Order.NAME])
@@ -72,17 +74,33 @@ def du(
         rows.sort(key=_KEYS[order or Order.SIZE])
     print_rows(output, [as_json(*row) for row in rows], _TITLES)
     if survey.unread:
+        for line in survey.named:
+            say(line)
         missing = "their files are not counted" if owner else "they count only in the sums above them"
         raise ShoalError(f"du: {survey.unread} of the directories cannot be read, so {missing}")
 
 
+@contextmanager
+def _pointing_to_mount(path: typed_paths.TypedPath) -> Iterator[None]:
+    """An ordinary user needs no operator for this command, only a path in a mount. Raises UserError."""
+    try:
+        yield
+    except (ShoalError, UserError, PermissionError, ExceptionGroup) as error:
+        mounts = usable_mounts.without_access() if usable_mounts.is_not_admitted(error) else []
+        if not mounts or not usable_mounts.is_foreign(mounts[0]):
+            raise
+        raise UserError(f"du: {path.text}: name a path below a mount, such as {mounts[0].point}") from error
+
+
 class _Survey:
-    """Adds up trees. ``unread``: how many directories it could not read. Methods raise UserError."""
+    """Adds up trees. ``unread``: how many directories it could not read; ``named``: a line for the first ones.
+    Methods raise UserError."""
 
     def __init__(self, depth: int, owner: Account | None) -> None:
         self._depth = depth
         self._owner = owner
         self.unread = 0
+        self.named: list[str] = []
 
     async def in_cluster(self, path: typed_paths.TypedPath, operator: Operator) -> Sums:
         tree = ClusterTree(operator.leader)
@@ -93,11 +111,25 @@ class _Survey:
             raise UserError(f"du: {path.text}: {error}: {remedy}") from error
 
     async def in_mount(self, path: str) -> Sums:
+        before = self.unread
         try:
-            return await self._add_up(tree := MountedTree(path), tree.top)
+            found = await self._add_up(tree := MountedTree(path), tree.top)
         except OSError as error:
             remedy = "in a snapshot, use du(1)" if error.errno == errno.EOPNOTSUPP else "name a path that you may read"
             raise UserError(f"du: {path}: {error.strerror}: {remedy}") from error
+        if self.unread > before and self._is_all_of_owner(path, found[tree.top.place.path]):
+            self.unread, self.named = before, self.named[:before]
+        return found
+
+    def _is_all_of_owner(self, path: str, found: Usage) -> bool:
+        """Then the directories that cannot be read, such as the homes of others, have nothing of the owner."""
+        if self._owner is None:
+            return False
+        try:
+            total = mount_attributes.read(path, mount_attributes.quota_of(self._owner), AccountStatus).usage
+        except PermissionError:
+            return False
+        return found.inodes >= total.inodes and found.size_bytes >= total.size_bytes
 
     async def _add_up(self, tree: Tree, top: Entry) -> Sums:
         sums = TreeSums(tree, self._depth, self._report)
@@ -106,7 +138,7 @@ class _Survey:
     def _report(self, path: str, reason: str) -> None:
         self.unread += 1
         if self.unread <= _UNREAD_NAMED_MAX:
-            say(f"du: {path}: {reason}")
+            self.named.append(f"du: {path}: {reason}")
 
 
 def _owner(user: str | None, group: str | None, *, mine: bool) -> Account | None:
