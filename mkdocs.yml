@@ -32,6 +32,7 @@ nav:
       - PyTorch and TensorFlow: guide/pytorch.md
       - Checkpoints: guide/checkpoints.md
       - Snapshots: guide/snapshots.md
+      - Removed files: guide/trash.md
       - What has changed: guide/changes.md
       - Frozen data sets: guide/datasets.md
       - A cache on the node's disk: guide/node_cache.md
@@ -46,6 +47,7 @@ nav:
       - Services: operations/services.md
       - Your own certificates: operations/own_pki.md
       - Access control: operations/access.md
+      - A week in a lab: operations/lab.md
       - Quotas: operations/quotas.md
       - Sharing a cluster between teams: operations/teams.md
       - Pools and erasure coding: operations/erasure.md

@@ -56,13 +56,21 @@ class Commands:
             )
 
     def run(
-        self, arguments: Sequence[str], *, env: dict[str, str], namespaces: Sequence[str], timeout_s: float
+        self,
+        arguments: Sequence[str],
+        *,
+        env: dict[str, str],
+        namespaces: Sequence[str],
+        timeout_s: float,
+        uid: int = 0,
     ) -> subprocess.CompletedProcess[str]:
         """Run `shoal` with ``arguments`` in ``/``, in the ``namespaces`` at these paths; returns its exit code and
-        what it printed. Raises TimeoutExpired, after it was killed, if it has not ended in time."""
+        what it printed. Raises TimeoutExpired, after it was killed, if it has not ended in time. With ``uid`` it
+        runs as that user, in HOME."""
         pipes = [os.pipe() for _ in range(3)]  # stdout, stderr, and what became of it
         try:
-            self._send({"arguments": list(arguments), "env": env, "namespaces": namespaces}, [fd for _, fd in pipes])
+            request = {"arguments": list(arguments), "env": env, "namespaces": namespaces, "uid": uid}
+            self._send(request, [fd for _, fd in pipes])
         finally:
             for _, writing in pipes:
                 os.close(writing)
@@ -174,6 +182,7 @@ def run_command(
     netns: str = "",
     namespaces: Sequence[str] = (),
     release: str = "",
+    uid: int = 0,
     timeout_s: float,
 ) -> subprocess.CompletedProcess[str]:
     """:meth:`Commands.run`, by a process of our own: a fork of us, which may be another user, has another one. It runs
@@ -181,7 +190,7 @@ def run_command(
     is a cgroup to join."""
     namespaces = [f"/run/netns/{netns}"] if netns else list(namespaces)
     env = {**env, "PYTHONPATH": release} if release else env  # for the processes that it starts
-    return _of(release).run([*map(str, arguments)], env=env, namespaces=namespaces, timeout_s=timeout_s)
+    return _of(release).run([*map(str, arguments)], env=env, namespaces=namespaces, timeout_s=timeout_s, uid=uid)
 
 
 def _of(release: str) -> Commands:
@@ -316,6 +325,11 @@ def _become(request: dict, out: int, err: int, outcome: int) -> None:
         os.environ.update(request["env"])
         for namespace in request["namespaces"]:
             _enter(namespace)
+        if uid := request.get("uid"):
+            os.setgroups([])
+            os.setresgid(uid, uid, uid)
+            os.setresuid(uid, uid, uid)
+            os.chdir(os.environ["HOME"])
         if "is_server" in request:
             os.setsid()
             _fork_checks(request["arguments"])
