@@ -17,6 +17,7 @@ import trio
 
 import shoalfs
 from harness.users import run_as
+from harness.waits import sync
 from shoalfs.__main__ import main
 from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import MIB
@@ -384,6 +385,7 @@ def test_commands_show_a_user_what_they_show_root(cluster, mnt, home):
 
 
 def test_user_finds_the_trash_without_naming_a_mount(cluster, mnt, home):
+    sync(cluster.point)  # or what the test before has removed could reach the trash
     cluster.run("trash", "retention", "1h", "--state", cluster.state)
     try:
         as_user(lambda: (home / "file").write_text("data"))
