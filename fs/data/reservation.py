@@ -10,15 +10,13 @@ A write that it does not cover waits for its own commit, and returns the error.
 * **A quota.** A file gets a **credit** from the leader: the room in its accounts, up to QUOTA_CREDIT_BYTES. The bytes
   of all files count against it, so one client never exceeds a quota in this way. Several may, by an overdraft that the
   leader accepts (`mds/model/quota.py`). Where the room is ample, the file gets a **large credit** besides. That lasts
-  a few seconds, which keeps overdrafts small; bytes that it has covered are accepted however late they come. It bounds
-  the bytes of all files, so new files with the same accounts share it.
+  a few seconds, which keeps overdrafts small; bytes that it has covered are accepted however late they come. A credit
+  of its accounts (`fs/data/account_credits.py`) serves in the same way, and takes no request for the file.
 * **The number of extents**, of a file that is near its limit.
 """
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Final, NamedTuple
-
-import trio
+from typing import Final
 
 from shoalfs.base.ids import InodeId, PoolId
 from shoalfs.base.limits import (
@@ -29,26 +27,16 @@ from shoalfs.base.limits import (
     reserve_bytes,
 )
 from shoalfs.fs.base.interfaces import Metadata
+from shoalfs.fs.data.account_credits import AccountCredits, Asked, TimedCredit
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle
 from shoalfs.fs.data.pool_share import PoolShare
 from shoalfs.mds import messages as m
 
 _ALL: Final = 1 << 62
-_LARGE_CREDIT_S: Final = 5.0
-_SHARED_MAX: Final = 1_024
-
-Accounts = tuple[InodeId, int, int]
-"""The directory, owner and group of a file; the directory is 0 if none has a quota."""
-
-
-class _LargeCredit(NamedTuple):
-    start_bytes: int  # of the count of all accepted bytes
-    size_bytes: int
-    until_s: float
 
 
 class Reservation:
-    """``aside_bytes``: the part that the native extension may use. ``changes``: how often large credits were ended."""
+    """``aside_bytes``: the part that the native extension may use. ``changes``: how often files' credits ended."""
 
     def __init__(self, metadata: Metadata, budget: DirtyThrottle, has_servers: Callable[[PoolId], bool]) -> None:
         self._has_servers = has_servers
@@ -60,8 +48,8 @@ class Reservation:
         self._reserves: dict[PoolId, int] = {}  # in bytes of files, for the map of ``_epoch``
         self._epoch = -1
         self._credits: dict[InodeId, int] = {}  # of open files: up to which count of all accepted bytes each lasts
-        self._large: dict[InodeId, _LargeCredit] = {}
-        self._shared: dict[Accounts, _LargeCredit] = {}  # at most _SHARED_MAX, the oldest first
+        self._large: dict[InodeId, TimedCredit] = {}
+        self.accounts: Final = AccountCredits(budget)
 
     def covers(self, inode: m.Inode, end_bytes: int, size_bytes: int, *, is_new: bool) -> bool:
         """Whether a write of this size may be accepted, after which the file has ``end_bytes``. ``is_new``: the lease
@@ -89,7 +77,7 @@ class Reservation:
 
     def limit_bytes(self, inode: m.Inode) -> int:
         """With so many uncommitted bytes of all files, writes to this one wait for their commits."""
-        credit_bytes = self._large[inode.ino].size_bytes if inode.ino in self._large else QUOTA_CREDIT_BYTES
+        credit_bytes = max(QUOTA_CREDIT_BYTES, self._large[inode.ino].size_bytes if inode.ino in self._large else 0)
         return min(self._share_bytes(inode.pool), credit_bytes if self._metadata.room.has_quotas else _ALL)
 
     def spare_bytes(self, pools: Collection[PoolId]) -> int:
@@ -127,39 +115,28 @@ class Reservation:
         """What is left of the file's credit."""
         if not self._metadata.room.has_quotas:
             return _ALL
-        end_bytes = self._credits.get(ino, 0)
-        if (large := self._large.get(ino)) is not None and trio.current_time() < large.until_s:
-            end_bytes = large.start_bytes + large.size_bytes
-        return end_bytes - self._budget.drained_bytes - self._budget.used_bytes
+        if (large := self._large.get(ino)) is not None and large.is_live:
+            return self.accounts.left_bytes(large)
+        return self._credits.get(ino, 0) - self._budget.drained_bytes - self._budget.used_bytes
 
-    def grant(self, ino: InodeId, reply: m.WriteLeased, drained_bytes: int, streams: Mapping[InodeId, int]) -> None:
+    def grant(self, ino: InodeId, reply: m.WriteLeased, asked: Asked, streams: Mapping[InodeId, int]) -> None:
         """Record the file's new quota credit.
 
-        ``drained_bytes`` and ``streams`` (uncommitted bytes by file) are from the time of the request. Streams with
-        large credits do not use up an ordinary one, or each write to a log beside a checkpoint would wait.
+        ``streams`` (uncommitted bytes by file) are from the time of the request. Streams with large credits do not use
+        up an ordinary one, or each write to a log beside a checkpoint would wait.
         """
         limit_bytes = QUOTA_CREDIT_BYTES
         if reply.large_credit_bytes:
-            self._large[ino] = _LargeCredit(
-                drained_bytes, reply.large_credit_bytes, trio.current_time() + _LARGE_CREDIT_S
-            )
+            self._large[ino] = asked.granted(m.Credit(reply.large_credit_bytes))
         else:
             self._large.pop(ino, None)
             limit_bytes += min(sum(streams[one] for one in streams if one in self._large), LARGE_CREDIT_BYTES_MAX)
-        self._credits[ino] = drained_bytes + min(limit_bytes, _ALL if reply.room_bytes is None else reply.room_bytes)
+        room_bytes = _ALL if reply.room_bytes is None else reply.room_bytes
+        self._credits[ino] = asked.drained_bytes + min(limit_bytes, room_bytes)
 
-    def share_credit(self, ino: InodeId, accounts: Accounts) -> None:
-        """Let new files with these accounts use the file's large credit, if it has one."""
-        self._shared.pop(accounts, None)
-        if ino in self._large:
-            self._shared[accounts] = self._large[ino]
-            if len(self._shared) > _SHARED_MAX:
-                del self._shared[next(iter(self._shared))]
-
-    def use_shared_credit(self, ino: InodeId, accounts: Accounts) -> None:
-        """Give a new file the last large credit of its accounts. That may have ended."""
-        if accounts in self._shared:
-            self._large[ino] = self._shared[accounts]
+    def lend(self, ino: InodeId, credit: TimedCredit) -> None:
+        """Let the file use a credit of its accounts, as if it were its large one."""
+        self._large[ino] = credit
 
     def end_credits(self, ino: InodeId | None = None) -> None:
         """End the quota credits of a closed file; with None those of all files, because a quota was set."""
@@ -170,11 +147,16 @@ class Reservation:
             self._credits.pop(ino, None)
             self._large.pop(ino, None)
 
+    def moved(self, ino: InodeId) -> None:
+        """The file counts in other accounts now, so its own credits end, and one that is on its way."""
+        self.changes += 1
+        self.end_credits(ino)
+
     def accounts_changed(self) -> None:
         """A rename or a chown may have moved open files to where there is less room."""
         self.changes += 1
         self._large.clear()
-        self._shared.clear()
+        self.accounts.end()
 
 
 def _fits_inode(inode: m.Inode, size_bytes: int) -> bool:

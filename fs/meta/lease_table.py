@@ -100,7 +100,6 @@ class LeaseCache:
     ) -> None:
         self.share = share
         self.has_quotas = False  # as the leader has reported with the last write lease
-        self.only_owners = False  # likewise: none of these quotas is a directory's
         self._on_invalid = on_invalid
         self._on_trimmed = on_trimmed
         self._on_names_evicted = on_names_evicted
@@ -127,11 +126,6 @@ class LeaseCache:
         self.filled: set[InodeId] = set()
         self.shared = shared or SharedInodes()
         self.directories = LeasedDirectories()
-
-    @property
-    def has_directory_quotas(self) -> bool:
-        """Whether a file that gets a name in another directory may exceed a quota."""
-        return self.has_quotas and not self.only_owners
 
     # --- using -------------------------------------------------------------------------------------------------------
 

@@ -435,7 +435,7 @@ class MetadataCache:
                 answer = (await self.read_in_session(m.LEASE_WRITE, request)).body
                 self.contended.discard(ino)
                 self._cache.shared.note(ino, is_shared=answer.is_shared)
-                self._cache.has_quotas, self._cache.only_owners = answer.has_quotas, answer.only_owners
+                self._cache.has_quotas = answer.has_quotas
                 if self._handles.holders(ino):
                     self._handles.registered.add(ino)
                 if answer.granted:

@@ -10,7 +10,7 @@ bottom up:
 `plain_commits`     applies a step that the leader has refused, by ordinary commands
 `late_closes`       makes changes wait for unmapped pages, and for closes that have failed or were abandoned
 `closed_files`      stores the chunks of closed files; `close_commits` commits those that need a task
-`credits`           decides which writes have a reservation
+`credits`           decides which writes have a reservation, and which steps fit the quotas
 `leased_view`       directories and files as the queue has left them
 `commits`           what has to be committed before a request
 `directory_leases`  and `entry_leases` request and release write leases
@@ -129,9 +129,9 @@ class PendingChanges:
             extension = extension._replace(creates=None)
         self._native = native = NativeCreates(extension, core, closes, sender, view, commits, leases, files)
         self._creates = LocalCreates(core, queue, view, native, commits, leases, entries, files)
-        self._names = LocalNames(core, queue, view, native, commits, leases, entries)
-        self.closing = Closing(core, modes, sender, closes, files)
         self.credits = Credits(core, queue)
+        self._names = LocalNames(core, queue, view, native, commits, leases, entries, self.credits)
+        self.closing = Closing(core, modes, sender, closes, files)
         self.sizes = LocalSizes(core, queue, self.credits, view, sender.times, is_enabled=modes.returns_early)
         self.claims = ClaimedNames(core, queue, view, native, commits, self._creates)
         self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
@@ -263,6 +263,8 @@ class PendingChanges:
         """Set attributes of a pending file, which is committed with them."""
         file = self._core.files.find(request.ino)
         if file is None:
+            return None
+        if not self.credits.take_for_new_owner(file, request):
             return None
         if (changed := self._creates.set_attributes(request, file.committed_inode)) is None:
             if request.size_bytes is not None or self._records.was_applied(m.Op.SETATTR):

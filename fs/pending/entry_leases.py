@@ -75,9 +75,8 @@ class EntryLeases:
         self._records.leasing(inos)
 
     def closed(self, ino: InodeId) -> bool:
-        """The last handle on the file is closed. Returns whether its write lease is kept. Not under a quota, which the
-        leader has to check at an open. In a shared directory only further writes could use it, so there the file must
-        have been written to more than once."""
+        """The last handle on the file is closed. Returns whether its write lease is kept. In a shared directory only
+        further writes could use it, so there the file must have been written to more than once."""
         cache = self._cache
         inode = cache.inode(ino) if self._directories.is_eager and ino in cache.writes else None
         if (
@@ -87,7 +86,7 @@ class EntryLeases:
         ):
             inode = None
         has_name = inode is not None and self._queue.shown(inode).nlink and ino not in self._queue.files
-        if has_name and self.has_room and not cache.has_quotas and ino not in self._releases:
+        if has_name and self.has_room and ino not in self._releases:
             self.born(ino)
             return True
         if ino in self._until_s:
@@ -219,7 +218,7 @@ class EntryLeases:
             except ShoalError as error:
                 log.debug("%d inodes are not leased for writing: %s", len(needed) + len(wanted), error)
                 return
-            cache.has_quotas, cache.only_owners = reply.body.has_quotas, reply.body.only_owners
+            cache.has_quotas = reply.body.has_quotas
             self._keep([ino for ino in reply.body.granted if ino not in self._until_s])
             cache.learn_write(asking, *reply.body.granted)
             if not recalls:

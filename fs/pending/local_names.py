@@ -6,8 +6,10 @@ its names lead. Each method returns None for all other calls, and for all that w
 after the steps before them. So it does for an older file with uncommitted chunks. A pending file gets attributes
 and names by steps behind its place in the queue.
 
-A method may wait for leases or inode numbers first. From the first check after that until the step is in the queue it
-does not wait.
+A step that moves a file into another account needs a credit of that (`fs/pending/credits.py`).
+
+A method may wait for leases, credits or inode numbers first. From the first check after that until the step is in the
+queue it does not wait.
 """
 
 import time
@@ -26,6 +28,7 @@ from shoalfs.fs.meta.op_effects import doubtful
 from shoalfs.fs.pending import step_effects as effects
 from shoalfs.fs.pending.change_queue import ChangeQueue, step_of
 from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.credits import Credits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.entry_leases import EntryLeases
 from shoalfs.fs.pending.file_record import OPEN, can_be_made
@@ -51,6 +54,7 @@ class LocalNames:
         commits: Commits,
         directories: DirectoryLeases,
         entries: EntryLeases,
+        credits_: Credits,
     ) -> None:
         self._core = core
         self._session = core.session
@@ -64,6 +68,7 @@ class LocalNames:
         self._commits = commits
         self._directories = directories
         self._entries = entries
+        self._credits = credits_
         self._xattrs = view.xattrs
         self._at_leader = view.at_leader
 
@@ -102,6 +107,7 @@ class LocalNames:
         self._cache.born(inode)
         if inode.is_dir:
             self._directories.born(ino)
+            self._credits.born(ino, parent.ino)
         else:
             self._entries.born(ino)
         return inode
@@ -115,15 +121,16 @@ class LocalNames:
         await self._directories.before_change(request.new_parent)
         if request.new_parent in self._cache.writes and self._links_older(ino):
             await self._lease_inode(ino)
+        await self._credits.before_link(ino, request.new_parent)
         parent, inode = self._held(request.new_parent), self._held(ino, or_pending=True, or_open=True)
         if parent is None or inode is None or not parent.is_dir or self._cache.name(*name) is not None:
             return None
         is_second_of_new = inode.nlink == 1 and self._commits.has_new_number(ino)
         if inode.is_dir or not (is_second_of_new or (self._links_older(ino) and inode.nlink < STEP_LINKS_MAX)):
             return None
-        if (self._cache.has_directory_quotas and inode.parent != parent.ino) or inode.realm != parent.realm:
-            return None  # only the leader knows whether the file fits its quotas; or it says EXDEV
-        if (allowed := self._view.allowed(request)) is None:
+        if inode.realm != parent.realm:
+            return None  # the leader says EXDEV
+        if (allowed := self._view.allowed(request)) is None or not self._credits.take_for_link(inode, parent.ino):
             return None
         request, at_ns = allowed, _now_ns(parent, inode)
         linked = effects.linked(inode, at_ns)
@@ -133,7 +140,7 @@ class LocalNames:
     def _links_older(self, ino: InodeId) -> bool:
         """Whether a step may link the file although this mount has not just created it."""
         room, is_stored = self._session.room, not (is_shown(ino) or ino in self._queue.files)
-        is_limited = room.is_store_full or self._cache.has_directory_quotas or self._session.ids.maps_ids
+        is_limited = room.is_store_full or self._session.ids.maps_ids
         return room.takes_tree_steps and is_stored and not is_limited
 
     # --- removing and renaming ---------------------------------------------------------------------------------------
@@ -159,6 +166,8 @@ class LocalNames:
             self._losses.check_since(losses)
         if not self._takes(request.who) or not (self._has_leases(name) or await self._lease((name,))):
             return None
+        if (pending := self._queue.files.named.get(name)) is not None:
+            await self._credits.before_removal(pending)
         return self._remove(request, name)
 
     def remove_now(self, request: m.Rmdir) -> m.Inode | None:
@@ -189,11 +198,13 @@ class LocalNames:
         """Whether the name is that of a pending file that is open or empty, and that a step may remove. It is then in
         the queue, and the leader counts it as open from its creation."""
         ino = self._queue.files.named.get(name)
-        if ino is None or ino in self._queue or self._cache.has_quotas:
+        if ino is None or ino in self._queue:
             return False
         file = self._queue.files[ino]
         if file.state is not OPEN or file.was_sent:
             return file.is_promised and not file.was_sent and not self._files.is_dirty(ino)
+        if not self._credits.may_remove(ino):
+            return False
         self._queue.place(file)
         self._commits.offer_empty(file)
         return True
@@ -208,10 +219,9 @@ class LocalNames:
         return not self._handles.holders(ino) or ino in self._handles.registered
 
     async def rename(self, request: m.Rename, *, is_synced: bool, is_whole: bool = False) -> m.Renamed | None:
-        """Only the leader moves a directory to another parent, because only it can find loops; and a file if
-        directories have quotas, because only it knows whether the file fits. ``is_synced``: what was written to the
-        source is durable; if not, it has to be a pending file. ``is_whole``: the queue creates that with all its
-        bytes."""
+        """Only the leader moves a directory to another parent, because only it can find loops. ``is_synced``: what
+        was written to the source is durable; if not, it has to be a pending file. ``is_whole``: the queue creates that
+        with all its bytes."""
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if not self._takes(request.who) or request.flags not in (0, m.RenameFlags.NOREPLACE):
             return None
@@ -220,11 +230,13 @@ class LocalNames:
             await self._directories.before_create(request.new_parent)
         if not effects.is_name(request.new_name) or not await self._lease((old, new)):
             return None
+        if request.new_parent != request.parent and isinstance(ino := self._cache.name(*old), int):
+            await self._credits.before_rename(InodeId(ino), request.new_parent)
         source, moved = self._held(request.parent), self._held_at(old)
         target = source if request.new_parent == request.parent else self._held(request.new_parent)
         if source is None or target is None or moved is None or not target.is_dir:
             return None
-        if (moved.is_dir or self._cache.has_directory_quotas) and source.ino != target.ino:
+        if moved.is_dir and source.ino != target.ino:
             return None
         if source.realm != target.realm:
             return None  # the leader says EXDEV
@@ -236,6 +248,8 @@ class LocalNames:
             if replaced is None or request.flags or not self._may_replace(moved, replaced, is_whole=is_whole):
                 return None
         if (allowed := self._view.allowed(request)) is None:
+            return None
+        if source.ino != target.ino and not self._credits.take_for_rename(moved, target.ino):
             return None
         request, at_ns = allowed, _now_ns(source, target, moved, replaced or moved)
         changed = effects.renamed(source, target, moved, replaced, at_ns)
@@ -285,8 +299,8 @@ class LocalNames:
         changed = effects.with_attributes(inode, request, at_ns)
         if changed is None or (allowed := self._view.allowed(request)) is None:
             return None
-        if self._cache.has_quotas and (changed.uid, changed.gid) != (inode.uid, inode.gid):
-            return None  # only the leader knows whether the file fits its quotas
+        if not self._credits.take_for_owner(inode, request):
+            return None
         self.add(step_of(m.Op.SETATTR, allowed, ino, at_ns), (changed,), {})
         return self._native.view(changed)
 
@@ -299,7 +313,7 @@ class LocalNames:
         changed = effects.with_attributes(inode, request, at_ns := _now_ns(inode))
         if changed is None or (allowed := self._view.allowed(request)) is None:
             return None
-        if self._cache.has_quotas and (changed.uid, changed.gid) != (inode.uid, inode.gid):
+        if not self._credits.take_for_owner(inode, request):
             return None
         file.has_setattr = True
         self.add(step_of(m.Op.SETATTR, allowed, request.ino, at_ns), (changed,), {})

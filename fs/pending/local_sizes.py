@@ -36,9 +36,10 @@ class LocalSizes:
         """As ftruncate(2)."""
         return self._may_change(handle) and self.resize(handle.file, size_bytes)
 
-    def allocate(self, handle: FileHandle, end_bytes: int, length_bytes: int, *, keeps_size: bool) -> bool:
+    async def allocate(self, handle: FileHandle, end_bytes: int, length_bytes: int, *, keeps_size: bool) -> bool:
         """As fallocate(2), for a range whose write would have a reservation."""
         file = handle.file
+        await self._room.borrow(file, end_bytes, length_bytes)
         if not self._is_current(file):
             return False
         if end_bytes > FILE_SIZE_BYTES_MAX or not self._room.is_reserved(file, end_bytes, length_bytes):

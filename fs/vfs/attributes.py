@@ -117,6 +117,7 @@ class Attributes:
             opened = self._handles.file(handle)
             if self._pending.sizes.truncate(opened, size_bytes):
                 return opened.file.inode
+        await self._pending.credits.before_owner(request)
         changed = self._pending.set_file_attributes(request)
         if changed is not None:
             return changed
@@ -133,16 +134,17 @@ class Attributes:
         if request.size_bytes is not None:
             self._handles.invalidator.opens(request.ino)  # from now on reads must return the new content
         if file is None:
-            return await self.change(m.Op.SETATTR, request)
-        with file.kept.paused():
-            await self._pending.ranges.give_up(request.ino)
-            if handle is not None and self._handles.has(handle):
-                self._handles.file(handle).check_locks()
-            self._file_table.fence.check_call()
-            changed = await file.setattr(request)
-            if (request.uid, request.gid) != (None, None):
-                self._file_table.reservation.accounts_changed()
-            return changed
+            changed = await self.change(m.Op.SETATTR, request)
+        else:
+            with file.kept.paused():
+                await self._pending.ranges.give_up(request.ino)
+                if handle is not None and self._handles.has(handle):
+                    self._handles.file(handle).check_locks()
+                self._file_table.fence.check_call()
+                changed = await file.setattr(request)
+        if (request.uid, request.gid) != (None, None):
+            self._file_table.reservation.accounts_changed()
+        return changed
 
     async def _check_empty_chown(self, request: m.SetAttr) -> None:
         """The kernel lets anybody call chown(-1, -1), and leaves it to the mount to clear the set-id bits. Unless the

@@ -43,7 +43,7 @@ class FileRanges:
             raise PosixError(errno.EOPNOTSUPP)
         if not mode & _HOLE:
             end_bytes = offset_bytes + length_bytes
-            if self._sizes and self._sizes.allocate(handle, end_bytes, length_bytes, keeps_size=bool(mode)):
+            if self._sizes and await self._sizes.allocate(handle, end_bytes, length_bytes, keeps_size=bool(mode)):
                 return
             await self._require_room(handle, length_bytes)
         handle.check_locks()

@@ -251,6 +251,13 @@ def _get_usage(reach: Reach, request: m.GetUsage) -> Any:
     return _as_caller(reach, InodeId(request.account.id), request)
 
 
+def _get_credits(reach: Reach, request: m.GetCredits) -> Any:
+    """A credit shows how much room there is. Without mapped ids a client learns that of any owner by making a file."""
+    if not reach.may_write(request.directory):
+        return Answered(m.AccountCredits())
+    return replace(request, owner=None if reach.restricted.maps_ids else request.owner, is_restricted=True)
+
+
 def _read_change_log(reach: Reach, request: ReadChangeLog | ReadArrivals) -> Any:
     """Where ids are mapped, the credentials are right for one grant only."""
     root = reach.require(request.ino).root
@@ -292,6 +299,7 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     m.NOTE_READS: _note_reads,
     m.STATFS: _statfs,
     m.GET_USAGE: _get_usage,
+    m.GET_CREDITS: _get_credits,
     m.LIST_OWN_TRASH: _list_own_trash,
     m.COUNT_READS: _covered_ones,
     m.FIND_WRITTEN: _covered_ones,

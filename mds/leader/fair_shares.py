@@ -53,7 +53,7 @@ _TURN_S_MAX: Final = 0.2  # likewise, although the log stands still
 # Other requests never wait: they keep a session alive, or release what another client may be waiting for.
 _SMALL_READS: Final[tuple[AnyMethod, ...]] = (
     m.LOOKUP, m.GETATTR, m.READLINK, m.ACCESS, m.OPEN, m.GET_EXTENTS, m.GETXATTR, m.LISTXATTR, m.STATFS, m.GET_USAGE,
-    m.CLAIM, m.LEASE_WRITE, m.LEASE_FREE,
+    m.CLAIM, m.LEASE_WRITE, m.LEASE_FREE, m.GET_CREDITS,
 )  # fmt: skip
 _BULK_READS: Final[tuple[AnyMethod, ...]] = (
     m.READDIR, m.READDIR_MANY, m.LOOKUP_MANY, m.GETXATTR_MANY, m.FETCH_FILES, LEASE_DIRECTORIES, READ_CHANGE_LOG,

@@ -9,8 +9,8 @@ again before it has to refuse one. An account is **tight** if it has less room t
 * Leases that were granted before are recalled when a quota is set, and with the first thing that is made under them.
 * A file in an account with less than FULL_BYTES of room is not leased for writing either. So each write is committed,
   and one that does not fit fails itself.
-* The credits of files (`fs/data/reservation.py`) end when a quota is set. Large ones shrink with the room, so they
-  have ended when writers reach the limit.
+* Credits (`fs/data/reservation.py`) end when a quota is set. Those of accounts, and the large ones of files, shrink
+  with the room, so they have ended when writers reach the limit.
 
 What arrives until then is accepted (`mds/model/quota.py`). A new leader finds all of this out again in the same way.
 """
@@ -21,16 +21,16 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import trio
 
-from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.errors import DamagedRecord, PosixError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LARGE_CREDIT_BYTES_MAX, MIB, QUOTA_CREDIT_BYTES
 from shoalfs.base.method import Message
-from shoalfs.base.versions import DEFAULT_QUOTAS, LARGE_CREDITS
+from shoalfs.base.versions import LARGE_CREDITS
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.coherence import Coherence
@@ -45,6 +45,8 @@ TIGHT_FILES: Final = quota.OVERDRAFT_FILES // 2
 BARRED_MS: Final = 60_000
 FULL_BYTES: Final = 4 * MIB  # a writer that was refused leaves less room than one chunk
 FULL_THROUGH_MS: Final = 1_000  # then the mount asks again for the lease of a file in a full account
+CREDIT_FILES_MAX: Final = 3_072  # more than a mount's steps; with its pending files less than the overdraft
+COMPARED_MAX: Final = 128  # with more quotas of directories, a credit holds for one directory
 
 _RECALLS_S: Final = 2.0  # how long SET_QUOTA waits for them: a dead mount must not make it fail
 _ROOM_PER_CREDIT: Final = 4  # the large credits of all sessions together are this part of the room
@@ -52,8 +54,6 @@ _MAKING: Final = frozenset({m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.MKNOD})
 _MAY_MAKE: Final = _MAKING | {m.Op.STEPS}
 _place_of: Final = attrgetter("parent", "uid", "gid")
 _op_of: Final = attrgetter("op")
-
-Leased = TypeVar("Leased", m.WriteLeased, m.FreeLeased)
 
 
 class _Asked(Message, frozen=True):
@@ -90,6 +90,22 @@ class _Room:
             self._tight[key] = self.has_less(key, TIGHT_BYTES, TIGHT_FILES)
         return self._tight[key]
 
+    def credit(self, accounts: Iterable[bytes], sessions: int) -> m.Credit:
+        """The part of one session in the room that all these accounts have below their soft limits. It is nothing if
+        one of them is tight."""
+        size_bytes, files, parts = LARGE_CREDIT_BYTES_MAX, CREDIT_FILES_MAX, _ROOM_PER_CREDIT * max(1, sessions)
+        for key in accounts:
+            if (limited := usage.quota_of(self._txn, key)) is None:
+                continue
+            if self.is_tight(key):
+                return m.Credit()
+            used, limits = usage.load(self._txn, key), limited.limits
+            for most in {limits.size_bytes, limits.soft_size_bytes}:
+                size_bytes = size_bytes if most is None else min(size_bytes, (most - used.size_bytes) // parts)
+            for most in {limits.files, limits.soft_files}:
+                files = files if most is None else min(files, (most - used.inodes) // parts)
+        return m.Credit(max(0, size_bytes), max(0, files))
+
     def is_tight_in(self, directory: InodeId) -> bool:
         return any(map(self.is_tight, usage.upwards(self._txn, directory)))
 
@@ -121,11 +137,35 @@ class QuotaLeases:
 
     def credit(self, txn: ReadTxn, file: m.Inode) -> m.WriteLeased:
         room_bytes, lasting_bytes = _rooms(txn, file)
-        large_bytes = LARGE_CREDIT_BYTES_MAX if self._state.setting(txn, _takes_large_credits) else 0
+        large_bytes = LARGE_CREDIT_BYTES_MAX if self.gives_credits(txn) else 0
         if lasting_bytes is not None:
             large_bytes = min(large_bytes, lasting_bytes // _ROOM_PER_CREDIT // max(1, self._state.sessions.count))
         large_bytes = large_bytes if large_bytes > QUOTA_CREDIT_BYTES else 0
         return m.WriteLeased(False, has_quotas=True, room_bytes=room_bytes, large_credit_bytes=large_bytes)
+
+    def gives_credits(self, txn: ReadTxn) -> bool:
+        """Whether the overdraft of this cluster's version covers a large credit."""
+        return self._state.setting(txn, _takes_large_credits)
+
+    def account_credits(self, txn: ReadTxn, request: m.GetCredits) -> m.AccountCredits:
+        """Raises EINVAL. With a damaged record there are none: the change waits for the leader, which reports it."""
+        if not all(map(is_id, request.owner or ())):
+            raise PosixError(errno.EINVAL, "that is no id of a user or group")
+        room, sessions = _Room(txn), self._state.sessions.count
+
+        def of_all(kind: m.AccountKind, most: int) -> m.Credit:
+            found = _limited(txn, kind, most + 1)
+            return room.credit(found, sessions) if len(found) <= most else m.Credit()
+
+        with suppress(DamagedRecord):
+            if request.owner is None:
+                user, group = of_all(m.AccountKind.USER, 0), of_all(m.AccountKind.GROUP, 0)
+            else:
+                user, group = (room.credit((key,), sessions) for key in usage.of_owners(*request.owner))
+            above = usage.upwards(txn, request.directory)
+            everywhere = of_all(m.AccountKind.DIRECTORY, 0 if request.is_restricted else COMPARED_MAX)
+            return m.AccountCredits(user, group, room.credit(above, sessions) if above else everywhere, everywhere)
+        return m.AccountCredits()
 
     def is_full(self, txn: ReadTxn, file: m.Inode) -> bool:
         """Whether the file counts in an account that has room for less than FULL_BYTES."""
@@ -138,7 +178,7 @@ class QuotaLeases:
         if refused.isdisjoint(request.needed):
             wanted = tuple(ino for ino in request.wanted if ino not in refused)
             granted = self._coherence.lease_free(m.LeaseFree(request.session, request.needed, wanted)).granted
-        return with_quotas(txn, m.FreeLeased(granted))
+        return m.FreeLeased(granted, usage.has_quotas(txn))
 
     def _is_barred(self, room: _Room, session: SessionId) -> bool:
         since_ms = self._now_ms() - BARRED_MS
@@ -185,10 +225,9 @@ class QuotaLeases:
         return _directories(txn, self._coherence.table.written(session))
 
     async def quotas_set(self, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
-        """Recall the leases that the quotas which these commands have set would not have allowed. With the first quota,
-        and the first of a directory, these are all, because mounts learn of it with their next lease. So they are with
-        a default, which may make any account tight. Removing a quota may put a default in its place. Raises
-        DamagedRecord."""
+        """Recall the leases that the quotas which these commands have set would not have allowed. With the first quota
+        these are all, because mounts learn that there are quotas with their next lease. So they are with a default,
+        which may make any account tight. Removing a quota may put a default in its place. Raises DamagedRecord."""
         changed = [
             _account(command.body).account
             for command, outcome in zip(commands, outcomes, strict=True)
@@ -200,8 +239,6 @@ class QuotaLeases:
         room, coherence = _Room(self._txn), self._coherence
         tight = {one.kind for one in accounts if one.is_default or room.is_tight(keys.usage(one.kind, one.id))}
         is_first = records.COUNTERS.require(self._txn, keys.COUNTERS).quotas <= len(accounts)
-        directories = sum(one.kind is m.AccountKind.DIRECTORY for one in accounts)
-        is_first |= directories > 0 and _directory_quotas(self._txn, directories + 1) <= directories
         takes_all = is_first or bool(tight - {m.AccountKind.DIRECTORY})
         recalls = [
             coherence.recall_write(session, directory).answered
@@ -217,19 +254,10 @@ class QuotaLeases:
                     await recalled.wait()
 
 
-def with_quotas(txn: ReadTxn, reply: Leased) -> Leased:
-    """The reply, with the kinds of quotas that exist. Older leaders would not recall leases for the first quota of a
-    directory, so ``only_owners`` waits for the cluster's version."""
-    if not usage.has_quotas(txn):
-        return reply
-    is_on = DEFAULT_QUOTAS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
-    return msgspec.structs.replace(reply, has_quotas=True, only_owners=is_on and not _directory_quotas(txn, 1))
-
-
-def _directory_quotas(txn: ReadTxn, most: int) -> int:
-    """Count them, up to ``most``."""
-    first, end = (keys.quota_beside(keys.usage(kind, 0)) for kind in (m.AccountKind.DIRECTORY, m.AccountKind.USER))
-    return sum(1 for _ in islice(txn.range(first, end), most))
+def _limited(txn: ReadTxn, kind: m.AccountKind, most: int) -> list[bytes]:
+    """The keys of the first accounts of this kind with a quota of their own. A default counts as one."""
+    first, end = (keys.quota_beside(keys.usage(one, 0)) for one in (kind, kind + 1))
+    return [keys.usage(*keys.account_of(key)) for key, _ in islice(txn.range(first, end), most)]
 
 
 def may_have_quotas(txn: ReadTxn) -> bool:

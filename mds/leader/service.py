@@ -222,6 +222,7 @@ class MdsService:
             (m.LIST_SNAPSHOTS, history.list_snapshots),
             (m.LIST_SCHEDULES, lambda txn, _: history.schedules(txn, time.time_ns(), self._state.schedule_failures)),
             (m.GET_USAGE, get_usage),
+            (m.GET_CREDITS, self._quotas.account_credits),
             (m.LIST_QUOTAS, list_quotas),
             (m.LIST_OWNERS, list_owners),
             (LIST_USAGE, list_usage),
@@ -483,6 +484,7 @@ class MdsService:
             takes_sizes=self._state.setting(txn, reads.takes_sizes),
             takes_tree_steps=self._state.setting(txn, reads.takes_tree_steps),
             grows_chunks=self._state.setting(txn, reads.grows_chunks),
+            gives_credits=self._quotas.gives_credits(txn),
         )
         has_room = self._state.setting(txn, reads.takes_commit_times) and not room.is_store_full
         return m.Renewed(

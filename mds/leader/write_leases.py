@@ -20,7 +20,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
 from shoalfs.base.versions import PARTIAL_LEASES, SHARED_WRITES
 from shoalfs.mds import messages as m
-from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases, with_quotas
+from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import CLAIMS_PER_SESSION_MAX, Claims
@@ -203,7 +203,7 @@ class WriteLeases:
         if refusal is not None:
             return refusal
         if inode.is_file and coherence.may_write_at_once(session, ino):
-            return with_quotas(self._txn, m.WriteLeased(granted=True))
+            return m.WriteLeased(granted=True, has_quotas=has_quotas(self._txn))
         shared = None if wanted is None else await self._shared_file(coherence, session, ino)
         if shared is None or wanted is None:
             answer = await coherence.lease_write(
@@ -223,7 +223,7 @@ class WriteLeases:
         if request.appends and inode.is_file and shared is not None and self.leases_partly(self._txn, session):
             inode = inodes.load(self._txn, ino)
             answer = replace(answer, inode=inode, rights_leased=coherence.sharing.lease_rights(session, inode))
-        return with_quotas(self._txn, answer)
+        return replace(answer, has_quotas=has_quotas(self._txn))
 
     def _begin(self, txn: BulkTxn, request: m.LeaseWrite) -> tuple[m.Inode, m.WantedRange | None, m.WriteLeased | None]:
         """Count the inode as open. Returns it, the range if one may be granted, and the reply if quotas decide."""
@@ -236,9 +236,9 @@ class WriteLeases:
         if request.only_credit:
             return inode, None, self._quotas.credit(txn, inode)
         if inode.is_file and self._quotas.is_full(txn, inode):
-            return inode, None, with_quotas(txn, m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS))
+            return inode, None, m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
         if inode.is_dir and self._quotas.refused(txn, session, (ino,)):
-            return inode, None, with_quotas(txn, m.WriteLeased(granted=False))
+            return inode, None, m.WriteLeased(granted=False, has_quotas=True)
         has_ranges = inode.is_file and not is_shown(ino) and self._state.setting(txn, takes_shared_writes)
         return inode, wanted if has_ranges else None, None
 

@@ -43,7 +43,15 @@ from shoalfs.mds.messages.history import (
 )
 from shoalfs.mds.messages.namespace import Entry, NoteReads
 from shoalfs.mds.messages.operations import Mutate, Mutated
-from shoalfs.mds.messages.quotas import AccountStatus, GetUsage, ListOwners, ListQuotas, QuotaListing
+from shoalfs.mds.messages.quotas import (
+    AccountCredits,
+    AccountStatus,
+    GetCredits,
+    GetUsage,
+    ListOwners,
+    ListQuotas,
+    QuotaListing,
+)
 from shoalfs.mds.messages.reads import (
     Access,
     ExtentMap,
@@ -158,6 +166,7 @@ OPEN_DUMP: Final = Method(134, "mds.open_dump", OpenDump, DumpOffer, roles=OPERA
 READ_DUMP: Final = Method(135, "mds.read_dump", ReadDump, DumpPiece, 0, _BULK, OPERATORS)
 RESOLVE: Final = Method(133, "mds.resolve", ResolvePath, Entry, roles=OPERATORS)
 GET_USAGE: Final = Method(350, "mds.get_usage", GetUsage, AccountStatus, roles=CLIENTS)
+GET_CREDITS: Final = Method(449, "mds.get_credits", GetCredits, AccountCredits, roles=CLIENTS)
 LIST_QUOTAS: Final = Method(351, "mds.list_quotas", ListQuotas, QuotaListing, roles=OPERATORS)
 LIST_OWNERS: Final = Method(447, "mds.list_owners", ListOwners, QuotaListing, roles=OPERATORS)
 TAKE_SNAPSHOT: Final = Method(352, "mds.take_snapshot", CreateSnapshot, TakenSnapshot, roles=OPERATORS)

@@ -144,6 +144,31 @@ class ListOwners(Message, frozen=True):
     first_id: int = 0
 
 
+class GetCredits(Message, frozen=True):
+    """Request credits for the accounts of a file in this directory. ``owner``: its user and group; None: any.
+    ``is_restricted``: the reply must not depend on the usage of other directories."""
+
+    directory: InodeId
+    owner: tuple[int, int] | None = None
+    is_restricted: bool = False
+
+
+class Credit(Message, frozen=True):
+    """What one session may add to an account in the next seconds, without asking."""
+
+    size_bytes: int = 0
+    files: int = 0
+
+
+class AccountCredits(Message, frozen=True):
+    """``directory`` includes those above it. ``everywhere`` holds for any directory."""
+
+    user: Credit = Credit()
+    group: Credit = Credit()
+    directory: Credit = Credit()
+    everywhere: Credit = Credit()
+
+
 class QuotaListing(Message, frozen=True):
     """``after``: where the next page begins; None: this is the last."""
 

@@ -93,6 +93,7 @@ class Room(Message, frozen=True):
     makes_room: bool = False  # the leader knows MAKE_ROOM
     takes_tree_steps: bool = False  # a step may give any file up to STEP_LINKS_MAX names, and unlink without leases
     grows_chunks: bool = False  # all clients read parts of large chunks cheaply
+    gives_credits: bool = False  # the leader knows GET_CREDITS, and the cluster accepts large credits
 
 
 class Renewed(Message, frozen=True):
@@ -265,12 +266,11 @@ class LeaseWrite(Message, frozen=True):
 
 class WriteLeased(Message, frozen=True):
     """``granted`` False: commit each write before write(2) returns. ``through_ms``: do so for that many milliseconds,
-    without another request. ``has_quotas``: some quota is set, so a step must not move usage between accounts.
+    without another request. ``has_quotas``: some quota is set, so a step needs a credit to move usage.
     ``is_shared``: as in LookedUp. ``end_bytes``: instead of the whole file, the wanted range is leased up to there,
     and the first ``repeats`` that follow it; then ``inode`` is the file, which may not be cached. ``room_bytes``: by
     how much the quotas let the file grow; None: none limits it. ``large_credit_bytes``: the session's part of that
-    room, if it is more than QUOTA_CREDIT_BYTES. ``only_owners``: no directory has a quota, so a step may move a file
-    to another one; from cluster version 15 on."""
+    room, if it is more than QUOTA_CREDIT_BYTES."""
 
     granted: bool
     through_ms: int = 0
@@ -282,7 +282,6 @@ class WriteLeased(Message, frozen=True):
     room_bytes: int | None = None
     rights_leased: bool = False  # as in Stat, of ``inode``
     large_credit_bytes: int = 0
-    only_owners: bool = False
 
 
 class Claim(Message, frozen=True):
@@ -331,7 +330,6 @@ class LeaseFree(Message, frozen=True):
 class FreeLeased(Message, frozen=True):
     granted: tuple[InodeId, ...]
     has_quotas: bool = False  # as in WriteLeased
-    only_owners: bool = False  # likewise
 
 
 ALL_WRITES: Final = InodeId(0)

@@ -248,6 +248,7 @@ def test_default_holds_for_a_new_user_who_is_listed_and_finds_their_files(limite
         (top / "data/large").write_bytes(bytes(5 * MIB))
         quota(limited, "set", "--user", other, "--size", "unlimited")
         os.chown(top / "data/large", other, other)
+        sync(top)
         rows = json.loads(quota(limited, "list", "--users", "--json"))
         found = [(row["id"], row["used_bytes"], row["limit_bytes"], row["is_default"]) for row in rows if row["id"] > 0]
         assert found[:2] == [(other, 5 * MIB, None, False), (uid, 3 * MIB, 4 * MIB, True)]

@@ -38,7 +38,7 @@ PYTHON_LIMITS = {
     "fs/data/appends.py": {"APPENDED_BYTES_MAX": (1_000, 40_000)},
     "fs/data/extent_fetcher.py": {"_PAGE_EXTENTS": (2, 8)},
     "fs/data/file_table.py": {"FILES_KEPT_MAX": (2, 8), "INLINE_KEPT_BYTES_MAX": (10_000,)},
-    "fs/data/reservation.py": {"_LARGE_CREDIT_S": (0.005, 0.1)},
+    "fs/data/account_credits.py": {"_CREDIT_S": (0.005, 0.1)},
     "fs/data/writeback.py": {"WRITE_BACK_MS": (40, 400)},
     "fs/meta/changing_files.py": {"_RANGES_MAX": (1, 2)},
     "fs/meta/lease_table.py": {"NAMES_MAX": (8, 32), "INODES_MAX": (64,), "DOUBTFUL_MAX": (1, 4)},

@@ -172,7 +172,7 @@ async def test_it_gets_its_name_by_link_and_unlink_without_a_request(cluster, mo
     assert msgspec.structs.replace(here, version=there.version) == there
 
 
-@pytest.mark.parametrize("why", ["a third name", "an older number", "quotas"])
+@pytest.mark.parametrize("why", ["a third name", "an older number"])
 async def test_other_links_go_to_the_leader(mount, why):
     one, top = mount
     ino = taken(one, top, b"f")
@@ -181,11 +181,8 @@ async def test_other_links_go_to_the_leader(mount, why):
     elif why == "an older number":
         one.session.take_inode_numbers(1 << 20)
         await one.commits.prepare()
-    elif why == "quotas":
-        top = (await one.vfs.mkdir(ROOT, top, b"another account", 0o755)).ino
     await sync(one)
-    one.cache.has_quotas = why == "quotas"
-    one.session.room = msgspec.structs.replace(one.session.room, takes_tree_steps=why == "quotas")
+    one.session.room = msgspec.structs.replace(one.session.room, takes_tree_steps=False)
     sent = counted(one)
     await one.vfs.link(ROOT, ino, top, b"g")
     assert changes(sent) == [m.Op.LINK]

@@ -226,7 +226,7 @@ def _small_credits(monkeypatch):
         monkeypatch.setattr(f"shoalfs.{module}.QUOTA_CREDIT_BYTES", MIB // 4)
     monkeypatch.setattr("shoalfs.mds.model.quota.OVERDRAFT_WITH_CREDIT_BYTES", MIB // 4)
     monkeypatch.setattr("shoalfs.fs.data.writeback._PERIOD_S", 600)
-    monkeypatch.setattr("shoalfs.fs.data.reservation._LARGE_CREDIT_S", 600)
+    monkeypatch.setattr("shoalfs.fs.data.account_credits._CREDIT_S", 600)
 
 
 async def committed_file(client, name, parent=ROOT_INODE):
@@ -266,7 +266,7 @@ async def test_a_write_beyond_an_ordinary_credit_waits_without_ample_room(cluste
     if why == "old cluster":
         monkeypatch.setattr(quota_leases, "_takes_large_credits", lambda _: False)
     if why == "expired":
-        monkeypatch.setattr("shoalfs.fs.data.reservation._LARGE_CREDIT_S", 0)
+        monkeypatch.setattr("shoalfs.fs.data.account_credits._CREDIT_S", 0)
     async with cluster.client() as one:
         await leased(one)
         limited = await directory(one, b"d")
@@ -304,13 +304,13 @@ async def test_a_large_credit_is_not_taken_if_accounts_change_before_its_reply(c
     async with cluster.client() as one:
         await leased(one)
         await cluster.quotas.set(OF_ALICE, m.Limits(size_bytes=MIB))
-        credit = quota_leases.QuotaLeases.credit
+        gives_credits, credit = quota_leases.QuotaLeases.gives_credits, quota_leases._Room.credit
 
-        def overtaken(*arguments):
-            one.data_path.reservation.accounts_changed()
-            return credit(*arguments)
+        def overtaken(function):
+            return lambda *arguments: one.data_path.reservation.accounts_changed() or function(*arguments)
 
-        monkeypatch.setattr(quota_leases.QuotaLeases, "credit", overtaken)
+        monkeypatch.setattr(quota_leases.QuotaLeases, "gives_credits", overtaken(gives_credits))  # for the file
+        monkeypatch.setattr(quota_leases._Room, "credit", overtaken(credit))  # for its accounts
         await one.vfs.files.write(await committed_file(one, b"f"), 0, bytes(2 * MIB))
         assert not one.data_path.dirty_bytes
 

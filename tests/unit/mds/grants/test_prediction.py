@@ -170,7 +170,10 @@ def test_leases_are_for_what_some_user_may_and_a_session_that_predicts(applied):
         lease = admitted(m.LEASE_WRITE, m.LeaseWrite(fs.session, directory))
         claim = admitted(m.CLAIM, m.Claim(m.Credentials(1, 1, (), True), fs.session, m.ClaimedName(directory, b"n", 9)))
         assert isinstance(lease, m.LeaseWrite) == is_granted
+        asked = admitted(m.GET_CREDITS, m.GetCredits(directory, (7, 7)))
+        assert asked == (m.GetCredits(own, None, True) if directory == own else requests.Answered(m.AccountCredits()))
         assert getattr(claim, "who", None) == (m.Credentials(101, 101) if is_granted else None)
+    assert fs.ask(replies.adjusted, m.GET_CREDITS, asked, m.AccountCredits(), applied=applied) == m.AccountCredits()
     renewed = fs.ask(replies.adjusted, m.RENEW, None, m.Renewed(1, 1, False, takes_steps=True), applied=applied)
     expected = {(1, 2): (True, None), (2,): (True, fs.restricted.terms), None: (False, ())}[applied]
     assert (renewed.takes_steps, renewed.grants) == expected
