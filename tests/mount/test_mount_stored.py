@@ -118,5 +118,16 @@ def test_stored_change_log_and_limits_go_on(fresh: Cluster):
     fresh.down()
 
 
+def test_stored_default_quota_and_trash_go_on(fresh: Cluster):
+    stored.unpack("store-4-log-18", fresh.root)
+    fresh.up()
+    quota = json.loads(fresh.run("quota", "get", "--user", 4242, "--state", fresh.state, "--json"))
+    assert (quota["is_default"], quota["soft_limit_bytes"], quota["used_bytes"]) == (True, 10_240, 19_185)
+    assert quota["grace_ends_ns"] == 2_114_418_886_359_789_431
+    (row,) = json.loads(fresh.run("trash", "list", "shoal://lab", "--state", fresh.state, "--json"))
+    assert (row["path"], row["removed_by_uid"]) == ("/lab/removed", 4242)
+    fresh.down()
+
+
 def test_there_is_a_release_to_compare_with():
     assert "47af64e" in stored.releases()
