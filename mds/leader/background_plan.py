@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
-from shoalfs.base.ids import ChunkId, InodeId, PoolId
+from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import DELETION_DELAY_MS, ENTRY_ITEMS_MAX, STEP_ITEMS_MAX, TRASH_LIST_MAX
 from shoalfs.base.method import Message
 from shoalfs.base.versions import SILENT_SESSIONS
@@ -141,7 +141,6 @@ class BackgroundPlan:
         self._share_at_ms = 0
         self._rebalance_at_ms = 0
         self._yield_at_ms = 0
-        self._yield_after: dict[tuple[PoolId, ...], tuple[int, int]] = {}  # by the pools that need space
 
     def one(self) -> Steps:
         """All tasks, in this order."""
@@ -282,15 +281,21 @@ class BackgroundPlan:
             self._yield_at_ms = now_ms + TRASH_YIELD_MS
             state.nearly_full = trash_reclaim.nearly_full(index, state.targets)
             is_full = self._is_full()
-            if not (is_full or wanted_bytes) or not (trashed := scans.counts(txn).trashed):
-                if not (state.nearly_full or state.pressure.is_on(now_ms)):
-                    self._yield_after.clear()
+            searches = state.pressure.trash_searches
+            if not (wanted_bytes or state.nearly_full or state.pressure.is_on(now_ms)):
+                searches.clear()
+            if not (is_full or wanted_bytes) or deletion_guard.is_held(txn):
                 return
-            after = self._yield_after.get(pools, (0, 0))
-            step = trash_reclaim.next_step(txn, index, state.targets, after, pools, wanted_bytes, is_store_full=is_full)
-        if wanted_bytes:
-            state.pressure.spent_trash[pools[0]] = 0 if step.inos or step.after != (0, 0) else trashed
-        self._yield_after[pools] = step.after
+            if not deletion_guard.all_heard(index, state.targets):
+                return
+            if is_full:
+                step = trash_reclaim.oldest(txn)
+            else:
+                history, search = state.history(), searches.get(pools[0])
+                if search is None or not search.goes_on(history):
+                    search = trash_reclaim.Search(pools[0], history, state.sessions.is_open_in_live)
+                    searches[pools[0]] = search
+                step = search.step(txn, index, history, wanted_bytes, now_ms)
         if step.inos:
             which = f"the {len(step.inos)} oldest removed files"
             why = f"targets are {state.nearly_full[0].percent} % full" if state.nearly_full else "a writer needs space"

@@ -238,6 +238,11 @@ class SessionTable:
         """Whether a session has the inode open, or might have: in the grace period, or after a missed recall."""
         return ino in self._holders or bool(self.unreported) or any(ino in inos for inos in self.unanswered.values())
 
+    def is_open_in_live(self, ino: InodeId) -> bool:
+        """Whether a session that is not silent is known to have the inode open."""
+        holders = self._holders.get(ino, 0)
+        return holders > 0 and holders > sum(ino in self._live[session].opens for session in self.silent)
+
     def may_have_open(self, session: SessionId, ino: InodeId) -> bool:
         """Whether the session has the inode open, or has not reported yet."""
         live = self._live.get(session)

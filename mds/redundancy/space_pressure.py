@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from shoalfs.base.ids import PoolId
+from shoalfs.mds.redundancy.trash_reclaim import Search
 
 PRESSED_MS: Final = 10_000  # after a writer has last asked: it is likely to fill the freed space, too
 
@@ -13,7 +14,7 @@ PRESSED_MS: Final = 10_000  # after a writer has last asked: it is likely to fil
 class Pressure:
     until_ms: int = 0
     trash_wanted_bytes: dict[PoolId, int] = field(default_factory=dict)  # each background pass serves one pool
-    spent_trash: dict[PoolId, int] = field(default_factory=dict)  # its entries when none had chunks on those targets
+    trash_searches: dict[PoolId, Search] = field(default_factory=dict)  # the last one of each
     last_resort_until_ms: int = 0  # only compaction can still free space
     last_resort_pools: dict[PoolId, int] = field(default_factory=dict)  # until when that holds for each
     compacting: Counter[PoolId] = field(default_factory=Counter)  # orders that are being carried out

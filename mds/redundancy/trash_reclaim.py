@@ -8,30 +8,36 @@ Nothing is purged while deletion is suspended.
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import islice
+from typing import Final
 
 from shoalfs.base.ids import InodeId, PoolId, TargetId
 from shoalfs.base.limits import TRASH_LIST_MAX, TRASH_YIELDS_PERCENT
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.model import trash
+from shoalfs.mds.model.history.coverage import History
 from shoalfs.mds.query import scans
-from shoalfs.mds.redundancy import deletion_guard, pool_overlap
+from shoalfs.mds.redundancy import pool_overlap
+from shoalfs.mds.redundancy.freed_space import FreedSpace
 from shoalfs.mds.redundancy.target_table import TargetTable, Usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
-_LOOKED_AT_MAX = 4 * TRASH_LIST_MAX  # inodes looked at in one step, including those without chunks
+_ROWS_MAX: Final = 4 * TRASH_LIST_MAX  # that are read in one step, about
+_END_ROWS: Final = 128
+_OPENED_MAX: Final = 1_000  # whose closing is noticed at once
+_RETRY_MS: Final = 60_000  # a clone may have been overwritten by then
 
 
 @dataclass(frozen=True)
 class Step:
-    """What to purge now. ``after``: where the next step continues; (0, 0): at the oldest."""
+    """What to purge now."""
 
-    inos: tuple[InodeId, ...]
-    freed_bytes: int
-    after: tuple[int, int]
+    inos: tuple[InodeId, ...] = ()
+    freed_bytes: int = 0
 
 
 def nearly_full(index: MapIndex, targets: TargetTable) -> tuple[m.NearlyFull, ...]:
@@ -55,36 +61,67 @@ def _fuller(fill: dict[TargetId, int]) -> Iterator[tuple[int, set[TargetId]]]:
         yield least, {target for target, percent in fill.items() if percent >= least}
 
 
-def next_step(
-    txn: ReadTxn,
-    index: MapIndex,
-    targets: TargetTable,
-    after: tuple[int, int],
-    pools: Collection[PoolId],
-    wanted_bytes: int,
-    *,
-    is_store_full: bool = False,
-) -> Step:
-    """The oldest removed files after ``after`` that have chunks on the targets of ``pools``, as many as take
-    ``wanted_bytes`` on the disks; if the metadata store is full, as many entries of all kinds as may go at a time.
-    Empty while deletion is suspended."""
-    if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):
-        return Step((), 0, (0, 0))
-    sharing = pool_overlap.pools_on(index, pool_overlap.targets_of(index, pools))
-    inos: list[InodeId] = []
-    freed = looked_at = 0
-    for looked_at, (place, inode) in enumerate(_from(txn, after), start=1):
-        has_freed_enough = wanted_bytes <= freed and not is_store_full
-        if has_freed_enough or len(inos) == TRASH_LIST_MAX or looked_at > _LOOKED_AT_MAX:
-            break
-        after = place
-        if is_store_full or sharing & pool_overlap.pools_of_file(txn, index, inode):
-            pool = index.pools[inode.pool]
-            inos.append(inode.ino)
-            freed += inode.used_bytes * pool.replicas // pool.data
-    else:
-        after = 0, 0
-    return Step(tuple(inos), freed, after)
+def oldest(txn: ReadTxn) -> Step:
+    """For a full metadata store: as many entries of all kinds as may go at a time."""
+    return Step(tuple(inode.ino for _, inode in islice(_from(txn, (0, 0)), TRASH_LIST_MAX)))
+
+
+class Search:
+    """Goes through the trash, oldest first, for files whose purge frees space on the targets of a pool. One whose
+    chunks a snapshot, a clone or a living client keeps is passed over."""
+
+    def __init__(self, pool: PoolId, history: History, is_open: Callable[[InodeId], bool]) -> None:
+        self._pool = pool
+        self._snapshots = {one.generation for one in history.living}
+        self._is_open = is_open
+        self._freed = FreedSpace(_END_ROWS)
+        self._after = 0, 0
+        self._opened: set[InodeId] = set()
+        self._has_passed_over = False
+        self._ended: tuple[int, int] | None = None  # when, and how many entries the trash had
+
+    def is_spent(self, txn: ReadTxn, history: History) -> bool:
+        """Whether it has found nothing at the end, and nothing is known to have changed that."""
+        if self._ended is None or self._ended[1] != scans.counts(txn).trashed:
+            return False
+        return not self._is_outdated(history)
+
+    def _is_outdated(self, history: History) -> bool:
+        living = {one.generation for one in history.living}
+        return self._has_passed_over and not (self._snapshots <= living and all(map(self._is_open, self._opened)))
+
+    def may_find(self, txn: ReadTxn, history: History, now_ms: int) -> bool:
+        """Also for the changes that :meth:`is_spent` does not notice."""
+        is_old = self._ended is not None and self._has_passed_over and now_ms >= self._ended[0] + _RETRY_MS
+        return is_old or not self.is_spent(txn, history)
+
+    def goes_on(self, history: History) -> bool:
+        """False: a new one has to begin at the oldest file."""
+        return self._ended is None and not self._is_outdated(history)
+
+    def step(self, txn: ReadTxn, index: MapIndex, history: History, wanted_bytes: int, now_ms: int) -> Step:
+        """The next files, as many as take ``wanted_bytes`` on the disks."""
+        sharing = pool_overlap.pools_on(index, pool_overlap.targets_of(index, [self._pool]))
+        self._snapshots.update(one.generation for one in history.living)
+        inos, freed_bytes, rows = dict[InodeId, None](), 0, 0
+        for place, inode in _from(txn, self._after):
+            if freed_bytes >= wanted_bytes or len(inos) >= TRASH_LIST_MAX or rows >= _ROWS_MAX:
+                break
+            self._after = place
+            if inode.extents and self._is_open(inode.ino):
+                self._has_passed_over, rows = True, rows + 1
+                if len(self._opened) < _OPENED_MAX:
+                    self._opened.add(inode.ino)
+                continue
+            freed = self._freed.of(txn, index, history, inode, sharing)
+            self._has_passed_over |= freed.is_shared
+            rows += freed.rows
+            if freed.size_bytes:
+                inos.update(dict.fromkeys([*(one for one in freed.partners if trash.row_of(txn, one)), inode.ino]))
+                freed_bytes += freed.size_bytes
+        else:
+            self._ended = now_ms, scans.counts(txn).trashed - len(inos)
+        return Step(tuple(inos), freed_bytes)
 
 
 def _usages(index: MapIndex, targets: TargetTable) -> Iterator[tuple[TargetId, Usage]]:

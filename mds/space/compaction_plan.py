@@ -15,7 +15,6 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages.space import Compact
 from shoalfs.mds.model import extents
-from shoalfs.mds.model.history import kept_rows
 from shoalfs.mds.model.history.coverage import History
 from shoalfs.mds.space.file_layout import GAIN_BYTES_MIN, WINDOW_BYTES, ChunkPart, FileLayout, taken_bytes
 from shoalfs.mds.store import keys, records
@@ -124,9 +123,4 @@ class Planner:
         return None if stays else pool.id
 
     def _is_in_snapshot(self, offset_bytes: int) -> bool:
-        """Whether a snapshot sees the live row of the extent at this offset."""
-        history, ino = self.history, self.inode.ino
-        if not history.living or ino >= history.next_ino:
-            return False
-        label = history.newest(history.covering(self.txn, ino, offset_bytes))
-        return bool(label) and next(kept_rows.of_key(self.txn, keys.extent(ino, offset_bytes), label), None) is None
+        return self.history.sees_extent(self.txn, self.inode.ino, offset_bytes)

@@ -139,7 +139,7 @@ class Reclaim:
         if not is_freeing and self._excess_bytes(txn, pool, request.size_bytes):
             is_freeing = (
                 bool(removed.of_others)
-                or sum(removed.own.values()) >= needed_bytes
+                or (request.size_bytes > available_bytes and sum(removed.own.values()) >= needed_bytes)
                 or self.early.has_protected(txn, index, pool.id, self._targets(txn, pool))
                 or self._has_trash(txn, pool)
             )
@@ -201,7 +201,7 @@ class Reclaim:
         elif self.early.has_protected(txn, index, pool.id, targets):
             size_bytes -= self.early.give_up(txn, index, pool.id, targets, size_bytes)
             return size_bytes if self.early.has_protected(txn, index, pool.id, targets) else 0
-        elif self._has_trash(txn, pool):
+        elif self._searches_trash(txn, pool):
             state.pressure.trash_wanted_bytes[pool.id] = size_bytes
         elif removed.own:
             space = state.targets.space(index, pool, self._now_ms())
@@ -238,7 +238,14 @@ class Reclaim:
         return garbage_bytes + removed.closed_bytes + removed.doubtful_bytes
 
     def _has_trash(self, txn: ReadTxn, pool: m.Pool) -> bool:
-        return scans.counts(txn).trashed not in (0, self._state.pressure.spent_trash.get(pool.id))
+        """Whether a purge may free space."""
+        search = self._state.pressure.trash_searches.get(pool.id)
+        return bool(scans.counts(txn).trashed) and not (search and search.is_spent(txn, self._state.history()))
+
+    def _searches_trash(self, txn: ReadTxn, pool: m.Pool) -> bool:
+        search = self._state.pressure.trash_searches.get(pool.id)
+        may_find = search is None or search.may_find(txn, self._state.history(), self._now_ms())
+        return bool(scans.counts(txn).trashed) and may_find
 
     def _removed_files(self, txn: BulkTxn, pool: m.Pool) -> removed_files.RemovedFiles:
         return removed_files.survey(txn, self._state, self._sharing(txn, pool), self._now_ms())

@@ -15,12 +15,14 @@ from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy import pool_overlap
+from shoalfs.mds.redundancy.freed_space import FreedSpace
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn
 
 OWN_FILES_KEPT_MS: Final = 600_000  # of silence
 
 _ORPHANS_MAX: Final = 1_000
+_END_ROWS: Final = 4
 
 
 @dataclass
@@ -38,6 +40,7 @@ def survey(txn: BulkTxn, state: LeaderState, pools: set[PoolId], now_ms: int) ->
     found, sessions, index = RemovedFiles(), state.sessions, state.map_index(txn)
     if not (orphans := scans.orphans(txn, _ORPHANS_MAX)):
         return found
+    freed = FreedSpace(_END_ROWS)
     late = _late_sessions(txn, state, now_ms)
     holders = sessions.holders_among(set(orphans))
     for ino in orphans:
@@ -48,6 +51,8 @@ def survey(txn: BulkTxn, state: LeaderState, pools: set[PoolId], now_ms: int) ->
             continue
         pool = index.pools.get(inode.pool)
         size_bytes = inode.used_bytes * pool.replicas // pool.data if pool else inode.used_bytes
+        if held_by and not (size_bytes := freed.of(txn, index, state.history(), inode, pools).size_bytes):
+            continue
         if sessions.unreported:
             found.doubtful_bytes += size_bytes
         elif not held_by:

@@ -96,6 +96,13 @@ class History:
             self._bounds[ino] = bounds
         return sum([mask for mask, end in bounds if position < end])
 
+    def sees_extent(self, txn: ReadTxn, ino: InodeId, offset_bytes: int) -> bool:
+        """Whether a snapshot sees the live row of the extent at this offset."""
+        if ino >= self.next_ino:
+            return False
+        label = self.newest(self.covering(txn, ino, offset_bytes))
+        return bool(label) and next(kept_rows.of_key(txn, keys.extent(ino, offset_bytes), label), None) is None
+
     def by_way(self, view: int) -> Snapshot | None:
         """The snapshot that has this view, which may be of any way."""
         if view not in self._by_way:

@@ -253,6 +253,15 @@ def test_own_file_of_a_silent_client_goes_after_ten_minutes_if_that_satisfies_th
     assert sessions.accepts(HOLDER)
 
 
+def test_own_file_that_would_not_be_given_up_gives_no_hope(leader):
+    ino = removed_while_open(leader, "holder")
+    pause_holder(leader, 700)
+    leader.fill(97)
+    assert not leader.is_freeing(), "the sum of the rooms suffices"
+    leader.gives_way(97)
+    assert leader.state.sessions.may_be_open(ino)
+
+
 def test_file_that_is_partly_removed_gives_an_error_and_goes_although_a_client_returns(leader):
     ino = leader.file(b"f", STEP_ITEMS_MAX + 1)
     leader.md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
