@@ -10,6 +10,7 @@ import logging
 import os
 import shutil
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -43,7 +44,8 @@ DUMP_LEASE_MS: Final = 60_000  # a dump is removed if no client reads from it fo
 log: Final = logging.getLogger("shoal.mds.dump_server")
 
 _SWEEP_SECONDS: Final = 5.0
-_PAUSE_SECONDS: Final = 0.05  # before an empty piece is sent
+_PAUSE_SECONDS: Final = 0.05  # before an empty piece is sent, or a record is tried again
+_RECORD_RETRIES: Final = 40
 
 Submit = Callable[[SessionId, Sequence[Command]], Awaitable[object]]
 
@@ -155,8 +157,14 @@ class DumpServer:
 async def _record(submit: Submit) -> None:
     """Have the chunks kept that the dump will name (`mds/redundancy/protected_garbage.py`). A log that takes no entries
     must not prevent a dump; nothing is compacted or moved meanwhile."""
+    commands = [command_of(Op.SET_UPKEEP, Upkeep(dumped_ns=NOW))]
     try:
-        await submit(NO_SESSION, [command_of(Op.SET_UPKEEP, Upkeep(dumped_ns=NOW))])
+        for _ in range(_RECORD_RETRIES):
+            with suppress(Overloaded):  # a busy leader goes on compacting
+                await submit(NO_SESSION, commands)
+                return
+            await trio.sleep(_PAUSE_SECONDS)
+        await submit(NO_SESSION, commands)
     except NotLeader:
         raise
     except ShoalError as error:
