@@ -40,11 +40,16 @@ def dump(
 
 async def fetch(operator: Operator, into: BinaryIO) -> int:
     """Write a dump to ``into`` and return its size in bytes. Raises ShoalError; then the written part is useless."""
-    number = (await operator.leader.call(OPEN_DUMP, OpenDump())).body.number
+    offer = (await operator.leader.call(OPEN_DUMP, OpenDump())).body
+    if offer.unrecorded:
+        say(
+            f"warning: the cluster keeps no replaced chunks for this dump: {offer.unrecorded}: "
+            "repeat it later, or run `shoal gc hold`"
+        )
     eof = False
     with Meter("dumping", BYTES) as meter:  # its size is known only at its end
         while not eof:
-            reply = await operator.leader.call(READ_DUMP, ReadDump(number, meter.done))
+            reply = await operator.leader.call(READ_DUMP, ReadDump(offer.number, meter.done))
             into.write(reply.payload)
             meter.advance(len(reply.payload))
             eof = reply.body.eof

@@ -78,8 +78,8 @@ class DumpServer:
 
         async def handle_open(call: Call, request: OpenDump, payload: memoryview) -> DumpOffer:
             await leading()
-            await _record(submit)
-            return self._open()
+            unrecorded = await _record(submit)
+            return DumpOffer(self._open(), unrecorded)
 
         service.add(OPEN_DUMP, handle_open)
         service.add(READ_DUMP, self._read)
@@ -103,14 +103,14 @@ class DumpServer:
             if self._dump is not None:
                 self._dump.is_wanted = False  # a thread cannot be cancelled: it checks this
 
-    def _open(self) -> DumpOffer:
+    def _open(self) -> int:
         if self._dump is not None or self._nursery is None:
             raise Overloaded("another dump is under way: wait until it was read")
         self._number += 1
         path = self._directory / f"{self._number}.jsonl"
         self._dump = _Dump(self._number, path, trio.current_time() + DUMP_LEASE_MS / 1000)
         self._nursery.start_soon(self._make, self._dump)
-        return DumpOffer(self._number)
+        return self._number
 
     async def _make(self, made: _Dump) -> None:
         """Write a dump. If that fails, its reader gets an error, and the node goes on."""
@@ -154,21 +154,23 @@ class DumpServer:
             await trio.to_thread.run_sync(large_files.remove, made.path)
 
 
-async def _record(submit: Submit) -> None:
+async def _record(submit: Submit) -> str:
     """Have the chunks kept that the dump will name (`mds/redundancy/protected_garbage.py`). A log that takes no entries
-    must not prevent a dump; nothing is compacted or moved meanwhile."""
+    must not prevent a dump: then this returns the reason, for the operator, and otherwise nothing."""
     commands = [command_of(Op.SET_UPKEEP, Upkeep(dumped_ns=NOW))]
     try:
         for _ in range(_RECORD_RETRIES):
             with suppress(Overloaded):  # a busy leader goes on compacting
                 await submit(NO_SESSION, commands)
-                return
+                return ""
             await trio.sleep(_PAUSE_SECONDS)
         await submit(NO_SESSION, commands)
     except NotLeader:
         raise
     except ShoalError as error:
         log.warning("this dump is not recorded, so replaced chunks are not kept for it: %s: repeat it later", error)
+        return str(error) or type(error).__name__
+    return ""
 
 
 def _piece(path: Path, offset_bytes: int) -> bytes:

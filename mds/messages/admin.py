@@ -335,6 +335,7 @@ class OpenDump(Message, frozen=True):
 
 class DumpOffer(Message, frozen=True):
     number: int
+    unrecorded: str = ""  # why the log has not taken the dump's time, so that no chunks are kept for it
 
 
 class ReadDump(Message, frozen=True):
