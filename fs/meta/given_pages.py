@@ -10,7 +10,7 @@ mount returns, so it may be replaced by another record of that.
 
 The kernel does not report which pages it drops. So a record stays until another replaces it, or until the mount has had
 all pages dropped (`fs/vfs/page_records.py`). Nothing proves that no WRITE of one is left in the kernel then. So a range
-without a record is current only as long as all forgotten records would be.
+without a record is current only until another client changes the file, and not where an outdated one was forgotten.
 """
 
 import mmap
@@ -30,6 +30,7 @@ from shoalfs.mds.messages import Extent
 _RECORD_BYTES: Final = 256  # the memory of a record, besides the bytes of a copy
 _JOINED_MAX: Final = 256  # records that are handled in one step
 _COPY_BYTES: Final = 64 * KIB  # of one copy of an extent, all of which stays in memory while a part does
+_DOUBTFUL_MAX: Final = 1_024  # ranges; beyond that, the whole file is
 _OUTDATED: Final = -1
 _ALL: Final = (0, FILE_SIZE_BYTES_MAX + mmap.PAGESIZE)
 
@@ -59,6 +60,7 @@ class GivenPages:
         self._copies = RangeMap[_Record[Copy]]()
         self._serials = count()
         self._forgotten_at: int | None = None  # the least ``foreign_changes`` of the records that were forgotten
+        self._doubtful = RangeMap[None]()  # where one was forgotten after :meth:`outdate`
         self.holds_garbage = False  # the leader waits to delete chunks that records refer to
 
     # --- recording ---------------------------------------------------------------------------------------------------
@@ -133,6 +135,8 @@ class GivenPages:
     def is_current(self, start: int, end: int) -> bool:
         if self._forgotten_at != self.file.foreign_changes and self.is_forgotten(start, end):
             return False
+        if any(self.is_forgotten(low, high) for low, high, _ in self._doubtful.pieces(start, end)):
+            return False
         return all(map(self._is_current, self._records(start, end)))
 
     def is_forgotten(self, start: int, end: int) -> bool:
@@ -197,8 +201,17 @@ class GivenPages:
 
     def forget_before(self, mark: int) -> None:
         """The kernel has dropped all pages that it had at this mark."""
-        ages = [one.foreign_changes for one in self._records(*_ALL) if one.serial <= mark]
-        self._forgotten_at = min(ages if self._forgotten_at is None else [*ages, self._forgotten_at], default=None)
+        ages = set() if self._forgotten_at is None else {self._forgotten_at}
+        for records in self._spans, self._copies:
+            for start, end, record in records.pieces(*_ALL):
+                if record.serial > mark:
+                    continue
+                if record.foreign_changes == _OUTDATED and len(self._doubtful) < _DOUBTFUL_MAX:
+                    self._doubtful.set(start, end, None)
+                    ages.add(self.file.foreign_changes)
+                else:
+                    ages.add(record.foreign_changes)
+        self._forgotten_at = min(ages, default=None)
         self._spans, self._copies = _since(self._spans, mark), _since(self._copies, mark)
 
 

@@ -297,6 +297,32 @@ async def test_garbage_is_copied_if_it_fits_and_else_its_pages_are_dropped(pair,
         assert await two.client.read_file(b"f") == b"one" + OLD[::-1][3:]
 
 
+async def test_garbage_is_released_while_the_writer_of_its_file_waits_for_it(pair, monkeypatch):
+    """The writer's lease lasts until its pages have room, so fetching the extents must not recall it."""
+    one, two = await opened(pair)
+    pages, chunks = await replaced_elsewhere(one, two)
+    await two.file.flush(durable=False)
+    theirs, writer, waits = await two.fault(0, PAGE), two.client.data_path.writer, trio.Event()
+    store = writer.store
+
+    async def waiting(*arguments, **more):
+        waits.set()
+        await until(lambda: not one.client.handles.mappings.needed_among(chunks))
+        return await store(*arguments, **more)
+
+    monkeypatch.setattr(writer, "store", waiting)
+    monkeypatch.setattr(two.client.data_path.reservation, "covers", lambda *_, **__: False)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(two.msync, b"two" + theirs[3:])
+        await waits.wait()
+        assert (two.client.metadata.has_write_lease(two.file.ino), bool(two.file.kept)) == (True, False)
+        async with upkeep(one, monkeypatch):
+            await until(lambda: not two.file.is_dirty)
+    delete(one, monkeypatch, chunks)
+    await one.msync(pages[:10] + b"one" + pages[13:])
+    assert await two.client.read_file(b"f") == b"two" + OLD[::-1][3:10] + b"one" + OLD[::-1][13:]
+
+
 async def test_merge_follows_records_that_leave_their_chunk_meanwhile(pair, monkeypatch):
     one, two = await opened(pair)
     pages, _ = await replaced_elsewhere(one, two)
@@ -324,6 +350,21 @@ async def test_page_that_comes_after_its_record_has_gone_undoes_no_store(pair, i
     with pytest.raises(PosixError) if is_changed else nullcontext():
         await one.msync(b"one" + pages[3:PAGE])
     assert (await two.client.read_file(b"f"))[:13] == (OLD[:10] + b"two" if is_changed else b"one" + OLD[3:13])
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+async def test_outdated_page_that_is_forgotten_fails_no_late_write_of_another(pair, monkeypatch, has_room):
+    if not has_room:
+        monkeypatch.setattr("shoalfs.fs.meta.given_pages._DOUBTFUL_MAX", 0)
+    one, _ = await opened(pair, OLD[:-100])
+    pages = await one.fault() + bytes(100)
+    await one.files.write((await one.client.open(b"f", os.O_WRONLY | os.O_APPEND))[0], 0, b"a" * 100)
+    one.given.forget_before(one.given.mark())
+    with nullcontext() if has_room else pytest.raises(PosixError):
+        await one.msync(b"one" + pages[3:PAGE])
+    with pytest.raises(PosixError):
+        await one.msync(pages[-PAGE:], SIZE - PAGE)
+    assert await one.client.read_file(b"f") == (b"one" if has_room else OLD[:3]) + OLD[3:-100] + b"a" * 100
 
 
 async def test_stores_of_a_failed_write_back_still_count_as_stores(pair, monkeypatch):
