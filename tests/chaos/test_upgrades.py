@@ -2,7 +2,9 @@
 process by process, while programs work."""
 
 import contextlib
+import errno
 import json
+import os
 import stat
 import subprocess
 import sys
@@ -293,3 +295,45 @@ def test_previous_release_is_upgraded_under_jobs_that_compare_their_files(first:
         assert files_in(cold / "shared/.snapshots/before") == before
         assert not cluster.dead()
         nothing_is_lost(rolling)
+
+
+def change_under_quotas(top: Path) -> dict[str, bytes]:
+    """Make all calls that may need a credit, and some that ``full`` refuses. Returns what ``to`` has then."""
+    written = {}
+    for number in range(20):
+        name, data = str(number), bytes([number]) * (100 if number % 4 else 2 << 20)
+        draft = top / "from" / name
+        draft.write_bytes(b"draft")
+        draft.write_bytes(data)
+        with open(top / "from/lock", "wb", buffering=0) as lock:
+            lock.write(b"held")
+            (top / "from/lock").unlink()
+        os.chown(draft, 1001, 1001)
+        os.link(draft, top / "to" / f"{name}.link")
+        draft.rename(top / "to" / name)
+        written[name] = written[f"{name}.link"] = data
+    (late := top / "from/late").write_bytes(bytes(2_000))
+    for call in (lambda: late.rename(top / "full/late"), lambda: os.chown(late, 1002, -1)):
+        with pytest.raises(OSError, match=rf"\[Errno {errno.EDQUOT}\]"):
+            call()
+    return written
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("older", ["servers", "mount"])
+def test_quotas_hold_between_this_release_and_the_previous(older: str):
+    require_fuse()
+    old, new = previous_release.install(), str(ROOT / "src")
+    with Cluster(release=old) as cluster:
+        cluster.up()
+        if older == "mount":  # the cluster keeps its version
+            cluster.down()
+            assert shoal("up", cluster.point, "--state", cluster.state, "-d", release=new).returncode == 0
+        for name in ("from", "to", "full"):
+            (cluster.point / name).mkdir()
+        for limit in (("/to", "1TiB"), ("/full", "1KiB"), ("--user", 1001, "1TiB"), ("--user", 1002, "1KiB")):
+            cluster.run("quota", "set", *limit[:-1], "--size", limit[-1], "--state", cluster.state)
+        written = change_under_quotas(cluster.mount("other", release=old if older == "mount" else new))
+        cluster.umount("other")
+        assert {path.name: path.read_bytes() for path in (cluster.point / "to").iterdir()} == written
+        cluster.fsck()
