@@ -79,9 +79,15 @@ class AccountCredits:
     def left_bytes(self, credit: TimedCredit) -> int:
         return credit.end_bytes - self._budget.drained_bytes - self._budget.used_bytes - self._moved_bytes
 
-    def fits_overdraft(self, size_bytes: int) -> bool:
-        """Whether the leader would accept so many more bytes if a quota without room were set now."""
-        return self._budget.used_bytes + self._queued_bytes + size_bytes <= LARGE_CREDIT_BYTES_MAX
+    @property
+    def has_moves(self) -> bool:
+        """Whether bytes that steps move are uncommitted."""
+        return self._queued_bytes > 0
+
+    @property
+    def overdraft_bytes(self) -> int:
+        """How many more bytes the leader would accept if a quota without room were set now."""
+        return LARGE_CREDIT_BYTES_MAX - self._budget.used_bytes - self._queued_bytes
 
     # --- credits -----------------------------------------------------------------------------------------------------
 
@@ -102,7 +108,7 @@ class AccountCredits:
             is_known = account in self._credits and self._credits[account].is_live
             if is_known and not any(self._covers(one, size_bytes, files) for one in renewed):
                 return False
-        return self.fits_overdraft(size_bytes)
+        return size_bytes <= self.overdraft_bytes
 
     def _live(self, account: m.Account) -> list[TimedCredit]:
         keys = (account, EVERYWHERE) if account.kind is m.AccountKind.DIRECTORY else (account,)

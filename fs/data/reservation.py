@@ -113,8 +113,8 @@ class Reservation:
 
     def credit_bytes(self, ino: InodeId) -> int:
         """What is left of the file's credit."""
-        if not self._metadata.room.has_quotas:
-            return _ALL
+        if not self._metadata.room.has_quotas:  # the first one may be set before the commit
+            return self.accounts.overdraft_bytes if self.accounts.has_moves else _ALL
         if (large := self._large.get(ino)) is not None and large.is_live:
             return self.accounts.left_bytes(large)
         return self._credits.get(ino, 0) - self._budget.drained_bytes - self._budget.used_bytes

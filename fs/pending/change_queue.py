@@ -101,6 +101,7 @@ class ChangeQueue:
         self._shown: dict[InodeId, m.Inode] = {}
         self.inodes: Collection[InodeId] = self._shown.keys()
         self.opened_up: set[InodeId] = set()  # the changed directories in which other clients change other names
+        self.unlinked: set[InodeId] = set()  # the changed files that have lost a name, and have another
 
     def __contains__(self, ino: object) -> bool:
         """Whether a complete step changes the inode, or names in it."""
@@ -191,6 +192,8 @@ class ChangeQueue:
             self._changed[inode.ino] = self._changed.get(inode.ino, 0) + 1
             self._shown[inode.ino] = inode
             self.files.dated_ns.pop(inode.ino, None)
+            if inode.nlink and (inode.ino == step.replaced or (inode.ino == step.ino and step.op == m.Op.UNLINK)):
+                self.unlinked.add(inode.ino)
         are_many = self._files >= _FILES_SOON and len(self._entries) == self.steps  # else the closes are waited for
         self._added(self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= _BYTES_SOON or are_many)
 
@@ -204,6 +207,8 @@ class ChangeQueue:
             entries[number] = Entry(ino, step, (ino,), number)
             changed[ino] = changed.get(ino, 0) + 1
             shown[ino] = file
+            if file.nlink:
+                self.unlinked.add(ino)
         self.last += len(others)
         self.steps += len(others)
         self.steps_made += len(others)
@@ -296,6 +301,7 @@ class ChangeQueue:
             else:
                 del self._shown[ino]
                 self.opened_up.discard(ino)
+                self.unlinked.discard(ino)
 
     def remove_file(self, file: FileRecord) -> None:
         """The file is no longer pending, but committed, lost, or replaced by a complete step."""

@@ -399,6 +399,7 @@ class PendingChanges:
         for entry in left.entries:
             if isinstance(entry, RecordedStep):
                 self._queue.add(*entry)
+                self.credits.inherited(entry)
             elif isinstance(entry, RecordedFile):
                 self._sender.add_file(entry.request, entry.directory_ns, age_s=math.inf, acl_bytes=ACL_BYTES_MAX)
                 if entry.is_promised:

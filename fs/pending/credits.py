@@ -20,7 +20,8 @@ from shoalfs.base.limits import CLOSED_BYTES_MAX
 from shoalfs.fs.data.account_credits import EVERYWHERE
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending.change_queue import ChangeQueue
+from shoalfs.fs.meta.step_records import RecordedStep
+from shoalfs.fs.pending.change_queue import ChangeQueue, request_in
 from shoalfs.mds import messages as m
 
 _DIRECTORY, _USER, _GROUP = m.AccountKind
@@ -54,6 +55,7 @@ class Credits:
 
     async def borrow(self, file: FileData, end_bytes: int, size_bytes: int) -> bool:
         """Let the file use the credits of its accounts, if it needs one. Returns whether quotas allow the write."""
+        self._forget_committed()
         if self._reservation.credit_bytes(file.ino) >= size_bytes or self._is_new(file, end_bytes):
             return True
         if (inode := self._leased(file.ino)) is not None:
@@ -78,19 +80,27 @@ class Credits:
 
     async def before_rename(self, ino: InodeId, directory: InodeId) -> None:
         """The file is to move into this directory."""
-        inode = self._leased(ino) if self._has_quotas and directory in self._core.cache.writes else None
-        if inode is not None and not inode.is_dir:
-            await self._ask((self._of_directory(directory),), self._size_bytes(inode), 1, directory, None)
+        if (inode := self._leased(ino)) is not None:
+            await self._before_name(inode, directory, self._after_rename(inode, directory))
 
     def take_for_rename(self, inode: m.Inode, directory: InodeId) -> bool:
-        return self._take(inode, (self._of_directory(directory),))
+        return self._take(inode, (self._after_rename(inode, directory),))
+
+    def _after_rename(self, inode: m.Inode, directory: InodeId) -> m.Account:
+        """A file with several names may count in the directory of any other one afterwards."""
+        return self._of_directory(directory) if inode.nlink == 1 else EVERYWHERE
 
     async def before_link(self, ino: InodeId, directory: InodeId) -> None:
         if (inode := self._leased(ino)) is not None and not self._stays(inode, directory):
-            await self.before_rename(ino, directory)
+            await self._before_name(inode, directory, self._of_directory(directory))
 
     def take_for_link(self, inode: m.Inode, directory: InodeId) -> bool:
-        return self._stays(inode, directory) or self.take_for_rename(inode, directory)
+        return self._stays(inode, directory) or self._take(inode, (self._of_directory(directory),))
+
+    async def _before_name(self, inode: m.Inode, directory: InodeId, account: m.Account) -> None:
+        size_bytes = self._size_bytes(inode)
+        if self._needs_credit(size_bytes) and directory in self._core.cache.writes and not inode.is_dir:
+            await self._ask((account,), size_bytes, 1, directory, None)
 
     def _stays(self, inode: m.Inode, directory: InodeId) -> bool:
         """A file with several names counts in the directory with the lowest number (`mds/model/links.py`)."""
@@ -113,14 +123,14 @@ class Credits:
 
     async def before_owner(self, request: m.SetAttr) -> None:
         """The request may name another owner or group."""
-        if (request.uid, request.gid) == (None, None) or not self._has_quotas:
-            return
-        if (cached := self._core.cache.inode(request.ino)) is None:
+        if (request.uid, request.gid) == (None, None) or (cached := self._core.cache.inode(request.ino)) is None:
             return
         inode = self._queue.shown(cached)
+        if not self._needs_credit(size_bytes := self._size_bytes(inode)):
+            return
         owner = (inode.uid if request.uid is None else request.uid, inode.gid if request.gid is None else request.gid)
         if (gained := _gained(inode, request)) and all(0 <= one <= _ID_MAX for one in owner):
-            await self._ask(gained, self._size_bytes(inode), 1, inode.parent, owner)
+            await self._ask(gained, size_bytes, 1, inode.parent, owner)
 
     def take_for_owner(self, inode: m.Inode, request: m.SetAttr) -> bool:
         return not (gained := _gained(inode, request)) or self._take(inode, gained)
@@ -137,13 +147,24 @@ class Credits:
         """Moves are bounded without a quota too: the first one may be set before they are committed."""
         self._forget_committed()
         size_bytes = self._size_bytes(inode)
-        if not self._accounts.fits_overdraft(size_bytes):
+        if size_bytes > self._accounts.overdraft_bytes:
             return False
-        if self._has_quotas and self._accounts.find(accounts, size_bytes, 1) is None:
+        if self._needs_credit(size_bytes) and self._accounts.find(accounts, size_bytes, 1) is None:
             return False
         self._accounts.count_move(self._queue.last + 1, size_bytes)
         self._reservation.moved(inode.ino)
         return True
+
+    def _needs_credit(self, size_bytes: int) -> bool:
+        """For a move. This mount may not have heard of the first quota yet, and large files use up the overdraft in no
+        time."""
+        return self._has_quotas or (size_bytes > CLOSED_BYTES_MAX and self._core.session.room.gives_credits)
+
+    def inherited(self, recorded: RecordedStep) -> None:
+        """Count the last step of the queue, which the mount's previous process has made, if it may be a move."""
+        step, inode = recorded.step, recorded.changed[0]
+        if step.op in (m.Op.RENAME, m.Op.LINK, m.Op.SETATTR) and _may_move(request_in(step)):
+            self._accounts.count_move(self._queue.last, 0 if inode.is_dir else inode.used_bytes)
 
     def _size_bytes(self, inode: m.Inode) -> int:
         if inode.ino not in self._queue.files:
@@ -162,7 +183,9 @@ class Credits:
 
     def _knows_parent(self, inode: m.Inode) -> bool:
         """Whether the file counts in its ``parent``. A step does not say where it does once it has lost a name."""
-        return inode.nlink > 0 and (inode.nlink == 1 or inode.ino not in self._queue)
+        if inode.ino not in self._queue:
+            return inode.nlink > 0
+        return inode.nlink == 1 and inode.ino not in self._queue.unlinked
 
     def _accounts_of(self, inode: m.Inode) -> tuple[m.Account, ...]:
         directory = self._of_directory(inode.parent) if self._knows_parent(inode) else EVERYWHERE
@@ -216,6 +239,12 @@ class Credits:
         session.room = replace(session.room, has_quotas=True)
         self._reservation.end_credits()
         self._accounts.end(with_refusals=True)
+
+
+def _may_move(request: m.Rename | m.Link | m.SetAttr) -> bool:
+    if isinstance(request, m.SetAttr):
+        return (request.uid, request.gid) != (None, None)
+    return isinstance(request, m.Link) or request.parent != request.new_parent
 
 
 def _gained(inode: m.Inode, request: m.SetAttr) -> tuple[m.Account, ...]:

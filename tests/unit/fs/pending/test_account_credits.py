@@ -2,6 +2,7 @@
 
 import os
 from collections import Counter
+from functools import partial
 
 import pytest
 import trio
@@ -10,6 +11,8 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import MIB
 from shoalfs.base.method import Nothing
+from shoalfs.fs.meta.step_records import Inherited, RecordedStep
+from shoalfs.fs.pending.change_queue import step_of
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import quota_leases
@@ -216,6 +219,34 @@ async def test_full_quotas_of_others_do_not_end_the_steps(cluster):
 # --- limits ---
 
 
+def shrink_overdraft(monkeypatch, size_bytes):
+    """Nor does setting a quota wait for any mount."""
+    for module in ("fs.data.account_credits", "mds.leader.quota_leases", "mds.model.quota"):
+        monkeypatch.setattr(f"shoalfs.{module}.LARGE_CREDIT_BYTES_MAX", size_bytes)
+    monkeypatch.setattr("shoalfs.mds.model.quota.OVERDRAFT_WITH_CREDIT_BYTES", 0)
+    monkeypatch.setattr(quota_leases, "_RECALLS_S", 0)
+
+
+def hold(client, held):
+    """The client's requests with this method wait for the event that is returned."""
+    call, released = client.session._leader.call, trio.Event()
+
+    async def late(method, *rest):
+        if method is held:
+            await released.wait()
+        return await call(method, *rest)
+
+    client.session._leader.call = late
+    return released
+
+
+async def returns(call, *arguments):
+    """Whether the call returns although commits are held."""
+    with trio.move_on_after(0.3) as waiting:
+        await call(*arguments)
+    return not waiting.cancelled_caught
+
+
 async def test_credits_end_when_a_quota_is_lowered(cluster):
     await cluster.quotas.set(USERS, AMPLE)
     async with cluster.client(ordered_close=True) as one:
@@ -290,10 +321,7 @@ async def test_moves_of_one_mount_end_exactly_at_the_limit(cluster, monkeypatch,
 @pytest.mark.parametrize("before", ["no quota", "ample", "ample, and a new leader"])
 async def test_moves_that_have_returned_are_kept_when_a_quota_without_room_is_set(cluster, monkeypatch, before):
     """All files together are larger than the overdraft."""
-    for module in ("fs.data.account_credits", "mds.leader.quota_leases", "mds.model.quota"):
-        monkeypatch.setattr(f"shoalfs.{module}.LARGE_CREDIT_BYTES_MAX", 5_000)
-    monkeypatch.setattr("shoalfs.mds.model.quota.OVERDRAFT_WITH_CREDIT_BYTES", 0)
-    monkeypatch.setattr(quota_leases, "_RECALLS_S", 0)
+    shrink_overdraft(monkeypatch, 5_000)
     if before != "no quota":
         await cluster.quotas.set(USERS, AMPLE)
     async with cluster.client(ordered_close=True) as one:
@@ -301,14 +329,7 @@ async def test_moves_that_have_returned_are_kept_when_a_quota_without_room_is_se
         for number in range(COUNT):
             await write(one, a, b"%d" % number, 1_000)
         await one.commits.commit_queue()
-        call, is_set, returned = one.session._leader.call, trio.Event(), []
-
-        async def late(method, *rest):
-            if method is m.MUTATE:
-                await is_set.wait()
-            return await call(method, *rest)
-
-        one.session._leader.call = late
+        is_set, returned = hold(one, m.MUTATE), []
         with trio.move_on_after(0.3):
             for number in range(COUNT):
                 await one.vfs.rename(ROOT, a, b"%d" % number, b, b"%d" % number, 0)
@@ -324,6 +345,84 @@ async def test_moves_that_have_returned_are_kept_when_a_quota_without_room_is_se
         assert len(returned) == 5
     async with cluster.client() as other:
         assert [await other.read_file(name, b) for name in returned] == [bytes(1_000)] * 5
+
+
+async def test_writes_after_uncommitted_moves_stay_within_what_a_first_quota_accepts(cluster, monkeypatch):
+    shrink_overdraft(monkeypatch, 5 * MIB)
+    async with cluster.client(ordered_close=True) as one:
+        a, b = await two_directories(one)
+        await write(one, a, b"moved", 3 * MIB)
+        _, handle = await begin(one, b, b"written", 0)
+        await one.vfs.files.fsync(handle)
+        released = hold(one, m.MUTATE)
+        assert await returns(one.vfs.rename, ROOT, a, b"moved", b, b"moved", 0)
+        assert await returns(one.vfs.files.write, handle, 0, bytes(MIB))
+        has_returned = await returns(one.vfs.files.write, handle, MIB, bytes(2 * MIB))
+        released.set()
+        assert not has_returned
+        await one.commits.commit_queue()
+        assert await one.pending.credits.borrow(one.handles.file(handle).file, 9 * MIB, 6 * MIB)
+
+
+async def test_moves_of_a_predecessor_count_until_their_commit(cluster, monkeypatch):
+    shrink_overdraft(monkeypatch, 5_000)
+    async with cluster.client(ordered_close=True) as one:
+        a, _ = await two_directories(one)
+        first, second = [await write(one, a, name, 3_000) for name in (b"first", b"second")]
+        await one.commits.commit_queue()
+        moved = replace(await one.metadata.getattr(first), uid=BOB.uid)
+        step = step_of(m.Op.SETATTR, m.SetAttr(ROOT, first, uid=BOB.uid), first, moved.ctime_ns)
+        released = hold(one, m.MUTATE)
+        one.pending.inherit(Inherited([RecordedStep(step, (moved,))], one.pending._sender.batches, (), (), ()))
+        has_returned = await returns(partial(chown, uid=BOB.uid), one, second)
+        released.set()
+        assert not has_returned
+
+
+async def test_chown_of_large_file_is_refused_although_the_mount_has_not_heard_of_the_first_quota(cluster, monkeypatch):
+    """Setting it recalls no lease of an open file."""
+    monkeypatch.setattr("shoalfs.fs.pending.credits.Credits.quota_set", lambda _: None)
+    async with cluster.client(ordered_close=True) as one:
+        a, _ = await two_directories(one)
+        ino, handle = await begin(one, a, b"f", 2 * MIB)
+        await one.vfs.files.fsync(handle)
+        released = hold(one, m.RENEW)
+        await cluster.quotas.set(OF_BOB, m.Limits(0))
+        assert one.metadata.has_write_lease(ino)
+        assert not one.session.room.has_quotas
+        with pytest.raises(PosixError, match="quota on the size"):
+            await chown(one, ino, uid=BOB.uid)
+        released.set()
+
+
+@pytest.mark.parametrize("call", ["rename", "write after unlink", "write after replacing", "link after unlink"])
+async def test_file_with_several_names_needs_a_credit_of_where_it_will_count(cluster, monkeypatch, call):
+    """Directories have rising numbers, and the file counts in the first one that has a name for it."""
+    monkeypatch.setattr(quota_leases, "TIGHT_BYTES", 0)
+    async with cluster.client(ordered_close=True) as one:
+        (a, b), (c, d) = await two_directories(one), await two_directories(one, b"later ")
+        await cluster.quotas.set(b"/b", m.Limits(1_000))
+        for ino in (a, b, c, d):
+            await one.own(ino)
+        await write(one, a, b"other", 10)
+        ino, handle = await begin(one, a, b"f", 10 if "write" in call else 2_000)
+        await one.vfs.files.fsync(handle)
+        await one.vfs.link(ROOT, ino, c if call == "link after unlink" else b, b"f")
+        await one.commits.commit_queue()
+        if "write" in call:
+            await one.close(handle)
+            handle, _ = await one.vfs.files.open(ALICE, ino, os.O_WRONLY)
+        if "unlink" in call:
+            await one.vfs.unlink(ROOT, a, b"f")
+        elif "replacing" in call:
+            await one.vfs.rename(ROOT, a, b"other", a, b"f", 0)
+        assert call == "rename" or ino in one.pending._queue
+        refused = {
+            "rename": lambda: one.vfs.rename(ROOT, a, b"f", d, b"f", 0),
+            "link after unlink": lambda: one.vfs.link(ROOT, ino, b, b"f"),
+        }.get(call, lambda: one.vfs.files.write(handle, 0, bytes(2_000)))
+        with pytest.raises(PosixError, match="quota on the size"):
+            await refused()
 
 
 async def test_full_quota_refuses_a_write_under_a_lease_that_was_kept_and_takes_a_removed_file(cluster):
