@@ -176,12 +176,13 @@ async def cost(cluster, way, size_bytes, stem):
         return Counter(what for what in sent if what not in ("mds.renew", "mds.release")), made
 
 
-async def compare(cluster, way, size_bytes):
+async def compare(cluster, way, size_bytes, uncounted=""):
     free, free_entries = await cost(cluster, way, size_bytes, b"free ")
     for account in (USERS, GROUPS, b"/"):
         await cluster.quotas.set(account, AMPLE)
     limited, limited_entries = await cost(cluster, way, size_bytes, b"limited ")
     assert limited.pop("mds.get_credits", 0) <= 3, "one for each owner"
+    del limited[uncounted]
     assert (limited - free).total() < COUNT / 2, (free, limited)  # how steps are batched depends on timers
     assert limited_entries - free_entries < COUNT / 2
 
@@ -203,7 +204,8 @@ async def test_ample_quotas_add_no_request_beside_a_second_writer(cluster, way, 
             await write(two, a, b"other " + name, 100)
             await way(one, a, b, name, size_bytes)
 
-        await compare(cluster, in_turns, size_bytes)
+        # Whether the other writer's names end this mount's cached ones depends on their pace, with or without a quota.
+        await compare(cluster, in_turns, size_bytes, uncounted="mds.lookup")
 
 
 async def test_full_quotas_of_others_do_not_end_the_steps(cluster):
