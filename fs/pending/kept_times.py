@@ -33,6 +33,8 @@ class KeptTimes:
             return
         mtime_ns, ctime_ns = self._kept_times_ns.get(inode.ino, (inode.mtime_ns, None))
         committed = self._cache.inode(inode.ino)
+        if committed is None and (file := self._files.peek(inode.ino)) is not None:
+            committed = file.committed_inode  # a claimed or contended file has no lease on its attributes
         has_moved = committed is not None and inode.ctime_ns > committed.ctime_ns
         self._kept_times_ns[inode.ino] = mtime_ns, inode.ctime_ns if has_moved else ctime_ns
 

@@ -106,3 +106,16 @@ async def test_a_seal_follows_earlier_writes_and_refuses_later_ones(mounts):
             await one.vfs.files.write(number, 0, b"late")
         await one.close(number)
         assert await two.read_file(b"f") == LARGE
+
+
+async def test_a_commit_keeps_the_shown_ctime_of_a_file_whose_attributes_are_not_leased(mounts):
+    async with mounts() as (one, two):
+        ino = await one.write_file(b"f", LARGE)
+        await one.commits.commit_queue()
+        number, _ = await one.open(b"f", os.O_RDWR)
+        await one.vfs.files.write(number, 0, b"new")
+        one.cache.drop(inodes=(ino,))
+        shown = one.data_path.find(ino).shown()
+        await trio.sleep(0.02)
+        await one.vfs.files.fsync(number)
+        assert (await two.vfs.attributes.getattr(ino)).ctime_ns == shown.ctime_ns
