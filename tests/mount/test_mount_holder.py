@@ -23,7 +23,6 @@ import pytest
 from harness.cluster import Cluster, shoal, wait_until
 from harness.faults.held import Held, kill_during_work, needs_resend
 from harness.faults.mirrored import mirrored
-from harness.faults.sides import Stage
 from shoalfs.host import processes
 
 MIB = 1 << 20
@@ -95,14 +94,12 @@ def test_fifty_kills_are_only_pauses(cluster: Cluster, mnt: Path, tmp_path: Path
 
 def test_kills_between_records_change_no_result_of_several_programs(held: Held, mnt: Path, switch: Path):
     def work(seed: int) -> None:
-        for is_round in mirrored([held.point / str(seed), mnt / str(seed)], Path(local, str(seed)), seed, stage):
+        for is_round in mirrored([held.point / str(seed), mnt / str(seed)], Path(local, str(seed)), seed):
             if is_round and held.status.takeovers >= 30:
                 switch.write_text("")
                 return
 
     switch.write_text("records")
-    stage = Stage()
-    stage.has_takeovers = True
     with TemporaryDirectory(dir="/var/tmp") as local, ThreadPoolExecutor(4) as pool:  # /tmp may have no xattrs
         list(pool.map(work, range(4)))
 

@@ -20,7 +20,7 @@ import pytest
 from harness import counted_cluster
 from harness.cluster import PATIENT
 from harness.faults import shrunken_run
-from harness.faults.catalogue import FAULTS, ROUNDS, SEEDS
+from harness.faults.catalogue import FAULTS, SEEDS
 from harness.faults.mirrored import mirrored
 from harness.users import run_as
 from harness.waits import sync
@@ -169,10 +169,10 @@ def extensions(tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    "seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(12) if seed not in SEEDS)]
+    "seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(8) if seed not in SEEDS)]
 )
 def test_random_calls_give_the_same_results_with_tiny_limits(fresh, extensions, seed):
-    shrunken_run.run(seed, ROUNDS, extensions)
+    shrunken_run.run(seed, SEEDS.get(seed, 12), extensions)
 
 
 @pytest.mark.release
@@ -186,7 +186,7 @@ def test_random_calls_find_an_earlier_fault(fresh, extensions, name):
 
     def search():
         for _ in range(3):
-            shrunken_run.run(fault.seed, ROUNDS, extensions, fault.plant)
+            shrunken_run.run(fault.seed, SEEDS[fault.seed], extensions, fault.plant)
 
     with pytest.raises(Broken, check=lambda verdict: bool(re.search(fault.verdict, str(verdict)))):
         search()

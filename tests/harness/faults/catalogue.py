@@ -12,7 +12,8 @@ When the model test's calls change, so does what a seed finds. To look for anoth
 from dataclasses import dataclass
 from pathlib import Path
 
-ROUNDS = 12  # of a seed
+SEEDS = {5: 2, 9: 8, 10: 5, 21: 10, 27: 2, 41: 6, 45: 6, 49: 4, 1772: 1}
+"""Each with as many rounds as it needs to find its faults."""
 
 
 @dataclass(frozen=True)
@@ -42,13 +43,13 @@ def _fault(seed: int, verdict: str, *edits: tuple[str, str, str]) -> Fault:
     return Fault(seed, verdict, edits)
 
 
-_CONTENT = r"\('(read|look|stat|end|copy)', "
+_CONTENT = r"\('(read|look|stat|status|end|copy)', "
 _PROGRESS = "mds/messages/progress.py"
 
 FAULTS = {
     # Fixed in 0.9.0
     "an_append_after_a_truncation_loses_its_first_bytes": _fault(
-        21,
+        49,
         _CONTENT,
         (_PROGRESS, "if request.append:  #", "if False:  #"),
     ),
@@ -71,7 +72,7 @@ FAULTS = {
         ),
     ),
     "fsync_misses_the_writes_of_other_mounts": _fault(
-        21,
+        5,
         _CONTENT,
         (
             "fs/vfs/open_files.py",
@@ -81,8 +82,8 @@ FAULTS = {
         ("fs/vfs/open_files.py", "if not self._pending.is_leased(handle.file.ino):", "if not dirty:"),
     ),
     "stat_shows_the_old_mode_after_a_compaction": _fault(
-        21,
-        r"\('(stat|look)', ",
+        1772,
+        r"\('(stat|status|look)', ",
         ("fs/vfs/attributes.py", "newest = inode if inode.version >=", "newest = inode if True or inode.version >="),
         ("fs/vfs/attributes.py", "elif inode.ino in self._pending.stepped:", "elif False:"),
     ),
@@ -92,15 +93,14 @@ FAULTS = {
     "fallocate_counts_what_a_truncation_has_cut_off": _fault(
         21, "'allocate'.*quota exceeded", ("mds/ops/data/allocate.py", "if not may_fit_after_trim(", "if True or (")
     ),
-    "a_takeover_skips_an_append_that_was_put_off": _fault(
-        38, _CONTENT, ("fs/handover/requests.py", "return op != APPEND or", "return True or")
-    ),
     # Fixed in 0.8.0
     "the_extension_uses_inode_numbers_that_have_ended": _fault(
-        41, "not reserved for this session", ("fs/pending/commits.py", "self._retire_numbers(first)", "pass")
+        45,
+        r"not reserved for this session|\('close', ",
+        ("fs/pending/commits.py", "self._retire_numbers(first)", "pass"),
     ),
     "a_new_file_that_ends_in_a_hole_is_empty_after_a_rename": _fault(
-        41,
+        10,
         _CONTENT,
         ("fs/pending/file_record.py", "return self.is_promised and not self.has_more", "return self.is_promised"),
         ("fs/pending/change_queue.py", "if inode.data_version > shown.data_version and", "if False and"),
@@ -127,7 +127,7 @@ FAULTS = {
         41, "'take_capability'", ("fs/vfs/xattrs.py", "if name in _AFTER_WRITES:", "if False:")
     ),
     "an_open_fails_if_the_extents_cannot_be_known": _fault(
-        38, "'open'.*Input/output error", ("fs/vfs/open_files.py", "with suppress(LayoutConflict):", "with suppress():")
+        27, "'open'.*Input/output error", ("fs/vfs/open_files.py", "with suppress(LayoutConflict):", "with suppress():")
     ),
     # Fixed in 0.7.0
     "a_marker_passes_the_stores_of_a_mapping": _fault(
@@ -137,26 +137,18 @@ FAULTS = {
         ("fs/vfs/file_writes.py", "late.add(file)\n", "pass\n"),
     ),
     "a_read_replaces_an_access_time_that_was_set_later": _fault(
-        38,
+        41,
         "atime has moved",
         ("fs/vfs/access_times.py", 'all earlier reads."""\n        self.opened_natively()', 'all earlier reads."""'),
         ("fs/vfs/parts.py", "self._access_times.opened_natively()", "pass"),
     ),
     "a_kill_during_a_takeover_loses_the_queue": _fault(
-        38,
+        9,
         r"\('",
         ("fs/handover/succession.py", "with self._records.together():  # the queue", "if True:  # the queue"),
     ),
-    "a_takeover_drops_stores_beyond_the_size_at_the_open": _fault(
-        38, _CONTENT, ("fs/vfs/page_stores.py", "if start + len(mask) > file.size_bytes:", "if False:")
-    ),
-    "an_open_file_of_a_shared_directory_goes_at_a_takeover": _fault(
-        38, "Stale|No such|Input/output", ("fs/vfs/open_files.py", "name) if found is None else found.ino", "name)")
-    ),
 }
 """What the model test finds."""
-
-SEEDS = sorted({fault.seed for fault in FAULTS.values()})
 
 SIMULATED = {
     # Fixed in 0.9.0
@@ -182,6 +174,9 @@ GUARDED = {
     "a takeover lets a marker pass a close; it shows only if the holder dies next": (
         "unit/fs/handover/test_succession.py::test_a_close_that_is_committed_in_part_stays_before_its_marker"
     ),
+    "a takeover skips an append; the kill has to hit one reply, which no seed has done": (
+        "unit/fs/handover/test_succession.py::test_an_append_that_the_leader_has_put_off_is_executed_again"
+    ),
     "a truncated file cannot move into a quota; an error, and no loss": (
         "unit/fs/vfs/test_replies_in_part.py::test_a_truncated_file_moves_into_a_quota_that_it_fits"
     ),
@@ -201,6 +196,13 @@ GUARDED = {
     # Fixed in 0.7.0
     "`shoal down` loses closed files and exits with 0; it is a command's result": (
         "mount/test_mount_ways_out.py::test_commands_refuse_until_changes_are_committed"
+    ),
+    "a takeover loses an open file that is being removed; no seed has hit that moment": (
+        "unit/fs/vfs/test_removed_files.py"
+        "::test_an_open_file_is_reported_before_its_removal_even_if_its_name_is_not_cached"
+    ),
+    "a takeover drops stores to a mapped file that has grown; the model test has the calls, but no seed is known": (
+        "unit/fs/vfs/test_page_stores.py::test_stores_beyond_an_outdated_size_are_kept_without_a_lease"
     ),
     "an append lands twice; it takes a debugger": (
         "mount/test_mount_watched_threads.py::test_an_append_lands_once_if_a_debugger_discards_its_signal"

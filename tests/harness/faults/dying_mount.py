@@ -5,13 +5,14 @@ What the file SWITCH contains at that moment decides:
 * ``reply``: before the reply to each request that changes something or opens a file, unless it has come again;
 * ``command``: as soon as the command of such a request has left;
 * ``records``: just before or after one in a hundred commits of its records;
-* a number: after so many further commits of its records and one more, once;
+* ``0``: the next successor after its first commit of records, the one behind it after its second, and so on;
 * ``start``: before a successor serves;
 * ``fault``: a task in the background raises, once.
 
 With ``once`` before a moment, only the next one counts.
 """
 
+import itertools
 import os
 import random
 import signal
@@ -29,6 +30,7 @@ from shoalfs.fs.handover.succession import Succession
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds.client.request_batcher import RequestBatcher
 
+SUCCESSORS_KILLED = 5
 SWITCH = Path(sys.argv[1])
 answering, restore, run, carry_out, write = (
     requests.Requests.answering,
@@ -38,6 +40,7 @@ answering, restore, run, carry_out, write = (
     Records.write,
 )
 first_time: set[int] = set()
+commits = itertools.count()  # of this server; the holder, from which each is forked, makes none
 
 
 def is_set(moment: str) -> bool:
@@ -82,10 +85,9 @@ def write_or_die(self, changes):
     write(self, changes)
     if lot == 1:
         die_at("records")
-    if (left := SWITCH.read_text()).isdigit():
-        SWITCH.write_text(str(int(left) - 1) if int(left) else "")
-        if not int(left):
-            os.kill(os.getpid(), signal.SIGKILL)
+    if SWITCH.read_text() == str(number := next(commits)):
+        SWITCH.write_text(str(number + 1) if number + 1 < SUCCESSORS_KILLED else "")
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 def restore_or_die(self, *arguments):

@@ -121,6 +121,8 @@ class Program:
         chance = self._chance
         name = chance.recent(self._names) if self._names and chance.random() < 0.5 else self._new_name()
         yield (opening := self.open(mount, name, os.O_RDWR | os.O_CREAT))
+        if opening[1] not in self._local.fds:  # the name is that of a directory
+            return
         yield "write", opening[1], (0,), chance.pick(SIZES), self.key()
         yield from [self.open(mount, name, os.O_RDONLY)] * chance.randrange(2)
         yield from self._close(opening[1], unmaps=0.5)
@@ -442,39 +444,63 @@ class Tables:
 class Passes:
     """Each program goes through all files of a directory, as `chmod -R` does. Mounts take leases for such a pace."""
 
+    _SIZES = (900, 24_000, 300_000, 300_000)
+    _WAYS = ({"sync"}, {"sync"}, set(), {"whole"}, {"replace"}, {"replace", "whole"})  # the first ones update in place
+
     def __init__(self, program: Program, chance: Chance, mounts: range) -> None:
         self._program, self._chance, self._mounts = program, chance, mounts
 
     def story(self, top: str) -> Iterator[Call]:
         chance = self._chance
-        names, size = [f"{top}/{number}" for number in range(chance.choice((3, 16)))], chance.choice(SIZES[2:])
-        yield "mkdir", 0, top
+        names, size = [f"{top}/{number}" for number in range(chance.choice((3, 16, 16)))], chance.choice(self._SIZES)
+        writer, user = chance.sample(self._mounts, 2)
+        yield "mkdir", writer, top
+        yield from self._save_alone(writer, f"{top}/state")
+        for name in names:
+            yield from self._write({"whole"}, writer, name, size, None)
+        yield "list", user, top
         for turn in range(3):
-            writer, user = chance.choice(self._mounts), chance.choice(self._mounts)
-            is_close_behind = chance.random() < 0.5
+            writer, user = (chance.choice(self._mounts), chance.choice(self._mounts)) if turn else (writer, user)
+            way = chance.choice(self._WAYS if turn else self._WAYS[:3]) | {chance.choice(("program", "shell"))}
+            follows, watched = not turn or chance.random() < 0.5, chance.choice((None, names[-1]))
+            flags = chance.choice((os.O_RDONLY, os.O_RDWR, os.O_RDWR))
             for name in names:
-                yield from self._write(writer, name, size, is_new=not turn)
-                yield from self._use(user, [name]) if is_close_behind else ()
+                yield from self._write(way, writer, name, size, user if name == watched else None)
+                yield from self._use(user, [name], flags, reads=True) if follows and "replace" not in way else ()
             yield "list", user, top
-            for _ in range(chance.randint(1, 3)):
-                yield "pause", chance.choice((1, REST_MS))
-                yield from self._use(user, names)
-            change, changer = chance.choice(("set_mode", "utime")), chance.choice((user, user, writer))
-            yield from [(change, changer, name, self._program.key()) for name in names]
+            for _ in range(chance.randint(1, 2)):
+                yield "pause", chance.choice((1, REST_MS)) if turn else REST_MS
+                yield from self._use(user, names, flags, reads=chance.random() < 0.5)
+            change, changer = chance.choice(("set_mode", "utime")), chance.choice((user, writer)) if turn else user
+            yield from [(change, changer, name, self._program.key()) for name in names[::-1]]
             for pause_ms in (0, chance.choice(PAUSES_MS[-2:])):
                 yield "pause", pause_ms
-                yield from [("status", user, name) for name in names[::-1]]
+                yield from [("status", user, name) for name in names]
         yield from [("look", chance.choice(self._mounts), name) for name in names]
         yield "remove_tree", chance.choice(self._mounts), top
 
-    def _write(self, mount: int, name: str, size: int, *, is_new: bool) -> Iterator[Call]:
-        yield (opening := self._program.open(mount, name, os.O_RDWR | os.O_CREAT))
-        offsets, length = ((0,), size) if is_new else (range(0, size, size // 10), 3)
-        yield "write", opening[1], offsets, length, self._program.key()
-        yield "close", opening[1]
+    def _save_alone(self, mount: int, name: str) -> Iterator[Call]:
+        """One file is saved again and again, before any other mount knows its directory."""
+        for _ in range(24):
+            way = {"replace", self._chance.choice(("program", "shell")), self._chance.choice(("whole", "pieces"))}
+            yield from self._write(way, mount, name, self._chance.choice((900, 900, 24_000, 60_000)), None)
 
-    def _use(self, mount: int, names: list[str]) -> Iterator[Call]:
-        reads, flags = self._chance.random() < 0.5, self._chance.choice((os.O_RDONLY, os.O_RDWR, os.O_RDWR))
+    def _write(self, way: set[str], mount: int, name: str, size: int, watcher: int | None) -> Iterator[Call]:
+        """``watcher``: a mount that looks at the file while it is open."""
+        first = f"{name}.new" if "replace" in way else name
+        yield (opening := self._program.open(mount, first, os.O_RDWR | os.O_CREAT))
+        yield from [("close_a_copy", file := opening[1])] * ("shell" in way)
+        offsets, length = ((0,), size) if "whole" in way else (range(0, size, size // 10), 3)
+        yield "write", file, offsets, length, self._program.key()
+        if watcher is not None:
+            yield from (("stat", file), ("pause", PAUSES_MS[-1]), ("look", watcher, first))
+        yield from [("sync", file)] * ("sync" in way)
+        yield "close", file
+        if "replace" in way:
+            yield "rename", mount, first, name, 0
+            yield self._chance.choice(("look", "status")), mount, name
+
+    def _use(self, mount: int, names: list[str], flags: int, *, reads: bool) -> Iterator[Call]:
         for name in names:
             yield (opening := self._program.open(mount, name, flags))
             yield from [("read", opening[1])] * reads

@@ -81,7 +81,7 @@ class ClusterStage(Stage):
         self.writers, self.has_quotas = setup.writers, setup.quotas == "tight"
         self.names = [f"m{number}" for number in range(max(2, setup.writers))]
         self.roots = [cluster.root / name / "tree" for name in self.names]
-        self.has_takeovers, self._held = bool(setup.holder), None
+        self.is_patient, self._held = "patient" in setup.groups and not setup.holder, None
         if setup.holder:
             switch.write_text("")
             program = (DYING, switch) if setup.holder == "dying" else ("-m", "shoalfs")
@@ -108,15 +108,15 @@ class ClusterStage(Stage):
             self._failovers += 1
             self._cluster.kill("mds")
             self._cluster.up()
-        elif held and lot < 0.6 and held.status.takeovers < TAKEOVERS_MAX:
+        elif held and lot < 0.85 and held.status.takeovers < TAKEOVERS_MAX:
             self._switch.write_text("")
             held.wait_serving()
             if lot < 0.02:
                 self.command("handover", held.point)
-            elif lot < 0.2 or self._setup.holder == "plain":
+            elif lot < 0.55 or self._setup.holder == "plain":
                 held.kill()
-            elif lot < 0.4:
-                self._switch.write_text(str(self._chance.randrange(6)))
+            elif lot < 0.68:
+                self._switch.write_text("0")
                 held.kill()
             else:
                 self._switch.write_text(self._chance.choice(("once reply", "once command")))

@@ -29,7 +29,8 @@ class Stage:
 
     writers = 1  # mounts that own directories. With one, the second mount only joins in now and then
     mortal: tuple[int, ...] = ()  # mounts that may be killed
-    has_quotas = has_snapshots = has_takeovers = False
+    has_quotas = has_snapshots = False
+    is_patient = False  # no timer and no takeover commits anything
 
     def disturb(self) -> None:
         """Do something that must change no result."""
@@ -220,19 +221,24 @@ class Local(Side):
 
     def __init__(self, roots: list[Path], stage: Stage) -> None:
         super().__init__(roots, stage)
-        self._writers: dict[int, set[int]] = {}  # by inode: the mounts that have opened it for writing
+        self._new = self._written = 0  # a file that has only been created and written; the same, if not changed since
+
+    def result_of(self, name: str, *arguments) -> object:
+        if name not in ("write", "truncate"):
+            self._new = 0
+        if name not in _KEEP_TIMES:
+            self._written = self._new if name == "write" and os.fstat(self.fds[arguments[0]]).st_ino == self._new else 0
+        return super().result_of(name, *arguments)
 
     def open(self, file, mount, name, flags):
-        is_new = not (self._roots[mount] / name).is_file()
+        is_new = not (self._roots[mount] / name).exists()
         super().open(file, mount, name, flags)
-        ino = os.fstat(self.fds[file]).st_ino
-        if flags & os.O_ACCMODE:
-            self._writers[ino] = {mount} if is_new else self._writers.get(ino, set()) | {mount}
+        self._new = os.fstat(self.fds[file]).st_ino * is_new
 
     def _status(self, found: os.stat_result) -> tuple:
-        """A commit keeps the ctime only for a process that has had the file to itself."""
+        """Only the first commit of a file has to keep its ctime (docs/reference/posix.md)."""
         *others, ctime = super()._status(found)
-        return *others, ANY if self._stage.has_takeovers or len(self._writers.get(found.st_ino, ())) > 1 else ctime
+        return *others, ctime if self._stage.is_patient and found.st_ino == self._written else ANY
 
     def pause(self, milliseconds):
         pass
