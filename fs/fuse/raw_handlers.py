@@ -244,13 +244,16 @@ class NativeOps:
     async def _copy(self, request: wire.Request, length_max: int) -> int:
         asked = wire.copy_file_range(request.body)
         await self._adopt(request, asked.handle)
-        return await self._ranges.copy(
+        done_bytes = await self._ranges.copy(
             asked.handle,
             asked.offset_bytes,
             asked.target_handle,
             asked.target_offset_bytes,
             min(asked.length_bytes, length_max),
         )
+        # Linux has shortened the request to the size that it knows, and would end the program's next call there.
+        await self._vfs.attributes.update_kernel(self._ino(request.ino), is_for_read=True)
+        return done_bytes
 
     async def _tmpfile(self, request: wire.Request) -> bytes:
         asked = wire.tmpfile(request.body)

@@ -251,6 +251,18 @@ def test_a_copy_is_the_same_and_stays_when_the_source_changes(mnt: Path, there: 
     assert (there / "g").read_bytes() == data(size)
 
 
+def test_a_copy_goes_on_to_where_another_mount_has_extended_its_open_source(mnt: Path, there: Path):
+    source, target = opened(mnt / "f"), opened(mnt / "g")
+    os.write(source, data(100_000))
+    os.fsync(source)
+    with open(there / "f", "ab") as file:
+        file.write(data(50_000))
+    assert copy(source, target, 200_000, 0, 0) == 150_000
+    assert os.pread(target, 200_000, 0) == data(100_000) + data(50_000)
+    os.close(source)
+    os.close(target)
+
+
 @pytest.mark.parametrize(
     ("source_size", "target_size"), [(5_000, 100_000), (100_000, 5_000), (9 * MIB, 9 * MIB), (500, 600)]
 )

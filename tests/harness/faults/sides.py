@@ -127,7 +127,8 @@ class Side:
 
     def copy(self, file, source, offset, size, first=0):
         fds, done = (self.fds[source], self.fds[file]), 0
-        os.fstat(fds[0])  # Linux copies only up to the size that it knows (docs/reference/posix.md)
+        # Linux begins no copy beyond the size that it knows, and discards the reply to a stat that meets a takeover.
+        os.pread(fds[0], 1, 1 << 40)
         while done < size and (count := os.copy_file_range(*fds, size - done, first + done, offset + done)):
             done += count
         os.utime(self.fds[file])
