@@ -43,6 +43,7 @@ class Closing:
                 await self._closes.wait_room()
             if decided is Close.QUEUED:
                 self._late.discard(file)
+                self._core.records.commit()  # a successor must know its place before later changes
             else:
                 await self._commit(file, durable=self._modes.durable_close)
         except ShoalError as error:

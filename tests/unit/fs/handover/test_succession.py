@@ -384,3 +384,15 @@ async def test_a_close_that_is_committed_in_part_stays_before_its_marker(process
         await program.call(program.vfs.mkdir, ROOT, ROOT_INODE, b"marker", 0o755)
         await program.inside.pending.commit_closed()
         assert not program.inside.data_path.is_dirty(ino)
+
+
+async def test_a_close_is_recorded_before_its_reply(process, no_timer):
+    """The release that follows may be late, or never come: the program can have a duplicate of the descriptor."""
+    async with process(ORDERED) as started:
+        program = Program(started)
+        ino, number = await make_ragged(program.vfs, b"f")
+        await program.call(program.vfs.files.write, number, 0, NEW)
+        await program.vfs.files.flush(number)
+        assert program.inside.data_path.is_dirty(ino)
+    async with process(ORDERED) as started:
+        assert not Program(started).inside.data_path.is_dirty(ino)
