@@ -159,6 +159,9 @@ SIMULATED = {
     "the way back from an upgrade gives EIO": "test_space_sim: an_upgrade_forgets_the_dump_before_it",
     "mapped writers undo each other's synced stores": "test_mapped_sim: a_recall_passes_pages_that_wait_for_room",
     "the same on older kernels": "test_mapped_sim: records_go_while_a_write_waits_in_the_kernel",
+    "a takeover lets a marker pass a close": "test_takeovers_sim: a_close_that_is_committed_in_part_leaves_the_queue",
+    "the same before the handle is released": "test_takeovers_sim: a_close_is_recorded_only_with_the_next_call",
+    "a takeover skips an append": "test_takeovers_sim: an_append_that_was_put_off_counts_as_done",
     # Fixed in 0.8.0
     "a failover loses open files": "test_absence_sim: a_new_leader_learns_only_of_the_first_open_files",
     # Fixed in 0.7.0
@@ -166,17 +169,17 @@ SIMULATED = {
     "two mounts hold one exclusive lock": "test_absence_sim: a_mount_decides_about_locks_after_its_lease",
     "a job resumes from an older checkpoint": "test_absence_sim: a_directory_keeps_the_time_at_which_sharing_ended",
     "a mount that is cut off loses a file": "test_absence_sim: files_that_a_silent_mount_has_cached_count_as_closed",
+    "a takeover loses an open file that is being removed": (
+        "test_takeovers_sim: an_open_file_is_reported_only_after_its_removal"
+    ),
+    "a takeover drops stores to a mapped file that has grown": (
+        "test_takeovers_sim: stores_end_at_the_size_of_the_open"
+    ),
 }
 """What simulations find: the test module and its patch. The module has the seeds, and CI runs them."""
 
 GUARDED = {
     # Fixed in 0.9.0
-    "a takeover lets a marker pass a close; it shows only if the holder dies next": (
-        "unit/fs/handover/test_succession.py::test_a_close_that_is_committed_in_part_stays_before_its_marker"
-    ),
-    "a takeover skips an append; the kill has to hit one reply, which no seed has done": (
-        "unit/fs/handover/test_succession.py::test_an_append_that_the_leader_has_put_off_is_executed_again"
-    ),
     "a truncated file cannot move into a quota; an error, and no loss": (
         "unit/fs/vfs/test_replies_in_part.py::test_a_truncated_file_moves_into_a_quota_that_it_fits"
     ),
@@ -196,13 +199,6 @@ GUARDED = {
     # Fixed in 0.7.0
     "`shoal down` loses closed files and exits with 0; it is a command's result": (
         "mount/test_mount_ways_out.py::test_commands_refuse_until_changes_are_committed"
-    ),
-    "a takeover loses an open file that is being removed; no seed has hit that moment": (
-        "unit/fs/vfs/test_removed_files.py"
-        "::test_an_open_file_is_reported_before_its_removal_even_if_its_name_is_not_cached"
-    ),
-    "a takeover drops stores to a mapped file that has grown; the model test has the calls, but no seed is known": (
-        "unit/fs/vfs/test_page_stores.py::test_stores_beyond_an_outdated_size_are_kept_without_a_lease"
     ),
     "an append lands twice; it takes a debugger": (
         "mount/test_mount_watched_threads.py::test_an_append_lands_once_if_a_debugger_discards_its_signal"

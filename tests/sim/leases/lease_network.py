@@ -13,7 +13,7 @@ from harness.in_process.memory_carrier import Interface, MemoryFabric, MemoryLin
 from shoalfs.fs.vfs.connection import Dispatcher
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds import messages as m
-from shoalfs.mds.client.session import MdsClient, open_session
+from shoalfs.mds.client.session import MdsClient, SessionStart, open_session
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.link import LinkInfo
@@ -127,13 +127,14 @@ async def parts_of(
     name: str,
     calls: Dispatcher,
     make: Callable[[MdsClient], Parts],
+    start: SessionStart | None = None,
 ) -> AsyncIterator[Parts]:
     """The parts of one mount, with its session over its line."""
     carriers = Carriers(MountFabric(fabric, line))
     hello = Hello(PROTOCOL_VERSION, b"", m.CLIENT, name)
     async with (
         open_network(carriers, hello, calls.service, chance=line.chance.random) as network,
-        open_session(network, addresses, name, owner=calls.owner) as session,
+        open_session(network, addresses, name, owner=calls.owner, start=start) as session,
     ):
         calls.parts = make(session)
         yield calls.parts
