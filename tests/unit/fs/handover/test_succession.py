@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
+import trio.testing
 
 from harness.in_process.no_engine import NoEngine
 from harness.in_process.vfs_world import MDS, Inside, Kernel, world
@@ -395,4 +396,5 @@ async def test_a_close_is_recorded_before_its_reply(process, no_timer):
         await program.vfs.files.flush(number)
         assert program.inside.data_path.is_dirty(ino)
     async with process(ORDERED) as started:
+        await trio.testing.wait_all_tasks_blocked()  # the file learns of its commit after the queue
         assert not Program(started).inside.data_path.is_dirty(ino)
