@@ -157,7 +157,10 @@ class ChangingFiles:
         self.unleased.discard(ino)
 
     def closed(self, ino: InodeId) -> bool:
-        """Returns whether the kernel may have outdated pages, or too small a size."""
+        """Stop tracking a file that was closed.
+
+        Returns whether the kernel may have outdated pages, or too small a size.
+        """
         inode = self._observe(ino) if ino in self._files else None
         is_outdated = self.kernel.is_forgetting(ino) if inode is None else not self._is_up_to_date(inode)
         self._files.pop(ino, None)
@@ -168,8 +171,11 @@ class ChangingFiles:
         return is_outdated
 
     def extend_at_open(self, ino: InodeId, size_bytes: int) -> None:
-        """No program has the file open yet, and the kernel may have discarded the replies so far. If one in flight
-        could lower the size again, this is left to :meth:`update_kernel`."""
+        """Raise the kernel's size of a file that is being opened.
+
+        No program has the file open yet, and the kernel may have discarded the replies so far. If a reply in flight
+        could lower the size again, the work is left to :meth:`update_kernel`.
+        """
         if self.replies.may_set_size(ino, size_bytes):
             self.watch(ino)
             self._files[ino].size_bytes_min = 0
@@ -231,7 +237,10 @@ class ChangingFiles:
         return [self._writes[ino]] if ino in self._writes else []
 
     async def written(self, ino: InodeId, start: int, end: int) -> None:
-        """From this step on, READs get the bytes of a WRITE that came through the page cache."""
+        """Drop the pages that READs have filled with older bytes while a WRITE of this range was under way.
+
+        Call it in the step from which READs get the bytes of that WRITE, which came through the page cache.
+        """
         ranges, self._read_ranges[ino] = self._read_ranges.get(ino, []), []
         self.filling(ino)
         outdated = [(max(start, low), min(end, high)) for low, high in ranges if max(start, low) < min(end, high)]

@@ -19,7 +19,10 @@ from shoalfs.mds.client.session import MdsClient
 
 @dataclass(frozen=True, slots=True)
 class Core:
-    """``metadata`` sends requests through ``session``, and keeps what is leased in ``cache``."""
+    """The parts of a mount that all its upper layers work on.
+
+    ``metadata`` sends requests through ``session``, and keeps what is leased in ``cache``.
+    """
 
     session: MdsClient
     cache: LeaseCache

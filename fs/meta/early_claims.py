@@ -23,7 +23,10 @@ _SCORE_MAX: Final = 5
 
 
 class EarlyClaim(Struct):
-    """``asking`` goes on, so it records whatever ends the claim."""
+    """A claim that came with a lookup, and is not used yet.
+
+    ``asking`` stays open, so it records whatever ends the claim.
+    """
 
     request: m.Lookup
     directory: m.Inode

@@ -40,8 +40,10 @@ Countdown = Callable[[float], Callable[[], float]]
 
 
 def after_kernel_timeout(timeout_s: float) -> Callable[[], float]:
-    """Returns a function that says how long a timeout that begins now has left. The kernel counts in jiffies, which
-    stand still with the processor that advances them, as the coarse clock does."""
+    """Start a countdown of ``timeout_s`` as the kernel measures it. Returns a function that gives the time left.
+
+    The kernel counts in jiffies, which stand still with the processor that advances them, as the coarse clock does.
+    """
     end_s = time.monotonic() + timeout_s + _MARGIN_JIFFIES * time.clock_getres(_COARSE)
     return lambda: end_s - time.clock_gettime(_COARSE)
 
@@ -81,7 +83,10 @@ class ExpiringNames:
         is_inherited: bool = False,
         after: Countdown = after_kernel_timeout,
     ) -> None:
-        """``is_inherited``: the kernel may have any name from the mount's previous process."""
+        """Begin to let the kernel cache names for ``timeout_s``, if the extension can.
+
+        ``is_inherited``: the kernel may have any name from the mount's previous process.
+        """
         if not self.timeout_s and self._native.expire_names(timeout_s, is_inherited):
             self.timeout_s, self._node_of, self._after = timeout_s, node_of, after
             if is_inherited:

@@ -15,8 +15,11 @@ ENTRY_BYTES: Final = 1024  # counted for each file besides its bytes
 
 
 class FetchedFiles:
-    """Invariant: ``_size_bytes`` is the cost of all entries, at most ``limit_bytes``. Those that were put first go
-    first: reading a file must not push out those that were fetched ahead after it."""
+    """A bounded cache of what was fetched for files that are not open yet.
+
+    The oldest entries are evicted first, even if they were just read: reading a file must not push out the files that
+    were fetched ahead after it. Invariant: ``_size_bytes`` is the cost of all entries, at most ``limit_bytes``.
+    """
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes

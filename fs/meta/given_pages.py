@@ -51,7 +51,11 @@ class _Record(Generic[T]):
 
 
 class GivenPages:
-    """``grown`` is called with the memory that each new record takes. Invariant: spans and copies do not overlap."""
+    """Records what the kernel was given for the pages of one file, so that a program's stores can be told from the
+    rest.
+
+    ``grown`` is called with the memory that each new record takes. Invariant: spans and copies do not overlap.
+    """
 
     def __init__(self, file: FileData, grown: Callable[[int], None] = lambda size_bytes: None) -> None:
         self.file = file

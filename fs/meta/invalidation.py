@@ -77,7 +77,7 @@ class Invalidator:
         self.invalidate((), ((directory, None),), Part.ATTRIBUTES)
 
     def evict_loaded(self, packed: bytearray) -> None:
-        """``packed``: from ``idle_files`` or ``unread_files`` of the extension."""
+        """Evict loaded files in one go. ``packed`` comes from ``idle_files`` or ``unread_files`` of the extension."""
         for _ in self.evict_in_steps(packed):
             pass
 

@@ -35,7 +35,7 @@ DOUBTFUL_MAX: Final = 1_024  # names in a directory that others changed; beyond,
 
 
 class Unknown:
-    """Nothing is known of a name."""
+    """The type of UNKNOWN: the cache does not know whether a name exists."""
 
 
 UNKNOWN: Final = Unknown()
@@ -361,7 +361,10 @@ class LeaseCache:
             self._drop_oldest(len(self._inodes) - count_max + count_max // _TRIMMED_SHARE)
 
     def _drop_oldest(self, count: int) -> None:
-        """Except for inodes under a write lease, from which this mount answers alone."""
+        """Evict the ``count`` oldest inodes.
+
+        Inodes under a write lease stay, since this mount alone answers for them.
+        """
         for ino in list(islice((ino for ino in self._inodes if ino not in self.writes), count)):
             if self._inodes.pop(ino, None) is not None:
                 self._on_invalid((ino,), ())

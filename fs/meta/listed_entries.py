@@ -8,7 +8,10 @@ from shoalfs.mds import messages as m
 
 
 class ListedEntries:
-    """``may_keep``: whether a leased inode may be cached. ``offer_bare``: as :meth:`MetadataCache.offer_bare`."""
+    """Puts the names and inodes of a listing into the lease cache.
+
+    ``may_keep``: whether a leased inode may be cached. ``offer_bare``: as :meth:`MetadataCache.offer_bare`.
+    """
 
     def __init__(self, cache: LeaseCache, may_keep: Callable[[m.Inode], bool], offer_bare: Callable[..., None]) -> None:
         self._cache = cache

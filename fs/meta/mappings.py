@@ -20,8 +20,11 @@ from shoalfs.fs.meta.given_pages import GivenPages
 
 @dataclass(slots=True)
 class Mappings:
-    """``is_recording`` False: ``given`` stays empty, because this client has no kernel, or cannot recognise its WRITEs
-    of pages. Otherwise `fs/vfs/page_records.py` must be running."""
+    """Tracks the files that programs may have mapped for writing.
+
+    If ``is_recording``, `fs/vfs/page_records.py` must be running. If not, ``given`` stays empty, because this client
+    has no kernel, or cannot recognise the kernel's WRITEs of pages.
+    """
 
     is_recording: bool = False
     given: dict[InodeId, GivenPages] = field(default_factory=dict)  # the pages of the files in ``_handles``
@@ -50,7 +53,10 @@ class Mappings:
             self._work.set()
 
     def add_handle(self, file: FileData, *, has_pages: bool) -> None:
-        """``has_pages``: the kernel may have current pages of the file."""
+        """Count a handle through which the file can be mapped for writing.
+
+        ``has_pages``: the kernel may have current pages of the file.
+        """
         self._handles[file.ino] += 1
         if self.is_recording and file.ino not in self.given:
             self.given[file.ino] = given = GivenPages(file, self._recorded)

@@ -18,7 +18,11 @@ _COUNT_MAX: Final = 65_536
 
 
 class MovedNames:
-    """``known``: the inode, if it is leased. ``left_s``: of the leases, which no timeout in the kernel exceeds."""
+    """Remembers the names that renames have put into the kernel's cache, until they expire there.
+
+    ``known`` returns an inode if it is leased. ``left_s`` returns how long leases stay valid; no timeout in the kernel
+    is longer.
+    """
 
     def __init__(
         self, known: Callable[[InodeId], Inode | None], left_s: Callable[[], float], clock: Callable[[], float]

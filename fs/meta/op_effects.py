@@ -16,8 +16,11 @@ CHANGES_ATTRIBUTES: Final[Any] = m.requests_with(m.Effect.ATTRIBUTES)  # each ha
 
 
 class Effects(Struct):
-    """``names``: where they lead now; None: they do not exist; UNKNOWN: the reply does not say. ``stale``: inodes that
-    changed in a way that the reply does not say. ``updated``: inodes as they are now."""
+    """What one mutation has done to names and inodes.
+
+    ``names`` maps each name to its new inode, to None if the name is gone, or to UNKNOWN if the reply does not say.
+    ``stale`` inodes changed in a way that the reply does not say. ``updated`` has inodes as they are now.
+    """
 
     names: dict[Name, InodeId | Unknown | None] = field(default_factory=dict)
     stale: set[InodeId] = field(default_factory=set)
@@ -53,7 +56,7 @@ def effects(request: Message, reply: Any) -> Effects:
 
 
 def added_entries(request: Message, reply: Any) -> Sequence[tuple[InodeId, int]]:
-    """By how much a mutation that succeeded has changed the sizes of directories."""
+    """Return each directory of a successful mutation, with the change in its number of entries."""
     if isinstance(request, m.Rename):
         is_same = reply.other is not None and reply.other.ino == reply.moved.ino
         stays = is_same or request.flags & (m.RenameFlags.EXCHANGE | m.RenameFlags.WHITEOUT)

@@ -48,13 +48,16 @@ class FileHandle(Struct):
 
     @classmethod
     def opened(cls, file: FileData, flags: int, losses_seen: int) -> "FileHandle":
-        """``flags``: those of open(2)."""
+        """Make a handle for a file that was opened with these flags of open(2)."""
         access = flags & os.O_ACCMODE
         is_append, is_sync = bool(flags & os.O_APPEND), bool(flags & (os.O_SYNC | os.O_DSYNC))
         return cls(file, access != os.O_WRONLY, access != os.O_RDONLY, is_append, is_sync, losses_seen=losses_seen)
 
     def check_locks(self) -> None:
-        """Raises PosixError(EIO) if it is ``lost``. A call that has waited checks again before it changes the file."""
+        """Raise PosixError(EIO) if a lost lock has fenced this handle.
+
+        A call that has waited checks again before it changes the file.
+        """
         if self.lost:
             raise PosixError(errno.EIO, "a lock of this client was lost while the file was open: open it again")
 
@@ -97,7 +100,7 @@ class OpenHandles:
         self.is_held: Callable[[InodeId], bool] = self._held.__contains__
 
     def mount_at(self, root: Root) -> None:
-        """From now on ``node_of`` and ``inode_of`` translate between the cluster's numbers and those of the kernel."""
+        """Set the mount's root, by which ``node_of`` and ``inode_of`` translate to the kernel's numbers and back."""
         self.node_of: Callable[[InodeId], int] = int if root == Root() else root.node  # int is several times as fast
         self.inode_of = root.to_inode
 
@@ -126,8 +129,10 @@ class OpenHandles:
         self.native.offer_listed(self.node_of(directory), entries)
 
     def offer_bare(self, inos: Sequence[InodeId]) -> None:
-        """These inodes are leased, and have no extended attribute and no access control list. The native extension
-        answers requests for these attributes until they are invalidated."""
+        """Let the extension answer requests for the extended attributes of these inodes, until they are invalidated.
+
+        The inodes must be leased, and have no extended attribute and no access control list.
+        """
         self.native.offer_bare([*map(self.node_of, inos)])
 
     def open_inodes(self) -> tuple[InodeId, ...]:
@@ -160,7 +165,7 @@ class OpenHandles:
         return self.native.any_open() or not self._held.keys() <= self.registered
 
     def waiting_write(self, ino: InodeId) -> Counting:
-        """While the block runs, a write to the inode waits for the leader."""
+        """Return a context within which a write to the inode counts as waiting for the leader."""
         for scope, inos in self._until_writes.items():
             if ino in inos:
                 inos.remove(ino)

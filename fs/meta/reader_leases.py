@@ -44,8 +44,11 @@ MissedReply: TypeAlias = Callable[[InodeId, bytes], tuple[object, bytes, bytes] 
 
 
 class ReaderLeases:
-    """``left_s``: of the lease clock. ``answers``: how many requests readers have answered. ``missed_reply``: as in
-    `fs/native/miss_interface.py`."""
+    """Requests directory leases, and sends the reads that they cover to readers instead of the leader.
+
+    ``left_s`` returns how long leases stay valid. ``answers`` counts the requests that readers have answered.
+    `fs/native/miss_interface.py` describes ``missed_reply``.
+    """
 
     def __init__(
         self, session: MdsClient, cache: LeaseCache, left_s: Callable[[], float], missed_reply: MissedReply

@@ -162,7 +162,10 @@ class RepliesInFlight:
         await self._look_at(self._unconditional.get(ino, ()))
 
     async def repeat_invalidations(self, within_s: float) -> bool:
-        """Returns whether some are left."""
+        """Repeat the invalidations that overtook replies which the kernel has installed since.
+
+        Takes at most ``within_s``. Returns whether some are left.
+        """
         if self._overtaken or self._followed:
             with trio.move_on_after(within_s):
                 await self._repeat(self._overtaken)
@@ -176,7 +179,10 @@ class RepliesInFlight:
         return partial(self._has_run, reply)
 
     async def _repeat(self, overtaken: list[Overtaken]) -> list[Overtaken]:
-        """Returns those whose replies are still in flight."""
+        """Repeat the invalidations whose replies have been installed.
+
+        Returns the others, whose replies are in flight.
+        """
         await self._look_at(one.reply for one in overtaken)
         for one in overtaken:
             if (one.inodes or one.has_names) and self._has_run(one.reply):

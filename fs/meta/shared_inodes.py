@@ -58,7 +58,7 @@ class _Leased:
 
 
 class NoCopies:
-    """In place of `fs/meta/shared_copies.py`."""
+    """Stands in for `fs/meta/shared_copies.py` where no extension keeps copies."""
 
     def offer(self, rights: Rights, shown_ns: int) -> None:
         """Answer stats of the directory, with later times than this."""
@@ -87,8 +87,11 @@ class SharedInodes:
         self.leased = self._leased.keys()
 
     def note(self, directory: InodeId, *, is_shared: bool, claimed_ns: int = 0) -> None:
-        """``claimed_ns``: the leader has granted a claim then. Attributes from before lack that file, and they stay
-        cached if a change overtakes the reply."""
+        """Remember whether the leader has called a directory shared.
+
+        ``claimed_ns`` is the time at which the leader granted a claim. Attributes from before lack the claimed file,
+        and they stay cached if a change overtakes the reply.
+        """
         if not is_shared:
             self._hints.pop(directory, None)
             return
@@ -132,7 +135,7 @@ class SharedInodes:
         return self._leased[ino]
 
     def name(self, directory: InodeId, name: bytes) -> InodeId | None:
-        """None: it is not cached."""
+        """Return the inode of a name in a shared directory, or None if the name is not cached."""
         return self._leased[directory].names.get(name) if directory in self._leased else None
 
     def _rights(self, ino: InodeId) -> Rights | None:
@@ -241,7 +244,7 @@ class SharedInodes:
         return self.changing.during(names)
 
     def drop(self, names: Iterable[_Name], changed: Iterable[InodeId] = ()) -> None:
-        """``changed``: inodes whose rights stay."""
+        """Drop cached names, and the cached state of the ``changed`` inodes. The rights of those inodes stay cached."""
         if self._leased:
             for ino, name in chain(names, zip(changed, repeat(WHOLE_FILE))):
                 if ino in self._leased:

@@ -13,7 +13,11 @@ from shoalfs.mds.messages import WHOLE_FILE, Inode
 
 
 class SharedView:
-    """``left_s``: how long leases are still valid. ``is_in_doubt``: a mutation without a reply may yet be applied."""
+    """Answers from the cached parts of shared inodes, while their leases are valid.
+
+    ``left_s`` returns how long leases stay valid. ``is_in_doubt`` returns whether a mutation without a reply may yet be
+    applied.
+    """
 
     def __init__(
         self,

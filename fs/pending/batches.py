@@ -125,7 +125,7 @@ class Batches:
         self._files.refuse(ino, PosixError(errno.EIO, str(error)))
 
     def lost(self, entries: Collection[Entry], files: Collection[FileRecord], error: ShoalError) -> None:
-        """These entries and pending files will never be committed."""
+        """Report entries and pending files that will never be committed, and drop what the caches show of them."""
         inodes = {ino for entry in entries for ino in entry.inodes or (entry.ino,)}
         inodes.update(file.request.parent for file in files)
         count = len(entries) + sum(file.state is OPEN for file in files)

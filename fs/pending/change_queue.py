@@ -80,9 +80,12 @@ def _step_for(file: FileRecord, content: Held | m.CommitExtents) -> m.Step:
 
 
 class ChangeQueue:
-    """``added`` is called when there is something to send, with True if it fills a batch. ``take_closed`` appends
-    the files that were closed in the native extension. Bounds: STEPS_MAX complete steps, and NEW_FILES_MAX pending
-    files; `closed_files.py` bounds the closes."""
+    """The uncommitted changes of this mount, in the order of their calls.
+
+    ``added`` is called when there is something to send, with True if it fills a batch. ``take_closed`` appends the
+    files that were closed in the native extension. Bounds: STEPS_MAX complete steps, and NEW_FILES_MAX pending files;
+    `closed_files.py` bounds the closes.
+    """
 
     def __init__(self, records: StepRecords, added: Callable[[bool], None], take_closed: Callable[[], None]) -> None:
         self._records = records if records.are_kept else None
@@ -151,7 +154,7 @@ class ChangeQueue:
         return names
 
     def changed_ns(self, directory: InodeId) -> int:
-        """When a step or a pending file has last changed the directory."""
+        """Return the time at which a step or a pending file last changed the directory, or 0."""
         shown = self._shown.get(directory)
         return max(self.files.dated_ns.get(directory, 0), 0 if shown is None else shown.ctime_ns)
 
@@ -253,7 +256,7 @@ class ChangeQueue:
             self._shown[shown.ino] = self.files.dated(shown, shown.size_bytes)  # also once the file is committed
 
     def record(self, file: FileRecord) -> None:
-        """Must follow each change of the file's request."""
+        """Save a pending file's request for the mount's next process. Call it after each change of that request."""
         if self._records:
             self._records.put(file.number, RecordedFile(file.request, file.directory_ns, file.is_promised))
 

@@ -75,8 +75,11 @@ __all__ = ["Counts", "Extension", "LateCloses", "LocalSizes", "Modes", "PendingC
 
 
 class Counts(NamedTuple):
-    """``files`` and ``steps`` are not committed yet; ``steps_made`` counts all since the start, and ``lost``
-    the changes and files that were lost after their calls had returned."""
+    """Statistics of a mount's uncommitted changes.
+
+    ``files`` and ``steps`` are not committed yet; ``steps_made`` counts all since the start, and ``lost`` the changes
+    and files that were lost after their calls had returned.
+    """
 
     files: int
     steps: int
@@ -311,8 +314,10 @@ class PendingChanges:
         self._core.files.report_lost_writes(file)
 
     def forget(self, ino: InodeId) -> bool:
-        """No handle on the file counts as open any more. Returns whether its write lease is kept for a while, and
-        released from here."""
+        """Drop what is kept for a file whose last handle is gone.
+
+        Returns whether its write lease is kept for a while, and released from here.
+        """
         self._recalls.closed(ino)
         if self.late.files and (file := self._core.files.find(ino)) is not None:
             self.late.discard(file)
@@ -416,7 +421,7 @@ class PendingChanges:
         self._recalls.meet_new_leader()
 
     def session_lost(self) -> None:
-        """Nothing here can be committed any more."""
+        """Give up all uncommitted changes: without the session they cannot be committed."""
         self._recalls.session_lost()
         self._sender.lose_all(SessionGone())
         self._times.session_lost()

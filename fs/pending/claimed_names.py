@@ -52,7 +52,7 @@ class ClaimedNames:
         self._asked: set[Name] = set()  # the names in the claims that have no reply yet
 
     async def create(self, request: m.Create) -> m.Inode | None:
-        """None: the leader has to create the file."""
+        """Create a file locally under a claim on its name. Returns None if the leader has to create it."""
         if not self.is_shared(request.parent) or len(self._queue.files) >= NEW_FILES_MAX:
             return None
         if not await self._commits.prepare():

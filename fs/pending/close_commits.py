@@ -28,7 +28,7 @@ _FAULTS_MAX: Final = 3  # a file that meets a bug so often is lost, or it would 
 
 
 class CloseCommits:
-    """``closes``: the records of each file, the oldest first."""
+    """Commits closed files one by one, each in a task. ``closes`` has the records of each file, the oldest first."""
 
     def __init__(self, core: Core, sender: QueueSender, closes: Mapping[InodeId, Sequence[FileRecord]]) -> None:
         self.replies: dict[FileRecord, Result] = {}  # the replies to the steps for which tasks wait

@@ -49,8 +49,11 @@ _HELD_UP_S: Final = 2.0  # after so long without progress closes wait, so that a
 
 
 class ClosedFiles:
-    """Bounds: CLOSED_FILES_MAX files and CLOSED_WAITING_BYTES_MAX bytes, besides what the extension had accepted.
-    :meth:`run` must be running."""
+    """Stores the chunks of files whose close has returned, and makes their records ready for a batch.
+
+    Bounds: CLOSED_FILES_MAX files and CLOSED_WAITING_BYTES_MAX bytes, besides what the extension had accepted.
+    :meth:`run` must be running.
+    """
 
     def __init__(self, core: Core, sender: QueueSender, late: LateCloses) -> None:
         self._files = core.files

@@ -39,7 +39,10 @@ def _listed_by(request: object) -> tuple[InodeId, ...]:
 
 
 class Commits:
-    """``retire_numbers``: as :meth:`NativeCreates.retire_numbers`."""
+    """Waits, before a request or an fsync, for the uncommitted changes that must come first.
+
+    ``retire_numbers``: as :meth:`NativeCreates.retire_numbers`.
+    """
 
     def __init__(
         self, core: Core, sender: QueueSender, closes: ClosedFiles, retire_numbers: Callable[[int], None]

@@ -191,7 +191,7 @@ class DirectoryLeases:
         self._on_leased(directory, True)
 
     def stepped_in(self, directory: InodeId, count: int = 1) -> None:
-        """So many steps have changed names in the directory, so this mount has its write lease."""
+        """Count ``count`` steps that changed names in the directory, and track the write lease that they imply."""
         if not self.owns(directory) and self._cache.is_complete(directory):
             self._adopt(directory)
             self._ungranted.add(directory)
@@ -212,7 +212,10 @@ class DirectoryLeases:
                 self._give_back(oldest)
 
     def made(self, directory: InodeId, count: int = 1) -> None:
-        """So many files were created in the directory or, where steps are made, other names were changed."""
+        """Count ``count`` creates in the directory, to decide whether its write lease is worth having.
+
+        Where steps are made, other changes of names count too.
+        """
         now_s = trio.current_time()
         self._last_creates.extend([now_s] * count)
         is_new = directory in self._new

@@ -160,7 +160,9 @@ class EntryLeases:
         return chain(islice(inos, start, None), islice(inos, start))
 
     def _refused_with(self, needed: Collection[InodeId]) -> tuple[InodeId, ...]:
-        """If a call needs a lease that was refused for lack of a recall, the other such leases are recalled with it."""
+        """Return all leases that were refused for lack of a recall, if a call needs one of them: they are recalled
+        together.
+        """
         return () if self._refused.isdisjoint(needed) else tuple(self._refused)
 
     async def _ask(self, needed: Collection[InodeId], directory: InodeId) -> None:

@@ -47,7 +47,7 @@ class Close(enum.Enum):
 
 
 class FileChanges:
-    """No method waits."""
+    """Applies creates, closes and other calls to the records of files in the queue. No method waits."""
 
     def __init__(
         self,
@@ -213,8 +213,11 @@ class FileChanges:
         return True
 
     def _create_step(self, request: m.Create) -> m.Inode | None:
-        """``request`` has the file's number, bytes and times. None: it has to be a pending file, whose commit may be
-        refused and repeated."""
+        """Queue the creation of a whole small file as one complete step, and return its inode.
+
+        ``request`` has the file's number, bytes and times. Returns None if it has to be a pending file, whose commit
+        may be refused and repeated.
+        """
         cache, session, given = self._cache, self._session, request.attributes
         if not (self._modes.takes_steps and session.takes_steps and self._entries.has_room):
             return None

@@ -31,7 +31,7 @@ _Files = OrderedDict[InodeId, _File]
 
 
 class KnownXattrs:
-    """Bound: the _FILES_MAX files that were changed last."""
+    """Remembers the extended attributes that steps have set, for the _FILES_MAX files that were changed last."""
 
     def __init__(self) -> None:
         self._files = _Files()

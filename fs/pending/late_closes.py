@@ -37,9 +37,12 @@ _QUIET_POLLS: Final = 3  # the loop reads the kernel's requests between the poll
 
 
 class LateCloses:
-    """While there are ``files``, no change may be accepted without :meth:`wait`. ``on_first`` has to stop the
-    native extension from creating files. ``released`` is called once for each handle that no longer counts as open.
-    :meth:`run` must be running. Bound: each file here counts as open."""
+    """Commits the dirty files whose close has no place in the queue, ahead of later changes.
+
+    While there are ``files``, no change may be accepted without :meth:`wait`. ``on_first`` has to stop the native
+    extension from creating files. ``released`` is called once for each handle that no longer counts as open.
+    :meth:`run` must be running. Bound: each file here counts as open.
+    """
 
     def __init__(
         self,
@@ -95,8 +98,11 @@ class LateCloses:
             raise HeldUp(error.errno, f"inode {file.ino} was written earlier, and is not committed: {error}") from error
 
     async def _wait_for_pages(self, file: FileData) -> None:
-        """Before Linux 6.16, munmap(2) returns when the kernel has copied the pages, and their WRITEs follow without a
-        pause. There is at most one for each page, so a program that keeps storing cannot prolong this for ever."""
+        """Wait until the kernel has stopped sending the mapped pages of a file.
+
+        Before Linux 6.16, munmap(2) returns when the kernel has copied the pages, and their WRITEs follow without a
+        pause. There is at most one for each page, so a program that keeps storing cannot prolong this for ever.
+        """
         mappings, quiet_polls = self._mappings, 0
         first = seen = file.kept.count
         while quiet_polls < _QUIET_POLLS and (seen - first) * mmap.PAGESIZE <= file.size_bytes:
@@ -105,7 +111,10 @@ class LateCloses:
             seen = file.kept.count
 
     def release(self, ino: InodeId, file: FileData | None, handles: int) -> None:
-        """These handles are released. If they were the last, and the file is dirty, they are kept here."""
+        """Release ``handles`` handles of a file.
+
+        If they are the last and the file is dirty, keep them until its commit.
+        """
         if (
             file is not None
             and handles

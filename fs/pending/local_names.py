@@ -219,9 +219,12 @@ class LocalNames:
         return not self._handles.holders(ino) or ino in self._handles.registered
 
     async def rename(self, request: m.Rename, *, is_synced: bool, is_whole: bool = False) -> m.Renamed | None:
-        """Only the leader moves a directory to another parent, because only it can find loops. ``is_synced``: what
-        was written to the source is durable; if not, it has to be a pending file. ``is_whole``: the queue creates that
-        with all its bytes."""
+        """Rename locally, as a step. Returns None if the leader has to do it.
+
+        Only the leader moves a directory to another parent, because only the leader can find loops. ``is_synced``: what
+        was written to the source is durable; if not, the source has to be a pending file. ``is_whole``: the queue
+        creates the source with all its bytes.
+        """
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if not self._takes(request.who) or request.flags not in (0, m.RenameFlags.NOREPLACE):
             return None
@@ -258,7 +261,10 @@ class LocalNames:
         return m.Renamed(changed[0], None if replaced is None else changed[1])
 
     def _may_replace(self, moved: m.Inode, replaced: m.Inode, *, is_whole: bool) -> bool:
-        """After a crash the name must lead to all old bytes, or to all new ones."""
+        """Whether a local rename may replace a file.
+
+        After a crash the name must lead to all old bytes, or all new ones.
+        """
         is_plain = not (moved.is_dir or replaced.is_dir or moved.ino == replaced.ino)
         return is_plain and (is_whole or moved.ino not in self._queue.files) and self._may_lose_name(replaced)
 
@@ -390,7 +396,7 @@ class LocalNames:
     # --- calls that go to the leader ---------------------------------------------------------------------------------
 
     def at_leader(self, request: Message) -> Counting:
-        """While the block has the leader carry out the request, no step builds on what that may change."""
+        """Return a context for a request to the leader: within it, no step builds on the inodes that may change."""
         names, inodes = doubtful(request)
         for name in names:
             if isinstance(ino := self._cache.name(*name), int):

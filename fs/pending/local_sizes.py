@@ -56,7 +56,10 @@ class LocalSizes:
         return True
 
     def _may_change(self, handle: FileHandle) -> bool:
-        """Raises PosixError(EIO) if a lost lock has fenced the handle."""
+        """Whether the size may change in memory through this handle.
+
+        Raises PosixError(EIO) if a lost lock has fenced the handle.
+        """
         handle.check_locks()
         return handle.write and not handle.sync
 

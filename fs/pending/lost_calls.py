@@ -23,8 +23,11 @@ _CALLS: Final[Mapping[type, Call]] = {
 
 
 def changes_of(entries: Iterable[Entry], users_of: Callable[[Entry], Collection[int]]) -> Iterator[Change]:
-    """``entries``: in the order of their calls. The leader will never know what they have made, so a path through
-    such an inode is completed here, as it was at the time of its call."""
+    """Yield the call that each entry stands for, with its users and paths.
+
+    ``entries`` are in the order of their calls. The leader will never know the inodes that they made, so a path through
+    such an inode is completed here, as it was at the time of its call.
+    """
     made = dict[InodeId, Place]()
 
     def whole(place: Place) -> Place:
@@ -41,7 +44,7 @@ def changes_of(entries: Iterable[Entry], users_of: Callable[[Entry], Collection[
 
 
 def _request_of(entry: Entry) -> Any:
-    """None: it is the close of an older file."""
+    """Return the request that an entry stands for, or None for the close of an older file."""
     if isinstance(entry, FileRecord):
         return entry.request if entry.is_pending else None
     assert entry.step is not None

@@ -31,7 +31,7 @@ class LostSteps:
         self._unreported: OrderedDict[InodeId, None] = OrderedDict()
 
     def add(self, inodes: Iterable[InodeId], changes: int) -> None:
-        """So many entries of the queue, which had changed these inodes, are lost."""
+        """Record the loss of ``changes`` entries of the queue, which had changed these inodes."""
         self.count += 1
         self.note((*inodes, *self._records.note_loss_of_all()), changes)
 
@@ -46,12 +46,12 @@ class LostSteps:
         self._records.commit()
 
     def check_since(self, count: int) -> None:
-        """Raises PosixError(EIO) if steps were lost since :attr:`count` had this value."""
+        """Raise PosixError(EIO) if steps were lost since :attr:`count` had this value."""
         if count != self.count:
             raise _error()
 
     def report(self, handle: Handle, ino: InodeId) -> None:
-        """Raises PosixError(EIO) if this fsync has to report a loss."""
+        """Raise PosixError(EIO) if an fsync of this handle has a loss to report, and mark the loss as reported."""
         seen, handle.losses_seen = handle.losses_seen, self.count
         if ino in self._unreported:
             del self._unreported[ino]

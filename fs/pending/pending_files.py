@@ -12,7 +12,7 @@ from shoalfs.mds import messages as m
 
 
 class PendingFiles(dict[InodeId, FileRecord]):
-    """Only `fs/pending/change_queue.py` adds and removes files."""
+    """The records of the pending files, by inode number. Only `fs/pending/change_queue.py` adds and removes files."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -125,7 +125,10 @@ class PlainCommits:
         await self._send(op, request, Message)
 
     async def _expect_unused(self, ino: InodeId) -> None:
-        """Raises PosixError(EEXIST) if an inode has this number: the leader would apply later steps to that one."""
+        """Check that no inode has this number: the leader would apply later steps to that inode.
+
+        Raises PosixError(EEXIST) if one has.
+        """
         try:
             await self._inode(ino)
         except PosixError as error:

@@ -131,7 +131,7 @@ class QueueSender:
         return None
 
     async def _create(self, files: Sequence[FileRecord], held: Held) -> list[Result]:
-        """Returns the results for the files that were open."""
+        """Have pending files committed, and wait for that. Returns the results for the files that were still open."""
         results: list[Result] = []
         awaited = held, results
         for file in files:
@@ -195,7 +195,10 @@ class QueueSender:
         await self._until(is_done, last, self._failure)
 
     async def _until(self, is_done: Callable[[], bool], last: int, failure: object) -> None:
-        """``failure``: the last failure before the call."""
+        """Keep the queue being sent until ``is_done``. Raises a new failure of an entry up to number ``last``.
+
+        ``failure`` is the last failure from before the call, which is not raised.
+        """
         while not is_done():
             if self.has_ended:
                 raise PosixError(errno.EIO, "the mount is ending")
@@ -274,7 +277,7 @@ class QueueSender:
                 await self._attempt(self._batch)
 
     async def _send_plainly(self, entry: Entry, refusal: ShoalError) -> bool:
-        """Returns whether the entry has left the queue."""
+        """Apply a refused step by ordinary commands. Returns whether the entry has left the queue."""
         outcome: m.Outcome | ShoalError
         try:
             outcome = await self._plain.apply(entry, refusal)
@@ -396,8 +399,11 @@ class QueueSender:
         self._batches.list_lost(self.queue.entries, self.queue.files.values())
 
     def lose_all(self, error: ShoalError) -> None:
-        """No entry can be applied any more; a batch without a reply may have been. Open files are lost with the
-        session, with a change of their directory, or with an earlier change of their user: one may be its marker."""
+        """Empty the queue, and report its entries as lost. A batch without a reply may have been applied all the same.
+
+        Open pending files are lost too: with the session, with a change of their directory, or with an earlier change
+        of their user, since the open file may mark that change as complete.
+        """
         queue, self._batch, self._rejected = self.queue, None, None
         self._above.take_all()  # the last files must not outlive earlier ones
         entries, is_all = list(queue.entries), isinstance(error, SessionGone)

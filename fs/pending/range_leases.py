@@ -26,7 +26,10 @@ _END: Final = 1 << 63
 
 
 class RangeLeases:
-    """``is_enabled`` False: only whole files are leased. Methods that wait raise ShoalError."""
+    """Requests, tracks and releases this mount's write leases on byte ranges.
+
+    Unless ``is_enabled``, only whole files are leased. Methods that wait raise ShoalError.
+    """
 
     def __init__(self, core: Core, *, is_enabled: bool) -> None:
         self._is_enabled = is_enabled

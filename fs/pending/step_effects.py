@@ -82,8 +82,10 @@ def renamed(source: m.Inode, target: m.Inode, moved: m.Inode, replaced: m.Inode 
 
 
 def with_attributes(inode: m.Inode, request: m.SetAttr, at_ns: int) -> m.Inode | None:
-    """None: the request does more than set them. It truncates, or concerns capabilities or the set-id bits of a file;
-    or it is invalid."""
+    """Return the inode as a SETATTR leaves it, or None if the request is not that plain.
+
+    It is not if it truncates, concerns capabilities or the set-id bits of a file, or is invalid.
+    """
     has_set_id = not inode.is_dir and (inode.mode | (request.mode or 0)) & _SET_ID
     if request.size_bytes is not None or has_set_id or inode.xattr_bytes:
         return None

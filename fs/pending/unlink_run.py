@@ -19,8 +19,11 @@ from shoalfs.mds import messages as m
 
 
 class UnlinkRun:
-    """``directory``: as the steps so far have left it; another may change it. ``at_leader``: the inodes that requests
-    are changing. ``ended`` gets the directory after the run, and the number of unlinks."""
+    """Turns one program's consecutive unlinks in a directory into steps, with the checks made once.
+
+    ``directory`` is its inode as the steps so far have left it; another step may change it. ``at_leader`` has the
+    inodes that requests are changing. ``ended`` gets the directory after the run, and the number of unlinks.
+    """
 
     def __init__(
         self,

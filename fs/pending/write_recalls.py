@@ -277,7 +277,10 @@ class WriteRecalls:
         return m.WrittenBack(done=True, refused=tuple(islice(refused, m.REFUSED_LISTED_MAX)))
 
     async def _unless_refused(self, committing: Awaitable[None]) -> set[InodeId]:
-        """Returns the inodes whose changes are held up by a file that cannot be created. Raises other errors."""
+        """Await a commit. Returns the inodes whose changes are held up by a file that cannot be created.
+
+        Errors that concern more than one file are raised.
+        """
         try:
             await committing
         except ShoalError as error:

@@ -57,7 +57,7 @@ class Claims:
         return () if claim is None else (claim.session,)
 
     def idle_holders(self, before_ms: int) -> list[SessionId]:
-        """Those with a claim from before that time."""
+        """Return the sessions that have a claim from before that time."""
         return [session for session, own in self._by_session.items() if next(iter(own.values())).at_ms < before_ms]
 
     def add(self, session: SessionId, ino: InodeId, name: bytes, now_ms: int, now_ns: int, *, is_rename: bool) -> bool:

@@ -470,7 +470,10 @@ class Coherence:
         return self.write_backs[ino]
 
     def _begin_recall(self, writer: SessionId, ino: InodeId) -> Callable[[], None]:
-        """Returns what ends it."""
+        """Record that the write lease on an inode is being recalled.
+
+        Returns the function to call when the recall is done.
+        """
         self.write_backs[ino] = WriteBack(writer)
 
         def done() -> None:

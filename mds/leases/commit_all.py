@@ -25,7 +25,7 @@ _PAUSE_S: Final = 0.05
 
 
 class Writers:
-    """Those of the trees below ``roots``. ``waiting``: the sessions for which :meth:`commit` is waiting."""
+    """The sessions that write in the trees below ``roots``. ``waiting`` has those for which :meth:`commit` waits."""
 
     def __init__(
         self,

@@ -14,7 +14,10 @@ BLOCK_INODES: Final = 256
 
 
 class CompactLeases:
-    """Invariants: no mask is 0, no inner collection is empty, and both tables have the same pairs."""
+    """A table of leases, as one bit mask for each session and block of inode numbers.
+
+    Invariants: no mask is 0, no inner collection is empty, and both tables have the same pairs.
+    """
 
     def __init__(self, blocks_max: int) -> None:
         self._blocks_max = blocks_max
@@ -23,7 +26,7 @@ class CompactLeases:
         self.sessions = self._masks.keys()  # all that may have any
 
     def grant(self, session: SessionId, inos: Iterable[InodeId]) -> list[InodeId]:
-        """Returns those for which the session has no room."""
+        """Lease these inodes to the session. Returns the inodes for which it has no room."""
         masks, refused = self._masks.get(session, {}), []
         for ino in inos:
             block, bit = divmod(ino, BLOCK_INODES)

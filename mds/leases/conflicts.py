@@ -52,7 +52,7 @@ class Conflicts:
         return 0 if history is None else history.turns + (history.changer != session)
 
     def reads(self, ino: InodeId, session: SessionId) -> int:
-        """Since the last change."""
+        """Return how often the session has read the inode since its last change."""
         return self._histories[ino].reads.get(session, 0) if ino in self._histories else 0
 
     # --- how contention begins ---------------------------------------------------------------------------------------
@@ -61,7 +61,7 @@ class Conflicts:
         self._turn(ino, changer).count()
 
     def assume(self, ino: InodeId, changer: SessionId) -> None:
-        """It is contended, without any conflict."""
+        """Mark the inode as contended, without waiting for a conflict."""
         self._turn(ino, changer).is_contended = True
 
     def recalled_write(self, ino: InodeId, writer: SessionId) -> None:
@@ -70,9 +70,12 @@ class Conflicts:
         history.is_handed_over = True
 
     def recalled_caches(self, ino: InodeId, changer: SessionId, entries: int = 0, *, for_lease: bool = False) -> None:
-        """After the recall of a write lease this belongs to the same conflict. Nor is it one if the only writer takes
-        its lease again, which then covers any number of changes. ``entries``: of a directory; sharing would take all of
-        them from its readers, and this takes one."""
+        """Count a conflict: a change by ``changer`` has recalled the inode from other caches.
+
+        Right after the recall of a write lease this is still the same conflict. It is none if the only writer takes its
+        lease again, which then covers any number of changes. ``entries`` is the size of a directory: sharing would take
+        all entries from its readers, and this recall takes one.
+        """
         is_only_writer = for_lease and not self.turns(ino, changer)
         history = self._turn(ino, changer)
         if not (history.is_handed_over or is_only_writer):
@@ -96,8 +99,11 @@ class Conflicts:
             history.turns = 0
 
     def read(self, ino: InodeId, session: SessionId, unseen: int = 0, *, is_poll: bool = False) -> None:
-        """``unseen``: the reads that the session has answered itself since the last change. ``is_poll``: the holder of
-        a write lease could answer it without a commit."""
+        """Count a read of the inode. After enough reads without a change, the inode is no longer contended.
+
+        ``unseen`` counts the reads that the session has answered itself since the last change. ``is_poll``: the owner
+        of a write lease could answer the read without a commit.
+        """
         if (history := self._histories.get(ino)) is None:
             return
         if session != history.changer:

@@ -31,7 +31,10 @@ class Tree(Protocol):
 
 
 class DirectoryLeases:
-    """``lease`` gives a session an ordinary lease. ``busy``: the tables whose keys are the busy inodes."""
+    """The leader's table of directory leases.
+
+    ``lease`` gives a session an ordinary lease. ``busy``: the tables whose keys are the busy inodes.
+    """
 
     def __init__(
         self,
@@ -60,7 +63,10 @@ class DirectoryLeases:
     # --- granting ---
 
     def busy_in(self, directory: InodeId) -> list[InodeId] | None:
-        """After :meth:`place_busy` has returned True. None: too many."""
+        """Return the busy inodes that may have a name in the directory, or None if they are too many.
+
+        Call it only after :meth:`place_busy` has returned True.
+        """
         busy: list[InodeId] = []
         for place in (directory, ANYWHERE):
             if candidates := self._busy_in.get(place):
@@ -84,7 +90,7 @@ class DirectoryLeases:
         return not self.unplaced
 
     def note_busy(self, inos: Collection[InodeId]) -> None:
-        """These have become busy, or may have got other names."""
+        """Record inodes that have become busy or may have got other names, for :meth:`place_busy` to place."""
         if self.unplaced is not None:
             self.unplaced.update(inos)
             self._noted += len(inos)
@@ -116,7 +122,7 @@ class DirectoryLeases:
             self.leave_out(ino)
 
     def leave_out(self, ino: InodeId) -> None:
-        """No lease so far covers it: it is split off, or new."""
+        """Exclude an inode from all directory leases granted so far, because it is split off or new."""
         if len(self._split) >= SPLIT_MAX:
             self._split.clear()
         self._split[ino] = self._grants

@@ -27,7 +27,10 @@ _commit: Final = msgspec.msgpack.Decoder(m.CommitExtents).decode
 
 
 class LayoutTurns:
-    """``nursery`` runs a timer for each turn."""
+    """Holds other sessions' changes of a file back while one session moves its inline bytes to chunks.
+
+    ``nursery`` runs a timer for each turn.
+    """
 
     def __init__(self, nursery: trio.Nursery, leases: Leases, sessions: SessionTable) -> None:
         self._nursery = nursery

@@ -325,8 +325,10 @@ class LeaseTable:
         return found or None
 
     def share_out(self, total_max: int) -> list[SessionId]:
-        """If all sessions together hold more than ``total_max`` leases on inodes and names, those with the
-        most count as crowded from now on. Returns the sessions beyond their share. No lease is refused for this."""
+        """Divide ``total_max`` leases on inodes and names among the sessions. Returns the sessions beyond their share.
+
+        If all together hold more, those with the most count as crowded from now on. No lease is refused for this.
+        """
         blocks = self._compact.blocks
         sizes = {session: (len(held.inodes), len(held.names), blocks(session)) for session, held in self._held.items()}
         counts = [count for of_session in sizes.values() for count in of_session]

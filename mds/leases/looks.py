@@ -74,7 +74,10 @@ class Looks:
         return read() if await self._look(session, directory, None) else None
 
     async def _look(self, session: SessionId, directory: InodeId, name: bytes | None) -> m.WrittenBack | None:
-        """None: the holder has not kept the lease, or is not asked."""
+        """Ask the owner of a directory's write lease for its attributes or a name.
+
+        Returns None if the owner is not asked, or has not kept the lease.
+        """
         holder = self._leases.table.writer(directory)
         if holder is None or holder == session:
             return None

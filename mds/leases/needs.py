@@ -8,7 +8,10 @@ from shoalfs.base.ids import SessionId
 
 
 class Need(Struct, eq=False):
-    """``waiter`` 0: an operator. ``holders`` is called only while some session is silent."""
+    """A context within which ``waiter`` needs the writes or locks of other sessions.
+
+    ``waiter`` is 0 for an operator. ``holders`` is called only while some session is silent.
+    """
 
     among: dict["Need", None]
     waiter: SessionId

@@ -31,7 +31,7 @@ class PartialLeases:
         self._readers: set[SessionId] = set()
 
     def note_reader(self, session: SessionId) -> None:
-        """It has opened the file only for reading. That counts only if there are appenders."""
+        """Record that the session has opened the file only for reading. That counts only if there are appenders."""
         if self.sessions:
             self._readers.add(session)
 
@@ -61,12 +61,15 @@ class PartialLeases:
         return name in self._names
 
     def recall_all(self, change: Change) -> None:
-        """Also from its sender, which may have yet to process a reply with the rights from before."""
+        """Have the change recall all these leases, also from its own sender.
+
+        The sender may have yet to process a reply with the rights from before.
+        """
         for session in self.sessions:
             change.recall_of(session).add(WriteSet(inodes={self._ino}, directories={self._ino}))
 
     def recall_name(self, change: Change, name: bytes) -> None:
-        """Its sender has dropped the name already."""
+        """Have the change recall one name from the other sessions. Its sender has dropped the name already."""
         for session in self._names.get(name, ()):
             if session != change.session:
                 change.recall_of(session).names.add((self._ino, name))

@@ -85,7 +85,10 @@ class _Line(Struct):
 
 
 class _Asked(Struct, Generic[Q, A], eq=False):
-    """``on_answer`` is called before any later request of the session is carried out."""
+    """A request to a session that awaits its answer.
+
+    ``on_answer`` is called before any later request of the session is carried out.
+    """
 
     session: SessionId
     method: Method[Q, A]
@@ -99,9 +102,12 @@ class _Asked(Struct, Generic[Q, A], eq=False):
 
 
 class Recalls:
-    """``nursery`` runs them; ``sessions`` is the leader's memory. Once ``is_current`` returns False, nothing is sent
-    any more, and all callers return. ``on_released`` gets each write lease that a session gives up in a reply,
-    and ``on_owed`` the names that it still owes in a directory."""
+    """Sends recalls to sessions, and waits for their answers.
+
+    ``nursery`` runs the recalls. Once ``is_current`` returns False, nothing is sent any more, and all callers return.
+    ``on_released`` gets each write lease that a session gives up in a reply, and ``on_owed`` the names that it still
+    owes in a directory.
+    """
 
     def __init__(
         self,
@@ -142,7 +148,7 @@ class Recalls:
         self.end_attempts(session)
 
     def end_attempts(self, session: SessionId) -> None:
-        """No reply will come over the connection that they use."""
+        """Give up the attempts in flight to a session, because no reply will come over the connection that they use."""
         for give_up in [one for asked, one in self._attempts.items() if asked.session == session]:
             give_up()
 
@@ -151,7 +157,7 @@ class Recalls:
         return self._links.get(session)
 
     def awaited(self) -> list[Connection]:
-        """Those of the sessions that owe an answer."""
+        """Return the connections of the sessions that owe an answer."""
         sessions = [asked.session for asked in self._attempts] + self._looking
         return [self._links[session] for session in dict.fromkeys(sessions) if session in self._links]
 

@@ -26,7 +26,7 @@ class RunningTimes:
         return replace(directory, mtime_ns=self.shown_ns, ctime_ns=self.shown_ns)
 
     def stop(self, now_ns: int) -> None:
-        """No mount lets them run any more."""
+        """Record that no mount lets the times run any more, and that none has shown a time after ``now_ns``."""
         self.are_stopping, self.shown_ns = True, max(self.shown_ns, now_ns)
 
     def stored(self) -> None:

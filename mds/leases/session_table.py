@@ -135,7 +135,7 @@ class SessionTable:
         return len(self._live)
 
     def live(self) -> list[SessionId]:
-        """Those that are not silent."""
+        """Return the sessions that are not silent."""
         return [session for session in self._live if session not in self.silent]
 
     def knows(self, session: SessionId) -> bool:
@@ -147,7 +147,10 @@ class SessionTable:
         return live is not None and not live.is_fenced
 
     def check(self, session: SessionId, who: str) -> None:
-        """Raises SessionGone unless it :meth:`accepts` the session, and NotAllowed unless that :meth:`belongs`."""
+        """Check that ``who`` may use the session.
+
+        Raises SessionGone if it has ended or is fenced, and NotAllowed if it belongs to another client.
+        """
         if (live := self._live.get(session)) is None or live.is_fenced:
             raise SessionGone
         if live.owner != who and not self.belongs(session, who):
@@ -284,7 +287,7 @@ class SessionTable:
         return max(0, self._clock_ms(now_ms) - self._live[session].heard_ms - self.ttl_ms - self.slack_ms)
 
     def mappers(self) -> set[SessionId]:
-        """Those whose clients may have mapped files."""
+        """Return the sessions whose clients may have mapped files."""
         return {session for session, live in self._live.items() if live.maps_files}
 
     def lapse(self, now_ms: int) -> list[SessionId]:
@@ -301,10 +304,11 @@ class SessionTable:
         return found
 
     def revoke(self, waiter: SessionId, holders: Iterable[SessionId], now_ms: int) -> bool:
-        """``waiter`` needs writes or locks of ``holders``: fence the silent ones. Returns whether there are any.
+        """Fence the silent ones of ``holders``, whose writes or locks ``waiter`` needs. Returns whether there are any.
 
         A waiter that is cut off itself, or was until less than a TTL ago, fences none. The holder may be behind the
-        same switch, and the first client to return must not cost all others their sessions."""
+        same switch, and the first client to return must not cost all others their sessions.
+        """
         if waiter:
             live = self._live.get(waiter)
             if live is None or waiter in self.silent or now_ms - live.renewed_ms > self.ttl_ms // 2:

@@ -75,7 +75,7 @@ _commit: Final = msgspec.msgpack.Decoder(m.CommitExtents).decode
 
 
 class Leases(Protocol):
-    """Of :class:`~shoalfs.mds.leases.coherence.Coherence`."""
+    """What this module needs of :class:`~shoalfs.mds.leases.coherence.Coherence`."""
 
     table: LeaseTable
     conflicts: Conflicts
@@ -97,8 +97,11 @@ class Leases(Protocol):
 
 
 class Dating(NamedTuple):
-    """``now_ns``: the clock of the log. ``date`` queues a DATE_DIRECTORY before it waits, and calls its second argument
-    in the step in which that is applied, if it is; it raises ShoalError."""
+    """The means to give a shared directory new times.
+
+    ``now_ns``: the clock of the log. ``date`` queues a DATE_DIRECTORY before it waits, and calls its second argument in
+    the step in which that is applied, if it is; it raises ShoalError.
+    """
 
     now_ns: Callable[[], int] = time.time_ns
     date: Callable[[InodeId, Callable[[], None]], Awaitable[None]] | None = None
@@ -139,8 +142,11 @@ class _Admitted(msgspec.Struct):
 
 
 class Sharing:
-    """``nursery`` runs one task for each shared inode. ``ahead``: directories whose times ran under the previous
-    leader, each with a session that has reported that; see :meth:`resume`."""
+    """Begins and ends the sharing of inodes, and admits the changes of those that are shared.
+
+    ``nursery`` runs one task for each shared inode. ``ahead``: directories whose times ran under the previous leader,
+    each with a session that has reported that; see :meth:`resume`.
+    """
 
     def __init__(self, nursery: trio.Nursery, leases: Leases, now_ms: Callable[[], int], dating: Dating) -> None:
         self.inodes: dict[InodeId, Shared] = {}
@@ -179,7 +185,7 @@ class Sharing:
                 shared.times.are_ahead = True
 
     def calm(self, ino: InodeId) -> None:
-        """It is not contended any more."""
+        """Let the sharing of an inode end, because it is not contended any more."""
         self._subdirectories.forget(ino)
         if ino in self.inodes:
             self.inodes[ino].calm.set()
@@ -235,8 +241,11 @@ class Sharing:
                 return
 
     def _openers(self, shared: Shared) -> set[SessionId]:
-        """Their kernels may have pages of the file without a lease. These must go before it shrinks: a mount that drops
-        them during a GETATTR makes the kernel discard the reply, and nothing else lowers its size."""
+        """Return the sessions that have a shared file open.
+
+        Their kernels may have pages of the file without a lease. The pages must go before the file shrinks: a mount
+        that drops them during a GETATTR makes the kernel discard the reply, and nothing else lowers its size.
+        """
         return set(self._leases.opens_among({shared.ino}) if isinstance(shared.parts, ByteRanges) else ())
 
     async def _recall_partial(self, shared: Shared) -> None:
@@ -261,8 +270,11 @@ class Sharing:
     # --- reads -------------------------------------------------------------------------------------------------------
 
     def lease_rights(self, session: SessionId, inode: m.Inode) -> bool:
-        """Of a directory only while its times may run; :meth:`shown` must follow. Of a file only if no commit can
-        change them."""
+        """Lease the rights of a shared inode to the session, if that is safe. Returns whether it has the lease.
+
+        A directory's are leased only while its times may run, and :meth:`shown` must follow. A file's are leased only
+        if no commit can change them.
+        """
         shared = self.inodes.get(inode.ino)
         if shared is None or shared.is_closing or not shared.ready.is_set() or not inode.nlink:
             return False

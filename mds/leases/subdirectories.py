@@ -13,7 +13,10 @@ class Subdirectories:
         self._unvisited: dict[InodeId, dict[SessionId, InodeId]] = {}
 
     def made(self, parent: InodeId, session: SessionId, made: InodeId) -> bool:
-        """Returns whether all sessions have kept to their own since this one made its last."""
+        """Record a mkdir in ``parent``.
+
+        Returns whether all sessions have kept to their own since this session's last one.
+        """
         unvisited = self._unvisited.setdefault(parent, {})
         if len(unvisited) >= _SESSIONS_MAX:
             unvisited.clear()

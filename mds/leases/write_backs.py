@@ -26,7 +26,10 @@ class WriteBack:
 
 
 class WriteBacks(dict[InodeId, WriteBack]):
-    """Invariant: the writer of each was asked, and gets no new lease meanwhile."""
+    """The recalls of write leases that are under way, by inode.
+
+    Invariant: the writer of each was asked, and gets no new lease meanwhile.
+    """
 
     def note_owed(self, session: SessionId, directory: InodeId, owed: m.OwedNames) -> None:
         if (recall := self.get(directory)) is not None and recall.writer == session:
