@@ -3,7 +3,7 @@
 The kernel has cached what was written, but still knows the mtime of before. It drops all pages when a GETATTR or LOOKUP
 shows another one, and keeps them when the reply to a SETATTR does. So while close(2) waits, another process touches the
 file (`fs/fuse/page_helper.py`), and the mount answers that with the present attributes and changes nothing
-(docs/decisions/0050-written-pages.md).
+(docs/internals/read_path.md).
 
 The main rule: that answer hides a change from the kernel, so it is given only if this mount has made all changes since
 the file was empty. Whatever else happens, the kernel drops the pages as it would have.
