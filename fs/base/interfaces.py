@@ -102,6 +102,9 @@ class Metadata(Protocol):
     async def wait_closed(self, ino: InodeId) -> None:
         """Return when the closes of the file that did not wait are committed, or lost. Raises ShoalError."""
 
+    async def report_removals(self) -> None:
+        """Return when the leader knows of all removals and closes that have returned. Raises ShoalError."""
+
     def keep_times(self, inode: Inode) -> None:
         """These times of a file that is empty or has uncommitted bytes must not change with its next commit."""
 

@@ -3,6 +3,7 @@
 import errno
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final, TypeVar
@@ -49,6 +50,7 @@ class RoomWaits:
     reserves, whose room the leader does not report."""
 
     def __init__(self, metadata: Metadata, forget_full: Callable[[], None], *, in_reserves: bool = False) -> None:
+        self._in_reserves = in_reserves
         self._retry_s = _RESERVES_RETRY_S if in_reserves else inf
         self._metadata = metadata
         self.forget_full = forget_full
@@ -85,6 +87,8 @@ class RoomWaits:
         shortage, request = self._shortages[pool], MakeRoom(self._metadata.session, pool, size_bytes)
         tried_s, tried_bytes = trio.current_time(), -1
         with self._metadata.outages.waiting(f"space to be freed in pool {pool}"):
+            if not (shortage.has_hope or self._in_reserves):
+                await self._report_removals()
             while True:
                 is_last = not await self._has_hope(shortage, request)
                 if self._metadata.session != request.session:
@@ -104,6 +108,12 @@ class RoomWaits:
                         return result
                 if is_last:
                     raise refusal
+
+    async def _report_removals(self) -> None:
+        """Let the leader hear of the files that programs have just removed, because its next answer decides. Removals
+        that are stuck behind another change free nothing, and their own calls report why."""
+        with trio.move_on_after(SETTLE_S), suppress(ShoalError):
+            await self._metadata.report_removals()
 
     async def _has_hope(self, shortage: _Shortage, request: MakeRoom) -> bool:
         """Get a new outlook. Writers that wait together share a request."""

@@ -90,6 +90,9 @@ class Listener(Protocol):
     async def wait_closed(self, ino: InodeId, /) -> None:
         """See :class:`~shoalfs.fs.base.interfaces.Metadata`."""
 
+    async def report_removals(self) -> None:
+        """See :class:`~shoalfs.fs.base.interfaces.Metadata`."""
+
     def keep_times(self, inode: m.Inode, /) -> None:
         """See :class:`~shoalfs.fs.base.interfaces.Metadata`."""
 
@@ -120,6 +123,7 @@ class MetadataCache:
     voters: int = forwarded("_session.voters")
     room: m.Room = forwarded("_session.room")
     wait_closed: Callable[[InodeId], Coroutine[Any, Any, None]] = forwarded("_listener.wait_closed")
+    report_removals: Callable[[], Coroutine[Any, Any, None]] = forwarded("_listener.report_removals")
     keep_times: Callable[[m.Inode], None] = forwarded("_listener.keep_times")
     limit_buffers: Callable[[], None] = forwarded("_listener.limit_buffers")
     view: Callable[[m.Inode], m.Inode] = forwarded("_listener.view")

@@ -40,6 +40,7 @@ class CacheListener:
         self._cache = core.cache
         self._metadata = core.metadata
         self._files = core.files
+        self._releases = core.releases
         self._queue = queue
         self._commits = commits
         self._closes = closes
@@ -77,6 +78,10 @@ class CacheListener:
 
     async def wait_closed(self, ino: InodeId) -> None:
         await self._closes.wait_for(ino)
+
+    async def report_removals(self) -> None:
+        await self._commits.commit_steps()
+        await self._releases.send_all()
 
     async def settle(self, request: object) -> None:
         await self._commits.settle(request)

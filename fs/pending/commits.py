@@ -114,6 +114,11 @@ class Commits:
         if self._queue.entries:
             await self._sender.wait_committed(last)
 
+    async def commit_steps(self) -> None:
+        """Wait for all complete steps so far, but not for closes behind them. Raises ShoalError."""
+        if last := self._queue.last_step_on(self._queue.inodes):
+            await self._sender.until(lambda: not self._queue.has_up_to(last), last)
+
     def is_closing(self, ino: InodeId) -> bool:
         """Whether a close of the file waits for its commit."""
         return ino in self._closes.inodes

@@ -41,6 +41,7 @@ class _Wait:
     asked_ms: int
     size_bytes: int
     is_freeing: bool
+    removed: tuple[int, int, int]  # the numbers of trashed files, orphans and garbage chunks at that time
 
 
 @dataclass
@@ -125,9 +126,12 @@ class Reclaim:
             return RoomOutlook(space.available_bytes, is_freeing=False)
         state.pressure.until_ms = now_ms + PRESSED_MS
         wait = self._waits[pool.id].get(magnitude := request.size_bytes.bit_length())
-        if wait is None or now_ms >= wait.asked_ms + _LOOK_MS:
+        counts = scans.counts(txn)
+        removed = counts.trashed, counts.orphans, counts.garbage_chunks
+        # A single refusal can end a write, so it must not be older than the last removal.
+        if wait is None or now_ms >= wait.asked_ms + _LOOK_MS or not (wait.is_freeing or wait.removed == removed):
             is_freeing = self.may_delete(txn) and self._is_freeing(txn, pool, request, space.available_bytes)
-            wait = self._waits[pool.id][magnitude] = _Wait(now_ms, request.size_bytes, is_freeing)
+            wait = self._waits[pool.id][magnitude] = _Wait(now_ms, request.size_bytes, is_freeing, removed)
         return RoomOutlook(space.available_bytes, wait.is_freeing or state.targets.led_ms(now_ms) < _NEW_LEADER_MS)
 
     def _is_freeing(self, txn: BulkTxn, pool: m.Pool, request: MakeRoom, available_bytes: int) -> bool:

@@ -44,6 +44,7 @@ def test_pool_full_of_files_reports_each_refusal_and_takes_writes_after_a_remova
             return pool["space"] and pool["space"]["files_bytes"] == pytest.approx(pool["used_bytes"], rel=0.05)
 
         wait_until(adds_up, "files have all the space")
+        refused(path.write_bytes, b"n" * 20 * MIB)  # the mount and the leader now expect that no room comes free
         (cluster.point / "ballast").unlink()
-        path.write_bytes(new := b"n" * 20 * MIB)
+        (path := cluster.point / "new").write_bytes(new := b"n" * 20 * MIB)
         assert path.read_bytes() == new

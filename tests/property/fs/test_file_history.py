@@ -172,6 +172,9 @@ class Session:
     async def wait_closed(self, ino: InodeId) -> None:
         """No close returns early here."""
 
+    async def report_removals(self) -> None:
+        """No removal returns early here."""
+
     def keep_times(self, inode: m.Inode) -> None:
         """Times are not tested here."""
 

@@ -463,6 +463,9 @@ class Client:
     async def wait_closed(self, ino: InodeId) -> None:
         """All closes wait here."""
 
+    async def report_removals(self) -> None:
+        """No removal returns early here."""
+
     def keep_times(self, inode: m.Inode) -> None:
         """Times are not tested here."""
 

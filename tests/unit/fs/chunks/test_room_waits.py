@@ -28,6 +28,9 @@ class FullPool:
         await trio.sleep(self.delays_s.get(self.asked, 0))
         return SimpleNamespace(body=RoomOutlook(self.room_bytes, self.is_freeing))
 
+    async def report_removals(self):
+        """Nothing has been removed."""
+
     async def store(self):
         self.attempts += 1
         raise PosixError(errno.ENOSPC)
@@ -42,6 +45,24 @@ class FullPool:
 async def test_only_the_first_write_waits_in_a_pool_that_stays_full(autojump_clock):
     pool = FullPool()
     assert [await pool.waited_s(), await pool.waited_s()] == [SETTLE_S, 0]
+
+
+async def test_write_right_after_a_removal_gets_its_room_although_the_last_one_failed(autojump_clock):
+    pool = FullPool()
+    await pool.waited_s()
+
+    async def commit_removal():
+        await trio.sleep(1)
+        pool.room_bytes = 100
+
+    pool.report_removals = commit_removal
+    assert await pool.waits.run(1, 100, AsyncMock(side_effect=[PosixError(errno.ENOSPC), "stored"])) == "stored"
+
+
+async def test_removal_that_is_stuck_delays_a_refusal_only_so_long(autojump_clock):
+    pool = FullPool()
+    pool.report_removals = trio.sleep_forever
+    assert [await pool.waited_s(), await pool.waited_s()] == [SETTLE_S, SETTLE_S]
 
 
 async def test_wait_ends_if_others_take_all_that_is_freed(autojump_clock):

@@ -104,6 +104,14 @@ def test_grace_shrinks_as_the_pool_fills_but_not_for_a_request_alone(leader):
     assert not leader.is_freeing()
 
 
+def test_refusal_is_not_repeated_after_a_removal(leader):
+    leader.large(b"ballast")
+    assert not leader.is_freeing()
+    leader.md.do(m.Unlink(ROOT, ROOT_INODE, b"ballast"))
+    leader.now_ms -= 99
+    assert leader.is_freeing()
+
+
 def test_repeated_commit_of_a_chunk_that_went_early_is_refused(leader):
     ino, extent = leader.overwritten()
     assert leader.delete_early()
