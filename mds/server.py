@@ -94,8 +94,10 @@ _MEET_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True)
 class MdsOptions:
-    """``table``: the settings, with their meanings and defaults in `process/config.py`. ``cluster_id``: 16 bytes;
-    empty: the store's own, or a new one if this node is alone and starts for the first time. ``settings``: their values
+    """What a metadata node is started with.
+
+    ``table``: the settings, with their meanings and defaults in `process/config.py`. ``cluster_id``: 16 bytes; empty:
+    the store's own, or a new one if this node is alone and starts for the first time. ``settings``: their values
     replace those of the table that a reload can change. ``machine``: the files of a machine that has joined; with them
     the node is an authority, too.
     """

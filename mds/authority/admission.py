@@ -113,7 +113,10 @@ def until(machine: Machine, ends_s: int) -> Machine:
 
 
 def check_departure(machine: Machine, storing: Collection[str], voting: Collection[str]) -> None:
-    """``storing``: the names of the machines with targets. ``voting``: the addresses of those with a metadata node."""
+    """Raise NotAllowed if a machine cannot leave the cluster, because it still has targets or a metadata node.
+
+    ``storing`` has the names of the machines with targets, ``voting`` the addresses of those with a metadata node.
+    """
     if machine.name in storing or machine.address in voting:
         raise NotAllowed(
             f"{machine.name} still serves the cluster: first run `shoal cluster remove {machine.name}` on a metadata "

@@ -65,8 +65,11 @@ class _Unmeasured(Service):
 
 
 class EnrolmentService:
-    """``members`` gives the addresses of the metadata nodes; ``carriers`` reach them. Raises UserError if a file of the
-    authority is missing or wrong."""
+    """Answers the requests of machines to join, to renew their certificates, and to leave.
+
+    ``members`` gives the addresses of the metadata nodes; ``carriers`` reach them. Raises UserError if a file of the
+    authority is missing or wrong.
+    """
 
     def __init__(
         self, files: MachineFiles, hello: Hello, carriers: Carriers, members: Callable[[], tuple[str, ...]]

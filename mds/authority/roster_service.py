@@ -24,7 +24,10 @@ log: Final = logging.getLogger("shoal.mds.authority")
 
 
 class RosterService:
-    """``leading`` returns when this node may answer as the leader."""
+    """Answers requests for the roster, and keeps this node's list of revoked certificates current.
+
+    ``leading`` returns when this node may answer as the leader.
+    """
 
     def __init__(self, store: Store, service: Service, leading: Callable[[], Awaitable[None]]) -> None:
         self._store = store

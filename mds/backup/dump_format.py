@@ -100,7 +100,10 @@ _BY_NAME: Final = {kind.name: kind for kind in (*_KINDS, *_SINGLE)}
 
 
 class Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``index`` and ``term``: those of the last entry in the dump. ``time_ns``: no time in the dump is later."""
+    """The first line of a dump.
+
+    ``index`` and ``term`` are those of the last log entry in the dump. No time in the dump is later than ``time_ns``.
+    """
 
     shoal_dump: int
     cluster_id: str

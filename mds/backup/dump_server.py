@@ -74,7 +74,10 @@ class DumpServer:
         self._nursery: trio.Nursery | None = None
 
     def install(self, service: Service, leading: Callable[[], Awaitable[None]], submit: Submit) -> None:
-        """``leading`` returns once this node leads and has all that was acknowledged, or raises."""
+        """Add the methods that open and read a dump to the service.
+
+        ``leading`` returns once this node leads and has all that was acknowledged, or raises.
+        """
 
         async def handle_open(call: Call, request: OpenDump, payload: memoryview) -> DumpOffer:
             await leading()

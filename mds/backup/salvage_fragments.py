@@ -61,8 +61,11 @@ FragmentsByChunk = dict[ChunkId, list[StoredFragment]]
 
 @dataclass(frozen=True, slots=True)
 class Fragmented:
-    """``absent``: how many targets in the groups do not exist; their numbers follow the last existing one.
-    ``left_out``: chunks that cannot be read."""
+    """The erasure-coded pools, groups and extents that were found in the headers of fragments.
+
+    ``absent`` counts the targets in the groups that do not exist; their numbers follow the last existing one.
+    ``left_out`` counts the chunks that cannot be read.
+    """
 
     pools: tuple[Pool, ...]
     groups: tuple[PlacementGroup, ...]

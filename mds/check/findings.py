@@ -45,7 +45,7 @@ class Findings:
         return tuple(found)
 
     def add(self, kind: str, ino: InodeId, text: str, key: bytes = b"") -> None:
-        """``key``: the row in question, if the inode alone does not identify it."""
+        """Record a finding; beyond FINDINGS_MAX only count it. ``key`` names the row, if the inode alone does not."""
         self.kinds.add(kind)
         if len(self._found) >= FINDINGS_MAX:
             self._left_off += 1

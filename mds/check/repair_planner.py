@@ -93,7 +93,10 @@ WAYS: Final[dict[str, _Way]] = {
 
 
 def plan(txn: ReadTxn, request: PlanRepair) -> Iterator[RepairPlans | None]:
-    """None: planning goes on. The plans come last. Raises BadMessage."""
+    """Plan the repairs of some findings, in steps: yield None while the work goes on, and the plans last.
+
+    Raises BadMessage if the request is invalid.
+    """
     findings = request.findings
     if len(findings) > PLANS_MAX:
         raise BadMessage(f"at most {PLANS_MAX} findings are asked about at a time")

@@ -168,7 +168,7 @@ def quota(view: View, finding: Finding) -> Change:
 
 
 def _account(finding: Finding, prefix: bytes) -> Account | None:
-    """None: the finding has no such key."""
+    """Return the account that a finding's key names, or None if it is no account's key with this prefix."""
     key = finding.key
     if len(key) != len(usage.of_directory(0)) or key[:1] != prefix or key[1] not in tuple(AccountKind):
         return None

@@ -25,8 +25,11 @@ from shoalfs.mds.store.txn import ReadTxn
 
 @dataclass(slots=True)
 class Change:
-    """``text``: what the repair does, or why there is none. ``seen``: rows as they were, including every row that is
-    changed."""
+    """The rows that one repair changes.
+
+    ``text`` says what the repair does, or why there is none. ``seen`` has rows as they were, including every row that
+    is changed.
+    """
 
     text: str
     seen: dict[bytes, bytes | None] = field(default_factory=dict)

@@ -114,7 +114,7 @@ def _ranges(txn: ReadTxn, findings: Findings) -> Generator[None, None, Ranges]:
 
 
 def _compare(txn: ReadTxn, first: bytes, end: bytes, found: usage.Shifts, findings: Findings) -> Iterator[None]:
-    """``found``: what the rows from ``first`` to ``end`` should be."""
+    """Report each usage row from ``first`` to ``end`` that differs from the sums in ``found``."""
     for number, (key, _) in enumerate(findings.rows(txn, first, end, _NONE), 1):
         found.setdefault(key, usage.ZERO)
         if number % TICK_ROWS == 0:

@@ -41,7 +41,7 @@ Page = NamespaceChecked | RepairPlans | FoundPaths
 
 
 class Task(Message, frozen=True):
-    """``findings``: plan their repairs. ``inos``: find their paths. Neither: check everything."""
+    """What the process is to do: plan the repairs of ``findings``, find the paths of ``inos``, or else check all."""
 
     findings: tuple[Finding, ...] | None = None
     inos: tuple[InodeId, ...] | None = None

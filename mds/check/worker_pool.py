@@ -60,8 +60,11 @@ _NOTHING: Final[dict[type, bytes]] = {
 
 @dataclass(eq=False)
 class _Running:
-    """``page``: number and contents of the last page, kept in case its reply is lost. ``asking`` is held while the
-    process works. ``has_ended``: no page follows."""
+    """One inspection, with the process that works on it.
+
+    ``page`` has the number and contents of the last page, kept in case its reply is lost. ``asking`` is held while the
+    process works. ``has_ended``: no page follows.
+    """
 
     number: int
     kind: type
@@ -120,7 +123,10 @@ class CheckWorkers:
         self._number = 0
 
     def install(self, service: Service, leading: Callable[[], Awaitable[None]]) -> None:
-        """``leading`` returns once this node leads and has all that was acknowledged, or raises."""
+        """Add the methods for checks, repair plans and paths to the service.
+
+        ``leading`` returns once this node leads and has all that was acknowledged, or raises.
+        """
 
         async def check(call: Call, request: OpenCheck, payload: memoryview) -> Inspection:
             await leading()
@@ -230,7 +236,10 @@ class CheckWorkers:
             raise
 
     async def _end(self, running: _Running, *, keep_page: bool = False) -> None:
-        """``keep_page``: until its lease is over, or INSPECTIONS_MAX others have ended."""
+        """End an inspection and kill its process.
+
+        With ``keep_page`` its last page can be read until its lease is over, or INSPECTIONS_MAX others have ended.
+        """
         if not keep_page:
             self._running.pop(running.number, None)
         if running.has_ended:

@@ -71,7 +71,7 @@ async def enforce(leader: LeaderFinder, is_enforced: bool) -> GrantsChanged:
 
 
 async def grants_of(leader: LeaderFinder, name: str) -> Grants | None:
-    """None: the name has no record."""
+    """Return the grants of a name, or None if the name has no record."""
     return (await leader.call(LIST_GRANTS, ListGrants(name[:64], 1))).body.names.get(name)
 
 

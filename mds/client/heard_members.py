@@ -12,7 +12,7 @@ _RECENT_S: Final = 15.0  # a LeaderFinder asks every five to ten seconds
 
 @dataclass(slots=True)
 class HeardMembers:
-    """``changed`` is set, and replaced, when they become others."""
+    """The addresses of the metadata nodes, as last heard. ``changed`` is set, and replaced, when they change."""
 
     addresses: frozenset[str] = frozenset()
     heard_s: float = -inf

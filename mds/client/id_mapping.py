@@ -89,7 +89,11 @@ def _as_shown(grant: Grant, who: m.Credentials, inodes: Sequence[m.Inode], gid: 
 
 
 def _allows(caller: _Caller, request: Any, inodes: Sequence[m.Inode], children: Sequence[m.Inode | None]) -> bool:
-    """``inodes``: the directories of the request's names, or the inode that it changes. ``children``: for each name."""
+    """Whether the leader will permit this request of the caller.
+
+    ``inodes`` are the directories of the request's names, or the inode that it changes. ``children`` has the inode of
+    each name.
+    """
     if isinstance(request, m.SetAttr):
         return request.size_bytes is None and caller.may_set(inodes[0], request)
     if isinstance(request, m.SetXattr):

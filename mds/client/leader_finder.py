@@ -75,7 +75,10 @@ class LeaderFinder:
         retry_ms: float = RETRY_MS,
         on_failure: Callable[[ShoalError], None] = lambda error: None,
     ) -> None:
-        """``on_failure`` is called for each attempt that failed and is repeated."""
+        """Begin with the first of ``addresses``.
+
+        ``on_failure`` is called for each attempt that failed and is repeated.
+        """
         assert addresses
         self._on_failure = on_failure
         self.network = network
@@ -254,7 +257,7 @@ class LeaderFinder:
         return reply.body
 
     def _follow(self, asked: str, hint: str) -> bool:
-        """``asked`` does not lead, or names the leader: go to that one. False if that is nothing new."""
+        """Turn to the leader that the member ``asked`` has named. Returns False if the hint is nothing new."""
         if asked != self.address:
             return True  # another call has followed a newer hint already
         if hint == asked:
@@ -268,8 +271,10 @@ class LeaderFinder:
         return True
 
     def _pass_over(self, asked: str) -> bool:
-        """``asked`` cannot be used: try the next member. True if another call did that already: if each of many failed
-        calls went one further, they would come back to where they were."""
+        """Turn to the next member, because ``asked`` cannot be used. Returns True if another call has done so already.
+
+        If each of many failed calls went one member further, they would come back to where they were.
+        """
         if asked != self.address:
             return True
         self._go((self._at + 1) % len(self._addresses))

@@ -20,7 +20,7 @@ Serve = Callable[..., Awaitable[Any]]
 
 
 def with_upkeep(serve: Serve, files: MachineFiles | None) -> Serve:
-    """``serve`` (see process/daemon.py), with the renewal of ``files`` beside it if there are any."""
+    """Wrap ``serve`` (see process/daemon.py) so that the machine's certificate, if any, is renewed while it runs."""
     if files is None:
         return serve
     from shoalfs.mds.client import renewal  # cryptography takes a tenth of a second to load

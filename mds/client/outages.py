@@ -13,7 +13,7 @@ NOTICED_S: Final = 3.0  # a shorter wait is an election or a restart, and no out
 
 @dataclass(slots=True, eq=False)
 class Wait:
-    """``what`` completes "waiting for", and may change."""
+    """One request's wait for a server. ``what`` completes "waiting for", and may change."""
 
     what: str
     began_s: float
@@ -21,8 +21,11 @@ class Wait:
 
 
 class Outages:
-    """``is_hard``: requests wait for the leader, and for chunkservers that are not given up, without a limit, as on a
-    hard NFS mount. So no commit ever has an unknown outcome while its session lives. Otherwise they time out."""
+    """Tracks the requests that are waiting for servers.
+
+    If ``is_hard``, requests wait without a limit for the leader, and for chunkservers that are not given up, as on a
+    hard NFS mount. So no commit ever has an unknown outcome while its session lives. Otherwise requests time out.
+    """
 
     def __init__(self, clock: Callable[[], float], *, is_hard: bool = False) -> None:
         self._clock = clock

@@ -13,7 +13,7 @@ PERMITS_KEPT_MAX: Final = 131_072  # 25 MiB. A read of a chunk whose permit was 
 
 
 class Permits:
-    """Empty for a client that is not restricted."""
+    """Keeps a restricted client's permits, by chunk. It stays empty for other clients."""
 
     def __init__(self) -> None:
         self._of_chunks: OrderedDict[ChunkId, bytes] = OrderedDict()  # the one that came last at the end
@@ -30,7 +30,7 @@ class Permits:
             insort(self._of_ranges, (reply.first_sequence, reply.first_sequence + reply.count, reply.permit))
 
     def of(self, chunk: ChunkId) -> bytes:
-        """Empty if there is none."""
+        """Return the permit for a chunk, or empty bytes if there is none."""
         if self._of_ranges:
             sequence = chunk_sequence(chunk)
             first, end, permit = self._of_ranges[bisect_right(self._of_ranges, (sequence + 1,)) - 1]

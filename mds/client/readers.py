@@ -36,7 +36,10 @@ class _Reader:
 
 
 class Readers:
-    """``leader``: the address at which this client reaches the leader."""
+    """Chooses among the readers by their delays.
+
+    ``leader`` returns the address at which this client reaches the leader.
+    """
 
     def __init__(self, network: Network, leader: Callable[[], str]) -> None:
         self._network = network
@@ -48,7 +51,10 @@ class Readers:
         return list(self._readers)
 
     def use(self, named: Sequence[str], turn: int) -> None:
-        """``named``: by the leader. Among equals, clients with different ``turn`` prefer different ones."""
+        """Use the readers that the leader has named.
+
+        Among equals, clients with different ``turn`` prefer different ones.
+        """
         turned = (named[(at + turn) % len(named)] or self._leader() for at in range(len(named)))
         self._readers = {address: self._readers.get(address) or _Reader() for address in turned}
 
@@ -69,7 +75,10 @@ class Readers:
         return self._network.dial_for_reads(address)
 
     async def call(self, method: Method[Q, A], request: Q) -> Reply[A] | None:
-        """None: ask the leader, which also reports any error."""
+        """Send a read to the best readers in turn.
+
+        Returns None if the leader has to be asked, which reports any error.
+        """
         for address, reader in [(address, self._readers[address]) for address in self.usable()[:ATTEMPTS]]:
             began = trio.current_time()
             reader.in_flight += 1

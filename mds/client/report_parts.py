@@ -15,7 +15,10 @@ WHOLE_OPENS_MAX: Final = 65_536  # inodes of nine bytes each; base.limits.CONTRO
 
 
 def parts_of(report: Renew, *, takes_parts: bool) -> Iterator[Renew]:
-    """``takes_parts``: as in Renewed. A leader of an older release gets the first of the open inodes only."""
+    """Yield a report as renewals of bounded size.
+
+    A leader that does not take parts (see Renewed) gets one renewal, with only the first of the open inodes.
+    """
     opens, writes, at = report.opens or (), report.writes, 0
     while takes_parts and (end := at + PART_INODES_MAX) < max(len(opens), len(writes)):
         yield Renew(report.session, opens[at:end], writes[at:end], is_partial=True)

@@ -36,8 +36,11 @@ class Caller(Protocol):
 
 
 class Carried(msgspec.Struct, frozen=True):
-    """``leased``: the session may cache the inodes in the outcome. ``directories``: those that this request has
-    changed, as they are now, if the session may cache them."""
+    """The result of one mutation.
+
+    ``leased``: the session may cache the inodes in the outcome. ``directories`` are those that the request has changed,
+    as they are now, if the session may cache them.
+    """
 
     outcome: Outcome
     leased: bool
@@ -142,7 +145,11 @@ class RequestBatcher:
                     _answer(own, reply)
 
     async def _send_own(self, mutation: _Mutation) -> None:
-        """Cancelled: a worker repeats the command, to learn when it is decided. Its session applies it only once."""
+        """Send a mutation from the caller's own task.
+
+        If that task is cancelled, a worker repeats the command, to learn when it is decided. Its session applies it
+        only once.
+        """
         self._in_flight += 1
         try:
             _answer([mutation], await self._ask([mutation], at_once=False))

@@ -31,7 +31,7 @@ class RosterClient:
         return (await self.session.read(GET_ROSTER, Nothing())).body
 
     async def put(self, ident: str, record: Record, *, is_new: bool = False) -> bool:
-        """False, without a change, if it ``is_new`` and the id is taken."""
+        """Store a record in the roster. Returns False, without a change, if it ``is_new`` and the id is taken."""
         flags = m.XattrFlags.CREATE if is_new else 0
         name, value = _name(type(record), ident), msgspec.msgpack.encode(record)
         try:
@@ -74,7 +74,7 @@ class RosterClient:
 async def open_roster(
     carriers: Carriers, nodes: Sequence[str], cluster_id: bytes, name: str
 ) -> AsyncIterator[RosterClient]:
-    """``name``: of this client, for operators. Raises ShoalError."""
+    """Open a session, and yield a client of the roster. Operators see it as ``name``. Raises ShoalError."""
     hello = Hello(cluster_id=cluster_id, role=m.ADMIN, name=name)
     with single_error():
         async with (

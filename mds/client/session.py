@@ -331,7 +331,11 @@ class MdsClient:
         *,
         may_wait: bool,
     ) -> list[Carried | ShoalError | None]:
-        """None for a request that would have had to wait for another client. It was not applied, and will not be."""
+        """Send requests as commands of the session, and return a result for each.
+
+        The result is None for a request that would have had to wait for another client. It was not applied, and will
+        not be.
+        """
         taken: list[tuple[int, int]] = []
         results: list[Carried | ShoalError | None] = []
         try:

@@ -56,7 +56,10 @@ def _recorded(reach: Reach, session: SessionId, command: m.Command) -> m.Outcome
 
 
 def _admitted(reach: Reach, session: SessionId, request: Any, made: Mapping[InodeId, Grant]) -> Any:
-    """``made``: inodes that exist whenever the request is tried, with their grants."""
+    """Check a request against the client's grants, and return it in the form in which it is proposed.
+
+    ``made`` has the inodes that exist whenever the request is tried, with their grants.
+    """
     is_by_handle = not hasattr(request, "who") or (isinstance(request, m.SetAttr) and request.by_handle)
     grant = None
     for field in m.FOOTPRINT_OF[type(request)].changed:  # two are in one realm, or the operation refuses

@@ -37,8 +37,11 @@ ReachIn = Callable[[ReadTxn], Reach]
 
 
 class Guard:
-    """``leading`` returns when this node may answer; ``leads`` says whether it may now. ``recall_creator`` returns
-    when the file of a handle is stored, if another session has created it."""
+    """Checks each request of a restricted client before its handler runs, and adjusts the reply.
+
+    ``leading`` returns when this node may answer; ``leads`` says whether it may now. ``recall_creator`` returns when
+    the file of a handle is stored, if another session has created it.
+    """
 
     def __init__(
         self,

@@ -40,7 +40,10 @@ def is_unchanged(maps_ids: bool, method: AnyMethod) -> bool:
 
 
 def adjusted(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
-    """``reply`` may have records as they are stored. Not for MUTATE."""
+    """Return a reply as a restricted client gets it: with permits, and with its machine's ids.
+
+    ``reply`` may have records as they are stored. Replies to MUTATE do not come here.
+    """
     if isinstance(reply, m.Renewed):
         return _renewed(reach, reply)
     if type(reply) is not method.reply:
@@ -169,7 +172,7 @@ _inode_fields: Final[Callable[[type], tuple[str, ...]]] = cache(_find_inode_fiel
 
 
 def _shown(reach: Reach, message: Any, files: list[InodeId]) -> Any:
-    """``message`` with the machine's ids in its own inodes. Adds to ``files`` those that must not be leased."""
+    """Return ``message`` with the machine's ids in its inodes. Adds the inodes that must not be leased to ``files``."""
     fields: dict[str, object] = {}
     for name in _inode_fields(type(message)):
         if (inode := getattr(message, name)) is None:

@@ -114,8 +114,11 @@ class Clock:
 
 
 class BackgroundPlan:
-    """``grace_ms``: how long a chunk stays readable after it became garbage. ``out_ms``: how long a target may be down
-    before it is replaced. ``is_full``: whether rows fill the metadata store."""
+    """Plans the commands of the leader's background passes.
+
+    ``grace_ms``: how long a chunk stays readable after it became garbage. ``out_ms``: how long a target may be down
+    before it is replaced. ``is_full``: whether rows fill the metadata store.
+    """
 
     def __init__(
         self,

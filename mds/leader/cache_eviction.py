@@ -36,7 +36,10 @@ _HURRIES_ABOVE: Final = 105
 
 
 class CacheEviction:
-    """``mutate`` recalls leases and applies commands. ``changed`` is set when there may be new caches to tend."""
+    """The leader's task that evicts files from cache directories.
+
+    ``mutate`` recalls leases and applies commands. ``changed`` is set when there may be new caches to tend.
+    """
 
     def __init__(
         self,

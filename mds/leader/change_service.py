@@ -64,7 +64,10 @@ def _keys(txn: ReadTxn, first: bytes, end: bytes) -> Iterator[bytes]:
 
 
 class ChangeService:
-    """``lead`` returns when this node may answer. ``term``: in which it is the leader, or 0."""
+    """Serves and maintains the change log on the leader.
+
+    ``lead`` returns when this node may answer. ``term`` returns the term in which it leads, or 0.
+    """
 
     def __init__(
         self,

@@ -46,7 +46,7 @@ class _Work(NamedTuple):
 
 
 class Comparers:
-    """``path``: of ``store``. ``run`` must be running."""
+    """A pool of processes that compare inventories with ``store``, which lies at ``path``. ``run`` must be running."""
 
     def __init__(self, store: LmdbStore, path: Path) -> None:
         self._store = store
@@ -67,7 +67,7 @@ class Comparers:
         return len(self._waiting) < _WAITING_EACH * self._processes * (2 if awaited else 1)
 
     def begin(self, parts: Sequence[InventoryPart], compared: Compared) -> bool:
-        """False: too many wait. Else ``compared`` is called later, once for each part."""
+        """Queue parts of an inventory; ``compared`` is called later, once for each. Returns False if too many wait."""
         if len(self._waiting) >= WAITING_MAX:
             return False
         self._waiting.append(_Work(parts, compared))

@@ -41,7 +41,7 @@ class Beside(Protocol):
         """Whether more parts should be asked for. ``awaited``: a change of the map waits for them."""
 
     def begin(self, parts: Sequence[used_chunks.InventoryPart], compared: Compared) -> bool:
-        """False: too many wait. Else ``compared`` is called later, once for each part."""
+        """Queue parts of an inventory; ``compared`` is called later, once for each. Returns False if too many wait."""
 
 
 class Heartbeats:

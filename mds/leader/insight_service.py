@@ -12,7 +12,7 @@ from shoalfs.transport.rpc.service import Call, Service
 
 
 class InsightService:
-    """``lead`` returns when this node may answer."""
+    """Answers the requests of `shoal ui` and `shoal profile`. ``lead`` returns when this node may answer."""
 
     def __init__(self, state: LeaderState, lock_holdups: Holdups, lead: Callable[[], Awaitable[None]]) -> None:
         self._state = state

@@ -27,7 +27,10 @@ _COUNTERS: Final = {
 
 
 class JobService:
-    """``lead`` returns when this node may answer. ``counters``: those of the metadata service."""
+    """Adds up the load that clients report for each job, and divides the limits among them.
+
+    ``lead`` returns when this node may answer. ``counters`` are those of the metadata service.
+    """
 
     def __init__(
         self,

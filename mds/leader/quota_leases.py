@@ -111,7 +111,10 @@ class _Room:
 
 
 class QuotaLeases:
-    """``txn`` always shows the present state. All methods are for a node that leads."""
+    """Refuses and recalls write leases near a quota's limit.
+
+    ``txn`` always shows the present state. All methods are for a node that leads.
+    """
 
     def __init__(self, txn: BulkTxn, state: LeaderState, now_ms: Callable[[], int]) -> None:
         self._txn = txn

@@ -132,7 +132,10 @@ def _find(txn: ReadTxn, ino: InodeId) -> m.Inode | None:
 
 
 def _readdir_many(coherence: Coherence, txn: BulkTxn, request: m.ReadDirMany, entries_max: int) -> StoredListings:
-    """``entries_max``: the reply ends with the directory that reaches it; 0: only when it is full."""
+    """List several directories, and lease what is listed.
+
+    The reply ends with the directory that reaches ``entries_max``; if that is 0, only when the reply is full.
+    """
     listings, entries = [], 0
     for one, listing in reads.readdir_many(txn, request, partial(coherence.must_settle, request.session, name=None)):
         listings.append(listing and coherence.listed(one, listing))

@@ -28,7 +28,10 @@ _ASK_MS: Final = 2_000
 
 
 class TierService:
-    """``lead`` returns when this node may answer; ``hear`` checks that a session is the caller's."""
+    """Answers the requests of the processes that move files between pools.
+
+    ``lead`` returns when this node may answer; ``hear`` checks that a session is the caller's.
+    """
 
     def __init__(
         self,

@@ -39,7 +39,10 @@ _TEXT_CHARS_MAX: Final = 100  # of what a peer says about itself
 
 @dataclass(frozen=True)
 class Upgrades:
-    """``leading`` returns once this node is sure that it leads, and raises NotLeader otherwise."""
+    """Answers the requests for the cluster's versions, and finishes upgrades.
+
+    ``leading`` returns once this node is sure that it leads, and raises NotLeader otherwise.
+    """
 
     store: LmdbStore
     machine: Machine

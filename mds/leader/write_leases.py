@@ -51,7 +51,10 @@ def takes_partial_leases(txn: ReadTxn) -> bool:
 
 
 class WriteLeases:
-    """``lead`` and ``hear`` are those of :class:`~shoalfs.mds.leader.service.MdsService`."""
+    """Grants write leases and claims.
+
+    ``lead`` and ``hear`` are those of :class:`~shoalfs.mds.leader.service.MdsService`.
+    """
 
     def __init__(
         self,

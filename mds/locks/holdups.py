@@ -17,7 +17,10 @@ _Key = tuple[SessionId, SessionId, str]
 
 
 class Waiting(Struct, eq=False):
-    """``holders``: the sessions that it still waits for; the caller may remove some."""
+    """One request's wait for other sessions.
+
+    ``holders`` are those that it still waits for; the caller may remove some.
+    """
 
     waiter: SessionId
     holders: Collection[SessionId]
@@ -59,7 +62,7 @@ class Holdups:
         return wait
 
     def end(self, wait: Waiting, holder: SessionId) -> None:
-        """``holder``: the last session that it waited for."""
+        """End a wait, and count its time against ``holder``, the last session that it waited for."""
         del self._waiting[wait]
         now_ms, key = self._now_ms(), (wait.waiter, holder, wait.cause)
         self._on_end(wait.ino, now_ms - wait.began_ms)

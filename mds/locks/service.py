@@ -236,8 +236,11 @@ class LeaderLocks:
 
 
 class LockService:
-    """``lead`` returns once this node may answer. ``hear`` raises SessionGone or NotAllowed unless the session is alive
-    and the caller owns it. ``leads`` says whether this node may answer now."""
+    """Answers the requests for file locks.
+
+    ``lead`` returns once this node may answer. ``hear`` raises SessionGone or NotAllowed unless the session is alive
+    and the caller owns it. ``leads`` says whether this node may answer now.
+    """
 
     def __init__(
         self,

@@ -196,8 +196,11 @@ class Inspection(Message, frozen=True):
 
 
 class ReadInspection(Message, frozen=True):
-    """``page``: 1, 2, ... in order, or the last one again if its reply was lost; 0: only keep the inspection open.
-    Raises ESTALE if it is not here: the leader has changed, or no request came for INSPECTION_LEASE_MS."""
+    """Request a page of an inspection's results.
+
+    ``page`` is 1, 2, ... in order, or the last one again if its reply was lost; 0 only keeps the inspection open. Fails
+    with ESTALE if the inspection is gone: the leader has changed, or no request came for INSPECTION_LEASE_MS.
+    """
 
     number: int
     page: int
@@ -251,9 +254,12 @@ class ListOwnTrash(Message, frozen=True):
 
 
 class Trashed(Message, frozen=True):
-    """``path``: where the entry was, as far as its parent directories are known; they may be in the trash themselves.
-    ``parent_trashed``: its parent directory is. ``removed_above``: all those that are, from the top; a leader of 0.8.0
-    does not say. ``remover``: the user who removed it, if that was recorded."""
+    """One entry of the trash.
+
+    ``path`` is where it was, as far as its parent directories are known; they may be in the trash themselves.
+    ``parent_trashed``: its parent is in the trash. ``removed_above`` lists all directories above it that are, from the
+    top; a leader of 0.8.0 does not send it. ``remover`` is the user who removed it, if that was recorded.
+    """
 
     inode: Inode
     deleted_ns: int
@@ -266,8 +272,11 @@ class Trashed(Message, frozen=True):
 
 
 class TrashListing(Message, frozen=True):
-    """``reached``: the time and the inode after which the next page begins; None from a leader of 0.8.0. ``withheld``:
-    how many entries the user has removed, and may not restore."""
+    """One page of the trash.
+
+    ``reached``: the time and the inode after which the next page begins; None from a leader of 0.8.0. ``withheld``: how
+    many entries the user has removed, and may not restore.
+    """
 
     items: tuple[Trashed, ...]
     eof: bool
@@ -295,8 +304,11 @@ class PlanRepair(Message, frozen=True):
 
 
 class Plan(Message, frozen=True):
-    """``repair`` None: the finding is not repaired, and ``text`` says why. Plans of a lower ``phase`` come first. The
-    check runs again before the next phase, because one repair may make others unnecessary."""
+    """The planned repair of one finding. If ``repair`` is None there is none, and ``text`` says why.
+
+    Plans of a lower ``phase`` come first. The check runs again before the next phase, because one repair may make
+    others unnecessary.
+    """
 
     text: str
     phase: int = 0

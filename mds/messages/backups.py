@@ -7,8 +7,11 @@ from shoalfs.mds.messages import MDS, OPERATORS
 
 
 class BackupStatus(Message, frozen=True):
-    """``directory`` empty: the node writes none. ``newest_ns``: when its newest dump was written; 0: there is none.
-    ``failure``: why the last attempt failed, or that it does not end; empty if all is well."""
+    """The state of one node's regular dumps.
+
+    ``directory`` is empty if the node writes none. ``newest_ns`` is when its newest dump was written, or 0. ``failure``
+    says why the last attempt failed, or that it does not end; it is empty if all is well.
+    """
 
     directory: str = ""
     newest_ns: int = 0

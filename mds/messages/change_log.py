@@ -65,7 +65,10 @@ class Directory(Message, frozen=True, gc=False):
 
 
 class StoredChange(Message, frozen=True, gc=False):
-    """``place`` and ``new_place`` are indexes into the row's ``places``. ``uid``: the user who made the change."""
+    """One change, as a row of the log stores it.
+
+    ``place`` and ``new_place`` are indexes into the row's ``places``. ``uid``: the user who made the change.
+    """
 
     kind: Kind
     place: int
@@ -142,8 +145,11 @@ class ListedChange(Message, frozen=True, gc=False):
 
 
 class ChangePage(Message, frozen=True):
-    """``reached``: where the next page begins. The reader has to check ``phase`` and ``kept_after``: an error could not
-    bring its reason through the kernel."""
+    """One page of the change log.
+
+    ``reached``: where the next page begins. The reader has to check ``phase`` and ``kept_after``: an error could not
+    bring its reason through the kernel.
+    """
 
     cluster_id: bytes
     phase: Phase
@@ -175,7 +181,7 @@ class Mark(Message, frozen=True, gc=False):
 
 
 class ReadArrivals(Message, frozen=True):
-    """``outside``: as in ReadChangeLog."""
+    """Request the files that have arrived below a directory since ``mark``. ``outside`` is as in ReadChangeLog."""
 
     who: Credentials
     ino: InodeId

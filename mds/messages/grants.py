@@ -65,8 +65,11 @@ class Grants(Message, frozen=True):
 
 
 class GrantPolicy(Message, frozen=True):
-    """``key`` signs permits. ``changes`` counts the changes of all grants and of this record. ``is_enforced``: a client
-    whose name has no grants may do nothing, and a certificate without a role is refused."""
+    """The cluster's one record about grants as a whole.
+
+    ``key`` signs permits. ``changes`` counts the changes of all grants and of this record. ``is_enforced``: a client
+    whose name has no grants may do nothing, and a certificate without a role is refused.
+    """
 
     key: bytes = b""
     changes: int = 0
@@ -99,7 +102,10 @@ class ChangeGrants(Message, frozen=True):
 
 
 class GrantsChanged(Message, frozen=True):
-    """``chunkservers_behind``: how many that are connected have not confirmed in time that they know the change."""
+    """The reply to a change of grants.
+
+    ``chunkservers_behind`` counts the connected chunkservers that have not confirmed the change in time.
+    """
 
     sessions_ended: int = 0
     chunkservers_behind: int = 0

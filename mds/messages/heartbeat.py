@@ -48,7 +48,10 @@ NO_IDS: Final = encoded_ids(())
 
 
 class CopyFailed(Message, frozen=True):
-    """``source`` could not supply the chunk, for the reason ``code``. ``source`` 0: the target itself failed."""
+    """A report that ``source`` could not supply a chunk, for the reason ``code``.
+
+    If ``source`` is 0, the target that was to store the copy has failed itself.
+    """
 
     chunk: ChunkId
     source: TargetId
@@ -152,9 +155,12 @@ class ScrubOrder(Message, frozen=True):
 
 
 class TargetOrders(Message, frozen=True):
-    """``delete`` and ``copy`` are complete: the target does not start earlier orders that are missing here.
+    """What the leader orders one target to do, in the reply to a heartbeat.
+
+    ``delete`` and ``copy`` are complete: the target does not start earlier orders that are missing here.
     ``inventory_after`` and ``inventory_count``: the next part of the inventory to report. The server divides the count
-    by the number of its targets, and may list fewer."""
+    by the number of its targets, and may list fewer.
+    """
 
     target: TargetId
     known: bool  # False: register again

@@ -28,9 +28,12 @@ class SnapshotState(enum.IntEnum):
 
 
 class Snapshot(Message, frozen=True):
-    """``generation`` rises with each snapshot of the cluster. ``view``: see `base/snapshot_numbers.py`. ``next_ino``:
-    no inode from this number on existed. ``kept_bytes``: of files that were changed or removed after it, and that no
-    later snapshot has; clones count in each file."""
+    """The record of one snapshot.
+
+    ``generation`` rises with each snapshot of the cluster. ``view``: see `base/snapshot_numbers.py`. ``next_ino``: no
+    inode from this number on existed. ``kept_bytes``: of files that were changed or removed after it, and that no later
+    snapshot has; clones count in each file.
+    """
 
     generation: int
     name: str
@@ -119,7 +122,7 @@ class OffSiteBackup(Message, frozen=True):
 
 
 class ScheduleStatus(Message, frozen=True):
-    """``due_ns``: when its next snapshot is due. ``failure``: why this leader's last attempt has failed."""
+    """A schedule of snapshots, when its next one is due, and why this leader's last attempt failed, if it did."""
 
     schedule: Schedule
     due_ns: int
@@ -128,8 +131,11 @@ class ScheduleStatus(Message, frozen=True):
 
 
 class SnapshotStatus(Message, frozen=True):
-    """``held_bytes``: the data that only snapshots have, one copy of it. ``removing``: removed snapshots whose space is
-    not freed yet. ``missed``: the first of the schedules that are late."""
+    """A summary of all snapshots, schedules and off-site backups.
+
+    ``held_bytes``: the data that only snapshots have, one copy of it. ``removing``: removed snapshots whose space is
+    not freed yet. ``missed``: the first of the schedules that are late.
+    """
 
     count: int = 0
     held_bytes: int = 0

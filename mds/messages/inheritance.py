@@ -27,8 +27,11 @@ def group_in(directory: Inode, who: Credentials) -> int:
 
 
 def rights_in(directory: Inode, who: Credentials, mode: int, umask: int) -> Rights:
-    """``mode``: the type and the requested permission bits. A default access control list replaces the umask, except
-    for symlinks. Raises PosixError if that list is invalid."""
+    """Return the mode, group and access control lists of an inode that ``who`` creates in the directory.
+
+    ``mode`` has the type and the requested permission bits. A default access control list replaces the umask, except
+    for symlinks. Raises PosixError if that list is invalid.
+    """
     gid = who.gid
     if directory.mode & stat.S_ISGID:
         gid = directory.gid

@@ -20,7 +20,10 @@ class ListUsage(Message, frozen=True):
 
 
 class EntryUsage(Message, frozen=True, gc=False):
-    """``usage``: of all below a directory, or of the file itself. ``pool``: where its new chunks go."""
+    """One entry of a directory with its ``usage``: that of the file, or of all below a directory.
+
+    ``pool`` is where its new chunks go.
+    """
 
     name: bytes
     ino: InodeId
@@ -33,7 +36,10 @@ class EntryUsage(Message, frozen=True, gc=False):
 
 
 class UsageListing(Message, frozen=True):
-    """``directory`` has no name. ``cookie``: where the next page begins; 0: this is the last."""
+    """One page of a directory's entries, with their usage.
+
+    ``directory`` has no name. ``cookie`` is where the next page begins, or 0 on the last page.
+    """
 
     directory: EntryUsage
     subdirectories: int
@@ -59,8 +65,11 @@ class HoldupList(Message, frozen=True):
 
 
 class Contended(Message, frozen=True):
-    """``recalls``: of leases on a file, or on a directory and its names, for the sake of another session. ``waits``:
-    requests of all sessions that have waited for those, or have changed a shared inode after another session."""
+    """How much sessions have got in each other's way at one inode.
+
+    ``recalls``: of leases on a file, or on a directory and its names, for the sake of another session. ``waits``:
+    requests of all sessions that have waited for those, or have changed a shared inode after another session.
+    """
 
     ino: InodeId
     recalls: int

@@ -20,7 +20,10 @@ _Amount = Annotated[float, Meta(ge=0, le=1e30)]
 
 
 class Load(Message, frozen=True, gc=False):
-    """``changes``: the calls that cost an entry of the log. ``waited_s``: the time of all calls together."""
+    """Amounts of work that programs have caused.
+
+    ``changes``: the calls that cost an entry of the log. ``waited_s``: the time of all calls together.
+    """
 
     calls: _Amount = 0
     changes: _Amount = 0
@@ -39,7 +42,10 @@ class Load(Message, frozen=True, gc=False):
 
 
 class Limit(Message, frozen=True):
-    """``name``: see `base/job_names.py`. A rate of 0 is no limit. As the request of SET_LIMIT, None keeps a rate."""
+    """A limit on the rates of a job or a user.
+
+    ``name``: see `base/job_names.py`. A rate of 0 is no limit. As the request of SET_LIMIT, None keeps a rate.
+    """
 
     name: str
     bytes_per_s: int | None = None
@@ -63,10 +69,13 @@ class ReportLoad(Message, frozen=True):
 
 
 class Shares(Message, frozen=True):
-    """``rates``: by limit, the bytes and the changes a second that one client may use. ``pause_s``: between reports.
+    """One client's shares of the limits: the reply to its report.
+
+    ``rates``: by limit, the bytes and the changes a second that one client may use. ``pause_s``: between reports.
 
     ``limits``: only in the reply to a report without a session, which is not counted. For each limit its bytes and its
-    changes a second over all clients, and whether it makes calls wait now."""
+    changes a second over all clients, and whether it makes calls wait now.
+    """
 
     rates: dict[str, tuple[float, float]]
     pause_s: float
@@ -74,7 +83,7 @@ class Shares(Message, frozen=True):
 
 
 class JobStatus(Message, frozen=True):
-    """``total``: since this leader has first heard of it."""
+    """The load of one job. ``total`` counts from when this leader first heard of the job."""
 
     name: str
     uid: int
@@ -85,7 +94,7 @@ class JobStatus(Message, frozen=True):
 
 
 class JobListing(Message, frozen=True):
-    """``held_back``: the names of the limits that make calls wait now."""
+    """All jobs and limits. ``held_back`` names the limits that make calls wait now."""
 
     jobs: tuple[JobStatus, ...]
     limits: tuple[Limit, ...]

@@ -18,7 +18,10 @@ class Member(Message, frozen=True):
 
 
 class Members(Message, frozen=True):
-    """Invariants: ``members`` are in the order of their numbers, all below ``next_node``; at least one is a voter."""
+    """The members of the metadata group.
+
+    Invariants: ``members`` are in the order of their numbers, all below ``next_node``; at least one is a voter.
+    """
 
     index: int  # of the log entry that has these members; 0: the founders
     members: tuple[Member, ...]
@@ -80,7 +83,7 @@ class Join(Message, frozen=True):
 
 
 class Joined(Message, frozen=True):
-    """``cluster_id`` is 16 bytes."""
+    """The reply to a node that joins: its number, the cluster's id of 16 bytes, and the members."""
 
     node: NodeId
     cluster_id: bytes

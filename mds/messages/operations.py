@@ -198,7 +198,10 @@ class Command(Message, frozen=True):
 
 
 class Outcome(Message, frozen=True):
-    """``code`` 0: ``body`` is the operation's reply struct. Else: see base/errors.py."""
+    """The result of one command.
+
+    With ``code`` 0, ``body`` is the operation's reply; for other codes see base/errors.py.
+    """
 
     code: int
     text: str = ""
@@ -206,9 +209,11 @@ class Outcome(Message, frozen=True):
 
 
 class Stepped(Message, frozen=True):
-    """``outcomes``: of the first steps; the others were not tried. Only that of a CREATE has a body. ``changed``: the
-    inodes that were made or changed, and ``removed`` those of them that have no name any more, instead. ``made``: the
-    new ones among ``changed``, each with whether it is a directory.
+    """The result of a batch of steps.
+
+    ``outcomes`` are those of the first steps; the others were not tried. Only that of a CREATE has a body. ``changed``
+    has the inodes that were made or changed, except those without a name any more, which are in ``removed``. ``made``
+    has the new ones among ``changed``, each with whether it is a directory.
 
     In the :class:`Mutated`, ``directories`` has all of ``changed`` that are leased, and ``leased`` says whether the
     session has the write leases of ``made``, and the leases on their names. Each counts as open until its RELEASE.
@@ -221,7 +226,10 @@ class Stepped(Message, frozen=True):
 
 
 class Mutate(Message, frozen=True):
-    """``at_once``: if a command would have to wait for another client, the request is refused with EWOULDBLOCK."""
+    """A request to apply commands of one session, in order.
+
+    With ``at_once`` it is refused with EWOULDBLOCK if a command would have to wait for another client.
+    """
 
     session: SessionId  # 0 only for OPEN_SESSION, RESTORE_OWN, and commands of chunkservers and operators
     commands: tuple[Command, ...]

@@ -47,8 +47,11 @@ class Usage(Message, frozen=False, gc=False):  # type: ignore[misc]  # mds/model
 
 
 class Limits(Message, frozen=True):
-    """None: no limit. Those on files count directories, too. A soft limit may be exceeded for ``grace_ms``, and then
-    holds as a hard one does, until the usage is within it again."""
+    """The limits of a quota; None means no limit.
+
+    Limits on files count directories, too. A soft limit may be exceeded for ``grace_ms``, and then holds as a hard one
+    does, until the usage is within it again.
+    """
 
     size_bytes: int | None = None
     files: int | None = None
@@ -62,12 +65,15 @@ class Limits(Message, frozen=True):
 
 
 class Quota(Message, frozen=True):
-    """``size_over_ns``, ``files_over_ns``: since when the usage is beyond the soft limit; None exactly if it is not.
+    """The quota of one account: its limits, and how far they are exceeded.
+
+    ``size_over_ns``, ``files_over_ns``: since when the usage is beyond the soft limit; None exactly if it is not.
     ``overdraft_bytes``, ``overdraft_files``: what was accepted beyond the limits since the usage was last within them,
-    because programs had seen it succeed (`mds/model/quota.py`). ``evict_above_bytes``: the directory is a cache of
-    this size (`mds/leader/cache_eviction.py`); 0: it is none. ``ended_sessions``: how many sessions had ended when the
+    because programs had seen it succeed (`mds/model/quota.py`). ``evict_above_bytes``: the directory is a cache of this
+    size (`mds/leader/cache_eviction.py`); 0: it is none. ``ended_sessions``: how many sessions had ended when the
     overdraft began; from cluster version 12 on. ``default_ns``: the limits are those of the default quota that was set
-    then; 0: they are the account's own."""
+    then; 0: they are the account's own.
+    """
 
     limits: Limits
     size_over_ns: int | None = None
@@ -124,8 +130,10 @@ class CountOpen(Message, frozen=True):
 
 
 class GetUsage(Message, frozen=True):
-    """``who`` needs permission to read the directory, or must be the user, or in the group. Anybody may ask for a
-    default."""
+    """Request the usage and the quota of an account.
+
+    ``who`` needs permission to read the directory, or must be the user, or in the group. Anybody may ask for a default.
+    """
 
     who: Credentials
     account: Account
@@ -161,7 +169,10 @@ class Credit(Message, frozen=True):
 
 
 class AccountCredits(Message, frozen=True):
-    """``directory`` includes those above it. ``everywhere`` holds for any directory."""
+    """The credits of a user, a group and a directory.
+
+    That of ``directory`` allows for the directories above it. ``everywhere`` holds for any directory.
+    """
 
     user: Credit = Credit()
     group: Credit = Credit()
@@ -170,7 +181,7 @@ class AccountCredits(Message, frozen=True):
 
 
 class QuotaListing(Message, frozen=True):
-    """``after``: where the next page begins; None: this is the last."""
+    """One page of the quotas. ``after`` is where the next page begins, or None on the last page."""
 
     items: tuple[AccountStatus, ...]
     after: Account | None = None

@@ -11,9 +11,12 @@ from shoalfs.mds.messages.records import Credentials, Extent, Inode, SpentClaim
 
 
 class Lookup(Message, frozen=True):
-    """``session``: grant leases, and reply normally if the name does not exist; without one (0) that is ENOENT.
-    ``with_content``: an open is likely to follow. ``claim``: a create is, so a missing name in a shared directory
-    is claimed under this serial, which is used once. ``spent``: of earlier such claims there."""
+    """Request the inode of a name in a directory.
+
+    ``session``: grant leases, and reply normally if the name does not exist; without one (0) that is ENOENT.
+    ``with_content``: an open is likely to follow. ``claim``: a create is, so a missing name in a shared directory is
+    claimed under this serial, which is used once. ``spent``: of earlier such claims there.
+    """
 
     who: Credentials
     parent: InodeId
@@ -32,10 +35,13 @@ class Content(Message, frozen=True):
 
 
 class LookedUp(Message, frozen=True):
-    """``inode`` None: the name does not exist. ``leased``: the session may cache the inode; ``name_leased``: that the
-    name leads to it, or does not exist. ``is_shared``: the directory is leased to no session, and names in it may be
-    claimed. ``single_leased``: all the same it may cache this one name. ``rights_leased``: as in Stat.
-    ``claimed_in``: the name is claimed, and the rights of this directory are leased. Its size lacks that name."""
+    """The reply to a lookup. ``inode`` is None if the name does not exist.
+
+    ``leased``: the session may cache the inode. ``name_leased``: it may cache that the name leads to that inode, or
+    does not exist. ``is_shared``: the directory is leased to no session, and names in it may be claimed.
+    ``single_leased``: the session may cache this one name all the same. ``rights_leased``: as in Stat. ``claimed_in``:
+    the name is claimed, and the rights of this directory are leased. Its size lacks that name.
+    """
 
     inode: Inode | None
     leased: bool = False
@@ -49,8 +55,11 @@ class LookedUp(Message, frozen=True):
 
 
 class LookupMany(Message, frozen=True):
-    """``want_data``: the reply's payload has the inline bytes of the regular files, one after the other. ``session``:
-    grant leases, and wait for files that others have created locally in these directories."""
+    """Request the inodes of many names at once.
+
+    ``want_data``: the reply's payload has the inline bytes of the regular files, one after the other. ``session``:
+    grant leases, and wait for files that others have created locally in these directories.
+    """
 
     who: Credentials
     items: tuple[tuple[InodeId, bytes], ...]
@@ -59,8 +68,10 @@ class LookupMany(Message, frozen=True):
 
 
 class Found(Message, frozen=True):
-    """``errno`` 0 and the inode, or an errno. ``data_bytes``: how much of the payload is this file's. ``leased`` and
-    ``name_leased`` as in LookedUp."""
+    """The result for one name of a LookupMany: the inode with ``errno`` 0, or an error.
+
+    ``data_bytes``: how much of the payload is this file's. ``leased`` and ``name_leased`` as in LookedUp.
+    """
 
     errno: int
     inode: Inode | None = None
@@ -86,9 +97,12 @@ class FetchFiles(Message, frozen=True):
 
 
 class Fetched(Message, frozen=True):
-    """``inode`` None: request this file by itself (it was removed, is damaged, is not a regular file, or has many
-    extents or inline ones). ``data_bytes``: how much of the payload is this file's. ``extents``: all of the file.
-    ``leased``: the session may cache all of this."""
+    """One file of a bulk fetch.
+
+    If ``inode`` is None, the file has to be requested by itself: it was removed, is damaged, is not a regular file, or
+    has many extents or inline ones. ``data_bytes``: how much of the payload is this file's. ``extents``: all of the
+    file. ``leased``: the session may cache all of this.
+    """
 
     inode: Inode | None = None
     data_bytes: int = 0
@@ -122,9 +136,12 @@ WHOLE_FILE: Final = b""
 
 
 class Stat(Entry, frozen=True):
-    """``rights_leased``: the inode is shared, and the session may cache its rights (`mds/leases/partial_leases.py`).
-    The times of a directory then run, and its ctime is the leader's present time. Of a file it may cache WHOLE_FILE
-    too, until it sends a commit."""
+    """The reply to GETATTR: an inode, and what the session may cache of it.
+
+    ``rights_leased``: the inode is shared, and the session may cache its rights (`mds/leases/partial_leases.py`). The
+    times of a directory then run, and its ctime is the leader's present time. Of a file it may cache WHOLE_FILE too,
+    until it sends a commit.
+    """
 
     rights_leased: bool = False
     content: Content | None = None
@@ -161,7 +178,10 @@ class ReadDir(Message, frozen=True):
 
 
 class DirEntry(Message, frozen=True, gc=False):
-    """``damaged``: the inode's record cannot be read; only the number and the type in ``inode`` are valid."""
+    """One entry of a listing.
+
+    ``damaged``: the inode's record cannot be read; only the number and the type in ``inode`` are valid.
+    """
 
     cookie: int  # > 2 and < 2^63: 0, 1 and 2 stand for the start, "." and ".."
     name: bytes
@@ -272,7 +292,7 @@ class GetXattrMany(Message, frozen=True):
 
 
 class XattrFound(Message, frozen=True):
-    """``errno`` 0 and the value, or an errno."""
+    """The value of an extended attribute with ``errno`` 0, or an error."""
 
     errno: int
     value: bytes = b""
@@ -312,7 +332,11 @@ class FsStat(Message, frozen=True):
 
 
 class GetMap(Message, frozen=True):
-    """``known_epoch``: the sender has this map, so changes are enough. Without ``wants_groups``: the rest, whole."""
+    """Request the cluster map.
+
+    The sender has the map of ``known_epoch``, so the changes since then are enough. Without ``wants_groups`` it gets
+    all of the map except the groups.
+    """
 
     known_epoch: int = 0
     wants_groups: bool = True

@@ -143,12 +143,13 @@ def new_inode(
 
 
 class Extent(Message, frozen=True, gc=False):
-    """``length_bytes`` of a file from ``offset_bytes`` are the bytes of a chunk from ``chunk_offset_bytes``.
+    """A range of a file, mapped to a range of a chunk.
 
+    The ``length_bytes`` of the file from ``offset_bytes`` are the bytes of the chunk from ``chunk_offset_bytes``.
     ``chunk_hash`` is the 16-byte hash of the *whole* chunk, whose length is ``chunk_bytes``: readers verify the blocks
     that they fetch against it. Extents of a file never overlap; what none covers below the size is a hole.
-    ``fragments``: in an erasure-coded pool, the hashes of the fragments (base/fragments.py); ``chunk_hash``
-    is then the hash of these.
+    ``fragments``: in an erasure-coded pool, the hashes of the fragments (base/fragments.py); ``chunk_hash`` is then the
+    hash of these.
 
     An *inline extent* has its bytes in ``data``, and the chunk number 0 (docs/internals/data_path.md). The other fields
     describe the write that it is a part of, as they would a chunk.

@@ -48,10 +48,13 @@ class SlowTarget(Message, frozen=True):
 
 
 class Renew(Message, frozen=True):
-    """``opens``: all inodes that the session has open, if the last reply had ``want_opens``; ``writes``: those whose
+    """Keep a session alive, and report its state to the leader.
+
+    ``opens``: all inodes that the session has open, if the last reply had ``want_opens``; ``writes``: those whose
     written bytes it keeps under a write lease. Both count only for ``reported_term``, the leadership that requested
     them: it may have granted more leases since, which the next leader does not know. ``used``: leased inodes that were
-    used since the last renewal, or some of them; a session that holds few leases names none."""
+    used since the last renewal, or some of them; a session that holds few leases names none.
+    """
 
     session: SessionId
     opens: tuple[InodeId, ...] | None = None
@@ -184,7 +187,10 @@ class ReclaimLocks(Message, frozen=True):
 
 
 class LocksReclaimed(Message, frozen=True):
-    """``lost``: files with a lock that was not reclaimed, because another session was granted a conflicting one."""
+    """The reply to a session that has reclaimed its locks from a new leader.
+
+    ``lost``: files with a lock that was not reclaimed, because another session was granted a conflicting one.
+    """
 
     term: int
     lost: tuple[InodeId, ...] = ()
@@ -265,12 +271,15 @@ class LeaseWrite(Message, frozen=True):
 
 
 class WriteLeased(Message, frozen=True):
-    """``granted`` False: commit each write before write(2) returns. ``through_ms``: do so for that many milliseconds,
-    without another request. ``has_quotas``: some quota is set, so a step needs a credit to move usage.
-    ``is_shared``: as in LookedUp. ``end_bytes``: instead of the whole file, the wanted range is leased up to there,
-    and the first ``repeats`` that follow it; then ``inode`` is the file, which may not be cached. ``room_bytes``: by
-    how much the quotas let the file grow; None: none limits it. ``large_credit_bytes``: the session's part of that
-    room, if it is more than QUOTA_CREDIT_BYTES."""
+    """The reply to a request for a write lease.
+
+    If it is not ``granted``, commit each write before write(2) returns. ``through_ms``: do so for that many
+    milliseconds, without another request. ``has_quotas``: some quota is set, so a step needs a credit to move usage.
+    ``is_shared``: as in LookedUp. ``end_bytes``: instead of the whole file, the wanted range is leased up to there, and
+    the first ``repeats`` that follow it; then ``inode`` is the file, which may not be cached. ``room_bytes``: by how
+    much the quotas let the file grow; None: none limits it. ``large_credit_bytes``: the session's part of that room, if
+    it is more than QUOTA_CREDIT_BYTES.
+    """
 
     granted: bool
     through_ms: int = 0
@@ -300,9 +309,12 @@ class Claim(Message, frozen=True):
 
 
 class Claimed(Message, frozen=True):
-    """``directory`` None: refused; the mutation has to be sent, and gets the error if there is one. Otherwise its
-    owner, mode and access control lists stay as they are until the claim ends; before cluster version 12, until such a
-    WRITE_BACK. ``is_shared`` and ``rights_leased``: as in LookedUp."""
+    """The reply to a claim on a name.
+
+    If ``directory`` is None the claim is refused: the mutation has to be sent, and gets the error if there is one.
+    Otherwise its owner, mode and access control lists stay as they are until the claim ends; before cluster version 12,
+    until such a WRITE_BACK. ``is_shared`` and ``rights_leased``: as in LookedUp.
+    """
 
     directory: Inode | None
     is_shared: bool = True
@@ -376,14 +388,17 @@ class OwedNames(Message, frozen=True):
 
 
 class WrittenBack(Message, frozen=True):
-    """``done``: all earlier writes are committed, or are lost and their programs get an error. False: the client is
-    still at work, and has to be asked again; ``progress`` changes as long as it commits, or waits for servers.
+    """A client's answer to the recall of a write lease.
+
+    ``done``: all earlier writes are committed, or are lost and their programs get an error. False: the client is still
+    at work, and has to be asked again; ``progress`` changes as long as it commits, or waits for servers.
 
     ``directory``: the lease was kept, and these are the attributes with all uncommitted changes; the name leads to
     ``child``, which is 0 if it does not exist, and None if that is unknown. ``refused``: for ALL_WRITES, the first
-    REFUSED_LISTED_MAX inodes whose changes stay uncommitted for lack of space. ``released``: those of
-    ``others`` that are done; and ``child`` or the files that were committed in the directory, if their write leases
-    have ended. ``owed``: the client is stuck, and has changed nothing else of the directory."""
+    REFUSED_LISTED_MAX inodes whose changes stay uncommitted for lack of space. ``released``: those of ``others`` that
+    are done; and ``child`` or the files that were committed in the directory, if their write leases have ended.
+    ``owed``: the client is stuck, and has changed nothing else of the directory.
+    """
 
     done: bool
     directory: Inode | None = None

@@ -22,7 +22,7 @@ class ChunkedFile(Message, frozen=True, gc=False):
 
     @classmethod
     def of(cls, inode: Inode) -> "ChunkedFile | None":
-        """None if the inode has no chunks."""
+        """Return what policies need of an inode, or None if it has no chunks."""
         if inode.storage is not Storage.EXTENTS:
             return None
         times = inode.atime_ns, inode.mtime_ns, inode.ctime_ns

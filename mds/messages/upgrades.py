@@ -18,7 +18,7 @@ class Process(Message, frozen=True):
 
 
 class Versions(Message, frozen=True):
-    """``features``: those that the leader knows. ``processes``: the leader itself is among them."""
+    """The versions of the cluster and of its processes, the leader included, and the features that the leader knows."""
 
     cluster_version: int
     features: tuple[Feature, ...]

@@ -11,7 +11,7 @@ _TABLE: Final = ord("N")
 
 
 def drop_ranges(txn: Txn, listed: list[bytes]) -> None:
-    """``listed``: the keys of their rows ``n``."""
+    """Delete reserved ranges, given the keys of their ``n`` rows."""
     for key in listed:
         txn.delete(keys.chunk_range(keys.second_field(key)))
         txn.delete(key)

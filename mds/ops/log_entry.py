@@ -70,7 +70,7 @@ class Rules(NamedTuple):
 
 @cache
 def rules_of(version: int) -> Rules:
-    """``version``: the first byte of the entry."""
+    """Return the rules by which an entry is applied, given its first byte."""
     return Rules(max(version - _AHEAD, FIRST_VERSION), version >= 2, version >= 6, version >= 7, version >= 8)
 
 
@@ -85,8 +85,11 @@ def encode_entry(
     is_full: bool = False,
     cluster_version: int = FIRST_VERSION,
 ) -> bytes:
-    """``now_ns`` is the leader's clock; applying the entry makes it monotone. ``is_full``: the leader's metadata store
-    is full."""
+    """Encode commands as one entry of the log.
+
+    ``now_ns`` is the leader's clock; applying the entry makes it monotone. ``is_full``: the leader's metadata store is
+    full.
+    """
     return bytes([cluster_version + _AHEAD]) + _encoder.encode((now_ns, commands, is_full))
 
 

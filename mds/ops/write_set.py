@@ -32,8 +32,11 @@ _CHANGED: Final = {kind: footprint.changed for kind, footprint in m.FOOTPRINT_OF
 
 
 class WriteSet(Struct):
-    """``names``: their lookups will have other results. ``inodes``: their attributes, contents or extended attributes
-    change. ``directories``: all names in them."""
+    """What a mutation changes, so that caches must drop it.
+
+    Lookups of ``names`` will have other results. The attributes, contents or extended attributes of ``inodes`` change.
+    Of ``directories``, all names are affected.
+    """
 
     names: set[Name] = field(default_factory=set)
     inodes: set[InodeId] = field(default_factory=set)

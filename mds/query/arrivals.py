@@ -163,7 +163,7 @@ class _Tree:
         return self._visible(place_of(self._txn, directory, self._known))
 
     def _present(self, one: _Name) -> Inode | None:
-        """None: a later change brings it, if it is there at all."""
+        """Return the inode that a logged name still leads to, or None if a later change brings it, or it is gone."""
         if not one.place:
             return self._inode
         entry = records.DENTRY.load(self._txn, keys.dentry(one.place[-1].ino, one.name))

@@ -48,7 +48,10 @@ class _Ring:
 
 
 class ChangeFeed:
-    """``name`` distinguishes this feed from all others, also from those of earlier processes."""
+    """Keeps the latest writes of rows and reads of files in memory, for tiering policies.
+
+    ``name`` distinguishes this feed from all others, also from those of earlier processes.
+    """
 
     def __init__(self, name: bytes, kept_max: int = KEPT_MAX) -> None:
         self._name = name

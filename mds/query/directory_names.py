@@ -46,7 +46,10 @@ class DirectoryNames:
         self._last_cookies: dict[InodeId, int] = {}  # by parent: trees are mostly removed in the order of listings
 
     def find(self, txn: ReadTxn, directory: Inode, budget: Budget) -> bytes | None:
-        """None: its parent has no entry for it. Raises BudgetSpentError, DamagedRecord."""
+        """Return a directory's name, or None if its parent has no entry for it.
+
+        Raises BudgetSpentError, DamagedRecord.
+        """
         ino, parent = directory.ino, directory.parent
         for name in filter(None, (self._found.get(ino), self._passed.get(ino))):
             entry = records.DENTRY.load(txn, keys.dentry(parent, name))

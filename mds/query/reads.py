@@ -111,7 +111,10 @@ def lookup_many(txn: ReadTxn, request: m.LookupMany) -> tuple[StoredFoundMany, b
 def _found(
     txn: ReadTxn, request: m.LookupMany, searched: dict[InodeId, m.Inode], parent: InodeId, name: bytes
 ) -> tuple[StoredFound, bytes]:
-    """``searched``: directories of this request in which ``who`` may look up names."""
+    """Look up one name of a LookupMany. Returns the result, and the file's inline bytes if they are wanted.
+
+    ``searched`` has the directories of this request in which ``who`` may look up names.
+    """
     try:
         directory = searched.get(parent)
         if directory is None:
@@ -260,7 +263,10 @@ def _fetched(txn: ReadTxn, stored: bytes, inode: m.Inode) -> tuple[StoredFetched
 
 
 def content_of(txn: ReadTxn, inode: m.Inode) -> m.Content | None:
-    """None: the client has to open the file by itself, and gets any error then."""
+    """Return a file's inline bytes or its few extents, to be sent with its inode.
+
+    Returns None if the client has to request them separately, and gets any error then.
+    """
     if not inode.is_file:
         return None
     try:

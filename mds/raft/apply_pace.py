@@ -14,7 +14,7 @@ ENTRIES_TOGETHER_MAX: Final = 2  # in one transaction: as many as a leader has i
 
 
 class ApplyPace:
-    """``beat`` sends heartbeats at once."""
+    """Keeps heartbeats going while entries are applied. ``beat`` sends heartbeats at once."""
 
     def __init__(self, clock: Callable[[], float], heartbeat_s: float, beat: Callable[[], None]) -> None:
         self._clock = clock

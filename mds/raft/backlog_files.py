@@ -25,8 +25,10 @@ _decode: Final = msgspec.msgpack.Decoder(list[Entry]).decode
 
 
 class BacklogFiles:
-    """``directory`` is for its use alone. ``bytes_max`` says how large the backlog may be now, given how large it
-    is."""
+    """Saves and loads the pieces of a backlog in ``directory``, which is for its use alone.
+
+    ``bytes_max`` says how large the backlog may be now, given how large it is.
+    """
 
     def __init__(self, directory: Path, bytes_max: Callable[[int], int]) -> None:
         shutil.rmtree(directory, ignore_errors=True)

@@ -27,7 +27,7 @@ class Emit(Protocol):
 
 
 class Elections:
-    """``chance`` returns numbers in [0, 1)."""
+    """One member's part in elections, as a candidate and as a voter. ``chance`` returns numbers in [0, 1)."""
 
     def __init__(
         self, node: NodeId, journal: Journal, times: RaftTimes, chance: Callable[[], float], emit: Emit
@@ -91,8 +91,11 @@ class Elections:
 
     # --- voting ---------------------------------------------------------------------------------------------
     def on_ask_vote(self, core: Core, sender: NodeId, ask: AskVote, *, refuses: bool) -> None:
-        """``refuses``: a lease may depend on this node not voting. It does not if its holder transferred leadership to
-        this candidate."""
+        """Answer a candidate's request for a vote or a pre-vote.
+
+        ``refuses``: a leader's lease may depend on this node not voting. That does not count if the leader has
+        transferred leadership to this candidate.
+        """
         journal = self._journal
         if ask.term < core.term or (ask.trial and ask.term == core.term):
             self._emit(sender, TermPassed(core.term), after=journal.hard_state_position)

@@ -38,7 +38,7 @@ class Appender(Protocol):
         """Readable while :meth:`take_written` would return True."""
 
     def take_written(self) -> bool:
-        """True once for each submitted write, when it is durable."""
+        """Whether a submitted write has become durable. It is True once for each write."""
 
 
 @cache

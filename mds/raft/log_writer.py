@@ -19,7 +19,10 @@ LOG_SYNC_MS_MAX: Final = 10_000  # a disk whose sync takes longer has failed: th
 
 
 class LogWriter:
-    """``synced`` is called from a trigger whenever more of the journal is durable."""
+    """Makes the journal's new records durable in the background.
+
+    ``synced`` is called from a trigger whenever more of the journal is durable.
+    """
 
     def __init__(self, journal: Journal, clock: Callable[[], float], synced: Callable[[], None]) -> None:
         self._journal = journal

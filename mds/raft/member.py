@@ -119,8 +119,11 @@ class RaftMember:
         now: float,
         chance: Callable[[], float],
     ) -> None:
-        """``members`` are used if the store has none. Raises JournalRefused if the store and the log do not belong
-        together."""
+        """Start as a follower, from the journal and the state machine.
+
+        ``members`` are used if the store has none. Raises JournalRefused if the store and the log do not belong
+        together.
+        """
         self.node = node
         self._history = MemberHistory(machine.members or members)
         self._journal = journal

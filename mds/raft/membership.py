@@ -73,7 +73,10 @@ def with_learner(
 
 
 def moved(members: Members, old: str, new: str) -> Members:
-    """Unchanged if no member is at ``old``. Raises NotAllowed."""
+    """Return the members with the one at address ``old`` moved to ``new``; unchanged if none is at ``old``.
+
+    Raises NotAllowed if ``new`` is taken.
+    """
     at = {member.peer_address: member.node for member in members.members}
     if old not in at or old == new:
         return members

@@ -101,7 +101,9 @@ Body = Append | Appended | AskVote | Vote | TermPassed | StandNow | Dismissed | 
 
 
 class PeerMessage(Message, frozen=True):
-    """``log_id`` and ``address`` are the sender's: the receiver may know it with another log, or not at all yet.
+    """A message from one member to another, with what identifies its sender.
+
+    ``log_id`` and ``address`` are the sender's: the receiver may know it with another log, or not at all yet.
 
     ``incarnation``: that of its filesystem (see mds/raft/incarnations.py); empty: it has none, or has applied nothing
     yet. ``seed``: of the filesystem that it is to found; empty once it has applied anything. ``clock_ns``: its wall

@@ -114,9 +114,11 @@ class RaftNode:
         backlog: BacklogFiles | None = None,
         times: RaftTimes = RaftTimes(),  # noqa: B008 - frozen
     ) -> None:
-        """``members`` are used if the store has none. The log keeps the entries after ``held_index``, for a member that
-        reads a snapshot, and older ones in ``backlog``. Raises JournalRefused if store and log do not belong
-        together."""
+        """Make a node that does nothing until it is run.
+
+        ``members`` are used if the store has none. The log keeps the entries after ``held_index``, for a member that
+        reads a snapshot, and older ones in ``backlog``. Raises JournalRefused if store and log do not belong together.
+        """
         self._journal = journal
         self._network = network
         self._times = times

@@ -136,7 +136,9 @@ class Fit(msgspec.Struct, frozen=True):
 
 
 def fit(log: LogView, settled: int, prev_index: int, prev_term: int, entries: Sequence[Entry]) -> Fit:
-    """``settled``: entries up to this one are committed here, and so the same on all nodes.
+    """Decide whether a leader's entries fit a follower's log, and which of them it has to append.
+
+    Entries up to ``settled`` are committed here, and so the same on all nodes.
 
     A leader that contradicts one of them ends this node, because going on would spread the damage.
     """

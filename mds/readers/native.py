@@ -63,7 +63,10 @@ def extension() -> Extension:
 
 
 class NativeReaders(ReadThreads):
-    """``applied``: the store's last entry. ``contact_s``: for how much longer this node may answer."""
+    """Runs the native threads that answer reads from the store.
+
+    ``applied`` returns the store's last entry, and ``contact_s`` for how much longer this node may answer.
+    """
 
     def __init__(
         self, store: LmdbStore, service: Service, applied: Callable[[], int], contact_s: Callable[[], float]

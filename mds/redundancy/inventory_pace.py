@@ -60,7 +60,10 @@ class IdleTime:
         self._last: tuple[int, float] | None = None  # the time, and ``busy_s`` then
 
     def measure(self, now_ms: int, busy_s: Callable[[], float], *, is_used_up: bool) -> None:
-        """``is_used_up``: repairs have had to wait for time. Otherwise theirs sinks to what is idle now."""
+        """Adjust the time that repairs may take to how busy the leader has been.
+
+        ``is_used_up``: repairs have had to wait for time. Otherwise their share sinks to what is idle now.
+        """
         if self._last is not None and now_ms < self._last[0] + _MEASURED_MS:
             return
         last, self._last = self._last, (now_ms, busy_s())

@@ -58,7 +58,10 @@ N = TypeVar("N", bound=int)
 
 @dataclass(frozen=True)
 class View:
-    """``led_ms``: how long this leader has led. ``rebalance``: it is due, and no operator paused it."""
+    """What the planner knows of the cluster.
+
+    ``led_ms``: how long this leader has led. ``rebalance``: it is due, and no operator paused it.
+    """
 
     index: MapIndex
     repairs: ReReplication

@@ -84,7 +84,7 @@ class MisplacedReplicas:
 
     @property
     def has_any(self) -> bool:
-        """False: there is none."""
+        """Whether any misplaced copy may be left."""
         return bool(self._seen)
 
     def waiting(self, target: TargetId) -> int:

@@ -101,8 +101,11 @@ class Comparison(NamedTuple):
 
 
 class ReReplication:
-    """``bytes_per_s``: how much may be read from or written to one target for copies. None: any amount while its
-    server has no clients, else REPAIR_BYTES_PER_S_DEFAULT."""
+    """Tracks which targets lack which chunks, and plans the copies.
+
+    ``bytes_per_s``: how much may be read from or written to one target for copies. None: any amount while its server
+    has no clients, else REPAIR_BYTES_PER_S_DEFAULT.
+    """
 
     def __init__(self, bytes_per_s: int | None = None) -> None:
         self.bytes_per_s = bytes_per_s
@@ -514,7 +517,7 @@ def _by_urgency(copies: Iterable[_Copies]) -> list[_Copies]:
 
 
 def _plan(index: MapIndex, target: TargetId, number: PgId, good: list[TargetId], lack: Lack) -> _Plan:
-    """``good``: the targets that have what they should."""
+    """Plan from where a target gets a chunk that it lacks. ``good`` are the targets that have what they should."""
     ranked = good if lack.failures else sorted(good, key=lambda source: source not in lack.sources)
     sources = [CopySource(source, index.targets[source].address) for source in ranked]
     group, pool = index.groups[number], index.pool_of(number)

@@ -106,7 +106,7 @@ class TargetTable:
         return self._usage.get(target)
 
     def used_bytes(self, target: TargetId) -> int:
-        """0 before its first report."""
+        """Return the bytes that a target uses, or 0 before its first report."""
         return usage.used_bytes if (usage := self._usage.get(target)) else 0
 
     def has_filled(self, percent: int) -> bool:

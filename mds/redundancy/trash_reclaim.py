@@ -96,7 +96,7 @@ class Search:
         return is_old or not self.is_spent(txn, history)
 
     def goes_on(self, history: History) -> bool:
-        """False: a new one has to begin at the oldest file."""
+        """Whether this search can continue. If not, a new one has to begin at the oldest file."""
         return self._ended is None and not self._is_outdated(history)
 
     def step(self, txn: ReadTxn, index: MapIndex, history: History, wanted_bytes: int, now_ms: int) -> Step:

@@ -49,8 +49,11 @@ class InventoryPart(Message, frozen=True):
 
 
 class Missing(Message, frozen=True):
-    """``is_other``: the target has it with another hash. ``before_bytes``: used in its group before it, in this
-    part."""
+    """A chunk in use that a target lacks.
+
+    ``is_other``: the target has it with another hash. ``before_bytes``: the used bytes that precede it in its group, in
+    this part of the inventory.
+    """
 
     chunk: ChunkId
     chunk_bytes: int
@@ -134,7 +137,10 @@ class _Inventory:
         self._unused: list[ChunkId] = []
 
     def differing(self, run: _Run) -> dict[ChunkId, bytes] | None:
-        """None if the target has exactly the run. Else what it has within the run's range, with the hashes."""
+        """Compare the inventory with a run of used chunks.
+
+        Returns None if the target has exactly the run; else what it has within the run's range, with the hashes.
+        """
         start = bisect_left(self._chunks, run.chunks[0], self._at)
         self._unused += self._chunks[self._at : start]
         self._at = bisect_right(self._chunks, run.chunks[-1], start)

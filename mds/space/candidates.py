@@ -97,7 +97,7 @@ class Candidates:
                     file.wrote(body.extents)
 
     def add(self, ino: InodeId, now_ms: int) -> Candidate | None:
-        """None: there are too many."""
+        """Make a file a candidate, or renew it as one. Returns None if there are too many."""
         if (file := self._files.get(ino)) is not None:
             file.again()
         elif len(self._files) < FILES_MAX:

@@ -78,7 +78,10 @@ class Census:
         self._garbage_chunks = Counter[PoolId]()
 
     def count(self, read: Read, freed: Container[ChunkId]) -> Rows:
-        """``freed``: garbage that takes no space any more."""
+        """Count the space of all chunks, yielding after each page.
+
+        ``freed`` is garbage that takes no space any more.
+        """
         for found, values in _pages(read, *keys.all_of(b"K")):
             by_group = Counter[PgId]()
             for key, use in zip(found, records.CHUNK_USE.decode_all(found, values), strict=True):

@@ -138,7 +138,7 @@ class Compaction:
         return self._budgets[pool.id].take(order.size_bytes, self._state.targets.space(index, pool, self._now_ms()))
 
     def _need(self) -> Need | None:
-        """None: no file is compacted now."""
+        """Return how urgently space is needed, or None if no file is to be compacted now."""
         state, now_ms = self._state, self._now_ms()
         with self._store.read() as txn:
             if not deletion_guard.all_heard(state.map_index(txn), state.targets):
@@ -181,7 +181,10 @@ class Compaction:
                 file.failed(self._now_ms())
 
     async def _look(self, file: Candidate, need: Need) -> bool:
-        """Returns False if the need has changed meanwhile."""
+        """Examine one candidate, and have it rewritten if that pays.
+
+        Returns False if the need has changed meanwhile.
+        """
         with self._store.read() as txn:
             inode = records.INODE.load(txn, keys.inode(file.ino))
         if inode is None or not inode.extents or not (inode.nlink or self._state.sessions.may_be_open(file.ino)):

@@ -51,7 +51,10 @@ def _worth_copying(found: list[m.Extent]) -> list[m.Extent]:
 
 @dataclass(frozen=True)
 class Planner:
-    """``layout`` may be older than ``txn``. A chunk that has more extents by now counts as shared."""
+    """Makes the orders that compact one file.
+
+    ``layout`` may be older than ``txn``. A chunk that has more extents by now counts as shared.
+    """
 
     txn: ReadTxn
     index: MapIndex

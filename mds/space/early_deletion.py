@@ -39,7 +39,10 @@ class Batch(NamedTuple):
 
 
 class EarlyDeletion:
-    """``answers``: whether a target takes orders now. All sizes are those on the disks of the targets in question."""
+    """Picks the garbage to delete early when targets are short of space.
+
+    ``answers``: whether a target takes orders now. All sizes are those on the disks of the targets in question.
+    """
 
     def __init__(self, window: GarbageWindow, answers: Callable[[TargetId], bool], now_ns: Callable[[], int]) -> None:
         self._window = window

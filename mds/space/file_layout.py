@@ -62,7 +62,7 @@ class ChunkPart:
 
 
 class FileLayout:
-    """``chunk_bytes``: that of the file."""
+    """Sums up the extents of one file, whose chunk size is ``chunk_bytes``."""
 
     def __init__(self, chunk_bytes: int) -> None:
         self._chunk_bytes = chunk_bytes
@@ -109,7 +109,7 @@ class FileLayout:
 
     @property
     def may_gain(self) -> bool:
-        """False: there is nothing to rewrite, whatever the need."""
+        """Whether rewriting the file could gain anything, at the greatest need."""
         has_waste = bool(self._partial) and self._taken_bytes - self.live_bytes > GAIN_BYTES_MIN
         return has_waste or self.is_ragged
 

@@ -52,7 +52,10 @@ class _Leadership:
 
 
 class SpaceService:
-    """``lead`` returns when this node may answer. ``term``: in which it leads, or 0."""
+    """The leader's service for the space of pools.
+
+    ``lead`` returns when this node may answer. ``term`` returns the term in which it leads, or 0.
+    """
 
     def __init__(
         self,
@@ -115,7 +118,10 @@ class SpaceService:
                 nursery.cancel_scope.cancel()
 
     async def _repeat(self, work: Callable[[], Awaitable[bool | None]]) -> None:
-        """``work`` returns True if more of it is waiting."""
+        """Run ``work`` periodically, and again at once whenever it returns True.
+
+        A failure is logged, and it goes on.
+        """
         complaint = ""
         while True:
             try:

@@ -30,7 +30,10 @@ def slack_bytes(bytes_max: int) -> int:
 
 @lru_cache(maxsize=1)  # each log entry asks, and the answer changes only with a commit
 def room(used_bytes: int, bytes_max: int, disk_free_bytes: int, disk_bytes: int) -> StoreRoom:
-    """``used_bytes``: taken by rows. ``disk_bytes``: the size of the disk that holds the store."""
+    """Return the store's room, and whether it is full.
+
+    ``used_bytes`` are taken by rows. ``disk_bytes`` is the size of the disk that holds the store.
+    """
     is_full = is_filled(used_bytes, bytes_max) or lacks_disk(disk_free_bytes, disk_bytes)
     return StoreRoom(used_bytes, bytes_max, disk_free_bytes, is_full)
 

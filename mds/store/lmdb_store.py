@@ -248,7 +248,7 @@ class Image:
 
 
 class WatchedTxn(LayeredTxn):
-    """``written`` is called with each key that is put or deleted."""
+    """A transaction that calls ``written`` with each key that is put or deleted."""
 
     def __init__(self, below: Txn, written: Callable[[bytes], None]) -> None:
         self._below = below

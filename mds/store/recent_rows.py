@@ -117,8 +117,11 @@ def _range(below: ReadTxn, rows: Rows, first: bytes, end: bytes, *, reverse: boo
 
 
 def _merged(below: ReadTxn, rows: Rows, first: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-    """``rows`` lie in the range, in its order. Damage shows exactly as it will after their commit: behind the rows
-    before it, and not at all in a row that they replace."""
+    """Yield the rows of a range of ``below``, with the recent ``rows`` laid over them.
+
+    ``rows`` lie in the range, in its order. Damage shows exactly as it will after their commit: behind the rows before
+    it, and not at all in a row that they replace.
+    """
     left = deque((key, value) for key, value in rows.items() if value is not None)
     precedes = ge if reverse else le
     while True:

@@ -28,7 +28,10 @@ _NONE: Final[dict[bytes, Any]] = {}
 
 
 class Dentry(Message, frozen=True, gc=False):
-    """Invariants: ``kind`` is the inode's type bits; ``cookie`` is the key of the matching listing row."""
+    """The row of one name in a directory.
+
+    Invariants: ``kind`` is the inode's type bits; ``cookie`` is the key of the matching listing row.
+    """
 
     ino: InodeId
     kind: int  # S_IFMT part of the inode's mode, so that a lookup need not read the inode
@@ -42,14 +45,17 @@ class ListingRow(Message, frozen=True, gc=False):
 
 
 class Links(Message, frozen=True):
-    """Invariant: ``names`` is at least 1."""
+    """How many names a file has in one directory. Invariant: ``names`` is at least 1."""
 
     names: int
 
 
 class ChunkUse(Message, frozen=True, gc=False):
-    """Invariants: ``extents`` is the number of extent rows that name the chunk, and at least 1. ``chunk_hash`` is
-    theirs, or empty if an old release wrote this row last: then the chunk cannot be re-replicated."""
+    """The row of a chunk that files use.
+
+    Invariants: ``extents`` is the number of extent rows that name the chunk, and at least 1. ``chunk_hash`` is theirs,
+    or empty if an old release wrote this row last: then the chunk cannot be re-replicated.
+    """
 
     extents: int
     chunk_bytes: int
@@ -74,8 +80,11 @@ class TrashRow(Message, frozen=True):
 
 
 class GarbageRow(Message, frozen=True):
-    """``merged``: another chunk has the same bytes. ``removed``: the file was removed, or is unknown. ``scratch``:
-    it was removed from a scratch directory, and ``removed`` is not set."""
+    """The row of a chunk that no file uses any more, and that awaits deletion.
+
+    ``merged``: another chunk has the same bytes. ``removed``: the file was removed, or is unknown. ``scratch``: it was
+    removed from a scratch directory, and ``removed`` is not set.
+    """
 
     since_ns: int
     merged: bool = False
@@ -111,7 +120,7 @@ class Recorded(Message, frozen=True):
 
 
 class Format(Message, frozen=True):
-    """``version``: of the store. ``cluster_version``: see :mod:`shoalfs.base.versions`."""
+    """The row that identifies a store: its cluster, its own ``version``, and the cluster's (`base/versions.py`)."""
 
     cluster_id: bytes
     version: int
@@ -145,7 +154,10 @@ class Counters(Message, frozen=True):
 
 
 class HistoryRow(Message, frozen=True):
-    """``generation`` and ``view``: those given out last. ``changes``: rises when a snapshot changes its state."""
+    """The counters of all snapshots.
+
+    ``generation`` and ``view`` are those given out last. ``changes`` rises when a snapshot changes its state.
+    """
 
     generation: int = 0
     view: int = 0

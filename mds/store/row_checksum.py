@@ -19,7 +19,7 @@ _value_of: Final = itemgetter(slice(SEAL_BYTES, None))
 
 
 def seal(key: bytes, value: bytes) -> bytes:
-    """``value`` with its checksum, as it is stored under ``key``."""
+    """Return ``value`` with its checksum, as it is stored under ``key``."""
     digest: bytes = xxh3_64_digest(key + value, len(key))
     return digest + value
 

@@ -182,7 +182,7 @@ def _claims(grant: Grant, inode: m.Inode) -> Iterator[m.Credentials]:
 
 
 def _unnamed(grant: Grant, ranges: Ranges, named_ones: set[int]) -> tuple[int, ...]:
-    """NOBODY and, because the inode may name that, another id of the machine that it does not name."""
+    """Return stored ids that an inode does not name: NOBODY and, since the inode may name that, one of the machine."""
     stored = chain.from_iterable(range(one.stored, last_stored(one) + 1) for one in ranges) if ranges else count(1)
     others = (one for one in stored if one not in named_ones and one != NOBODY and _can_claim(grant, ranges, one))
     return NOBODY, *islice(others, 1)

@@ -26,7 +26,7 @@ def may(who: Credentials, inode: Inode, mask: int) -> bool:
 
 
 def is_own(who: Credentials, inode: Inode, row: TrashRow | None) -> bool:
-    """``row`` None: the inode is not in the trash."""
+    """Whether the user owns the inode, or has removed it and may read it. ``row`` is None if it is not in the trash."""
     has_removed = row is not None and row.remover == who.uid
     return permission.is_owner(who, inode) or (has_removed and permission.permits(who, inode, READ))
 

@@ -71,7 +71,10 @@ class ChangeWriter:
         self._before = inode if NEW_READERS.is_in(cluster_version) else None
 
     def applied(self, request: Any, inodes: Sequence[m.Inode]) -> None:
-        """``inodes``: the one that the request has changed, as it is now; then any that had its new name."""
+        """Log the change that a request has made.
+
+        ``inodes`` has the inode that it changed, as it is now, and then any that had its new name.
+        """
         kind, inode = type(request), inodes[0]
         if kind in _COMMITS:
             self._written(inode, request.writer)
@@ -162,7 +165,10 @@ class ChangeWriter:
             self._numbers.clear()
 
     def _written(self, file: m.Inode, uid: int | None) -> None:
-        """``uid`` None: the user who created it in this session, or else its owner."""
+        """Record that a file is being written in this session.
+
+        If ``uid`` is None, the writer is the user who created it in this session, or else its owner.
+        """
         if not file.nlink:
             return
         key = keys.unfinished(self._session, file.ino)

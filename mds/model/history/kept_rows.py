@@ -24,7 +24,7 @@ _EXTENT, _INLINE = b"XL"
 
 
 def value_of(kept_key: bytes, stored: bytes) -> bytes | None:
-    """None: the row did not exist. Raises DamagedRecord."""
+    """Return the value that a kept row preserves, or None if the row did not exist. Raises DamagedRecord."""
     if stored[:1] not in (b"", _PRESENT):
         raise DamagedRecord(f"the metadata record {readable(kept_key)} does not decode", kept_key)
     return stored[1:] if stored else None

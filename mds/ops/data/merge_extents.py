@@ -87,7 +87,11 @@ def _link(txn: Txn, context: Context, inode: Inode, replacements: Sequence[Exten
 
 
 def _pool(txn: ReadTxn, extent: Extent) -> PoolId | None:
-    """None: the extent is inline; or its group does not exist (any more), so it is not that of the file."""
+    """Return the pool of an extent's chunk.
+
+    Returns None for an inline extent, and if the group does not exist (any more), so that the extent cannot be the
+    file's.
+    """
     group = records.GROUP.load(txn, keys.group(chunk_pg(extent.chunk)))
     return None if group is None else group.pool
 

@@ -38,7 +38,10 @@ _WRITE_AND_SEARCH: Final = permission.WRITE | permission.EXECUTE
 
 @dataclass(slots=True)
 class _Directory:
-    """``inode``: as before the run. The last three are looked up when they are first needed."""
+    """What a run has done to one directory. ``inode`` is from before the run.
+
+    The last three fields are looked up when they are first needed.
+    """
 
     inode: m.Inode
     times_ns: tuple[int, int]  # its mtime and ctime so far

@@ -27,8 +27,11 @@ def note_reads(txn: Txn, context: Context, request: NoteReads) -> Nothing:
 
 
 def is_news(txn: ReadTxn, read: ReadFile) -> bool:
-    """False if the file was removed, or if its access time was set after the reader's mount fetched it. In a
-    cache directory every read counts."""
+    """Whether a read should update the file's access time.
+
+    It should not if the file was removed, or if the time was set after the reader's mount fetched it. In a cache
+    directory every read counts.
+    """
     if not 0 < read.ino <= keys.U64_MAX or not read.before_ns < read.at_ns <= TIME_NS_MAX:
         return False
     inode = records.INODE.load(txn, keys.inode(read.ino))

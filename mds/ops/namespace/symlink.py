@@ -18,7 +18,7 @@ from shoalfs.mds.store.txn import Txn
 
 
 def symlink(txn: Txn, context: Context, request: Symlink, ino: int = 0) -> Entry:
-    """``ino``: the number that the session has chosen, if any."""
+    """Create a symbolic link. ``ino`` is the number that the session has chosen for it, if any."""
     if not request.target:
         raise PosixError(errno.ENOENT)
     if len(request.target) > PATH_BYTES_MAX:
