@@ -23,7 +23,7 @@ _new_bytearray: Final = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_char_p, cty
 
 
 def unfilled(size_bytes: int) -> memoryview:
-    """``size_bytes`` of whatever the memory held before: the caller must fill all that it hands on."""
+    """Return a buffer that is not cleared. The caller must fill every byte that it hands on."""
     return memoryview(_new_bytearray(None, size_bytes))
 
 

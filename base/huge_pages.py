@@ -22,8 +22,11 @@ _unused: Final[dict[int, list[mmap.mmap]]] = {}  # by their number of huge pages
 
 
 def buffer(size_bytes: int, at_bytes: int) -> memoryview:
-    """``size_bytes`` of whatever the memory held before, of which the byte at ``at_bytes`` begins a huge page. What
-    comes before it, and the rest behind the last whole one, are small pages: so no memory is wasted. Raises OSError."""
+    """Return a buffer that is not cleared, and whose byte at ``at_bytes`` begins a huge page.
+
+    What comes before that byte, and the rest behind the last whole huge page, are small pages, so no memory is wasted.
+    Raises OSError.
+    """
     assert at_bytes < HUGE_PAGE_BYTES, at_bytes
     pages = (size_bytes - at_bytes) // HUGE_PAGE_BYTES
     unused = _unused.setdefault(pages, [])

@@ -18,7 +18,10 @@ _POD: Final = re.compile(rb"[/-]pod([0-9a-f][0-9a-f_-]{31,35})(?:\.slice|/|$)", 
 
 @lru_cache(maxsize=1_024)
 def job_of(cgroup: bytes, uid: int) -> str:
-    """``cgroup``: the text of /proc/PID/cgroup. Slurm comes first, because it may run in pods."""
+    """Return the name of a process's job, given the text of its /proc/PID/cgroup.
+
+    Slurm comes first, because it may run in pods.
+    """
     if found := _SLURM.search(cgroup):
         return f"slurm:{(found[1] or found[2]).decode()}"
     if found := _POD.search(cgroup):

@@ -32,7 +32,10 @@ def of_range(key: bytes, name: str, first_sequence: int, count: int) -> bytes:
 
 
 def allows(key: bytes, name: str, serials: Mapping[int, bool], permit: bytes, chunk: ChunkId, *, writes: bool) -> bool:
-    """``serials``: the present grants of the name, each with whether it is for writing."""
+    """Whether a permit proves that ``name`` may read, or write, the chunk.
+
+    ``serials`` has the present grants of the name, each with whether it is for writing.
+    """
     if len(permit) != PERMIT_BYTES or not serials or not 0 <= chunk < 1 << 8 * _CHUNK_BYTES:
         return False
     number, count = _HEAD.unpack_from(permit)

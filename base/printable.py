@@ -17,7 +17,7 @@ _KEPT_CHARS: Final = 400
 
 
 def printable(text: str) -> str:
-    r"""``text`` with every unsafe character escaped: ``\x1b``, ``\u202e``; a byte that is not UTF-8 as ``\xe9``. The
+    r"""Return ``text`` with unsafe characters escaped: ``\x1b``, ``\u202e``; a byte that is not UTF-8 as ``\xe9``. The
     result is one line: newlines are escaped, too. Of a text of more than 10,000 characters only both ends are kept: a
     message has its subject at the beginning, and its cause at the end."""
     if len(text) > _CHARS_MAX:

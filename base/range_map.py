@@ -17,7 +17,7 @@ V = TypeVar("V")
 
 
 class Piece(NamedTuple, Generic[V]):
-    """``value`` is valid for start <= offset < end."""
+    """A value that holds for start <= offset < end."""
 
     start: int
     end: int
@@ -25,7 +25,7 @@ class Piece(NamedTuple, Generic[V]):
 
 
 class RangeMap(Generic[V]):
-    """Invariant: starts[i] < ends[i] <= starts[i + 1]."""
+    """A map from ranges of offsets to values. Invariant: starts[i] < ends[i] <= starts[i + 1]."""
 
     __slots__ = ("_ends", "_starts", "_values")
 

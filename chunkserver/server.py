@@ -55,12 +55,14 @@ _log: Final = logging.getLogger("shoal.chunkserver.server")
 
 @dataclass(frozen=True)
 class ServerOptions:
-    """``advertise`` is the address that clients use; None: the one it listens on. ``cluster_id`` None: that of the
+    """What a chunkserver is started with.
+
+    ``advertise`` is the address that clients use; None: the one it listens on. ``cluster_id`` None: that of the
     targets, or, at the first start of all, that of the metadata service. ``mds``: any of its nodes.
 
     ``added_path`` is the file that lists the targets which are added while the server runs; None: none can be added.
-    ``disk_call_ms_max``: a disk has failed if one of its calls takes longer. ``machine``: the files of a machine
-    that has joined; with them the server refuses revoked certificates.
+    ``disk_call_ms_max``: a disk has failed if one of its calls takes longer. ``machine``: the files of a machine that
+    has joined; with them the server refuses revoked certificates.
     """
 
     node: str

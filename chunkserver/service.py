@@ -87,8 +87,11 @@ _ACCESS_BYTES: Final = 64 << 10  # what an access to a disk costs besides its by
 
 
 class ChunkService:
-    """``targets`` may change meanwhile. ``forwarder`` passes on chunks that are also for targets of other servers.
-    ``local_reads``: whether clients of this machine get descriptors of segments."""
+    """The RPC methods of a chunkserver.
+
+    ``targets`` may change meanwhile. ``forwarder`` passes on chunks that are also for targets of other servers.
+    ``local_reads``: whether clients of this machine get descriptors of segments.
+    """
 
     def __init__(self, node: str, targets: TargetSet, forwarder: Forwarder, local_reads: bool = True) -> None:
         self._local_reads = local_reads
@@ -346,7 +349,10 @@ async def _verify_one(target: Target, chunk: ChunkId, *, deep: bool) -> Verified
 
 
 async def _target_status(target: Target) -> TargetStatus | None:
-    """None if the target is being removed. If its disk does not answer, the usage is the last known one."""
+    """Return a target's status, or None if it is being removed.
+
+    If its disk does not answer, the usage is the last known one.
+    """
     usage = target.last_usage
     try:
         with trio.move_on_after(CONDITION_TIMEOUT_MS / 1000):

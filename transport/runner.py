@@ -276,7 +276,7 @@ class _Timers:
                 self._scope.deadline = deadline
 
     def watch(self, is_watched: bool) -> None:
-        """``is_watched``: the caller will :meth:`ring` on time."""
+        """Say who rings the timers: the caller, who will :meth:`ring` on time, if ``is_watched``; else trio."""
         self._is_watched, self._scope.deadline = is_watched, inf if is_watched else self.next
 
     def ring(self) -> None:

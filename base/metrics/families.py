@@ -7,8 +7,11 @@ from shoalfs.base.metrics.timings import Timing
 
 
 class Family(NamedTuple):
-    """``name`` lacks "shoal_" in front, and a counter's "_total". ``values`` are numbers, or the timings of a
-    histogram, by the value of the label; with none or several labels, by a tuple."""
+    """One metric with its values.
+
+    ``name`` lacks "shoal_" in front, and a counter's "_total". ``values`` are numbers, or the timings of a histogram,
+    by the value of the label; with none or several labels, by a tuple.
+    """
 
     kind: Literal["gauge", "counter", "histogram"]
     name: str

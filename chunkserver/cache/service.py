@@ -313,7 +313,7 @@ class CacheService:
             self._asked.remove(request)
 
     async def _from_claimant(self, request: GetChunk, peers: list[str]) -> Blocks | None:
-        """None: this cache has to fetch the chunk."""
+        """Get a chunk from the cache of the group that has claimed it. Returns None if this cache has to fetch it."""
         responsible, claimant = next(filterfalse(self._is_avoided, peers), None), ""
         for _ in range(_PEERS_TRIED if self._seeds else 0):
             claim = Claim(replace(request, relay=self._own), failed=claimant)
@@ -358,7 +358,10 @@ class CacheService:
             self._fetches -= 1
 
     async def _from_chunkserver(self, request: GetChunk) -> Blocks | None:
-        """None: the client asks the target itself, and reports what is wrong with it."""
+        """Fetch and verify blocks from their target.
+
+        Returns None on a failure: the client then asks the target itself, and reports what is wrong with it.
+        """
         plain = GetChunk(request.target, request.chunk, request.offset_bytes, request.length_bytes, request.permit)
         try:
             blocks = _verified(request, *await self._fetch(request.target, GET, plain, COLD_GET_TIMEOUT_MS))

@@ -29,7 +29,10 @@ class Orphan(Message, frozen=True):
 
 
 class BucketSurveyed(Message, frozen=True):
-    """``url`` is empty for a disk. ``stored_bytes``: of all data objects, as the store counts them."""
+    """What a survey has found in a target's bucket.
+
+    ``url`` is empty for a disk. ``stored_bytes``: of all data objects, as the store counts them.
+    """
 
     url: str = ""
     objects: int = 0

@@ -64,7 +64,7 @@ def keep_running(paths: CachePaths, start: Callable[[], "subprocess.Popen[bytes]
 
 
 def _started(paths: CachePaths, start: Callable[[], "subprocess.Popen[bytes]"]) -> "subprocess.Popen[bytes] | None":
-    """None: another mount was quicker."""
+    """Start the cache server, and return its process; None if another mount was quicker."""
     try:
         return start()
     except (ShoalError, UserError):

@@ -23,8 +23,11 @@ _PATH_CODES = range(1000, 2000)  # errors of the transport, which say nothing ab
 
 
 class Passed(NamedTuple):
-    """``links``: the result of each target, in their order. ``asked``: those to which this sender itself sent the
-    chunk."""
+    """The result of sending a chunk along a chain.
+
+    ``links`` has the result of each target, in their order. ``asked`` are the targets to which this sender itself sent
+    the chunk.
+    """
 
     links: tuple[ChainLink, ...]
     asked: frozenset[TargetId]

@@ -207,7 +207,10 @@ class VerifyChunks(Message, frozen=True):
 
 
 class VerifiedChunk(Message, frozen=True):
-    """``code`` is an error's wire code if the chunk is missing or damaged; then ``chunk_hash`` is empty."""
+    """The result of verifying one chunk.
+
+    If the chunk is missing or damaged, ``code`` is the error's wire code, and ``chunk_hash`` is empty.
+    """
 
     code: int
     chunk_bytes: int = 0

@@ -115,7 +115,10 @@ def blocks_around(request: GetChunk) -> tuple[Part, int, int]:
 
 
 def read_file(paths: CachePaths, part: Part, start: int, stop: int) -> Blocks | None:
-    """None: the file is missing, unreadable or damaged. Blocks the thread."""
+    """Read and verify blocks from a file of the cache. Blocks the thread.
+
+    Returns None if the file is missing, unreadable or damaged.
+    """
     try:
         with open(paths.file_of(part), "rb", buffering=0) as file:
             hashes = os.pread(

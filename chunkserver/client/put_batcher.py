@@ -38,7 +38,7 @@ class _Batch:
 
 
 class PutBatcher:
-    """``send`` makes the request, and returns a result for each chunk."""
+    """Gathers small PUTs for each target. ``send`` makes the request, and returns a result for each chunk."""
 
     def __init__(self, send: Send) -> None:
         self._send = send

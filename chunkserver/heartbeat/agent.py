@@ -76,9 +76,12 @@ async def report_absent_targets(leader: LeaderFinder, node: str, targets: Target
 
 
 class HeartbeatLoop:
-    """``address`` is where clients reach this server. ``peers`` fetches missing chunks from other servers. Each
-    heartbeat reports the targets that ``manager`` has then. Invariant between two heartbeats: members, scrubbers and
-    scopes are of the same targets."""
+    """Reports this server's targets to the leader, and carries out the orders in its replies.
+
+    ``address`` is where clients reach this server. ``peers`` fetches missing chunks from other servers. Each heartbeat
+    reports the targets that ``manager`` has then. Invariant between two heartbeats: members, scrubbers and scopes are
+    of the same targets.
+    """
 
     def __init__(
         self,

@@ -24,7 +24,10 @@ YIELDING_BYTES: Final = MIB  # beside clients, another batch begins only while l
 
 
 class Copier:
-    """``targets`` may change meanwhile. ``on_result`` is called after each batch."""
+    """Makes the copies that the leader has ordered, in batches.
+
+    ``targets`` may change meanwhile. ``on_result`` is called after each batch.
+    """
 
     def __init__(
         self, state: ReportState, targets: Mapping[bytes, Target], peers: ChunkClient, on_result: Callable[[], None]

@@ -85,8 +85,11 @@ class Condition(NamedTuple):
 
 @dataclass(eq=False)
 class _Member:
-    """``id`` is 0 while it is not registered. Invariant: a chunk is in at most one of ``copies``, ``copying`` and
-    ``copied``; ``delete`` and ``deleted`` are disjoint."""
+    """The reports and orders of one target.
+
+    ``id`` is 0 while it is not registered. Invariant: a chunk is in at most one of ``copies``, ``copying`` and
+    ``copied``; ``delete`` and ``deleted`` are disjoint.
+    """
 
     id: TargetId = _NO_TARGET
     epoch: int = 0
@@ -271,7 +274,7 @@ class ReportState:
     def end_copies(
         self, uuid: bytes, orders: Iterable[CopyOrder], copied: Iterable[ChunkId], failures: Iterable[CopyFailed] = ()
     ) -> None:
-        """``copied``: those that are on disk with the ordered hash."""
+        """Record the results of orders for the next heartbeat. ``copied`` are on disk with the ordered hash."""
         member = self._members.get(uuid)
         if member is None:
             return

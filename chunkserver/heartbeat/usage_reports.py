@@ -22,7 +22,10 @@ from shoalfs.transport.waiting import wait_for
 
 
 class UsageReports:
-    """``scrub_report`` returns the progress of scrubbing a target."""
+    """Collects the condition of each target for heartbeats.
+
+    ``scrub_report`` returns the progress of scrubbing a target.
+    """
 
     def __init__(self, membership: ReportState, scrub_report: Callable[[bytes], ScrubReport]) -> None:
         self._membership = membership
@@ -70,7 +73,7 @@ class UsageReports:
             self._under_way.pop(uuid).set()
 
     def capacity_bytes(self, uuid: bytes) -> int | None:
-        """None: the target has not answered yet."""
+        """Return a target's last reported capacity, or None if it has not answered yet."""
         said = self._said.get(uuid)
         return None if said is None else said.capacity_bytes
 

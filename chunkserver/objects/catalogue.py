@@ -42,7 +42,10 @@ _log: Final = logging.getLogger("shoal.chunkserver.catalogue")
 
 
 class Catalogue:
-    """Thread-safe, except for :meth:`catch_up`, which is called first. Methods may raise IndexDamaged."""
+    """The local index of a bucket's objects and chunks.
+
+    Thread-safe, except for :meth:`catch_up`, which is called first. Methods may raise IndexDamaged.
+    """
 
     def __init__(
         self, bucket: Bucket, path: str, *, cluster_id: bytes, boot_id: str, watch: Watch, threads: ThreadPoolExecutor

@@ -35,7 +35,10 @@ _log: Final = logging.getLogger("shoal.chunkserver.cleaning")
 
 
 class Cleaner:
-    """``stage``: stage the live chunks of this object again. Thread-safe."""
+    """Deletes and repacks the objects of one bucket. Thread-safe.
+
+    ``stage`` stages the live chunks of an object again.
+    """
 
     def __init__(
         self,

@@ -36,7 +36,7 @@ _ANSWER_BYTES_MAX: Final = 1 << 16
 
 @dataclass(frozen=True)
 class Keys:
-    """``expires_at``: when they have to be looked up again."""
+    """Credentials for an object store. At ``expires_at`` they have to be looked up again."""
 
     access_key_id: str
     secret_access_key: str = field(repr=False)

@@ -76,7 +76,7 @@ def number_in(name: str) -> int | None:
 
 
 def encode(heads: Sequence[bytes], borders: Sequence[int] = ()) -> bytes:
-    """``heads`` as :func:`record.head` makes them, in the order of the records."""
+    """Encode the list of an object's records. ``heads`` are from :func:`record.head`, in the order of the records."""
     table = struct.pack(f"<I{len(borders)}I", len(borders), *borders) if borders else b""
     packed = zlib.compress(b"".join([table, *heads]))
     return _FIELDS.pack(_MAGIC_COMPRESSED if borders else _MAGIC, xxhash.xxh3_64_intdigest(packed)) + packed

@@ -18,8 +18,11 @@ _ENDPOINT: Final = re.compile(r"https?://[^/@\s]+(/[^@\s?#]*)?")
 
 @dataclass(frozen=True)
 class ObjectLocation:
-    """``endpoint``: of a store that is not its provider's own. ``credentials_file``: see credentials.py; it is on this
-    machine. ``compression``: "zstd" or empty, for the objects that this server makes."""
+    """The address of a bucket, and how to use it.
+
+    ``endpoint`` is for a store that is not its provider's own. ``credentials_file`` is on this machine; see
+    credentials.py. ``compression`` is "zstd" or empty, for the objects that this server makes.
+    """
 
     url: str
     endpoint: str = ""

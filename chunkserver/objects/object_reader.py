@@ -35,7 +35,7 @@ class Unverified(NamedTuple):
 
 
 class ObjectReader:
-    """``staged`` has what is not in an object yet. Thread-safe."""
+    """Reads chunks from their objects, or from ``staged`` if they are not in an object yet. Thread-safe."""
 
     def __init__(self, staged: Reader, catalogue: Catalogue, bucket: Bucket, counters: Counter[str]) -> None:
         self._staged = staged

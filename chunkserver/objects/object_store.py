@@ -219,7 +219,10 @@ class ObjectStore:
             self._upload_at = self._clock_s() + STAGED_S
 
     def _try(self, group: Sequence[Staged]) -> Uploaded | ShoalError:
-        """ChunkMissing: a chunk was deleted meanwhile, and the others are to be uploaded without it."""
+        """Upload a group of chunks, and return the result or the error.
+
+        ChunkMissing means that a chunk was deleted meanwhile, and the others are to be uploaded without it.
+        """
         with self._in_memory:
             try:
                 return self._uploader.upload(group)

@@ -71,7 +71,7 @@ class StoreBusy(StoreAway):
 
 
 class ObstoreBucket:
-    """Thread-safe. ``read_s``, ``write_s``: how long a request is repeated."""
+    """A bucket of an object store. Thread-safe. Failed requests are repeated for ``read_s`` or ``write_s``."""
 
     def __init__(
         self,

@@ -45,7 +45,11 @@ _log: Final = logging.getLogger("shoal.chunkserver.ownership")
 
 
 class _Term(msgspec.Struct, frozen=True):
-    """``holder``: of the directory that the owner has on its machine. ``nonce``: of this attempt to take the target."""
+    """The record with which a server takes a target over.
+
+    ``holder`` identifies the directory that the owner has on its machine, and ``nonce`` this attempt to take the
+    target.
+    """
 
     holder: str
     node: str
@@ -53,8 +57,11 @@ class _Term(msgspec.Struct, frozen=True):
 
 
 class _Beat(msgspec.Struct, frozen=True):
-    """``count`` goes up. ``reserved``: no object has this number or a higher one. ``left``: the owner has ended.
-    ``serves``: it has removed what others had said."""
+    """The owner's sign of life.
+
+    ``count`` goes up. ``reserved``: no object has this number or a higher one. ``left``: the owner has ended.
+    ``serves``: it has removed what others had said.
+    """
 
     count: int = 0
     reserved: int = 1

@@ -56,7 +56,7 @@ class Connections:
         return math.ceil(_MORE * self._all_bytes_per_s / self._one_bytes_per_s) if now_s < self._until_s else 1
 
     def ended(self, now_s: float, took_s: float, run_bytes: int, all_bytes: int) -> None:
-        """``all_bytes`` have come while the run lasted, its own included."""
+        """Learn the speed of the store from a finished run. ``all_bytes`` came while it lasted, its own included."""
         if run_bytes < _MEASURED_BYTES_MIN or took_s <= 0:
             return
         if now_s >= self._until_s:

@@ -49,7 +49,7 @@ def grouped(staged: Iterable[Staged]) -> Iterator[list[Staged]]:
 
 
 class Uploader:
-    """Thread-safe: several objects may be uploaded at a time."""
+    """Packs staged chunks into objects, and uploads them. Thread-safe: several objects may be uploaded at a time."""
 
     def __init__(
         self, bucket: Bucket, ownership: Ownership, staged: Reader, cluster_id: bytes, *, compresses: bool

@@ -39,7 +39,10 @@ class NewChunk(msgspec.Struct):
     record_bytes: int = 0
 
     def verify(self, hashes: bytes) -> None:
-        """``hashes``: of the blocks of ``data``. Raises BadMessage, and ChunkCorrupt if they do not match the hash."""
+        """Check the chunk's length, and that the ``hashes`` of its blocks give its hash; then keep them.
+
+        Raises BadMessage, and ChunkCorrupt if they do not.
+        """
         length, fragment = sum(map(len, self.data)), self.fragment
         if not 0 < length <= CHUNK_BYTES_MAX:
             raise BadMessage(f"a chunk has 1 to {CHUNK_BYTES_MAX} bytes, not {length}")
@@ -52,7 +55,10 @@ class NewChunk(msgspec.Struct):
 
 @dataclass(frozen=True)
 class Appender:
-    """Thread-safe. ``withdraw`` frees the place of a record that is not stored."""
+    """Appends chunks to segments, and enters them in the index.
+
+    Thread-safe. ``withdraw`` frees the place of a record that is not stored.
+    """
 
     cluster_id: bytes
     index: Index

@@ -91,8 +91,11 @@ def unpack(packed: bytes) -> tuple[ChunkId, Row]:
 
 
 class SegmentRow(NamedTuple):
-    """Invariant: every record below ``watermark_bytes`` is in the index, dead, or in quarantine; ``live_*`` are sums
-    over the rows of ``chunks`` that point into the segment."""
+    """What the index knows of one segment.
+
+    Invariant: every record below ``watermark_bytes`` is in the index, dead, or in quarantine; ``live_*`` are sums over
+    the rows of ``chunks`` that point into the segment.
+    """
 
     watermark_bytes: int = 0
     live_bytes: int = 0
@@ -306,7 +309,7 @@ class _Known:
         return self._rows.get(chunk)
 
     def remember(self, chunk: ChunkId, value: bytes, drops: int) -> None:
-        """``drops`` is the value from before the row was looked up."""
+        """Cache a row, unless any was dropped since the lookup. ``drops`` is the count from before that lookup."""
         with self._lock:
             if drops != self.drops:
                 return

@@ -38,7 +38,10 @@ MOVING_ROOM_BYTES: Final = 128 * MIB  # with less free space nothing is moved, b
 
 
 class Mover:
-    """``mark_dead`` rewrites the header of a record, or says why not if another one lies there."""
+    """Moves live records out of a segment.
+
+    ``mark_dead`` rewrites the header of a record, or says why not if another one lies there.
+    """
 
     def __init__(
         self,
@@ -109,7 +112,10 @@ class Mover:
             self._segments.withdraw(place)
 
     def _switch(self, chunk: ChunkId, old: Row, new: Row) -> bool:
-        """False: the chunk was deleted, or stored again, meanwhile."""
+        """Point the index at a moved record, and mark the old one dead.
+
+        Returns False if the chunk was deleted, or stored again, meanwhile.
+        """
         with self._index.write() as changes:
             if changes.get(chunk) != old:
                 return False

@@ -69,7 +69,7 @@ def _read_rows(index: Index, keys: bytes, neighbours: int) -> bytes | None:
 
 
 def open_native(directory: TargetDirectory, index: Index, cluster_id: bytes, watch: Watch) -> NativeDisk | None:
-    """None: Python serves all reads of this store."""
+    """Give the native threads access to a store. Returns None if that fails: then Python serves all its reads."""
     try:
         return NativeDisk(extension(), directory, index, cluster_id, watch)
     except OSError as error:

@@ -64,7 +64,7 @@ class _Span:
 
 
 class Reader:
-    """Thread-safe."""
+    """Reads and verifies the chunks of one target. Thread-safe."""
 
     def __init__(self, disk: Disk, cluster_id: bytes, index: Index, segments: Segments, counters: Counter[str]) -> None:
         self._disk = disk

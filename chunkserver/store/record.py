@@ -51,8 +51,11 @@ class State(enum.IntEnum):
 
 
 class Header(msgspec.Struct, frozen=True):
-    """``segment`` and ``position_bytes`` say where the record lies. ``ino`` and ``offset_bytes`` say where the file has
-    the chunk; they are kept for a rescue without the metadata service. The fields are in their order on disk."""
+    """The header of a record.
+
+    ``segment`` and ``position_bytes`` say where the record lies. ``ino`` and ``offset_bytes`` say where the file has
+    the chunk; they are kept for a rescue without the metadata service. The fields are in their order on disk.
+    """
 
     state: State
     segment: int

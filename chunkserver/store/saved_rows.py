@@ -56,7 +56,10 @@ class _Gathered:
 
 
 class SavedRows:
-    """``path`` is a directory. ``is_complete`` False: records were deleted without the log."""
+    """The saved index rows of one target, in the directory ``path``.
+
+    Unless ``is_complete``, records were deleted without the log, and all saved rows are discarded.
+    """
 
     def __init__(self, disk: Disk, path: str, *, is_complete: bool) -> None:
         self._disk = disk

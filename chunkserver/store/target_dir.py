@@ -53,7 +53,7 @@ class TargetInUse(UserError):
 
 
 class TargetFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``cluster_id`` and ``uuid``: 16 bytes in hex."""
+    """The file that identifies a target. ``cluster_id`` and ``uuid`` are 16 bytes each, in hex."""
 
     magic: str
     format: int
@@ -62,7 +62,7 @@ class TargetFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class StateFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``failed``: why the target went out of service; empty if it did not."""
+    """The file that says how a target's last run ended. ``failed`` is why it went out of service, if it did."""
 
     boot_id: str
     clean: bool

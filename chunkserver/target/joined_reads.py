@@ -35,8 +35,11 @@ class _Get:
 
 
 class JoinedReads:
-    """``in_thread`` runs a function in one of the target's threads, and raises TargetDown. :meth:`run` must be running.
-    Bounded by its callers: a run for which no caller waits any more is not started, or is cancelled."""
+    """Gathers GETs into runs, and fetches each run with one request.
+
+    ``in_thread`` runs a function in one of the target's threads, and raises TargetDown. :meth:`run` must be running.
+    Bounded by its callers: a run for which no caller waits any more is not started, or is cancelled.
+    """
 
     def __init__(self, store: ObjectStore, in_thread: Callable[..., Awaitable[Any]]) -> None:
         self._store = store

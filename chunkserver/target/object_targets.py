@@ -15,7 +15,7 @@ from shoalfs.chunkserver.objects.opening import ObjectTarget
 
 
 class ObjectTargets:
-    """``node``: this server's name, for the others that may serve the same buckets."""
+    """This server's targets in object stores. ``node`` is its name, for the others that may serve the same buckets."""
 
     def __init__(self, node: str) -> None:
         self._node = node

@@ -295,9 +295,11 @@ class Target:
     async def _write(
         self, store: Callable[[], set[int]], size_bytes: int, *, durable: bool, is_streamed: bool = False
     ) -> None:
-        """``store`` returns the segments that it has written to. Raises TargetDown if the disk has not answered for
-        DISK_SHED_MS and much is waiting already: otherwise stuck requests would take the memory that the server's other
-        disks need."""
+        """Run ``store`` in a thread and, if ``durable``, sync the segments that it returns.
+
+        Raises TargetDown if the disk has not answered for DISK_SHED_MS and much is waiting already: otherwise stuck
+        requests would take the memory that the server's other disks need.
+        """
         if (
             self._held_bytes + size_bytes > STALLED_BYTES_MAX
             and self._held_bytes

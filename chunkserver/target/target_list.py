@@ -23,7 +23,10 @@ _FILE_BYTES_MAX: Final = TARGETS_PER_SERVER_MAX * (6 * TARGET_PATH_BYTES_MAX + 2
 
 
 class AddedTarget(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """``uuid`` is that of the target that was in the directory, in hex. Later there may be another disk, or none."""
+    """One entry of the list.
+
+    ``uuid`` is that of the target that was in the directory, in hex. Later there may be another disk, or none.
+    """
 
     path: str
     uuid: str

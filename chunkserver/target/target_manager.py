@@ -73,9 +73,12 @@ _FORGET_HANG_S: Final = 3600.0
 
 @dataclass(eq=False)
 class TargetSet:
-    """``living``: the targets in service, by uuid. ``dead``: path and reason of those that should be and are not.
+    """The targets of one server.
+
+    ``living``: the targets in service, by uuid. ``dead``: path and reason of those that should be and are not.
     ``last``: the uuid of the last target in such a path, if it is known. ``changed`` is set, and replaced, when
-    ``living`` has changed."""
+    ``living`` has changed.
+    """
 
     living: dict[bytes, Target] = field(default_factory=dict)
     dead: dict[str, str] = field(default_factory=dict)

@@ -42,7 +42,7 @@ class Place(Message, frozen=True):
     names: tuple[bytes, ...] = ()
 
     def within(self, outer: "Place") -> "Place":
-        """``outer``: the path of the inode at which this one begins. A result that is too long is not used."""
+        """Return this path prefixed with ``outer``, the path of the inode at which it begins; unchanged if too long."""
         joined = Place((*outer.inos[: len(outer.names)], *self.inos), (*outer.names, *self.names))
         return joined if sum(map(len, joined.names)) + len(joined.names) <= _PATH_BYTES_MAX else self
 
@@ -58,7 +58,7 @@ class Place(Message, frozen=True):
 
 
 class Change(NamedTuple):
-    """``places``: a rename has two."""
+    """One lost call, with its users and its paths; a rename has two."""
 
     users: Collection[int]
     call: Call

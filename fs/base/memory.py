@@ -41,8 +41,11 @@ def dirty_bytes_for(room_bytes: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """``gets``: chunks that are being fetched at a time; further readers wait. ``share``: of the bounds of all tables.
-    ``ceiling_bytes`` 0: there is none."""
+    """The memory limits of a mount's parts.
+
+    ``gets``: chunks that are being fetched at a time; further readers wait. ``share``: of the bounds of all tables.
+    ``ceiling_bytes`` 0: there is none.
+    """
 
     dirty_bytes: int = DIRTY_BYTES_DEFAULT
     cache_bytes: int = READ_CACHE_BYTES_DEFAULT

@@ -55,7 +55,7 @@ class Contended(msgspec.Struct, frozen=True):
 
 
 class SlowFile(msgspec.Struct, frozen=True):
-    """``path``: from the mount's root; None if the mount knows no name of it."""
+    """A file on which much time was spent. ``path`` begins at the mount's root; None if the mount knows no name."""
 
     ino: int
     path: bytes | None
@@ -102,10 +102,13 @@ class Origin(NamedTuple):
 
 
 class Profile(msgspec.Struct, frozen=True):
-    """``passed_s``: since the profile began. ``user_s`` and ``system_s``: processor time of the mount's process.
+    """What a mount has recorded since a profile began.
+
+    ``passed_s``: since the profile began. ``user_s`` and ``system_s``: processor time of the mount's process.
     ``requests``: those of the kernel, by kind; ``unanswered``: how many more are in progress; ``native``: how many the
     native extension has answered. ``called``: requests to servers and their seconds, by method. ``files``: only in the
-    last answer. ``native_requests``: the extension's, by kind; estimated from a sample if there are many."""
+    last answer. ``native_requests``: the extension's, by kind; estimated from a sample if there are many.
+    """
 
     passed_s: float
     user_s: float
@@ -141,7 +144,7 @@ class Recording:
         self._places: dict[tuple[int, int], bool] = {}  # by inode and offset: whether it was read again
 
     def add(self, kind: str, ino: int, took_s: float) -> None:
-        """``ino`` 0: the request is for no file."""
+        """Count one request and its time. ``ino`` is 0 if it is for no file."""
         self.requests[kind].add(took_s)
         self._add_to_file(ino, took_s, 1)
 

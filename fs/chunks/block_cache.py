@@ -12,8 +12,7 @@ WRITTEN_SHARE: Final = 4  # what the mount has written takes at most this part o
 
 
 class Run(NamedTuple):
-    """``data`` is the bytes of the chunk or fragment from block ``first`` on: whole blocks, of which the last may be
-    short."""
+    """Consecutive blocks of a chunk or fragment, from block ``first`` on. Only the last may be short."""
 
     chunk: PieceId
     first: int

@@ -110,7 +110,10 @@ class _InRound:
 
 
 class ChunkWriter:
-    """``cache``, if there is one, gets the chunks of small files. ``natively``: native threads hash them."""
+    """Chooses a placement group for each new chunk, and stores the chunk on its targets.
+
+    ``cache``, if there is one, gets the chunks of small files. ``natively``: native threads hash them.
+    """
 
     def __init__(
         self,
@@ -166,8 +169,10 @@ class ChunkWriter:
         return any(slots.free < slots.places for slots in every)
 
     def can_store(self, pool: PoolId) -> bool:
-        """False if a chunk would have to wait for servers that are away, as far as this mount knows. Other clients do
-        not wait for them."""
+        """Whether a chunk can be stored without waiting for servers that are away, as far as this mount knows.
+
+        It is always True for clients that do not wait for servers.
+        """
         if not self._metadata.outages.is_hard:
             return True
         placement = self._current()

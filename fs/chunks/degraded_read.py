@@ -62,7 +62,7 @@ def fragment(extent: Extent, place: int, data: int) -> Piece:
 
 
 class _Chunk(NamedTuple):
-    """``suspects``: the places that have failed or were late during this read."""
+    """A chunk that is being read. ``suspects`` are the places that have failed or were late during this read."""
 
     extent: Extent
     pool: Pool

@@ -22,8 +22,11 @@ _log: Final = logging.getLogger("shoal.fs.chunks.encoding")
 
 
 class Pieces(NamedTuple):
-    """``chunk_hash`` and ``fragments`` are as in the extents. ``each`` has payload and hash by place; a single entry is
-    for every place."""
+    """One chunk, encoded for the targets of a group.
+
+    ``chunk_hash`` and ``fragments`` are as in the extents. ``each`` has payload and hash by place; a single entry is
+    for every place.
+    """
 
     chunk_hash: bytes
     fragments: bytes

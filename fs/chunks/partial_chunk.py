@@ -12,7 +12,7 @@ _PASSING: Final = (PeerUnreachable, DeadlineExceeded, TargetDown)
 
 
 class PartialChunk(NamedTuple):
-    """``session`` has reserved the chunk's number."""
+    """A chunk with too few receipts, and the errors of the other targets. ``session`` has reserved its number."""
 
     chunk: ChunkId
     session: SessionId

@@ -46,8 +46,11 @@ class _Shortage:
 
 
 class RoomWaits:
-    """``forget_full`` makes the next attempt try the targets that were full. ``in_reserves``: attempts may use the
-    reserves, whose room the leader does not report."""
+    """Asks the leader for room in a full pool, and waits while that may come.
+
+    ``forget_full`` makes the next attempt try the targets that were full. ``in_reserves``: attempts may use the
+    reserves, whose room the leader does not report.
+    """
 
     def __init__(self, metadata: Metadata, forget_full: Callable[[], None], *, in_reserves: bool = False) -> None:
         self._in_reserves = in_reserves

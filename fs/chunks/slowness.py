@@ -41,7 +41,7 @@ class Comparison:
             self._done[target] = Done(target, before.plus(work), before_s + server_s)
 
     def slow(self, targets: Iterable[Target]) -> list[SlowTarget]:
-        """``targets``: all that are to be compared. A server is named by its first target."""
+        """Return those servers and disks of ``targets`` that are slow. A server is named by its first target."""
         if not self._done:
             return []
         of_server: defaultdict[str, list[Target]] = defaultdict(list)

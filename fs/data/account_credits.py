@@ -23,7 +23,10 @@ _ACCOUNTS_MAX: Final = 4_096
 
 
 class TimedCredit(NamedTuple):
-    """``end_bytes``, ``end_files``: the counts of all that the client has added, up to which it lasts."""
+    """A credit with its expiry.
+
+    It lasts until the counts of all that the client has added reach ``end_bytes`` or ``end_files``.
+    """
 
     size_bytes: int
     files: int
@@ -101,7 +104,7 @@ class AccountCredits:
         return TimedCredit._make(map(min, zip(*found, strict=True)))
 
     def is_worth_asking(self, accounts: Iterable[m.Account], size_bytes: int, files: int) -> bool:
-        """False if new credits of the same size as the present ones would not cover this much either."""
+        """Whether new credits would cover this much, if they had the same size as the present ones."""
         asked = self.asking()
         for account in accounts:
             renewed = (asked.granted(m.Credit(one.size_bytes, one.files)) for one in self._live(account))

@@ -18,7 +18,10 @@ APPENDED_BYTES_MAX: Final = 4 * MIB  # per file; one commit links all these byte
 
 
 class Appends:
-    """Invariant: these bytes are older than all other uncommitted bytes of the file, and are committed first."""
+    """The uncommitted appends to one file.
+
+    Invariant: these bytes are older than all other uncommitted bytes of the file, and are committed first.
+    """
 
     __slots__ = ("_committer", "_contents", "_data", "_sent_at_bytes", "added_bytes", "cost_bytes")
 

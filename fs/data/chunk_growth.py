@@ -27,7 +27,10 @@ class _Pool(NamedTuple):
 
 
 class ChunkGrowth:
-    """``streams`` counts the files that are filling chunks."""
+    """Decides how large the next chunk of a sequential writer may be.
+
+    ``streams`` counts the files that are filling chunks.
+    """
 
     def __init__(
         self, metadata: Metadata, budget: DirtyThrottle, reservation: Reservation, streams: Callable[[], int]

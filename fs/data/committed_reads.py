@@ -42,7 +42,10 @@ class _Located(NamedTuple):
 
 
 class CommittedReads:
-    """``contents`` is what the mount knows of the file; ``fetcher`` requests the rest."""
+    """Reads the committed bytes of one file.
+
+    ``contents`` is what the mount knows of the file; ``fetcher`` requests the rest.
+    """
 
     def __init__(
         self,

@@ -14,8 +14,11 @@ from shoalfs.mds.messages import CommitInline, Committed, Extent, Inode, Patch, 
 
 
 class CommittedState:
-    """``inline`` is None while unknown and while the file has extents. ``kept`` is called with the change in the number
-    of inline bytes held."""
+    """The inode, inline bytes and extents of one file, as last committed.
+
+    ``inline`` is None while unknown and while the file has extents. ``kept`` is called with the change in the number of
+    inline bytes held.
+    """
 
     def __init__(
         self, inode: Inode, inline: Buffer | None = None, kept: Callable[[int], None] = lambda change_bytes: None
@@ -84,8 +87,10 @@ class CommittedState:
         self._adopt(reply.inode)
 
     def merged(self, reply: Committed, pieces: Sequence[Extent], extent: Extent) -> None:
-        """``extent`` has replaced ``pieces``, with the same bytes. If other extents are known there meanwhile, they
-        stay; a read that finds them outdated fetches them again."""
+        """Record that ``extent`` has replaced ``pieces``, with the same bytes.
+
+        If other extents are known there meanwhile, they stay; a read that finds them outdated fetches them again.
+        """
         is_current = reply.inode.data_version == self.inode.data_version and not self.is_inline
         if is_current or self._has(pieces):  # a file that is appended to has moved on by the time of the reply
             self.extents.overlay(extent)

@@ -215,7 +215,7 @@ class Committer:
         self._contents.lengthened(result)
 
     def whole(self, closed: ClosedBytes) -> ClosedBytes:
-        """``closed`` has the backlog of a new file. Marks it as whole, if the file's CREATE can carry it."""
+        """Return ``closed``, the backlog of a new file, marked as whole if the file's CREATE can carry it."""
         inode, units = self._contents.inode, closed.units
         if self._contents.inline != b"" or inode.data_version != 1 or inode.size_bytes:
             return closed
@@ -288,7 +288,7 @@ class Committer:
         return self._contents.is_inline and max(inode.size_bytes, end_bytes) <= inode.inline_bytes_max
 
     async def _commit_backlog(self, units: tuple[Unit, ...], *, for_fsync: bool) -> None:
-        """``units``: the first ones of the backlog."""
+        """Commit ``units``, the first ones of the backlog: inline if the file is small, else as extents."""
         for unit in units:
             # It was truncated away while being stored, or will be committed inline: wait only for its memory.
             if unit in self._in_flight and (not unit.parts or self._fits_inline(self._backlog.end_bytes)):

@@ -24,7 +24,9 @@ _LARGE_BYTES: Final = 64 * KIB  # a write of this size is kept without a copy, i
 
 
 class DirtyRanges:
-    """Invariants: runs do not overlap and are not empty; ``_offsets`` are theirs, in order; ``_window_bytes[w]`` is the
+    """The dirty bytes of one file, as runs of consecutive bytes within windows of a chunk's size.
+
+    Invariants: runs do not overlap and are not empty; ``_offsets`` are theirs, in order; ``_window_bytes[w]`` is the
     sum of the runs of window w; ``full`` are the windows for which that sum is ``window_bytes``. All of the stream from
     ``_untaken`` on is dirty, and no run crosses that offset.
 
@@ -63,7 +65,7 @@ class DirtyRanges:
         return bool(self._runs)
 
     def write(self, offset_bytes: int, data: Buffer, *, is_given: bool = False) -> None:
-        """``is_given``: the caller never changes the buffer."""
+        """Put bytes over what was written before. ``is_given``: the caller never changes the buffer."""
         view = memoryview(data).cast("B")
         is_constant = is_given or isinstance(view.obj, bytes)
         if offset_bytes != self._stream_end:

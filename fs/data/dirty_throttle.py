@@ -35,7 +35,10 @@ class _Waiter:
 
 
 class DirtyThrottle:
-    """``press`` is called whenever write-back should free memory."""
+    """Counts dirty bytes, and makes writers wait at the limit.
+
+    ``press`` is called whenever write-back should free memory.
+    """
 
     def __init__(self, bytes_max: int, press: Callable[[], None]) -> None:
         assert bytes_max > 0

@@ -46,8 +46,11 @@ def first_hole(found: bytes | Iterable[Span], start: int, end: int) -> int | Non
 
 
 class ExtentMap:
-    """Invariant: every extent lies within a known range. ``kept`` is called with the change in the number of bytes that
-    inline extents hold here."""
+    """Maps the known ranges of one file to their extents.
+
+    Invariant: every extent lies within a known range. ``kept`` is called with the change in the number of bytes that
+    inline extents hold here.
+    """
 
     def __init__(self, kept: Callable[[int], None] = lambda change_bytes: None) -> None:
         self._kept = kept

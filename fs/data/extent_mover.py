@@ -301,7 +301,11 @@ class ExtentMover:
     async def _store_and_link(
         self, batch: Sequence[Run], control: Control, unused: set[ChunkId]
     ) -> list[int | ShoalError]:
-        """``unused`` has the new chunks from when they are stored until they are linked."""
+        """Store the runs as new chunks, sync them, and have the leader link each.
+
+        Returns the size or the error of each run. ``unused`` has the new chunks from when they are stored until they
+        are linked.
+        """
         inos = {run.inode.ino for run in batch}
         stored = await self._store_all(batch, control, await control.spared(inos), unused)
         need = await self._writer.min_ack(batch[0].inode.pool)

@@ -97,7 +97,9 @@ def _watch_tail(services: Services, weak: "ref[FileData]") -> bool:
 
 
 class FileData(FileView):
-    """Errors: every method that reads or changes bytes raises ShoalError. A commit that fails in the background leaves
+    """Accepts the writes to one file, and commits them.
+
+    Errors: every method that reads or changes bytes raises ShoalError. A commit that fails in the background leaves
     kept bytes (`fs/data/kept_writes.py`) dirty and is tried again; the next flush tries it too, and raises the error.
     Cancelled: written bytes stay; a commit in progress may have happened, and is repeated.
 

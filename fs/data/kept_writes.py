@@ -15,7 +15,7 @@ from typing import Self
 
 
 class KeptWrites:
-    """True while there are any. ``count``: of all kept writes so far."""
+    """Counts a file's kept writes, and how many are committed. It is true while some are not."""
 
     __slots__ = ("_committed", "count", "pauses")
 

@@ -45,7 +45,10 @@ NOTHING: Final = Held()
 
 
 class Part(Struct, frozen=True):
-    """``data`` belongs at ``offset_bytes`` of the file, and is at ``payload_offset_bytes`` of the payload."""
+    """Consecutive bytes of a unit.
+
+    ``data`` belongs at ``offset_bytes`` of the file, and is at ``payload_offset_bytes`` of the payload.
+    """
 
     offset_bytes: int
     payload_offset_bytes: int

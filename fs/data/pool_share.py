@@ -12,7 +12,10 @@ from shoalfs.mds import messages as m
 
 
 class PoolShare:
-    """``on_need`` has the session renewed at once."""
+    """Computes how much of a pool's reserve this client may use, and asks for more.
+
+    ``on_need`` has the session renewed at once.
+    """
 
     def __init__(self, budget: DirtyThrottle, on_need: Callable[[], None]) -> None:
         self._on_need = on_need

@@ -47,7 +47,10 @@ _RELIEF_PAUSE_S: Final = 0.1  # after an attempt that failed
 
 
 class WriteBack:
-    """Bound: every file here has at least one run of dirty bytes, so the budget bounds their number."""
+    """The tasks that store and commit the dirty bytes of all files.
+
+    Bound: every file here has at least one run of dirty bytes, so the budget bounds their number.
+    """
 
     def __init__(self, dirty_bytes: int, metadata: Metadata, writer: ChunkWriter) -> None:
         self._queue = StoreQueue(writer, dirty_bytes // 4)

@@ -39,7 +39,7 @@ class WrittenFiles:
             self._drop_bytes(next(iter(self._files)))
 
     def get(self, inode: Inode) -> bytes | None:
-        """None if they are not here, or the file has changed."""
+        """Return a file's bytes, or None if they are not here or the file has changed."""
         version, data = self._files.get(inode.ino, (0, None))
         return data if version == inode.data_version else None
 

@@ -162,5 +162,8 @@ class Module(Protocol):
     def new_engine(
         self, cache_bytes: int, spent_bytes_max: int, threads: int, cores: int, timeout_ms: int, wake: int, /
     ) -> Engine:
-        """``cores``: that the process can keep busy. ``wake``: an eventfd, which is signalled when there is something
-        for Python to do. Raises OSError."""
+        """Make a read engine.
+
+        ``cores``: that the process can keep busy. ``wake``: an eventfd, which is signalled when there is something for
+        Python to do. Raises OSError.
+        """

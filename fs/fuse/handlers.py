@@ -99,7 +99,7 @@ class Operations(pyfuse3.Operations):
         always: int = 0,
         reports: UserReports | None = None,
     ) -> None:
-        """``always``: flags with which every file is opened."""
+        """Bind the handlers to a mount's parts. Every file is opened with the flags in ``always``."""
         super().__init__()
         self._reading = kernel.reading
         self._always = always

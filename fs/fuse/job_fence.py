@@ -227,7 +227,7 @@ def _names(jobs: Collection[Job]) -> tuple[str, ...]:
 
 
 def _read_caller(process: object) -> Caller:
-    """Nothing is known of a process that has ended. Raises OSError."""
+    """Return the job and the container of a process; nothing for one that has ended. Raises OSError."""
     try:
         cgroup = Path(f"/proc/{process}/cgroup").read_bytes()
     except (FileNotFoundError, ProcessLookupError):

@@ -74,7 +74,7 @@ class JobThreads:
 
 
 def _status_field(thread: int, name: bytes) -> int | None:
-    """None if there is no such thread."""
+    """Return a number from a thread's status in /proc, or None if there is no such thread."""
     try:
         with open(f"/proc/{thread}/status", "rb") as file:
             found = re.search(rb"^%s:\s*(\d+)" % name, file.read(), re.MULTILINE)

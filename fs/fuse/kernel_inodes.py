@@ -22,7 +22,10 @@ class KernelInode:
 
 
 class KernelInodes(NothingNative):
-    """Invariant: ``known`` has no zero counts, and each file in it is held once."""
+    """The files that the kernel knows, with its reference counts.
+
+    Invariant: ``known`` has no zero counts, and each file in it is held once.
+    """
 
     def __init__(self, shim: Shim) -> None:
         self.known: dict[int, KernelInode] = {}

@@ -39,7 +39,10 @@ class Reader(NamedTuple):
 
 
 class LastPages:
-    """``reads_of``: as :func:`~shoalfs.fs.base.thread_state.reads_of`."""
+    """Tracks the threads that were sent a page that is not full.
+
+    ``reads_of`` is as :func:`~shoalfs.fs.base.thread_state.reads_of`.
+    """
 
     def __init__(self, reads_of: Callable[[int, str], Awaitable[tuple[ThreadState, int] | None]]) -> None:
         self._reads_of = reads_of

@@ -33,7 +33,7 @@ _LAST_S: Final = 3.0
 
 
 class LossPaths:
-    """``top``: the root of the mount."""
+    """Finds and logs the paths of lost changes, from ``top``, the root of the mount."""
 
     def __init__(self, core: Core, losses: LossList, top: InodeId, mountpoint: str) -> None:
         self._core = core
@@ -103,7 +103,10 @@ class _Search:
         self.linked: set[InodeId] = set()
 
     async def run(self, users: dict[InodeId, int]) -> None:
-        """``users``: each inode with a user who has changed something at or below it."""
+        """Find the names of inodes and of the directories above them, a level at a time.
+
+        ``users`` has each inode with a user who has changed something at or below it.
+        """
         seen = {self._top}
         for _ in range(_DEPTH_MAX):
             level, wanted = users.keys() - seen, defaultdict[InodeId, set[InodeId]](set)
@@ -130,7 +133,7 @@ class _Search:
         return paths
 
     async def _inode(self, ino: InodeId) -> m.Inode | None:
-        """None: it was removed, or is not known."""
+        """Return an inode from the cache or the leader, or None if it was removed or is not known."""
         if (cached := self._core.cache.inode(ino)) is not None:
             return cached
         if not self._may_ask:

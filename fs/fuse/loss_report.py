@@ -26,7 +26,7 @@ _EARLIER: Final = "changes were lost earlier, after their calls had returned"
 
 
 class LossReport:
-    """``session_file`` empty: there is only the log."""
+    """Reports a mount's losses in the log and, unless ``session_file`` is empty, for the command that unmounts."""
 
     def __init__(self, mountpoint: str, session_file: str) -> None:
         self._mountpoint = mountpoint

@@ -282,7 +282,10 @@ class _End:
 
 @asynccontextmanager
 async def _until_cancelled(check: Callable[[], None]) -> AsyncIterator[_End]:
-    """``check`` is called after the block. What it raises takes the place of a cancellation."""
+    """Yield an object that shows when the mount is asked to end, and cancels the block.
+
+    ``check`` is called after the block. What it raises takes the place of a cancellation.
+    """
     end = _End(trio.Event(), trio.CancelScope())
 
     async def watch() -> None:
@@ -394,7 +397,7 @@ def _handlers(
     reports: UserReports,
     nursery: trio.Nursery,
 ) -> _Handlers:
-    """``nursery`` watches the requests that wait."""
+    """Build the handlers of the kernel's requests. ``nursery`` watches the requests that wait."""
     options, kernel, vfs = mount.options, mount.kernel, parts.vfs
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.table.sync else 0

@@ -31,7 +31,7 @@ def timeouts(table: MountTable) -> Timeouts:
 
 
 def begin(table: MountTable, kernel: KernelCache, core: Core, held: Succession | None, root: Root, init: bytes) -> None:
-    """``init``: the body of FUSE_INIT, which has been answered. May be called again."""
+    """Set how the kernel caches names, once FUSE_INIT with the body ``init`` is answered. May be called again."""
     entry_s, expiring = timeouts(table).entry_s, core.metadata.replies.names
     is_inherited = held is not None and held.mounted is not None
     kernel.has_epochs = _PROTOCOL.unpack_from(init) >= _WITH_EPOCHS

@@ -22,7 +22,10 @@ _DIAL_S: Final = 2.0  # the pause between two new connections: a handshake costs
 
 
 class NativeMisses:
-    """``on_loaded`` gets the files that misses have loaded, many at a time."""
+    """Connects the extension to readers, so that it can look missing names up itself.
+
+    ``on_loaded`` gets the files that misses have loaded, many at a time.
+    """
 
     def __init__(self, native: ReaderLinks, core: Core, on_loaded: Callable[[Sequence[Miss]], None]) -> None:
         self._native = native

@@ -38,7 +38,10 @@ _OFFERS_AT_ONCE: Final = 64
 
 
 class NativeReads:
-    """``reports_opens`` False: READs have to record the version that they read (`fs/fuse/no_open.py`)."""
+    """Lets the extension serve the READs of open files.
+
+    Unless the kernel ``reports_opens``, READs have to record the version that they read (`fs/fuse/no_open.py`).
+    """
 
     def __init__(
         self, native: Reads, engine: ReadEngine, core: Core, images: ImageMemory | None, *, reports_opens: bool
@@ -53,7 +56,7 @@ class NativeReads:
 
     @asynccontextmanager
     async def running(self, share: float) -> AsyncIterator[None]:
-        """``share``: the part of PIECES_MAX that may be used."""
+        """Have the extension serve READs while the block runs. It may use the part ``share`` of PIECES_MAX."""
         returned, seen = (os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC) for _ in range(2))
         self._native.begin_reads(self._engine.native, int(PIECES_MAX * share), returned, seen)
         try:

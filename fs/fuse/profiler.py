@@ -120,7 +120,10 @@ class _Running:
 
 
 class Profiler:
-    """``native``: the handlers of requests that pyfuse3 does not know, by opcode."""
+    """Times the mount's requests while a profile runs.
+
+    ``native``: the handlers of requests that pyfuse3 does not know, by opcode.
+    """
 
     def __init__(
         self, operations: Operations, native: dict[int, Handler], root: Root, core: Core, load: JobLoad

@@ -45,8 +45,11 @@ class Part(NamedTuple):
 
 
 class DirectoryPages:
-    """``keeps_names``: whether the kernel's names can be invalidated. ``known``: for mounts on which the kernel
-    reports no opens."""
+    """Makes the replies to listings of directories.
+
+    ``keeps_names``: whether the kernel's names can be invalidated. ``known``: for mounts on which the kernel reports no
+    opens.
+    """
 
     def __init__(
         self,

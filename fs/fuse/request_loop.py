@@ -35,8 +35,11 @@ _session_loop: Final = vars(pyfuse3).get("_session_loop")
 
 
 class RequestLoop:
-    """``work`` is a worker: it calls ``wait`` before each request, and returns when the session has ended. Until the
-    extension has seen the session begin, libfuse reads ``fd``."""
+    """Hands the kernel's requests to workers, and runs trio's tasks in between.
+
+    ``work`` is a worker: it calls ``wait`` before each request, and returns when the session has ended. Until the
+    extension has seen the session begin, libfuse reads ``fd``.
+    """
 
     def __init__(self, shim: Shim, fd: int, work: Callable[[trio.Nursery], Awaitable[None]]) -> None:
         self._shim = shim

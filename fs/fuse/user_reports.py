@@ -30,7 +30,7 @@ _ELSEWHERE: Final = b"?"
 
 
 class UserReports:
-    """``top``: the root of the mount."""
+    """Answers the attributes ``system.shoal.*`` with a user's waits, limits and losses. ``top`` is the mount's root."""
 
     def __init__(self, parts: Parts, top: InodeId, limits_of: Callable[[int], Awaitable[list[OwnLimit]]]) -> None:
         core = parts.core
@@ -42,7 +42,7 @@ class UserReports:
         self._top = top
 
     async def get(self, uid: int, ino: InodeId, name: bytes) -> bytes | None:
-        """None: the name is not one of these. Raises ShoalError."""
+        """Return the value of a report's attribute, or None if the name is not one of them. Raises ShoalError."""
         if not name.startswith(b"system.shoal."):
             return None
         if name == WAITS:

@@ -26,7 +26,10 @@ from shoalfs.mds import messages as m
 
 
 class KeptBuffered(BufferedRecords):
-    """``fd``: the memfd for the copies. ``first_handle``: of this process."""
+    """Records the extension's buffered files for a successor.
+
+    ``fd`` is the memfd for the copies. ``first_handle`` is the first number of this process's handles.
+    """
 
     def __init__(self, records: Records, files: KeptFiles, native: BufferedCopies, fd: int, first_handle: int) -> None:
         self.closed_bytes_max = files.journal.size_bytes * 5 // 8  # the rest is for what the extension hands over

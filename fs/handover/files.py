@@ -150,7 +150,7 @@ class KeptFile(FileData):
         return True
 
     async def append(self, data: Buffer) -> int:
-        """Returns -1 if a predecessor has appended the bytes."""
+        """Append once, even across a takeover. Returns the offset, or -1 if a predecessor has appended the bytes."""
         if self._kept.ledger.applied_before(requests.APPEND) is not None:
             return -1
         await self._flush_first()

@@ -42,7 +42,7 @@ class Loss(enum.IntEnum):
 
 
 class OpenFile(NamedTuple):
-    """``inode``: as it was at the open, so that a takeover needs no request for it."""
+    """The record of an open handle. ``inode`` is as it was at the open, so that a takeover needs no request for it."""
 
     unique: int
     inode: Inode
@@ -116,7 +116,7 @@ class KeptHandles(OpenHandles):
         return number
 
     def is_open(self, number: int) -> bool:
-        """False: a predecessor has released the handle, and was killed before its reply."""
+        """Whether a handle is open. It is not if a predecessor has released it, and was killed before its reply."""
         return self.natively.has(number) if number >= OPENED_NATIVELY else self.has(number)
 
     def released(self, number: int) -> None:

@@ -73,7 +73,10 @@ def _spacing_bytes(limit_bytes: int) -> int:
 
 
 class Journal:
-    """``fd``: the memfd. ``full`` wakes its tasks when the room is used up, and for each write that finds none."""
+    """The copies of uncommitted writes.
+
+    ``fd``: the memfd. ``full`` wakes its tasks when the room is used up, and for each write that finds none.
+    """
 
     def __init__(self, records: Records, fd: int, size_bytes: int = JOURNAL_BYTES_MIN) -> None:
         self._table = Table[int, Entry](records, "write", int, Entry)
@@ -121,7 +124,7 @@ class Journal:
             yield entry, os.pread(self._fd, entry.length_bytes, position)
 
     def add(self, ino: InodeId, offset_bytes: int, data: Buffer, written_ns: int) -> bool:
-        """False: there is no room, and will be none until it is empty or restarted."""
+        """Copy a write into the journal. Returns False without room; there is none until it is empty or restarted."""
         if has_room := self.copy(data):
             self.record(Entry(ino, offset_bytes, len(data), written_ns))
         return has_room

@@ -21,7 +21,10 @@ COMMIT_TIMEOUT_S: Final = 1.0  # after this time the commit goes on, and its rec
 
 
 class JournalRoom:
-    """``find`` returns the file of an inode, if the mount has it."""
+    """Commits files, and restarts the journal, when it is full.
+
+    ``find`` returns the file of an inode, if the mount has it.
+    """
 
     def __init__(self, journal: Journal, find: Callable[[InodeId], FileData | None]) -> None:
         self._journal = journal

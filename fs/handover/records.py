@@ -27,8 +27,11 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Records:
-    """``fd``: the memfd, which is empty for the first process. ``committed`` is called after each :meth:`commit` that
-    had changes."""
+    """Keys and values that a successor can read, changed in atomic commits.
+
+    ``fd``: the memfd, which is empty for the first process. ``committed`` is called after each :meth:`commit` that had
+    changes.
+    """
 
     def __init__(self, fd: int, committed: Callable[[], None] = lambda: None) -> None:
         self._environment = lmdb.open(

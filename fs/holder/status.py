@@ -18,8 +18,11 @@ UPGRADE: Final = "SHOAL_HOLDER"
 
 
 class Status(msgspec.Struct, frozen=True):
-    """``holder`` and ``server`` are process ids. ``handovers``: how many were asked for and have ended; ``refusal``:
-    why the last one did not take place."""
+    """The state of a holder and of its serving process.
+
+    ``holder`` and ``server`` are process ids. ``handovers``: how many were asked for and have ended; ``refusal``: why
+    the last one did not take place.
+    """
 
     holder: int
     server: int

@@ -150,10 +150,10 @@ class Records(Protocol):
         """Files that are no longer loaded, and whose attributes the kernel may still cache from that time."""
 
     def opened_file(self, node: int, /) -> OpenedFile | None:
-        """None if the file is not loaded."""
+        """Return what the extension knows of a loaded file's opens, or None if the file is not loaded."""
 
     def set_loaded_atime(self, node: int, atime_ns: int, /) -> bool:
-        """False if the file is not loaded."""
+        """Set the access time of a loaded file. Returns False if the file is not loaded."""
 
 
 class Loading(Misses, Protocol):

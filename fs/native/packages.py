@@ -61,7 +61,7 @@ def this_system() -> Mapping[str, str]:
 
 
 def install_command(packages: Packages, system: Mapping[str, str]) -> str:
-    """``system`` is an os-release(5)."""
+    """Return the command that installs the packages on the ``system`` that an os-release(5) describes."""
     family = {system.get("ID", ""), *system.get("ID_LIKE", "").split()}
     if "debian" in family:
         return f"apt install {packages.debian}"

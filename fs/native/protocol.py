@@ -147,7 +147,7 @@ class SetXattr(NamedTuple):
 
 
 class Lock(NamedTuple):
-    """``end_bytes`` is the last byte of the range, as in struct file_lock."""
+    """The kernel's request for a lock. ``end_bytes`` is the last byte of the range, as in struct file_lock."""
 
     handle: int
     owner: int

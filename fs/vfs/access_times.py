@@ -47,7 +47,10 @@ _UNSENT_MAX: Final = 262_144  # reads to be sent while the leader does not respo
 
 
 class AccessTimes:
-    """``notes``: whether the reads of this mount are recorded. :meth:`opened_natively` must precede each recall."""
+    """Collects the reads of files, and reports their times to the leader.
+
+    ``notes``: whether the reads of this mount are recorded. :meth:`opened_natively` must precede each recall.
+    """
 
     def __init__(
         self, core: Core, pending: PendingChanges, *, notes: bool, now_ns: Callable[[], int] = time.time_ns

@@ -32,7 +32,10 @@ def _only_size(request: m.SetAttr) -> int | None:
 
 
 class Attributes:
-    """``access_times`` None: they are not tracked."""
+    """Answers stat(2) and lookups with the attributes that programs should see.
+
+    ``access_times`` is None if they are not tracked.
+    """
 
     def __init__(self, core: Core, pending: PendingChanges, access_times: AccessTimes | None) -> None:
         self._cache = core.cache

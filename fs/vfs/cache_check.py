@@ -23,7 +23,10 @@ SWITCH: Final = "SHOAL_CHECK_CACHES"
 
 
 class CacheCheck:
-    """``view``: an inode as Python would show it. :meth:`run` must be running."""
+    """Compares the extension's records with Python's state.
+
+    ``view`` returns an inode as Python would show it. :meth:`run` must be running.
+    """
 
     def __init__(self, core: Core, view: Callable[[Inode], Inode]) -> None:
         self._core = core

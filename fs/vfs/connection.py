@@ -167,8 +167,11 @@ async def connect(
     make_parts: Callable[[MdsClient, ChunkClient], Parts],
     start: SessionStart,
 ) -> AsyncIterator[Connection]:
-    """``name`` names the connections, ``label`` the session, both for operators. Raises ShoalError if no metadata node
-    responds within the timeout of ``start``."""
+    """Open the network and a session, build the client's parts, and yield them.
+
+    ``name`` names the connections, ``label`` the session, both for operators. Raises ShoalError if no metadata node
+    responds within the timeout of ``start``.
+    """
     hello, calls = Hello(PROTOCOL_VERSION, cluster.id, m.CLIENT, name), Dispatcher(handles, start.ledger)
     puts = PUT, PUT_MANY, PUT_CHAIN
     async with (

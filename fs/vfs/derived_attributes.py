@@ -75,7 +75,7 @@ class DerivedAttributes:
         self._attributes = attributes
 
     async def get(self, who: m.Credentials, ino: InodeId, name: bytes) -> bytes | None:
-        """None: the name is not one of these. Raises ShoalError."""
+        """Return the value of a derived attribute, or None if the name is not one of them. Raises ShoalError."""
         if name == COMMIT:  # as harmless as the recall that any reader causes, and errors stay for the writers
             await self._files.commit(ino)
             return b""

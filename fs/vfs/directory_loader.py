@@ -42,7 +42,10 @@ _WITHOUT_SUBDIRECTORIES: Final = 2  # the link count of such a directory
 
 
 class DirectoryLoader:
-    """``on_page`` gets each page of a directory that is listed for its names. :meth:`run` must be running."""
+    """Prefetches directories and their files when programs scan them.
+
+    ``on_page`` gets each page of a directory that is listed for its names. :meth:`run` must be running.
+    """
 
     def __init__(
         self,

@@ -17,9 +17,12 @@ _KNOWN = _HOLE | AllocateMode.KEEP_SIZE
 
 
 class FileRanges:
-    """``usage`` returns the space of a file's pool. ``look`` requests the attributes of a file, so that writes of other
+    """The calls that work on ranges of an open file without moving its bytes.
+
+    ``usage`` returns the space of a file's pool. ``look`` requests the attributes of a file, so that writes of other
     clients are committed and known. The kernel does that before a read, but not before these calls. ``mapped`` None:
-    this client has no kernel. ``sizes`` None: the leader changes all sizes."""
+    this client has no kernel. ``sizes`` None: the leader changes all sizes.
+    """
 
     def __init__(
         self,

@@ -25,7 +25,7 @@ _SET_ID = stat.S_ISUID | stat.S_ISGID
 
 
 class FileWrites:
-    """``fresh``: that of :class:`~shoalfs.fs.vfs.open_files.OpenFiles`."""
+    """Carries out write(2) on open files. ``fresh`` is shared with :class:`~shoalfs.fs.vfs.open_files.OpenFiles`."""
 
     def __init__(self, core: Core, pending: PendingChanges, attributes: Attributes, fresh: set[InodeId]) -> None:
         self._metadata = core.metadata

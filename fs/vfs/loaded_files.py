@@ -50,8 +50,11 @@ class _Names(NamedTuple):
 
 
 class LoadedFiles:
-    """``pack``: as :meth:`ReadEngine.pack`. ``bytes_max``: as :meth:`Budget.loaded_bytes`.
-    ``admit``: where the kernel reports no opens, decides in their place whether a file may be loaded."""
+    """Fetches files in bulk, and hands them to the extension.
+
+    ``pack``: as :meth:`ReadEngine.pack`. ``bytes_max``: as :meth:`Budget.loaded_bytes`. ``admit``: where the kernel
+    reports no opens, decides in their place whether a file may be loaded.
+    """
 
     FIRST_MISSES: Final = 2
     PAGE_FILES: Final = 1_024

@@ -49,7 +49,10 @@ async def keep_heap_while_writing(files: FileTable, dirty_bytes_max: int) -> Non
 
 
 class MemoryGuard:
-    """``used`` returns the bytes that count against ``ceiling_bytes``."""
+    """Watches the mount's memory, and shrinks its caches near the ceiling.
+
+    ``used`` returns the bytes that count against ``ceiling_bytes``.
+    """
 
     def __init__(
         self, ceiling_bytes: int, cache: LeaseCache, files: FileTable, used: Callable[[], int] = resident_bytes

@@ -6,7 +6,7 @@ from shoalfs.mds import messages as m
 
 
 class NamePage:
-    """``page`` begins after the cookie ``after``, and the next one after ``last``."""
+    """One page of names. It begins after the cookie ``after``, and the next one after ``last``."""
 
     def __init__(self, page: m.Listing, payload: Buffer = b"", after: int = 0) -> None:
         from shoalfs.fs.native.loader import shim  # only here: the client's wheel imports this module, and has no mount

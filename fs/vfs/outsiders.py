@@ -25,8 +25,11 @@ _INODES_MAX: Final = 65_536  # for older inodes, other callers are shown NOBODY
 
 
 class Outsiders:
-    """``on_seen`` gets the latest users that are outside all grants: when the first inode is shown as an outsider's
-    under the present grants, and whenever these users change."""
+    """Chooses the owner that is shown for files stored as NOBODY.
+
+    ``on_seen`` gets the latest users that are outside all grants: when the first inode is shown as an outsider's under
+    the present grants, and whenever these users change.
+    """
 
     def __init__(self, ids: IdMapping, on_seen: Callable[[tuple[int, ...]], None]) -> None:
         self._on_seen = on_seen

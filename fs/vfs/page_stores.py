@@ -160,8 +160,11 @@ class PageStores:
         return tenure
 
     def _tenure(self, file: FileData, start: int, end: int) -> object:
-        """None unless a write to the range is kept, and the file knows of all that others have written there. Two
-        results are equal only if no other client has written there in between."""
+        """Return a token for this mount's present right to write to a range.
+
+        It is None unless a write to the range is kept, and the file knows of all that others have written there. Two
+        tokens are equal only if no other client has written there in between.
+        """
         if not self._leases.keeps(file, start, end):
             return None
         if not self._metadata.has_write_lease(file.ino):

@@ -33,7 +33,10 @@ class _Unread(NamedTuple):
 
 
 class PrefetchedFiles:
-    """``has_all``: whether a file can be read without a request. ``chunk_bytes_max``: of unread chunks."""
+    """Prefetches files into Python's caches, and tracks which are still unread.
+
+    ``has_all``: whether a file can be read without a request. ``chunk_bytes_max``: of unread chunks.
+    """
 
     FIRST_MISSES: Final = 3
     PAGE_FILES: Final = 64

@@ -31,7 +31,10 @@ _FORGET_S: Final = 60.0  # the time without a miss; then a directory or a tree c
 
 @dataclass(slots=True, eq=False)
 class Directory:
-    """``misses``: since its last page was loaded. ``paid_files``: how many more may be prefetched."""
+    """The misses in one directory, and how far it is prefetched.
+
+    ``misses``: since its last page was loaded. ``paid_files``: how many more may be prefetched.
+    """
 
     threshold: int  # the number of misses before the directory's first page is fetched
     missed_s: float
@@ -74,8 +77,11 @@ class Directory:
 
 @dataclass(slots=True, eq=False)
 class Tree:
-    """``left``: the directories that are not loaded yet, the next first, each with the cookie of its next page.
-    ``paid_entries``: how many more entries the misses have paid for."""
+    """The state of prefetching one tree.
+
+    ``left``: the directories that are not loaded yet, the next first, each with the cookie of its next page.
+    ``paid_entries``: how many more entries the misses have paid for.
+    """
 
     left: deque[tuple[Inode, int]]
     missed_s: float
@@ -104,7 +110,11 @@ class Rounds:
 
 
 class ScanMisses:
-    """``cached`` returns a leased inode. ``first_misses``: before a directory's first page. ``share``: of bounds."""
+    """Counts the misses in directories and trees.
+
+    ``cached`` returns a leased inode. After ``first_misses`` a directory's first page is fetched. ``share`` scales the
+    bounds.
+    """
 
     def __init__(self, cached: Callable[[InodeId], Inode | None], first_misses: int, share: float) -> None:
         self._cached = cached

@@ -20,7 +20,10 @@ _EXPECTED_MAX: Final = 4_096
 
 
 class TreeWalks:
-    """``entries_in``: how many entries would be fetched of a directory."""
+    """Follows the listings of a walk, and names the directories to prefetch.
+
+    ``entries_in`` returns how many entries would be fetched of a directory.
+    """
 
     def __init__(self, entries_in: Callable[[InodeId], int]) -> None:
         self._entries_in = entries_in

@@ -73,7 +73,7 @@ class WriteGathering:
         self._gathered: set[FileData] = set()  # the files of the permitted handles
 
     async def run(self, native: Gathering, copy: SecondCopy | None) -> Never:
-        """``copy`` None: there is no holder."""
+        """Take the writes that the extension has gathered, until cancelled. ``copy`` is None if there is no holder."""
         self._native: Gathering = native
         self._copy: SecondCopy | None = copy
         with event_bell() as (fd, due):

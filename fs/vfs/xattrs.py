@@ -42,8 +42,10 @@ def _permissions_of(value: bytes) -> int | None:
 
 
 class Xattrs:
-    """``seen`` is called with each inode in a reply. ``commit_written``: as in OpenFiles. All methods raise
-    ShoalError."""
+    """Gets, sets, lists and removes extended attributes.
+
+    ``seen`` is called with each inode in a reply. ``commit_written``: as in OpenFiles. All methods raise ShoalError.
+    """
 
     def __init__(
         self,

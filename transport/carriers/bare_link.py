@@ -11,7 +11,9 @@ from shoalfs.transport.wire.link import Link
 
 
 class Bare(NamedTuple):
-    """``sock`` does not block, and is closed with its link. ``session`` is None without TLS.
+    """The socket and TLS session of a link, for native code.
+
+    ``sock`` does not block, and is closed with its link. ``session`` is None without TLS.
 
     Keep this object until the stream is closed: a queue pair ends with its ``channel``.
     """
@@ -32,7 +34,7 @@ def bare(link: Link) -> Bare | None:
 
 
 class SocketParts(NamedTuple):
-    """``cipher`` is received, and not decrypted yet."""
+    """A link's socket, its TLS session, and the bytes that are received and not decrypted yet."""
 
     sock: socket.socket
     session: object
@@ -40,7 +42,7 @@ class SocketParts(NamedTuple):
 
 
 def socket_parts(link: Link) -> SocketParts | None:
-    """None: its bytes do not go through a socket."""
+    """Return the parts of a link, or None if its bytes do not go through a socket."""
     if isinstance(link, Dialled | Accepted):
         link = link._path
     below, session, cipher = link.parts() if isinstance(link, TlsLink) else (link, None, b"")

@@ -8,8 +8,11 @@ Hosts = tuple[str, ...]
 
 @dataclass(frozen=True, slots=True)
 class KnownHosts:
-    """``by_first``: by the host in a node's address. They are hints: the certificate proves who answers. ``save`` keeps
-    changed entries for later processes. It runs in a thread, and raises OSError and UserError."""
+    """The addresses of each metadata node's machine, by the host in the node's address.
+
+    They are hints: the certificate proves who answers. ``save`` keeps changed entries for later processes. It runs in a
+    thread, and raises OSError and UserError.
+    """
 
     by_first: dict[str, Hosts] = field(default_factory=dict)
     save: Callable[[Mapping[str, Hosts]], None] | None = None

@@ -107,7 +107,7 @@ def device_to_bind(ip: str, ports: Sequence[Port]) -> str:
 
 
 def is_chosen(port: Port, choices: Sequence[str]) -> bool:
-    """``choices``: names of devices, which may have wildcards, addresses and subnets."""
+    """Whether a port matches one of ``choices``: addresses, subnets, or names of devices with wildcards."""
     for choice in choices:
         try:
             if ipaddress.ip_address(port.ip) in ipaddress.ip_network(choice, strict=False):

@@ -44,7 +44,10 @@ class PacketProbe:
         return LOSES_PACKETS if self.losses and self.losses == self._losses_max else ""
 
     async def run(self, sock: socket.socket, *, has_tls: bool) -> None:
-        """``sock`` has just connected. The caller limits the time. Without TLS the path is a loopback device."""
+        """Send a packet of full size and some small ones, and count the losses.
+
+        ``sock`` has just connected. The caller limits the time. Without TLS the path is a loopback device.
+        """
         self.is_connected = True
         if has_tls:
             await _send(sock, _CLIENT_HELLO.ljust(min(state_of(sock).packet_bytes, _RECORD_BYTES_MAX), b"\0"))

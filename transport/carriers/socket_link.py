@@ -20,8 +20,11 @@ _SOCKET_BUFFER_BYTES: Final = 4 << 20  # asked for; the kernel's wmem_max and rm
 
 
 class SocketLink:
-    """``peer`` is that of LinkInfo. If only the first bytes make it certain, ``meet`` is called when they have come. It
-    returns the peer, or raises ShoalError, and the bytes are dropped."""
+    """Sends and receives over one connected socket.
+
+    ``peer`` is that of LinkInfo. If only the first bytes make it certain, ``meet`` is called when they have come. It
+    returns the peer, or raises ShoalError, and the bytes are dropped.
+    """
 
     def __init__(
         self, sock: socket.socket, name: str, peer: str = "", meet: Callable[[socket.socket], str] | None = None

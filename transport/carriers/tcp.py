@@ -87,7 +87,7 @@ class TcpCarrier:
         raise PeerUnreachable(f"tcp:{place}: {failure.strerror if failure else 'no address'}") from failure
 
     async def listen(self, place: str, *, may_be_absent: bool = False) -> "TcpListener":
-        """``may_be_absent``: the machine may get the address later, when its port has a link."""
+        """Listen at an address. With ``may_be_absent`` the machine may get it later, when its port has a link."""
         host, port = host_and_port(place)
         try:
             family, address = (await _resolve(host, port))[0]

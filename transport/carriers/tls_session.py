@@ -75,7 +75,7 @@ def _security_level() -> int:
 
 
 class Session:
-    """``native``: the capsule for jobs and streams (transport/native/tls_session.h)."""
+    """One TLS session. ``native`` is the capsule for jobs and streams (transport/native/tls_session.h)."""
 
     def __init__(self, native: object, server_name: str | None) -> None:
         self._extension = extension()

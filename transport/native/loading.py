@@ -9,8 +9,11 @@ from shoalfs.base.errors import UserError
 
 
 def load(name: str, interface: type, flags: int = os.RTLD_NOW) -> ModuleType:
-    """``flags`` are those of dlopen(3). Raises UserError, whose cause says what is wrong, if the extension cannot be
-    loaded. That includes one without a function of ``interface``, which may answer wrongly."""
+    """Import a native extension, and check that it has all of ``interface``.
+
+    ``flags`` are those of dlopen(3). Raises UserError, whose cause says what is wrong, if the extension cannot be
+    loaded. That includes one without a function of ``interface``, which may answer wrongly.
+    """
     # A process has one library of a name. Conda's Python brings a newer libssl.so.3 than the system's, and needs it.
     for first in ("ssl", "hashlib", "xxhash"):
         importlib.import_module(first)

@@ -38,7 +38,7 @@ class Kind(enum.IntEnum):
 
 
 class Result(NamedTuple):
-    """``done_bytes`` of the buffers were taken or filled."""
+    """The result of a job: how many bytes of the buffers were taken or filled, and their hashes."""
 
     done_bytes: int = 0
     hashes: bytes = b""

@@ -10,8 +10,11 @@ NEWS_END: Final = 4  # no more bytes will come
 
 
 class Poller(Protocol):
-    """None of its methods waits. A large payload gets a thread, while there are fewer than ``threads_max``. Up to
-    ``crew_size`` further threads help in rounds with many sockets. Making one raises OSError."""
+    """Receives and sends for all sockets of an event loop, in rounds.
+
+    None of its methods waits. A large payload gets a thread, while there are fewer than ``threads_max``. Up to
+    ``crew_size`` further threads help in rounds with many sockets. Making one raises OSError.
+    """
 
     fd: int  # readable when a round has work
     threads: int  # for large payloads, at present

@@ -45,8 +45,11 @@ class QueuePair(Protocol):
 
 
 class VerbsLink:
-    """``beside`` is the TCP link, whose end shows that the peer is gone, and ``socket`` its descriptor. :meth:`close`
-    closes it and the pair. Raises NoVerbs."""
+    """A link over an RDMA queue pair.
+
+    ``beside`` is the TCP link, whose end shows that the peer is gone, and ``socket`` its descriptor. :meth:`close`
+    closes it and the pair. Raises NoVerbs.
+    """
 
     def __init__(self, pair: QueuePair, beside: Link, socket: int) -> None:
         self._pair, self._native = pair, pair.native
@@ -94,7 +97,7 @@ class VerbsLink:
             self._unsent = unsent_part(unsent, sent_bytes)
 
     def allow_pauses(self, allowed: bool) -> None:
-        """Nothing is posted without credit, so the device never waits for a peer that does not read."""
+        """Do nothing. Nothing is posted without credit, so the device never waits for a peer that does not read."""
 
     async def _wait(self, direction: Direction) -> None:
         """Wait until a move in this direction would not return 0, except at the end of the stream."""
@@ -105,7 +108,7 @@ class VerbsLink:
             is_ready = self._native.expect(self._channel, direction, True)
 
     async def _in_job(self, kind: Kind, buffers: Sequence[Buffer]) -> int:
-        """Returns 0 if no job pays, or if the link has failed."""
+        """Move large buffers in a native thread. Returns the bytes moved: 0 if no job pays, or the link has failed."""
         if self._channel is None or not is_job(size_of(buffers)):
             return 0
         return (await run_job(kind, buffers[:BUFFERS_MAX], self._socket, self._channel)).done_bytes

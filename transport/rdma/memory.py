@@ -39,7 +39,7 @@ _MEMORY_SHARE: Final = 4  # one process takes at most one of this many bytes
 
 
 class Block(NamedTuple):
-    """``view`` is the memory of the block, which begins at ``address``."""
+    """One block of a slab. ``view`` is its memory, which begins at ``address``."""
 
     number: int
     view: memoryview
@@ -99,8 +99,10 @@ class Pool:
 
 
 def _map(size_bytes: int) -> tuple[bool, mmap.mmap]:
-    """True and huge pages, if the administrator has reserved enough; else ordinary ones, which the kernel joins if it
-    can."""
+    """Map memory, and return whether it has huge pages, with the mapping.
+
+    It has if the administrator has reserved enough. Otherwise the kernel joins ordinary pages if it can.
+    """
     flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
     huge = True
     try:

@@ -69,14 +69,14 @@ class Offer(Message, frozen=True):
 
 
 class Answer(Message, frozen=True):
-    """``endpoint`` None: no verbs, for this ``reason``."""
+    """The answer to an offer of verbs: an ``endpoint``, or None and the ``reason``."""
 
     endpoint: Endpoint | None = None
     reason: str = ""
 
 
 class Verdict(Message, frozen=True):
-    """``verbs``: what follows goes over the queue pair. Else over TCP, for this ``reason``."""
+    """The last message of the set-up: what follows goes over ``verbs``, or else over TCP for this ``reason``."""
 
     verbs: bool
     reason: str = ""

@@ -100,7 +100,7 @@ def _rate(port: Path) -> float:
 
 
 def _text(path: Path) -> str:
-    """Empty if it cannot be read, as the rate of a port that is down."""
+    """Return the text of a file; empty if it cannot be read, like the rate of a port that is down."""
     try:
         return path.read_text().strip()
     except OSError:

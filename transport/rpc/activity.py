@@ -54,7 +54,7 @@ def _traffic(timings: list[Timing]) -> Traffic:
 
 
 def _resident_bytes() -> int:
-    """0 without /proc, or without a free descriptor."""
+    """Return this process's resident memory; 0 without /proc, or without a free descriptor."""
     try:
         with open("/proc/self/statm", "rb") as file:
             return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -160,7 +160,10 @@ class Network:
     async def _call_any_path(
         self, server: ServerPaths, method: Method[Q, A], request: Q, payload: Payload, size_bytes: int, timeout_ms: int
     ) -> Reply[A] | None:
-        """None: no path is connected, and nothing was sent."""
+        """Call a server over its best path, and over another if that breaks.
+
+        Returns None if no path is connected; then nothing was sent.
+        """
         size_bytes = size_bytes if size_bytes >= _MEASURED_BYTES_MIN else 0
         repeats = len(server.states)
         while (path := await server.choose(size_bytes)) is not None and (connection := path.connection) is not None:

@@ -35,8 +35,11 @@ class Output(Protocol):
 
 
 class Driver(ABC):
-    """``broken`` is called when sending fails; it must not raise. ``is_alive``: whether a peer that takes no bytes is
-    worth waiting for."""
+    """The base of the classes that send and receive for one connection.
+
+    ``broken`` is called when sending fails; it must not raise. ``is_alive``: whether a peer that takes no bytes is
+    worth waiting for.
+    """
 
     output: Output
 

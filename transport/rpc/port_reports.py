@@ -69,7 +69,7 @@ class PortReports:
         return ip in self._seen if port is None else not port.has_link
 
     def metrics(self, address: str) -> Iterator[Family]:
-        """``address`` names the port of a server that has only one."""
+        """Yield the metric of ports that are down or slow. ``address`` names the port of a server that has only one."""
         values = {(host, state): 0 for host in self._ips or [address] for state in ("down", "slow")}
         values |= {(one.port or one.peer, one.state): 1 for one in self._troubles()}
         text = "1 if a network port of this server, or of one of its peers, is down or slow."

@@ -29,9 +29,12 @@ _SLOW_S: Final = 5.0  # a connection counts as slow for so long after the last s
 
 
 class Progress:
-    """``say_wait`` sends WAIT; ``broken`` ends the connection. :meth:`run` is the only timer, because a cancel scope
-    for each receive costs a tenth of receiving a block. It rests while frames come whole and nothing is slow, so a
-    thousand such connections do not wake their server."""
+    """Watches whether one connection makes progress, and ends it if not.
+
+    ``say_wait`` sends WAIT; ``broken`` ends the connection. :meth:`run` is the only timer, because a cancel scope for
+    each receive costs a tenth of receiving a block. It rests while frames come whole and nothing is slow, so a thousand
+    such connections do not wake their server.
+    """
 
     def __init__(self, link: Link, say_wait: Callable[[], None], broken: Callable[[PeerUnreachable], None]) -> None:
         self.moved_at = -inf  # the last progress of this side's calls

@@ -70,7 +70,7 @@ class Router:
         self._is_watching = False
 
     def working(self, address: str) -> list[PathState]:
-        """Empty unless the server has several paths."""
+        """Return the paths to a server that work. The list is empty unless the server has several."""
         states = self.several[address].states if address in self.several else ()
         return [state for state in states if state.has_worked and not state.failure]
 
@@ -114,7 +114,7 @@ class Router:
         return connection, link
 
     def server(self, address: str) -> ServerPaths:
-        """``address`` begins with tcp:. Raises UserError."""
+        """Return the paths to the server at a tcp: address. Raises UserError."""
         if address not in self._servers:
             if len(self._servers) >= CONNECTIONS_MAX:
                 self.several.pop(self._servers.pop(next(iter(self._servers))).address, None)
@@ -222,7 +222,10 @@ class Router:
                 link.close()
 
     async def _ask_nodes(self, first: str) -> Hosts:
-        """Empty if no connected metadata node knows further addresses of that machine."""
+        """Ask the connected metadata nodes for further addresses of a machine.
+
+        The result is empty if none knows any.
+        """
         found: Hosts = ()
 
         async def ask(connection: Connection) -> None:

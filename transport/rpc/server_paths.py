@@ -109,8 +109,11 @@ class ServerPaths:
         return [*dict.fromkeys(chosen or (*known, *paths_to(self.ips, local_ports())))]
 
     async def dial(self, state: PathState | None, proved: str = "") -> Link:
-        """None: as the routes lead. On each path the server proves that it has its first address, or the host
-        ``proved``. Raises as :meth:`Carriers.dial`."""
+        """Connect over one path or, if ``state`` is None, as the routes lead.
+
+        On each path the server proves that it has its first address, or the host ``proved``. Raises as
+        :meth:`Carriers.dial`.
+        """
         if state is None:
             return await self._carriers.dial(self.address)
         return await self._carriers.dial_path(address_of(proved or self.moved_to or self.first, self._port), state.path)

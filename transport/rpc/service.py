@@ -52,7 +52,10 @@ class Adopter(Protocol):
     in_flight: int  # their requests without an answer, as of the last :meth:`collect`
 
     def adopt(self, connection: "Connection") -> bool:
-        """True: it has taken the connection over, and will take it out of ``accepted`` when that has ended."""
+        """Take a connection over, if possible, and return whether it was taken.
+
+        The adopter then takes it out of ``accepted`` when it has ended.
+        """
 
     def collect(self) -> None:
         """Bring the counters and timings up to date."""

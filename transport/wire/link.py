@@ -135,7 +135,7 @@ def size_of(buffers: Sequence[Buffer]) -> int:
 
 
 def unsent_part(buffers: Sequence[Buffer], sent_bytes: int) -> list[Buffer]:
-    """``buffers`` without their first ``sent_bytes`` bytes."""
+    """Return ``buffers`` without their first ``sent_bytes`` bytes."""
     for index, buffer in enumerate(buffers):
         view = memoryview(buffer).cast("B")
         if sent_bytes < view.nbytes:

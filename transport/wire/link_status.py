@@ -43,7 +43,7 @@ class LinkStatus(Message, frozen=True):
 
 
 class Links(Message, frozen=True):
-    """``left_out`` is how many more than LINKS_REPORTED_MAX are open."""
+    """A server's open connections. ``left_out`` is how many more than LINKS_REPORTED_MAX there are."""
 
     links: tuple[LinkStatus, ...]
     left_out: int = 0
@@ -73,8 +73,11 @@ class ServerTime(Traffic, frozen=True):
 
 
 class Activity(Message, frozen=True):
-    """``run`` differs after a restart. ``clock_s``: monotonic, the server's own. ``total`` includes connections that
-    have ended. ``peers``: name and traffic of the open ones, by numbers that a run never reuses."""
+    """A server's running totals.
+
+    ``run`` differs after a restart. ``clock_s``: monotonic, the server's own. ``total`` includes connections that have
+    ended. ``peers``: name and traffic of the open ones, by numbers that a run never reuses.
+    """
 
     run: bytes
     clock_s: float
@@ -100,7 +103,10 @@ class PathReport(Message, frozen=True):
 
 
 class ReportPaths(Message, frozen=True):
-    """``abandoned``: the tokens of connections that the sender has closed on a path that is down."""
+    """A client's report on its paths to a server.
+
+    ``abandoned`` has the tokens of connections that it has closed on a path that is down.
+    """
 
     paths: Annotated[tuple[PathReport, ...], Meta(max_length=NETWORK_PATHS_MAX)]
     abandoned: Annotated[tuple[_Token, ...], Meta(max_length=ABANDONED_MAX)] = ()
@@ -118,8 +124,11 @@ class FoundHosts(Message, frozen=True):
 
 
 class PortTrouble(Message, frozen=True):
-    """``state`` is "down" or "slow". ``peer``: whose port it is; empty: the server's. ``other_end``: of a path that
-    shows it; empty if the port has no link."""
+    """A network port that is down or slow.
+
+    ``state`` is "down" or "slow". ``peer``: whose port it is; empty: the server's. ``other_end``: of a path that shows
+    it; empty if the port has no link.
+    """
 
     port: str
     state: str
@@ -130,8 +139,11 @@ class PortTrouble(Message, frozen=True):
 
 
 class Ports(Message, frozen=True):
-    """``hosts`` is empty if the server has one address. ``refused``: the connections that it has had no room for,
-    unless the last of them is minutes ago."""
+    """The addresses of a server, and the troubles of its ports.
+
+    ``hosts`` is empty if the server has one address. ``refused``: the connections that it has had no room for, unless
+    the last of them is minutes ago.
+    """
 
     hosts: HostList
     troubles: tuple[PortTrouble, ...]

@@ -35,8 +35,11 @@ class _Look(NamedTuple):
 
 
 class MergeQueue:
-    """``counters``: merges, pieces_merged, merges_failed, merges_dropped. Bound: MERGES_QUEUED_MAX requests are queued,
-    and as many files, each once, wait for another attempt; TAILS_MAX files wait for their time."""
+    """The files whose inline extents are to be merged.
+
+    ``counters``: merges, pieces_merged, merges_failed, merges_dropped. Bound: MERGES_QUEUED_MAX requests are queued,
+    and as many files, each once, wait for another attempt; TAILS_MAX files wait for their time.
+    """
 
     def __init__(self, counters: Counter[str]) -> None:
         self._counters = counters

@@ -22,7 +22,10 @@ from shoalfs.mds.messages import Committed, Extent, MergeExtents, Op
 
 
 class Merger:
-    """``watch_tail`` asks for :attr:`tail` to be merged in a while; False: too many files wait for that."""
+    """Chooses and merges the inline extents of one file.
+
+    ``watch_tail`` asks for :attr:`tail` to be merged in a while; False: too many files wait for that.
+    """
 
     def __init__(
         self,
