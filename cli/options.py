@@ -31,7 +31,7 @@ CredentialsOption = Annotated[
 
 
 def parsed(option: str, text: str, parse: Callable[[str], T]) -> T:
-    """``parse``: a function of `base/values.py`. Raises UserError."""
+    """Parse an option's value with a function of `base/values.py`. Raises UserError, which names the option."""
     try:
         return parse(text)
     except ValueError as error:

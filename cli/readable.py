@@ -52,8 +52,7 @@ _BY_UNIT: Final[Mapping[str, Callable[[Any], str]]] = {
 
 
 def cell(key: str, value: object) -> str:
-    """``value`` as a table shows it, formatted by the unit at the end of its ``key``. Unknown and empty values are
-    "-"."""
+    """Format a value for a table, by the unit at the end of its ``key``. Unknown and empty values become "-"."""
     if value is None or value == "":
         return "-"
     if isinstance(value, bool):

@@ -43,9 +43,12 @@ class ChangesLostError(OSError):
 
 
 class Change(NamedTuple):
-    """``kind``: create, write, rename, exchange, remove or permissions. Paths begin with the directory as it was given.
-    A rename or exchange has a ``new_path``, too; a path that is elsewhere, or that the user may not list, is None.
-    ``mode`` and ``size_bytes``: after the change. ``uid``: who made it. ``machine``: empty for the cluster itself."""
+    """One entry of the change log.
+
+    ``kind``: create, write, rename, exchange, remove or permissions. Paths begin with the directory as it was given. A
+    rename or exchange has a ``new_path``, too; a path that is elsewhere, or that the user may not list, is None.
+    ``mode`` and ``size_bytes``: after the change. ``uid``: who made it. ``machine``: empty for the cluster itself.
+    """
 
     cursor: str
     time_ns: int

@@ -25,7 +25,10 @@ _TAIL_BYTES: Final = 4 * KIB
 
 
 class ListedFile(msgspec.Struct, array_like=True, frozen=True):
-    """``tail_crc`` detects a copy that set the size first, and was interrupted. ``ino`` saves reading the original."""
+    """One file of a checkpoint, as its manifest lists it.
+
+    ``tail_crc`` detects a copy that set the size first, and was interrupted. ``ino`` saves reading the original.
+    """
 
     size_bytes: int
     ino: int
@@ -81,7 +84,7 @@ async def write_manifest(client: AsyncClient, top: str, manifest: Manifest) -> N
 
 
 async def read_manifest(client: AsyncClient, top: str) -> Manifest | None:
-    """None: it is missing or damaged."""
+    """Read a checkpoint's manifest. Returns None if it is missing or damaged."""
     try:
         return msgspec.msgpack.decode(await client.read(os.path.join(top, MANIFEST), 0, _BYTES_MAX), type=Manifest)
     except FileNotFoundError:

@@ -52,7 +52,7 @@ class Published(NamedTuple):
 
 
 class _Mark(NamedTuple):
-    """``name``: under which the directory was published."""
+    """What marks a directory as a checkpoint: its number, and the name under which it was published."""
 
     number: int
     name: str
@@ -230,7 +230,7 @@ class Checkpoints:
         return {name: mark for name, mark in zip(names, await do_each(self._mark, names), strict=True) if mark}
 
     async def _mark(self, name: str) -> _Mark | None:
-        """None: the directory is not known to be a checkpoint."""
+        """Return a directory's mark, or None if it is not known to be a checkpoint."""
         path = self._path(name)
         if _MARK in await self._client.list_xattrs(path):  # which needs no permission
             number, _, marked = (await self._client.get_xattr(path, _MARK)).partition(b" ")

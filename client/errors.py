@@ -16,7 +16,7 @@ A = TypeVar("A")
 
 
 def as_os_error(error: ShoalError, path: Path | None = None, second: Path | None = None) -> OSError:
-    """FileNotFoundError and so on, with errno, text and the paths."""
+    """Return the fitting OSError, such as FileNotFoundError, with errno, text and the paths."""
     if path is None:
         return OSError(error.errno, str(error))
     return OSError(error.errno, str(error), path, None, second)

@@ -25,7 +25,10 @@ class ClientClosed(ConnectionError):
 
 
 class LoopThread(Generic[ClientT]):
-    """``connect`` is entered in the loop, and left at the end. Raises what it raises."""
+    """Runs a client in a trio loop of its own, and carries out calls from other threads.
+
+    ``connect`` is entered in the loop, and left at the end. The constructor raises what that raises.
+    """
 
     def __init__(self, connect: Callable[[], AbstractAsyncContextManager[ClientT]]) -> None:
         if sys.is_finalizing():  # a new thread would never run

@@ -7,8 +7,11 @@ from shoalfs.host import mountinfo
 
 
 class MountPaths:
-    """``mounts``: of this machine. ``nodes``: the addresses of the client's metadata service. ``root``: the directory
-    of the cluster that is the client's root."""
+    """Maps paths in this machine's ``mounts`` to those of one client.
+
+    ``nodes`` are the addresses of the client's metadata service. ``root`` is the directory of the cluster that is the
+    client's root.
+    """
 
     def __init__(self, mounts: Sequence[mountinfo.Mount] = (), nodes: Collection[str] = (), root: str = "") -> None:
         points = tuple(mount.point for mount in mounts if mount.is_shoal)

@@ -47,9 +47,12 @@ def split(path: Path) -> list[bytes]:
 
 
 class Walker:
-    """``root``: the directory in which every path begins. ``confines``: a path stays beneath the directory that its
-    first component names, as with RESOLVE_BENEATH of openat2(2): a ``..`` that leaves it, and any absolute symlink in
-    it, is EACCES."""
+    """Resolves the paths of one client.
+
+    ``root``: the directory in which every path begins. ``confines``: a path stays beneath the directory that its first
+    component names, as with RESOLVE_BENEATH of openat2(2): a ``..`` that leaves it, and any absolute symlink in it, is
+    EACCES.
+    """
 
     def __init__(
         self,
@@ -94,8 +97,12 @@ class Walker:
     async def find(
         self, who: Credentials, path: Path, *, follow: bool = True, followed: list[Inode] | None = None
     ) -> ResolvedPath:
-        """``follow``: a symlink in the last component, too. Each symlink on the way is appended to ``followed``. Raises
-        PosixError: ENOENT if a directory of the path does not exist, ENOTDIR, EACCES, ELOOP, ENAMETOOLONG."""
+        """Resolve a path to its directory, its last name, and its inode if there is one.
+
+        With ``follow`` a symlink in the last component is followed, too. Each symlink on the way is appended to
+        ``followed``. Raises PosixError: ENOENT if a directory of the path does not exist, ENOTDIR, EACCES, ELOOP,
+        ENAMETOOLONG.
+        """
         left = deque(split(path))
         await self._watch.confirm()  # every change of a path begins here
         above = [await self._vfs.attributes.getattr(self.root)]  # the directories from the root to the present one

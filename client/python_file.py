@@ -70,7 +70,7 @@ class PythonFile(io.RawIOBase):
             _buffered_writers.add(self)
 
     def _call(self, function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
-        """``function`` must get ``_file`` when it runs: that is replaced after fork."""
+        """Run ``function`` in the client's loop. It must get ``_file`` when it runs: that is replaced after fork."""
         return self._own_loop().call(function, *args)
 
     def _own_loop(self) -> LoopThread[AsyncClient]:

@@ -35,8 +35,11 @@ _NAMES_AT_A_TIME: Final = 100_000  # of a listing through a mount
 
 @dataclass(slots=True)
 class Report:
-    """``on_failure`` gets a path relative to the tree, and the reason. The directories above it stay, and are not
-    reported. ``is_dry``: nothing is removed, and the counts are those that the permissions let one expect."""
+    """Counts what a removal does, and passes it on.
+
+    ``on_failure`` gets a path relative to the tree, and the reason. The directories above it stay, and are not
+    reported. ``is_dry``: nothing is removed, and the counts are those that the permissions let one expect.
+    """
 
     on_removed: Callable[[int], None]
     on_failure: Callable[[bytes, str], None]
@@ -98,7 +101,7 @@ def refuse_mounts(resolved: str) -> None:
 
 @dataclass(slots=True)
 class _Directory:
-    """``inode``: as it was when it was found."""
+    """A directory that is being emptied. ``inode`` is as it was when the directory was found."""
 
     above: "_Directory | None"
     name: bytes

@@ -27,7 +27,7 @@ _LOOKS_BEFORE_WARNING: Final = 3  # counted, not timed: a pause of this process 
 
 
 class SessionWatch:
-    """``nodes``: the addresses of the metadata service, for messages."""
+    """Confirms that a client's session is alive. ``nodes`` are the metadata service's addresses, for messages."""
 
     def __init__(self, session: MdsClient, nodes: tuple[str, ...]) -> None:
         self._session = session

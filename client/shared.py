@@ -57,8 +57,11 @@ class Budget:
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """``files`` keeps the bytes of files, ``ranges`` copies them without reading. ``background`` lasts as long as the
-    client, for tasks that raise nothing."""
+    """The parts of one connected client.
+
+    ``files`` keeps the bytes of files, ``ranges`` copies them without reading. ``background`` lasts as long as the
+    client, for tasks that raise nothing.
+    """
 
     vfs: Vfs
     metadata: MetadataCache

@@ -57,7 +57,7 @@ async def attach(operator: Operator, volume_id: str, node_id: str, mode: Mode, *
 
 
 async def detach(operator: Operator, volume_id: str, node_id: str) -> None:
-    """``node_id`` empty: from all nodes."""
+    """Revoke a node's grant for a volume; that of all nodes if ``node_id`` is empty."""
     for name in await _nodes_of(operator, volume_id):
         if node_id in (name, ""):
             await grants.revoke(operator.leader, name, os.fsencode(volume_id))

@@ -51,7 +51,10 @@ def required(**fields: object) -> None:
 
 
 def absolute(name: str, path: str) -> str:
-    """``path`` as the table of mounts has it. Its last component is not accessed: it may be a mount that hangs."""
+    """Check a path, and return it as the table of mounts has it.
+
+    Its last component is not accessed: it may be a mount that hangs.
+    """
     if not path.startswith("/") or "\0" in path or len(path.encode()) >= PATH_BYTES_MAX:
         raise invalid(f"{name}: expected an absolute path of less than {PATH_BYTES_MAX} bytes")
     parent, last = os.path.split(os.path.normpath(path))
@@ -67,7 +70,10 @@ def complete(capability: m.VolumeCapability | None) -> m.VolumeCapability:
 
 
 def use_of(capability: m.VolumeCapability | None, unsupported: Code = Code.INVALID_ARGUMENT) -> Use:
-    """``unsupported``: the code for a capability that is well formed, but not one of the driver's."""
+    """Check a capability, and return the use that it asks for.
+
+    ``unsupported`` is the code for a capability that is well formed, but not one of the driver's.
+    """
     capability = complete(capability)
     assert capability.access_mode is not None
     if capability.mount is None:

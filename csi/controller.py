@@ -46,9 +46,12 @@ _SWEEP_AGAIN_S: Final = 30.0
 
 
 class Controller:
-    """``root``: the directory of the cluster in which volumes are made. ``gives_grants``: nodes prove their names, and
-    get each volume by a grant; otherwise they are trusted with everything. ``own_node``: the node of the same
-    process, which mounts with the controller's keys and so needs no grant."""
+    """The Controller service of CSI.
+
+    ``root``: the directory of the cluster in which volumes are made. ``gives_grants``: nodes prove their names, and get
+    each volume by a grant; otherwise they are trusted with everything. ``own_node``: the node of the same process,
+    which mounts with the controller's keys and so needs no grant.
+    """
 
     def __init__(self, where: cluster.Cluster, root: str, *, gives_grants: bool, own_node: str | None = None) -> None:
         self._own_node = own_node

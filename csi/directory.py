@@ -16,7 +16,7 @@ from shoalfs.mds.messages import RenameFlags
 
 
 class Directory:
-    """``files``: a client whose root is this directory. All methods raise OSError."""
+    """A directory, reached through ``files``, a client whose root it is. All methods raise OSError."""
 
     def __init__(self, files: AsyncClient) -> None:
         self.files = files

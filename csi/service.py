@@ -23,7 +23,7 @@ _POLL_S: Final = 0.5
 
 
 def node_of(node_id: str, where: Cluster, mounter: str | None) -> Node:
-    """``mounter``: its socket; None: this process starts the mounts."""
+    """Build the Node service. ``mounter`` is the mounter's socket; without it this process starts the mounts."""
     mounting = Mounter(where) if mounter is None else RemoteMounter(mounter)
     return Node(node_id, mounting, NodeRecords(StateDir(where.state).at("csi")))
 

@@ -47,7 +47,10 @@ _RETAINED: Final = ".retained"
 
 
 class VolumeRecord(msgspec.Struct, frozen=True):
-    """``size_bytes`` 0: an operator has removed its quota. ``snapshot_id``: what it was filled from, if anything."""
+    """What the controller records of a volume.
+
+    ``size_bytes`` is 0 if an operator has removed its quota. ``snapshot_id`` is what it was filled from, if anything.
+    """
 
     parameters: Parameters
     size_bytes: int
@@ -72,7 +75,10 @@ class Volumes:
             raise no_volume(volume_id) from None
 
     async def record(self, volume_id: str) -> VolumeRecord | None:
-        """None if the controller has not made it. Raises Refusal if there is no such directory."""
+        """Return a volume's record, or None if the controller has not made it.
+
+        Raises Refusal without such a directory.
+        """
         await self.directory(volume_id)
         return await self.record_if_any(volume_id)
 

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Reach:
-    """``cluster_id`` empty: any cluster at these addresses is accepted."""
+    """How to reach a cluster. If ``cluster_id`` is empty, any cluster at these addresses is accepted."""
 
     mds: tuple[str, ...]
     cluster_id: bytes = b""

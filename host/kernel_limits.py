@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 
 class Limit(NamedTuple):
-    """``cost`` applies to kernels older than ``before``."""
+    """One ``cost`` of kernels older than ``before``."""
 
     before: str
     cost: str
@@ -26,7 +26,7 @@ LIMITS: Final = (
 
 
 def limits_of(release: str) -> list[Limit]:
-    """``release``: as `uname -r` prints it."""
+    """Return the limits of a kernel, whose ``release`` is as `uname -r` prints it."""
     return [limit for limit in LIMITS if _numbers(release) < _numbers(limit.before)]
 
 

@@ -20,7 +20,7 @@ _PAGES_MAX: Final = LOSSES_BYTES_MAX // 10_000
 
 
 def first_page(point: str) -> LossPage | None:
-    """None: the mount runs a release before 0.9.0. Raises OSError."""
+    """Return the first page of the caller's losses; None if the mount's release is before 0.9.0. Raises OSError."""
     try:
         return _page(point, 0)
     except OSError as error:
@@ -46,7 +46,10 @@ def read(point: str) -> LossPage | None:
 
 
 def acknowledge(point: str, seen: LossPage) -> bool:
-    """False: more was lost since, and nothing is acknowledged. Raises OSError."""
+    """Acknowledge the losses that were ``seen``. Returns False, and does nothing, if more was lost since.
+
+    Raises OSError.
+    """
     return msgspec.json.decode(_get(point, b"%s.%d" % (ACKNOWLEDGE, seen.last)), type=bool)
 
 

@@ -76,7 +76,10 @@ class Uncommitted(Message, frozen=True):
 
 
 class LostChange(Message, frozen=True):
-    """``paths``: a rename has two. One that begins with a slash leads from the directory that was asked."""
+    """One lost change.
+
+    A rename has two ``paths``. A path that begins with a slash leads from the directory that was asked.
+    """
 
     number: int
     uid: int | None

@@ -119,7 +119,7 @@ def mounted_at(point: str, mounts: Sequence[Mount]) -> Mount | None:
 
 
 def path_inside(path: str, mount: Mount) -> str:
-    """``path`` as seen from the root of the filesystem that ``mount`` shows, or of the cluster."""
+    """Return ``path`` as seen from the root of the filesystem that ``mount`` shows, or of the cluster."""
     below = path.removeprefix(mount.point.rstrip("/")).lstrip("/")
     shown = f"{mount.subdir}{mount.root}".rstrip("/")
     return f"{shown}/{below}" if below else shown or "/"

@@ -41,7 +41,7 @@ class Condition(enum.Enum):
 
 
 def absolute(path: str) -> str:
-    """``path`` as it is in mountinfo. Its last component is not accessed, because a dead mount does not respond."""
+    """Return ``path`` as mountinfo has it. Its last component is not accessed: a dead mount does not respond."""
     parent, name = os.path.split(os.path.abspath(path))
     return os.path.join(os.path.realpath(parent), name)
 
@@ -71,7 +71,7 @@ def condition(point: str) -> Condition:
 
 
 def _first_name(point: str) -> str:
-    """Empty if the directory has none. Raises as :func:`answer_of`."""
+    """Return any name in a directory; empty if it has none. Raises as :func:`answer_of`."""
 
     def read() -> str:
         with os.scandir(point) as entries:

@@ -31,7 +31,7 @@ REMEDY: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Export:
-    """``has_delegations``: the server may give some, or has given some that are still valid."""
+    """An exported mount. ``has_delegations``: the server may give some, or has given some that are still valid."""
 
     point: str
     has_delegations: bool
@@ -83,7 +83,7 @@ def delegated_devices(locks: str) -> set[str]:
 
 
 def _read(path: str) -> str:
-    """Empty if the file does not exist."""
+    """Return the text of a file; empty if it does not exist."""
     try:
         return Path(path).read_text(encoding="utf-8", errors="surrogateescape")
     except FileNotFoundError:

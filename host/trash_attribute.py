@@ -89,7 +89,10 @@ class TrashAttribute:
         return self._ask([(directory, Search(query))], TrashListing)
 
     def restore(self, origin: bytes | None, directory: bytes, entries: tuple[tuple[int, bytes], ...]) -> list[Result]:
-        """``origin`` None: only those that had these names in this very directory."""
+        """Restore entries that were removed from ``origin`` into ``directory``, and return a result for each.
+
+        If ``origin`` is None, only entries that had these names in this very directory are restored.
+        """
         if origin is None:
             return self._ask([(directory, Restore(entries, only_in_place=True))], list[Result])
         return self._ask([(origin, Restore(entries)), (directory, Destination())], list[Result])

@@ -26,8 +26,11 @@ _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9]*://")
 
 @dataclass(frozen=True, slots=True)
 class TypedPath:
-    """``path``: from the root of the cluster. ``mount``: the one through which it was named; then ``local`` is the
-    resolved path on this machine."""
+    """A path that the user has typed, resolved.
+
+    ``path`` leads from the root of the cluster. If it was named through a ``mount``, ``local`` is the resolved path on
+    this machine.
+    """
 
     text: str
     path: str

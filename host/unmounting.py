@@ -95,7 +95,7 @@ def outcome(point: str, paths: Iterable[str]) -> str:
 
 
 def _unmount_and_wait(mounted: mountinfo.Mount, paths: list[str]) -> bool:
-    """False: the process goes on."""
+    """Unmount, and wait until the mount's process has committed. Returns False if the process goes on."""
     filesystem = _filesystem(mounted)
     sessions = {path: fd for path in paths if (fd := _open_if_locked(path)) is not None}
     try:

@@ -10,7 +10,7 @@ _MARGIN_S: Final = 30.0
 
 
 class WaitSettings(NamedTuple):
-    """0: off, or unknown to this kernel."""
+    """The kernel's limits on waits. 0 means off, or unknown to this kernel."""
 
     default_request_s: int = 0
     max_request_s: int = 0

@@ -88,7 +88,7 @@ class ClusterTable(_Table, frozen=True, kw_only=True):
 
     @property
     def files(self) -> MachineFiles | None:
-        """None: this machine was set up by hand."""
+        """Return the files of a machine that has joined, or None if this one was set up by hand."""
         return MachineFiles(self.directory) if self.directory else None
 
 
@@ -509,8 +509,10 @@ def _decode_custom(kind: type, value: object) -> object:
 
 
 def _normalized(value: object, kind: inspect.Type, at: str) -> object:
-    """``value`` with the words of a fixed choice in their own spelling: "AUTO" becomes "auto". Durations, rates
-    and counts in text become numbers. Raises msgspec.ValidationError."""
+    """Return ``value`` with the words of a fixed choice in their own spelling: "AUTO" becomes "auto".
+
+    Durations, rates and counts in text become numbers. Raises msgspec.ValidationError.
+    """
     if isinstance(kind, inspect.StructType) and isinstance(value, Mapping):
         kinds = {field.encode_name: field.type for field in kind.fields}
         return {key: _normalized(inner, kinds[key], f"{at}.{key}") for key, inner in value.items()}

@@ -102,7 +102,10 @@ class _Counted(io.RawIOBase):
 
 @contextmanager
 def metered(what: str, file: BinaryIO) -> Iterator[BinaryIO]:
-    """``file``, of which nothing was read yet, with the progress of reading it shown. Of a pipe the end is unknown."""
+    """Yield ``file`` wrapped so that reading it shows progress.
+
+    Nothing of it may have been read yet. Of a pipe the end is unknown.
+    """
     found = os.fstat(file.fileno())
     with Meter(what, BYTES, found.st_size if stat.S_ISREG(found.st_mode) else None) as meter:
         yield io.BufferedReader(_Counted(file.fileno(), meter))

@@ -15,8 +15,10 @@ _VALUE_CHARS_MAX: Final = 900  # systemd drops a message of more than 4,096 byte
 
 
 class ServiceManager:
-    """``address`` empty: none has started this process. ``watchdog_s``: it ends the process after so long without a
-    WATCHDOG message; 0: never."""
+    """Sends notifications to the service manager at ``address``, which is empty if none has started this process.
+
+    The manager ends the process after ``watchdog_s`` without a WATCHDOG message; never if that is 0.
+    """
 
     def __init__(self, address: str = "", watchdog_s: float = 0.0) -> None:
         self._address = address

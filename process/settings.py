@@ -21,8 +21,11 @@ ROLES: Final[tuple[Role, ...]] = ("mds", "chunkserver", "mount")
 
 
 class Settings:
-    """``role`` names the table of this process. ``path`` and ``overrides`` are those of :func:`load`, and it raises the
-    same. ``config``: the values in force. ``refusal``: why the last reload changed nothing; empty if it succeeded."""
+    """Holds a process's configuration, and tells its parts of each reload.
+
+    ``role`` names the table of this process. ``path`` and ``overrides`` are those of :func:`load`, and it raises the
+    same. ``config``: the values in force. ``refusal``: why the last reload changed nothing; empty if it succeeded.
+    """
 
     def __init__(self, role: Role, path: str | None, overrides: Mapping[str, object] | None = None) -> None:
         self.role = role

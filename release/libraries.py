@@ -43,8 +43,11 @@ def _release(archive: Path) -> str:
 def _built(
     tools: Toolchain, name: str, archive: Path, licenses: str, make: Callable[[Path, Path], object], *more: object
 ) -> Path:
-    """``make`` gets the source and the place of the result. ``licenses``: patterns of files in the source. ``more``:
-    its other inputs."""
+    """Build one library, unless it is kept from an earlier run, and return its place.
+
+    ``make`` gets the source and the place of the result. ``licenses``: patterns of files in the source. ``more``: its
+    other inputs.
+    """
 
     def build(place: Path) -> None:
         source = tools.unpacked(archive)

@@ -72,7 +72,10 @@ def _python(release: str) -> str:
 
 
 def _conda(processor: Processor, *wanted: str, without: str = "") -> list[str]:
-    """``without``: some builds of SQLite bring ICU, which needs a newer libstdc++ than users' systems have."""
+    """Return the conda packages that ``wanted`` resolves to, with their checksums.
+
+    ``without`` excludes one: some builds of SQLite bring ICU, which needs a newer libstdc++ than users' systems have.
+    """
     options = ("--dry-run", "--json", "--override-channels", "--channel=conda-forge", f"--platform={processor.conda}")
     limits = {"CONDA_OVERRIDE_GLIBC": f"{GLIBC[0]}.{GLIBC[1]}"}
     limits |= {"MAMBA_PINNED_PACKAGES": f"{without}<0a0"} if without else {}

@@ -17,7 +17,7 @@ DIST_INFO: Final = f"shoalfs-{VERSION}.dist-info"
 
 
 def build(kind: str, place: Path) -> Path:
-    """``kind``: sdist, or wheel, which has no extensions. ``place`` is empty."""
+    """Build the "sdist", or the "wheel" without extensions, in the empty directory ``place``. Returns the file."""
     env = {"PYTHONPATH": str(inputs.python_tools()), "SHOAL_WITHOUT_NATIVE": "1"}
     command = (inputs.conda_tools() / "bin/python", "-m", "hatchling", "build", "-t", kind, "-d", place)
     run(*command, cwd=ROOT, env=env)

@@ -47,7 +47,10 @@ class _Crc:
 
 @dataclass(frozen=True, slots=True)
 class Algorithm:
-    """``join`` gives the CRC of two pieces together from that of each and the length of the second."""
+    """One kind of checksum.
+
+    ``join`` gives the CRC of two pieces together from that of each and the length of the second.
+    """
 
     new: Callable[[], Hash]
     size_bytes: int

@@ -43,7 +43,10 @@ class Gateway:
         domains: Sequence[str] = (),
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """``master`` is the master key of the access keys; ``domains`` have buckets as their subdomains."""
+        """Serve ``files`` with these operations.
+
+        ``master`` is the master key of the access keys; ``domains`` have buckets as their subdomains.
+        """
         self._files = files
         files.shared.meter.is_muted = True
         self._confined = files.confined()  # for callers with one bucket: no symlink leads them out of it
@@ -202,7 +205,7 @@ def _with_those_of_query(headers: Mapping[str, str], query: Sequence[tuple[str, 
 
 @lru_cache(maxsize=64)
 def _header_of(parameter: str) -> str:
-    """Empty if this parameter of a presigned URL stands for no header."""
+    """Return the header that a parameter of a presigned URL stands for; empty if there is none."""
     name = parameter.lower()
     return name if name.startswith(_IN_QUERY) and name not in _OF_SIGNATURE else ""
 

@@ -30,7 +30,7 @@ _MASTER_BYTES: Final = 32
 
 
 class AccessKey(msgspec.Struct, frozen=True):
-    """``id`` is in the file, too, so that a file under another name is no other key."""
+    """The file of one access key. ``id`` is in the file, too, so that a file under another name is no other key."""
 
     id: str
     user: str  # a name or a number
@@ -67,7 +67,7 @@ class AccessKeys:
     """The keys of one served directory."""
 
     def __init__(self, files: AsyncClient) -> None:
-        """``files`` has the served directory as its root."""
+        """Use the keys of the served directory, which is the root of ``files``."""
         self._private = PrivateDirectory(files)
         self._known: dict[str, tuple[int, int, AccessKey]] = {}  # by id: inode, version, and what was read then
 

@@ -31,7 +31,7 @@ class PrivateDirectory:
     """All methods raise OSError, and UserError if the directory is not root's alone."""
 
     def __init__(self, files: AsyncClient) -> None:
-        """``files`` has the served directory as its root."""
+        """Use the private directory in the served one, which is the root of ``files``."""
         self._served = files.as_user(0, 0)
         self._held: AsyncClient | None = None
 

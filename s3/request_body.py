@@ -47,7 +47,10 @@ class Digests:
     """What the client said of a body, and what it is. Without I/O; raises S3Error where they differ."""
 
     def __init__(self, headers: Mapping[str, str], payload: str, chain: ChunkSignatures | None) -> None:
-        """``payload`` is x-amz-content-sha256; ``chain`` verifies signed chunks."""
+        """Prepare the digests that the request's headers ask for.
+
+        ``payload`` is x-amz-content-sha256; ``chain`` verifies signed chunks.
+        """
         self._md5 = md5(usedforsecurity=False)
         self._wanted_md5 = checksums.content_md5(headers)
         self._sha256 = sha256() if signatures.is_digest(payload) else None
@@ -155,7 +158,7 @@ class RequestBody:
     def __init__(
         self, incoming: BodySource, headers: Mapping[str, str], payload: str, chain: ChunkSignatures | None
     ) -> None:
-        """``payload`` and ``chain`` are as in :class:`Digests`."""
+        """Prepare to read a body from ``incoming``. ``payload`` and ``chain`` are as in :class:`Digests`."""
         self._incoming = incoming
         self._headers = headers
         self._payload = payload

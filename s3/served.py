@@ -34,7 +34,10 @@ class ServedDirectory:
 
 
 def find(directory: str, mds: Sequence[str] | None, config: str | None, state: str | None) -> ServedDirectory:
-    """``directory`` is in a mount or, if it is in none, a path in the cluster that the other arguments name."""
+    """Return the directory that a gateway is to serve.
+
+    ``directory`` is in a mount or, if it is in none, a path in the cluster that the other arguments name.
+    """
     try:
         found = typed_paths.read_path(directory)
     except UserError:  # a gateway also takes a relative path from the root

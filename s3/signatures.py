@@ -263,7 +263,7 @@ class ChunkSignatures:
         self._verify(f"{ALGORITHM}-PAYLOAD", f"{_EMPTY_SHA256}\n{digest}", signature)
 
     def verify_trailer(self, trailer: bytes, signature: str) -> None:
-        """``trailer`` is ``name:value\\n`` for each header behind the last chunk."""
+        """Verify the signature of the trailer, which is ``name:value\\n`` for each header behind the last chunk."""
         self._verify(f"{ALGORITHM}-TRAILER", sha256(trailer).hexdigest(), signature)
 
     def _verify(self, kind: str, signed: str, signature: str) -> None:

@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class ConnectedCluster:
-    """``client`` has the cluster's root as its root; ``paths`` are the named paths from there."""
+    """A connection to a cluster, with the paths that were named. Both ``client`` and ``paths`` begin at its root."""
 
     client: AsyncClient
     paths: tuple[bytes, ...]
@@ -41,7 +41,7 @@ class ConnectedCluster:
 
 @dataclass(frozen=True, slots=True)
 class ClusterPaths:
-    """``unseen``: those that were not named through a mount, and so may not exist."""
+    """Typed paths, resolved in their cluster. ``unseen`` were not named through a mount, and so may not exist."""
 
     cluster: Cluster
     paths: tuple[bytes, ...]

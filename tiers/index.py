@@ -50,8 +50,11 @@ class Candidate(NamedTuple):
 
 
 class _IndexedFile(msgspec.Struct, array_like=True):
-    """``place``: the pool in which all its chunks were found, or HOME; None: not known. ``reads``: since it was moved.
-    ``back_s``: when it last came back, which counts as a use."""
+    """What the index knows of one file.
+
+    ``place``: the pool in which all its chunks were found, or HOME; None: not known. ``reads``: since it was moved.
+    ``back_s``: when it last came back, which counts as a use.
+    """
 
     file: ChunkedFile
     place: str | None = None

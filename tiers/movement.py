@@ -27,8 +27,11 @@ _FASTEST_FIRST: Final = ("nvme", "ssd", "", "hdd", OBJECT_STORE)
 
 @dataclass
 class MoveResult:
-    """``errors``: the first ones, by path. ``failed``: how many files were not moved; ``spared``: how many were left
-    alone because they are in use."""
+    """What a move has done.
+
+    ``errors``: the first ones, by path. ``failed``: how many files were not moved; ``spared``: how many were left alone
+    because they are in use.
+    """
 
     files: int = 0  # of which some bytes moved, or would
     size_bytes: int = 0

@@ -28,7 +28,10 @@ RecordT = TypeVar("RecordT", Policy, Pin)
 
 
 class Records:
-    """``client`` has the cluster's root as its root, and the rights of root. All methods raise OSError."""
+    """Reads and writes the policies, the pins and the pause.
+
+    ``client`` has the cluster's root as its root, and the rights of root. All methods raise OSError.
+    """
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client

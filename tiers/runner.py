@@ -108,8 +108,11 @@ class _Move(Throttle):
 
 
 class Runner:
-    """``client`` has the cluster's root as its root, and the rights of root. Methods raise OSError if the cluster does
-    not answer, or the index fails."""
+    """Moves the files that policies make due.
+
+    ``client`` has the cluster's root as its root, and the rights of root. Methods raise OSError if the cluster does not
+    answer, or the index fails.
+    """
 
     def __init__(self, client: AsyncClient, index: Index, rates: Rates, now_s: Callable[[], float] = time.time) -> None:
         self.follower = Follower(client, index, now_s)

@@ -33,7 +33,7 @@ class Rates(NamedTuple):
 
 
 class Throttle(Control):
-    """``bytes_per_s`` 0: no limit. ``records`` has the pause flag; None: ignore it."""
+    """Paces a move to ``bytes_per_s``; 0 is no limit. ``records`` has the pause flag; without them it is ignored."""
 
     def __init__(self, bytes_per_s: int, records: Records | None) -> None:
         self._bytes_per_s = bytes_per_s

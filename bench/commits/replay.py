@@ -172,7 +172,10 @@ class Cluster:
         return top, below
 
     def replay(self, shares: list[list[list[Request]]], pool: m.CreatePool, *, has_quota: bool) -> Result:
-        """``shares``: for each mount, parts of a recording."""
+        """Have simulated mounts send recordings at once, and measure the leader.
+
+        ``shares`` has the parts of each mount.
+        """
         top, directories = self._directories(pool.name, len(shares))
         account, mounts = m.Account(m.AccountKind.DIRECTORY, top), list[Mount]()
         if has_quota:

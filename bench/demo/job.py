@@ -79,7 +79,7 @@ def tree() -> Iterator[Path]:
 
 
 def pieces(seed: int, size_bytes: int) -> Iterator[bytes]:
-    """``size_bytes`` that follow from ``seed``."""
+    """Yield ``size_bytes`` of random bytes that follow from ``seed``, in pieces."""
     chance = random.Random(seed)
     for start in range(0, size_bytes, PIECE_BYTES):
         yield chance.randbytes(min(PIECE_BYTES, size_bytes - start))

@@ -30,7 +30,10 @@ def _block(name: str) -> re.Pattern[str]:
 
 
 def _ceiling(cell: str, unit: Unit) -> str:
-    """``cell``: microseconds of all threads, and in brackets those of Python's."""
+    """Return the highest rate that a cell's processor time allows.
+
+    The cell has the microseconds of all threads, and in brackets those of Python's.
+    """
     if (found := re.search(r"\(([\d,.]+)", cell)) is None:
         return FAILED
     if not (thread_us := float(found[1].replace(",", ""))):

@@ -223,7 +223,7 @@ def _markdown(table: Table) -> str:
 
 
 def _caption(runs: list[dict], lines: list[Line]) -> str:
-    """``runs``: of one release on one machine."""
+    """Return a table's caption: versions, dates and hardware. ``runs`` are of one release on one machine."""
     machine, systems = runs[0]["machine"], {system for line in lines for system in line.systems}
     peers = {name: version for run in runs for name, version in run["peers"].items() if name in systems}
     versions = ", ".join([f"shoalfs {machine['shoalfs']}", *peers.values()])

@@ -76,8 +76,11 @@ def _hand_over(at: Directory) -> None:
 
 
 class Call(NamedTuple):
-    """``files``: how many it needs beforehand. ``removes``: the other mount writes and reads them, and each is used
-    once. ``directories``: the other mount makes so many beforehand."""
+    """One kind of call to measure.
+
+    ``files``: how many it needs beforehand. ``removes``: the other mount writes and reads them, and each is used once.
+    ``directories``: how many the other mount makes beforehand.
+    """
 
     title: str
     make: Callable[[Directory], object]

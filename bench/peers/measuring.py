@@ -37,7 +37,10 @@ class Hung(Failed):
 
 
 class Result(NamedTuple):
-    """``us``: by process, "cpu" and perhaps "python" for each unit; "leader" is the busiest metadata node."""
+    """One measurement of a row: the amount of work, its time, and the processor time for each unit of work.
+
+    ``us`` has "cpu" and perhaps "python" for each process; "leader" is the busiest metadata node.
+    """
 
     amount: float
     seconds: float
@@ -45,7 +48,7 @@ class Result(NamedTuple):
 
 
 def measure(system: System, key: str, row: Row, seconds: float, directory: str, timeout_s: float) -> Result:
-    """``directory``: where in the mount it runs. Raises Failed or OSError."""
+    """Run one row in ``directory`` of the mounts, and kill it after ``timeout_s``. Raises Failed or OSError."""
     began_s, watchdog = time.monotonic(), threading.Timer(timeout_s, system.kill_clients)
     watchdog.start()
     try:

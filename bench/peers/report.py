@@ -93,7 +93,7 @@ def _times(result: Result) -> str:
 def as_json(
     rows: dict[str, Row], results: Results, failures: Failures, settings: dict[str, object], peers: dict[str, str]
 ) -> str:
-    """``peers``: their names with their versions, by system."""
+    """Return all results as JSON, with the machine and the settings. ``peers`` has each system's name and version."""
 
     def about(key: str, name: str) -> dict[str, object]:
         row = rows[key]

@@ -46,11 +46,14 @@ OPTIONS = {
 
 
 class Row(NamedTuple):
-    """``unit``: what the program counts; empty: the row is in seconds. ``ranks``: its processes, which go to the first
+    """One row of a table: a program, and how it is run and counted.
+
+    ``unit``: what the program counts; empty: the row is in seconds. ``ranks``: its processes, which go to the first
     ``mounts`` mounts in turn. ``needs``: rows that make what it uses. ``limit``: the row ends after so many times
     --seconds; 0: when its work is done. ``is_cold``: no mount may have cached its files. ``variant``: how it differs
     from the rows with the same title. ``is_input``: it runs in the first round only, and later ones use its files.
-    ``is_outside``: it needs the packages of outside.txt. ``is_reported``: the program yields the figure itself."""
+    ``is_outside``: it needs the packages of outside.txt. ``is_reported``: the program yields the figure itself.
+    """
 
     title: str
     unit: str

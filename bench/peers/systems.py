@@ -19,8 +19,11 @@ METADATA_NODES_MAX = 3
 
 
 class Setup(NamedTuple):
-    """``copies``: a number, or K+M fragments. ``mbit``: of each server's link; 0: no limit. ``delay_ms``: added to each
-    round trip of a mount. ``options``: of the mounts. ``command``: arguments of `shoal`, for the rows' {path}."""
+    """The shape of a cluster for a row.
+
+    ``copies``: a number, or K+M fragments. ``mbit``: of each server's link; 0: no limit. ``delay_ms``: added to each
+    round trip of a mount. ``options``: of the mounts. ``command``: arguments of `shoal`, for the rows' {path}.
+    """
 
     servers: int = 1
     copies: str = "1"

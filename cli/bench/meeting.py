@@ -117,7 +117,7 @@ class Meeting:
         raise ShoalError(f"no answer from {hosts} within {self.wait_s:g} s: look there, or raise --wait")
 
     def _wait(self, is_done: Callable[[list[str]], bool], wait_s: float, on_tick: Callable[[], None]) -> bool:
-        """``is_done`` gets the names in news/. False: the time is over."""
+        """Poll until ``is_done`` accepts the names in news/. Returns False if the time is over."""
         began_s = time.monotonic()
         while not is_done(names := self._list("news")):
             if _FAILED in names:

@@ -20,7 +20,10 @@ Paths = Callable[[Amounts, int], list[str]]
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """``processes``, and the most ``size_bytes`` and ``files`` that exist at a time: for each member."""
+    """The settings of a run.
+
+    ``processes`` is for each member, and so are ``size_bytes`` and ``files``, the most that exist at a time.
+    """
 
     processes: int
     seconds: float
@@ -30,9 +33,12 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 class Step(NamedTuple):
-    """``arguments``: of the workload, from the amounts so far and the rank's number. ``unit`` empty: the report has no
-    row for it. ``limit``: it ends after so many times the settings' seconds; 0: when its work is done. ``written``:
-    likewise the paths that a rank has written, if the report says which servers have them."""
+    """One step of a run: a workload, and its row in the report.
+
+    ``arguments`` makes the workload's arguments from the amounts so far and the rank's number. ``written`` likewise
+    gives the paths that a rank has written, if the report says which servers have them. A step without a ``unit`` has
+    no row. It ends after ``limit`` times the settings' seconds; if that is 0, when its work is done.
+    """
 
     name: str
     title: str
@@ -49,7 +55,11 @@ class Step(NamedTuple):
 
 
 def steps(settings: Settings, hosts: Sequence[str]) -> list[Step]:
-    """``hosts``: that of each member, sorted. A rank reads what a rank of another host has written, if there is one."""
+    """Return the steps of a run, in order.
+
+    ``hosts`` has the host of each member, sorted. A rank reads what a rank of another host has written, if there is
+    one.
+    """
     total = settings.processes * len(hosts)
     shift = settings.processes * max(Counter(hosts).values()) % total or 1
     mib = max(1, settings.size_bytes // settings.processes // w.MIB)

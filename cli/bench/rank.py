@@ -27,8 +27,11 @@ def _order() -> Any:
 
 
 def serve(find: Callable[[str], Callable[..., Workload]]) -> None:
-    """``find`` gives a workload by its name. An order to prepare has that name, the :class:`Rank` and the arguments.
-    The answer to the order to work has the monotonic times of its start and end, and the amount."""
+    """Carry out the parent's orders: prepare a workload, run it, clean up, and so on.
+
+    ``find`` gives a workload by its name. An order to prepare has that name, the :class:`Rank` and the arguments. The
+    answer to the order to work has the monotonic times of its start and end, and the amount.
+    """
     while True:
         name, rank, arguments = _order()
         steps = find(name)(Rank(*rank), **arguments)

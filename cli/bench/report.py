@@ -41,7 +41,7 @@ class Measured(msgspec.Struct, frozen=True):
 
 
 class Outcome(NamedTuple):
-    """``hosts``, and the list beside each step: by member."""
+    """All that a run has measured. ``hosts``, and the list beside each step, have one item for each member."""
 
     settings: Settings
     hosts: Sequence[str]

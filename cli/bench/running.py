@@ -120,7 +120,7 @@ class _Member:
         return {server: size_bytes * len(paths) / len(sample) for server, size_bytes in stored.items()}
 
     def _attribute(self, path: str, name: bytes, kind: type[T]) -> T | None:
-        """None: another filesystem, or a mount of an older release."""
+        """Read one of the mount's attributes. Returns None on another filesystem, or a mount of an older release."""
         try:
             return attributes.read(os.path.join(self._meeting.data, path), name, kind) if self._is_shoal else None
         except UserError:

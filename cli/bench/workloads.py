@@ -172,7 +172,10 @@ def write_files(
 def share_of_epoch(
     me: Rank, kib: int, written: Sequence[int], per_directory: int = FILES_PER_DIRECTORY
 ) -> list[Sample]:
-    """``written``: the number of files by each rank of :func:`write_files`, or that of a whole data set."""
+    """Return this rank's share of an epoch's files, shuffled.
+
+    ``written`` has the number of files of each rank of :func:`write_files`, or that of a whole data set.
+    """
     numbers = [
         numbered(writer, len(written), index, per_directory)
         for writer, count in enumerate(written)

@@ -32,8 +32,10 @@ def resolved(host: str) -> str:
 
 
 def choose(given: str | None, node: str | None) -> str:
-    """``given``, else the address from which this machine reaches the metadata ``node``, else its only one. Raises
-    UserError."""
+    """Choose this machine's address: ``given``, else the one that reaches the metadata ``node``, else its only one.
+
+    Raises UserError.
+    """
     if given is not None:
         return given
     found = _of_devices() if node is None else ThisMachine().local_ips(node)

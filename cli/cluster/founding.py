@@ -75,7 +75,10 @@ def grow(local: Installation, options: MachineOptions, life_s: int) -> None:
 
 
 def _created_id(local: Installation) -> str:
-    """Empty if this machine is no member. Raises UserError if it is one that has joined."""
+    """Return the id of the cluster that this machine has founded; empty if it is no member.
+
+    Raises UserError if it has joined another machine's cluster.
+    """
     written = local.written()
     if written and "replicas" not in written.get("mds", {}):
         raise UserError(f"this machine has joined the cluster of {local.config}: first run `shoal cluster leave`")

@@ -49,7 +49,7 @@ class MachineOptions:
 
 
 class Installation:
-    """``config``: the path of the configuration, which need not exist yet."""
+    """The files and services of one cluster on this machine. ``config`` is a path, which need not exist yet."""
 
     def __init__(self, config: str, state: StateDir) -> None:
         self.config = os.path.abspath(config)
@@ -109,7 +109,10 @@ class Installation:
     def chunkserver_table(
         self, options: MachineOptions, host: str, cluster_id: str, existing: Sequence[Any] = ()
     ) -> dict[str, Any]:
-        """``existing``: targets to list before those on the new disks. Raises UserError for an unusable disk."""
+        """Return the chunkserver's table of the configuration, with the ``existing`` targets before those on new disks.
+
+        Raises UserError for an unusable disk.
+        """
         address = address_of(host, options.port + _CHUNKSERVER_PORT_OFFSET)
         return {
             "name": options.name,

@@ -28,7 +28,10 @@ _PASTED: Final = re.compile(r"""[\s\\"'`<>\u00ad\u200b\ufeff\u2018\u2019\u201c\u
 
 
 class JoinToken(Message, frozen=True):
-    """``role``, ``expires_s`` and ``name`` are for checks before the cluster is asked; it decides by its own record."""
+    """The contents of a join token.
+
+    ``role``, ``expires_s`` and ``name`` serve for checks before the cluster is asked, which decides by its own record.
+    """
 
     nodes: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
     fingerprint: bytes  # of the authority's certificate

@@ -24,7 +24,10 @@ _FSTAB: Final = "/etc/fstab"
 
 
 def leave(local: Installation, *, purge: bool, force: bool) -> None:
-    """``purge``: delete the data, too. ``force``: without asking the cluster. Raises UserError, ShoalError, OSError."""
+    """Take this machine out of its cluster.
+
+    ``purge``: delete the data, too. ``force``: without asking the cluster. Raises UserError, ShoalError, OSError.
+    """
     config, kinds = parse(local.written(), local.config), local.kinds()
     if not force:
         _depart(local, is_trial=True)

@@ -21,8 +21,11 @@ _PRESENT: Final = frozenset({TargetState.UP, TargetState.SYNCING, TargetState.DR
 
 
 async def add(request: AddTarget, node: str | None, pool: str, local: StateDir | None, operator: Operator) -> None:
-    """``node`` None: all that are up. ``local``: of a cluster that `shoal up` made. Raises UserError; the servers that
-    have already added it keep the target."""
+    """Add a target to the chunkserver ``node`` or, if that is None, to all that are up.
+
+    ``local`` is the state of a cluster that `shoal up` made. Raises UserError; the servers that have already added the
+    target keep it.
+    """
     map_ = (await ask_status(operator)).map
     media = {known.name: known.media for known in map_.pools}
     if media.get(pool, OBJECT_STORE) != OBJECT_STORE:

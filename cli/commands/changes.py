@@ -76,7 +76,10 @@ def changes(
 def _opened(
     path: str, start: str | datetime | None, client: Client | None, *, arrived: bool, follow: bool, may_skip: bool
 ) -> change_log.Changes | change_log.Arrivals:
-    """``may_skip``: changes before the log begins, with a warning. A program would overlook the gap."""
+    """Open the changes or the arrivals below a path, from ``start``.
+
+    With ``may_skip``, changes from before the log begins are skipped with a warning. A program would overlook the gap.
+    """
     if arrived:
         return change_log.arrivals(path, start, follow=follow, client=client)
     try:

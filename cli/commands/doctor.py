@@ -51,7 +51,7 @@ def doctor(
 
 
 def _of_mounts(mounts: Sequence[mountinfo.Mount], mark: Mark) -> Iterator[Line]:
-    """``mark``: of a problem. To an operator it is no fault of the machine's set-up."""
+    """Yield the state of each mount, and its problems with ``mark``: to an operator they are no fault of the set-up."""
     for one in own_mounts.ask(mounts):
         problems = [Line(mark, "mount", f"{one.point}: {what}", remedy) for what, remedy in one.problems()]
         yield from problems or [Line(Mark.OK, "mount", f"{one.point} is well")]

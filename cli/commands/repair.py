@@ -62,7 +62,7 @@ class Step:
 
 @dataclass
 class Outcome:
-    """``steps`` are in the order in which they were made. Those for findings that remain come last."""
+    """The steps of a repair, in the order in which they were made. Those for findings that remain come last."""
 
     applied: bool
     steps: list[Step] = field(default_factory=list)

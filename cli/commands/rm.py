@@ -100,7 +100,10 @@ def _outermost(paths: Sequence[TypedPath]) -> list[TypedPath]:
 
 
 class _Tree(NamedTuple):
-    """``ino``: what the kernel has under the typed path, which may be relative to a directory that has moved."""
+    """A tree to remove.
+
+    ``ino`` is what the kernel has under the typed path, which may be relative to a directory that has moved.
+    """
 
     path: TypedPath
     ino: int | None

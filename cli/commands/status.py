@@ -47,7 +47,10 @@ _AGAIN_MS: Final = 250
 
 @dataclass(frozen=True)
 class Health:
-    """``word`` is "healthy", "degraded" (everything can be read and written, but with less reserve) or "broken"."""
+    """The cluster's health in one word, with the reasons.
+
+    ``word`` is "healthy", "degraded" (everything can be read and written, but with less reserve) or "broken".
+    """
 
     word: str
     reasons: tuple[str, ...]
@@ -362,7 +365,7 @@ def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
 
 
 def _target(target: Target, seen: TargetUsage | None) -> dict[str, Any]:
-    """``seen``: what it reported last."""
+    """Return the JSON of one target. ``seen`` is what it reported last."""
     return {
         "id": target.id,
         "node": target.node,

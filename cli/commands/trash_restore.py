@@ -42,8 +42,11 @@ class _Chosen(NamedTuple):
 
 @dataclass
 class Report:
-    """``restored``: the new paths. ``failed``: old paths, each with the reason; not those in a directory that failed,
-    which ``left`` counts, too. ``withheld``: as in TrashListing."""
+    """What a restore has done.
+
+    ``restored`` has the new paths. ``failed`` has old paths with their reasons, except those in a directory that
+    failed; ``left`` counts these, too. ``withheld`` is as in TrashListing.
+    """
 
     restored: list[bytes] = field(default_factory=list)
     failed: list[tuple[bytes, str]] = field(default_factory=list)
@@ -102,7 +105,7 @@ class _Run:
         self._left: set[int] = set()
 
     async def restore_in_place(self, chosen: dict[bytes, _Chosen], path_now: Callable[[bytes], bytes]) -> None:
-        """``path_now``: where a directory is once it is back."""
+        """Restore the chosen entries under their old names. ``path_now`` says where a directory is once it is back."""
         by_directory = defaultdict[tuple[bytes, int], list[bytes]](list)
         for path, one in chosen.items():
             by_directory[os.path.dirname(path), one.removed_parent].append(path)
@@ -117,7 +120,7 @@ class _Run:
                 await self.restore(path_now(directory), entries, None)
 
     async def restore(self, directory: bytes, entries: dict[bytes, tuple[int, bytes]], origin: bytes | None) -> None:
-        """``entries``: by old path."""
+        """Restore ``entries``, which are by old path, into one directory, and report each result."""
         results = await self._source.restore(directory, list(entries.values()), origin)
         for (path, (ino, name)), (code, text) in zip(entries.items(), results, strict=True):
             if code:

@@ -144,7 +144,10 @@ def _point_of(mnt: str | None, no_mount: bool) -> str:
 
 
 def _with_metrics(directory: StateDir, cluster: ClusterRecord, metrics: str | None) -> ClusterRecord:
-    """None: as before. Raises UserError if processes run with another address."""
+    """Return the cluster's record with this address for metrics; unchanged for None.
+
+    Raises UserError if processes run with another address.
+    """
     if metrics is None or metrics == cluster.metrics:
         return cluster
     if any(processes.is_running(record.process) for record in directory.records()):
@@ -153,7 +156,10 @@ def _with_metrics(directory: StateDir, cluster: ClusterRecord, metrics: str | No
 
 
 def _with_mode(directory: StateDir, cluster: ClusterRecord, key: str, value: str | None) -> ClusterRecord:
-    """None: as before. Raises UserError for an unknown value, and if the mount runs with another."""
+    """Return the cluster's record with this mode; unchanged for None.
+
+    Raises UserError for an unknown value, and if the mount runs with another.
+    """
     if value is None or value == getattr(cluster, key):
         return cluster
     if value not in local_cluster.MODES[key]:
@@ -321,7 +327,7 @@ def _start_ui(directory: StateDir) -> None:
 
 
 def _page_address(directory: StateDir) -> str:
-    """Empty unless `shoal ui` runs."""
+    """Return the address of the cluster's page; empty unless `shoal ui` runs."""
     known = _record_of(directory, _UI)
     if known is None or not processes.is_running(known.process):
         return ""

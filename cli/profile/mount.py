@@ -192,7 +192,7 @@ def file_rows(mount: Mount, profile: Profile) -> list[dict[str, Any]]:
 
 
 def _path(mount: Mount, inside: bytes | None) -> str | None:
-    """None also for a file that a bind mount does not show."""
+    """Return a file's path on this machine; None if it is unknown, or a bind mount does not show it."""
     path = PurePosixPath("/", os.fsdecode(inside or b""))
     if inside is None or not path.is_relative_to(mount.root):
         return None

@@ -205,7 +205,7 @@ def _threads_of(root: int) -> tuple[dict[int, int], list[int]]:
 
 
 def _read(thread: int, name: str) -> bytes:
-    """Empty if the thread has ended, or has become another user."""
+    """Read a thread's file in /proc; empty if the thread has ended, or has become another user."""
     with suppress(OSError), open(f"/proc/{thread}/task/{thread}/{name}", "rb", buffering=0) as file:
         return file.read()
     return b""

@@ -34,10 +34,13 @@ _NOT_WAITED_FOR: Final = ("release", "releasedir", "interrupt")
 
 @dataclass(frozen=True)
 class Waits:
-    """``waited_s``: the part of ``passed_s`` that was lost. ``threads``: how many waited at once, while any did.
+    """How a job has spent its time.
+
+    ``waited_s``: the part of ``passed_s`` that was lost. ``threads``: how many waited at once, while any did.
     ``read_bytes``: what the programs have read, also from the page cache. ``frozen_s``: waits by file of data sets.
     ``idle_s``: no thread ran or waited. ``hidden_s`` and ``direct_s`` may have been lost too: a thread slept in an
-    unknown place, or a process with a direct client was blocked."""
+    unknown place, or a process with a direct client was blocked.
+    """
 
     passed_s: float
     waited_s: float
@@ -57,7 +60,7 @@ class Waits:
 
 
 class Verdict(NamedTuple):
-    """``cause`` is a stable word. ``command`` is empty if no command helps."""
+    """What limited a job, and what would help. ``cause`` is a stable word. ``command`` is empty if none helps."""
 
     cause: str
     finding: str

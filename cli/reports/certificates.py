@@ -28,7 +28,7 @@ class CertificateReport(NamedTuple):
 
 
 def how_to_renew(machine: MachineFiles | None) -> str:
-    """``machine``: None unless the cluster has its own authority."""
+    """Return the advice on renewing a certificate. ``machine`` is None unless the cluster has its own authority."""
     return _BY_HAND if machine is None else "run `shoal cluster cert renew`"
 
 

@@ -59,7 +59,10 @@ def targets_away(found: MdsStatus) -> list[str]:
 
 
 def _replaced(absence: Absence | None, failed: str) -> str:
-    """``failed``: the error that its server reported; empty if there was none."""
+    """Return the end of the message on a target that is away: since when, what to do, and when it is replaced.
+
+    ``failed`` is the error that its server reported, if any.
+    """
     why = f": {failed}" if failed else ""
     if absence is None:
         return why

@@ -96,7 +96,7 @@ class Machine(Protocol):
         """The number of free huge pages of 2 MiB."""
 
     def selinux(self) -> selinux.Selinux | None:
-        """None: it is off."""
+        """Return the state of SELinux, or None if it is off."""
 
     def rdma_hardware(self) -> Sequence[str]:
         """The RDMA devices of the kernel."""

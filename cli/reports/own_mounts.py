@@ -28,7 +28,10 @@ _DEAD: Final = (errno.ENOTCONN, errno.ECONNABORTED)
 
 @dataclass
 class OwnMount:
-    """``trouble``: why the rest is not known. ``quotas``: each with the path at which it was asked for."""
+    """What one mount has said about this user.
+
+    ``trouble`` says why the rest is not known. Each of ``quotas`` has the path at which it was asked for.
+    """
 
     point: str
     has_answered: bool = False

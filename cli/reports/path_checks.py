@@ -28,7 +28,10 @@ _NEIGHBOUR_COUNTS: Final = {"ipv4": "/proc/net/stat/arp_cache", "ipv6": "/proc/n
 
 
 def examine(config: Config) -> Iterator[Line]:
-    """Nothing if the certificates or the metadata nodes are at fault, which other checks report."""
+    """Probe each path to each server, and yield the findings.
+
+    Yields nothing if the certificates or the metadata nodes are at fault, which other checks report.
+    """
     if not (nodes := [node for node in metadata_nodes(config) if node.startswith("tcp:")]):
         return
     try:

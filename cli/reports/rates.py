@@ -20,8 +20,11 @@ class Server(NamedTuple):
 
 
 class Sample(NamedTuple):
-    """``replies``: the answer of each server, or why there is none. ``trouble``: why servers and sessions are those of
-    an earlier sample."""
+    """The state of all servers at one moment.
+
+    ``replies``: the answer of each server, or why there is none. ``trouble``: why servers and sessions are those of an
+    earlier sample.
+    """
 
     replies: Mapping[Server, Activity | str]
     sessions: Sequence[SessionInfo]

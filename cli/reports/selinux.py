@@ -16,7 +16,11 @@ _PROGRAM: Final = re.compile(r'^ExecStart=(?:"([^"\n]*)"|(/\S*))', re.MULTILINE)
 
 
 class Started(NamedTuple):
-    """``unit`` empty: there is none yet, and a new one would start ``program``. ``file``: that, behind all links."""
+    """A program that a unit starts, with its SELinux type.
+
+    If ``unit`` is empty there is none yet, and a new one would start ``program``. ``file`` is that program behind all
+    links.
+    """
 
     unit: str
     program: str
@@ -31,7 +35,7 @@ class Selinux(NamedTuple):
 
 
 def examine(root: Path = Path("/")) -> Selinux | None:
-    """None: SELinux is off."""
+    """Return the mode of SELinux and the types of the started programs, or None if SELinux is off."""
     try:
         is_enforcing = (root / "sys/fs/selinux/enforce").read_text().strip() == "1"
     except FileNotFoundError:

@@ -36,7 +36,7 @@ def as_json(found: SnapshotStatus) -> dict[str, Any]:
 
 
 def summary(found: SnapshotStatus, held: str) -> str:
-    """``held``: says how much space they take."""
+    """Describe all snapshots in one line. ``held`` says how much space they take."""
     parts = [f"{found.count}; {held}" if found.count or found.held_bytes else "none"]
     if found.count:
         parts.append(f"the newest is from {date(found.newest_ns)}")

@@ -20,7 +20,7 @@ _OLD_MS: Final = 60_000
 
 
 def as_json(found: MdsStatus, pool: PoolId) -> dict[str, int] | None:
-    """None: the leader has not counted yet."""
+    """Return the JSON of what uses a pool's space, or None if the leader has not counted yet."""
     usage = next((one for one in found.pool_usage if one.pool == pool), None)
     if usage is None:
         return None

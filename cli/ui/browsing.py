@@ -131,7 +131,7 @@ class Browsing:
         return {"rows": rows, "count": len(found), "schedules": schedules, "schedule_count": len(planned)}
 
     async def path(self, ino: InodeId) -> Row:
-        """None for an inode that was removed."""
+        """Return a row with an inode's path, which is None if the inode was removed."""
 
         async def ask(method: Method[Q, A], request: Q) -> A:
             reply = await self._call(method, request)
@@ -147,7 +147,10 @@ class Browsing:
         return {"path": None if path is None else "/" + os.fsdecode(path)}
 
     async def profile(self, session: SessionId, client: str) -> Row:
-        """``client``: the session's name, which ends with the mount point."""
+        """Profile a session's mount, and return the verdict.
+
+        ``client`` is its name, which ends with the mount point.
+        """
         await self._allowance.take(2 * REQUEST_S)
         request = insight.ProfileSession(session)
         try:

@@ -49,7 +49,10 @@ _HEADERS: Final = {
 
 @dataclass(frozen=True)
 class Access:
-    """``hosts``: the names by which browsers may call the server, in lower case; with any port, for tunnels."""
+    """Decides which requests of browsers are answered.
+
+    ``hosts``: the names by which browsers may call the server, in lower case; with any port, for tunnels.
+    """
 
     secret: str
     scheme: str
@@ -114,7 +117,7 @@ class Site:
         return _response(HTTPStatus.INTERNAL_SERVER_ERROR, b"the log of `shoal ui` says why")
 
     async def _state(self, known: str) -> Response:
-        """``known``: the version that the browser has."""
+        """Answer with the newest state, or with null if the browser has that version (``known``) already."""
         await self._watch.has_state.wait()
         version = xxhash.xxh3_64_hexdigest(self._watch.state)
         return _response(HTTPStatus.OK, b"null" if known == version else self._watch.state, _JSON, Version=version)

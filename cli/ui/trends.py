@@ -14,7 +14,7 @@ FORECAST_AFTER_S: Final = 60
 
 
 class Point(NamedTuple):
-    """None: not known then."""
+    """The cluster's rates and delays at one moment; None for one that was not known then."""
 
     at_s: float
     read_bytes_per_s: float | None = None
@@ -54,7 +54,7 @@ class History:
         self._points = deque[tuple[Point, Mapping[int, int]]]()
 
     def add(self, point: Point, used_bytes: Mapping[int, int]) -> None:
-        """``used_bytes``: by pool."""
+        """Append a point with the used bytes of each pool, and drop the points that are too old."""
         while self._points and self._points[-1][0].at_s >= point.at_s:  # the clock was set back
             self._points.pop()
         self._points.append((point, used_bytes))

@@ -30,7 +30,7 @@ def _printable(value: object) -> object:
 
 
 def of_status(status: MdsStatus, exact: Mapping[str, Any]) -> Row:
-    """``exact``: what `shoal status --json` prints."""
+    """Return the page's part of the status. ``exact`` is what `shoal status --json` prints."""
     shown = {key: exact[key] for key in (*_OF_STATUS, *_OF_HISTORY)}
     return shown | {"health": _health(exact, losses(status)), "disks": _disks(status, exact)}
 

@@ -112,7 +112,10 @@ class Watch:
         }
 
     async def _jobs(self) -> list[view.Row] | None:
-        """None: the leader's release does not count them. Names of users may come over the network."""
+        """Fetch the rows of the jobs; None if the leader's release does not count them.
+
+        They are made in a thread, since the names of users may come over the network.
+        """
         try:
             found = (await self._operator.leader.call(LIST_JOBS, Nothing())).body
         except UnknownMethod:
@@ -120,7 +123,7 @@ class Watch:
         return (await trio.to_thread.run_sync(jobs.as_rows, found, abandon_on_cancel=True))[:_JOBS_SHOWN]
 
     async def _contended(self) -> list[view.Row] | None:
-        """None: the leader's release does not count them."""
+        """Fetch the rows of the contended inodes; None if the leader's release does not count them."""
         try:
             found = (await self._operator.leader.call(LIST_CONTENDED, Nothing())).body.items
         except UnknownMethod:

@@ -11,7 +11,7 @@ Shuffle: TypeAlias = Callable[[MutableSequence[int]], None]
 
 
 class Position(NamedTuple):
-    """``batch``: of this rank, the next one."""
+    """Where a rank is: the epoch, and its own next batch."""
 
     epoch: int
     batch: int

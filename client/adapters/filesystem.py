@@ -131,7 +131,7 @@ class ShoalFileSystem(AbstractFileSystem):
         return (status := self._status(path)) is not None and status.is_dir
 
     def _status(self, path: str, *, follow_symlinks: bool = True) -> FileStatus | None:
-        """None: there is no such name."""
+        """Return the status of a path, or None if there is no such name."""
         client = self.client
         try:
             return client.stat(self._strip_protocol(path), follow_symlinks=follow_symlinks)
@@ -347,7 +347,7 @@ class ShoalFileSystem(AbstractFileSystem):
         cache_options: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> Any:
-        """``mode``: any of Python's open() for bytes. A transaction cannot change a file in place."""
+        """Open a file in any binary mode of Python's open(). A transaction cannot change a file in place."""
         buffer_bytes = block_size or (MIB if mode == "rb" or "+" in mode else WRITE_BUFFER_BYTES)
         if mode == "rb":
             return Reader(open_raw(self.client, path, mode), path, buffer_bytes, self.open)

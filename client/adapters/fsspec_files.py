@@ -17,7 +17,7 @@ def open_raw(client: Client, path: str, mode: str) -> PythonFile:
 
 
 class Reader(io.BufferedReader):
-    """``reopen`` opens the file again in the process that gets this object by pickle."""
+    """A buffered file for reading. ``reopen`` opens the file again in the process that gets this object by pickle."""
 
     def __init__(self, raw: PythonFile, path: str, buffer_bytes: int, reopen: Callable[[str], io.IOBase]) -> None:
         super().__init__(raw, buffer_bytes)
@@ -44,7 +44,7 @@ def _reopened(reopen: Callable[[str], io.IOBase], path: str, position: int) -> i
 
 
 class Writer(io.BufferedWriter):
-    """``durable``: the file is on disks when :meth:`close` has returned."""
+    """A buffered file for writing. If ``durable``, it is on disks when :meth:`close` has returned."""
 
     def __init__(self, raw: PythonFile, path: str, buffer_bytes: int, *, durable: bool) -> None:
         super().__init__(raw, buffer_bytes)

@@ -22,8 +22,10 @@ class _Fetch:
 
 
 class ReadAhead:
-    """``fetch`` brings the files of a batch into a cache, and returns their total size. If it fails, the later read of
-    the files raises the error. Safe to use from several threads.
+    """Fetches the expected batches in background threads.
+
+    ``fetch`` brings the files of a batch into a cache, and returns their total size. If it fails, the later read of the
+    files raises the error. Safe to use from several threads.
 
     It gets one batch further ahead with each that is read: filling the budget at once would delay the first ones.
 

@@ -27,8 +27,11 @@ except ImportError as error:
 
 
 class PublishingWriter(FileSystemWriter):
-    """``path``: the checkpoint's final name, in a mount. ``keep``: as in :func:`shoalfs.publish`. ``options``: those of
-    FileSystemWriter. Each save removes what others have staged in its directory: if two overlap, the earlier fails."""
+    """A FileSystemWriter whose checkpoint appears under its name only when it is whole.
+
+    ``path``: the checkpoint's final name, in a mount. ``keep``: as in :func:`shoalfs.publish`. ``options``: those of
+    FileSystemWriter. Each save removes what others have staged in its directory: if two overlap, the earlier fails.
+    """
 
     def __init__(self, path: Path, *, keep: int | None = None, **options: Any) -> None:
         self._keep = keep

@@ -21,7 +21,10 @@ except ImportError as error:
 
 
 class _ReadAheadDataset(Dataset):
-    """``ahead_bytes``: the memory for files that were fetched and not read yet, in each worker."""
+    """The base of datasets that fetch their coming batches in the background.
+
+    ``ahead_bytes`` is the memory for files that were fetched and not read yet, in each worker.
+    """
 
     def __init__(self, ahead_bytes: int) -> None:
         self._ahead_bytes = ahead_bytes

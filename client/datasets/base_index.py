@@ -35,7 +35,7 @@ class BaseIndex:
         return bisect_left(numbers, key, start, min(start + self._stride, len(numbers)), key=self.manifest.key)
 
     def find(self, key: bytes) -> int:
-        """0: no entry below the root has this key."""
+        """Return the number of the entry with this key, or 0 if no entry below the root has it."""
         number = self.position(key)
         return number if number in self.manifest.numbers and self.manifest.key(number) == key else 0
 

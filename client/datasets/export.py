@@ -73,7 +73,10 @@ async def to_tar(image: Image, out: BinaryIO, advance: Callable[[int], None]) ->
 
 
 async def to_directory(image: Image, directory: str, advance: Callable[[int], None], allowed: int = 0o777) -> None:
-    """``directory`` must be empty, and closed to other users. No mode gets more bits than ``allowed``."""
+    """Write the files of a version into a directory.
+
+    ``directory`` must be empty, and closed to other users. No mode gets more bits than ``allowed``.
+    """
     async with aclosing(_members(image)) as members:
         async for member, pieces in members:
             path = os.path.join(directory, member.name)

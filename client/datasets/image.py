@@ -186,7 +186,10 @@ class Image:
 
 @asynccontextmanager
 async def open_image(client: AsyncClient, reference: Reference, *, needs_seal: bool = True) -> AsyncIterator[Image]:
-    """``needs_seal`` False: for a caller that verifies all that it reads, a plain copy will do."""
+    """Open a version, and yield its image.
+
+    Without ``needs_seal`` a plain copy will do, for a caller that verifies all that it reads.
+    """
     version = await catalog.resolve(client, reference)
     async with await client.open(version.image_path) as file:
         yield Image(version, file, await load_manifest(file, version, needs_seal=needs_seal))

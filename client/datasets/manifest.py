@@ -83,8 +83,11 @@ def pages_of(numbers: range) -> Iterator[range]:
 
 
 class Header(NamedTuple):
-    """``digest`` names the version. ``files`` and ``size_bytes`` count regular files. ``live_blocks``: those before
-    ``manifest_block`` that a file uses."""
+    """The header of an image.
+
+    ``digest`` names the version. ``files`` and ``size_bytes`` count regular files. ``live_blocks``: those before
+    ``manifest_block`` that a file uses.
+    """
 
     digest: bytes
     places_hash: bytes
@@ -157,7 +160,10 @@ class Packed(NamedTuple):
 
 
 def _fields(data: bytes | mmap.mmap, table_at: int, row: str, page: range) -> tuple[int, ...]:
-    """``row``: the format of CONTENT or PLACE, with padding for the fields that are not wanted."""
+    """Unpack one page of a table.
+
+    ``row`` is the format of CONTENT or PLACE, with padding for the fields that are not wanted.
+    """
     return struct.unpack_from("<" + row * len(page), data, table_at + page.start * struct.calcsize("<" + row))
 
 

@@ -85,11 +85,14 @@ def preload(image: int, advance: Callable[[int], None]) -> None:
 def mount_image(
     image: int, version: Reference, point: str, source: mountinfo.Mount, *, direct: bool = True, o_direct: bool = False
 ) -> None:
-    """``image``: of :func:`open_checked` in ``source``. ``direct``: the kernel caches pages of the files only, and not
-    those of the image too. ``o_direct``: programs must be able to use O_DIRECT. Raises OSError.
+    """Mount an image as EROFS at ``point``.
+
+    ``image`` comes from :func:`open_checked` in ``source``. ``direct``: the kernel caches pages of the files only, and
+    not those of the image too. ``o_direct``: programs must be able to use O_DIRECT. Raises OSError.
 
     EROFS allows O_DIRECT only on a block device. A loop device adds a step to each request, so by default it is for
-    large files, such as the weights and shards that programs read in that way."""
+    large files, such as the weights and shards that programs read in that way.
+    """
     name = f"{mountinfo.SOURCE_PREFIX}{version.directory}@{version.digest}"
     flags = _MS_RDONLY_NOSUID_NODEV | sum(flag for option, flag in _FLAGS.items() if option in source.options)
 

@@ -71,7 +71,10 @@ class Runs:
 
 
 def start(image: int, point: str) -> None:
-    """``image`` is mounted at ``point``. Raises OSError if the kernel lacks something that the process needs."""
+    """Start the process for an image that is mounted at ``point``.
+
+    Raises OSError if the kernel lacks something that the process needs.
+    """
     with ExitStack() as stack:
 
         def opened(descriptor: int) -> int:

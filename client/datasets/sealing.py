@@ -19,7 +19,10 @@ from shoalfs.client.transfer.entries import is_copied
 
 
 async def seal_copy(client: AsyncClient, version: Reference, advance: Callable[[int], None]) -> bool:
-    """False: it is sealed already. After a failure the copy is as it was."""
+    """Verify a plain copy of an image, and replace it with a sealed one. Returns False if it is sealed already.
+
+    After a failure the copy is as it was.
+    """
 
     def damaged(path: bytes, error: OSError) -> None:
         raise OSError(errno.EIO, f"{version}: {os.fsdecode(path)}: {error.strerror}: restore it from another backup")

@@ -187,7 +187,7 @@ class LiveTree:
         self._cluster = ""
 
     async def add_all(self, skipped: int) -> None:
-        """``skipped``: the inode of the data set's own directory."""
+        """Add the whole tree to the version, except the inode ``skipped``: the data set's own directory."""
         self._cluster = await _cluster_of(self._client)
         _admit(self._writer, b"", (top := await self._client.stat(self._top)).mode)
         await self._admit_lists(b"", {b".": top})

@@ -58,7 +58,7 @@ class Walk:
 
 @asynccontextmanager
 async def open_walk(client: AsyncClient, top: bytes, *, caches: bool) -> AsyncIterator[Walk]:
-    """``caches``: as of :meth:`AsyncClient.scan_pages`."""
+    """Yield a walk of the tree below ``top``. ``caches`` is as in :meth:`AsyncClient.scan_pages`."""
     async with trio.open_nursery() as nursery:
         yield Walk(client, top, nursery, caches=caches)
         nursery.cancel_scope.cancel()

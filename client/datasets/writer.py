@@ -31,7 +31,7 @@ from shoalfs.mds.messages import SEAL_XATTR
 
 
 class Written(NamedTuple):
-    """``is_new`` False: the data set had this version already."""
+    """The result of writing a version. Unless ``is_new``, the data set had this version already."""
 
     version: Reference
     header: Header
@@ -43,7 +43,10 @@ class Written(NamedTuple):
 async def open_writer(
     client: AsyncClient, dataset: Reference, base: Reference | None = None, *, full: bool = False
 ) -> AsyncIterator["Writer"]:
-    """``base`` None: the user's newest version of the data set. ``full``: there is no base."""
+    """Yield a writer for a new version of a data set, which shares unchanged files with ``base``.
+
+    By default that is the user's newest version of the data set. With ``full`` there is no base.
+    """
     try:
         await client.makedirs(dataset.directory)
         probe = await client.open_unnamed(dataset.directory)
@@ -90,7 +93,7 @@ async def _is_worth_sharing(base: Image) -> bool:
 
 
 def _used_groups(manifest: Manifest) -> bytearray:
-    """1 for each GROUP_BYTES of the image that an entry uses."""
+    """Return one byte for each GROUP_BYTES of the image: 1 if an entry uses them."""
     used = bytearray(manifest.header.manifest_block // GROUP_BLOCKS + 1)
     for rows in map(manifest.columns, pages_of(manifest.numbers)):
         for block, size in zip(rows.blocks, rows.sizes_bytes, strict=True):
@@ -242,7 +245,10 @@ class Writer:
             await self.file.copy_range(self._base.file, start, start, end - start)
 
     async def _publish(self, version: Reference) -> bool:
-        """False: another writer was quicker with the same version."""
+        """Sync and seal the image, and give it its name.
+
+        Returns False if another writer was quicker with that version.
+        """
         await self.file.sync()
         await self.file.chmod((await self.file.status()).mode & (0o400 if self.is_private else 0o444))
         await seal(self.file)

@@ -80,7 +80,10 @@ def has_rights(old: Entry, new: Entry) -> bool:
 
 
 class Comparison:
-    """``agrees``: whether the later entry has the mode, the owner and the extended attributes of the earlier one."""
+    """Pairs the entries of two trees, and finds how each pair differs.
+
+    ``agrees``: whether the later entry has the mode, the owner and the extended attributes of the earlier one.
+    """
 
     def __init__(
         self, old: Side, new: Side, ledger: Ledger, agrees: Callable[[Entry, Entry], bool] = has_rights
@@ -137,7 +140,7 @@ class Comparison:
         return True
 
     def _by_status(self, old: Entry, new: Entry) -> Change | None:
-        """None: it depends on the bytes."""
+        """Return how two entries differ by their status alone, or None if that depends on their bytes."""
         if old.mode and (original(old.ino), old.changed_ns) == (original(new.ino), new.changed_ns):
             return Change.NONE
         old_shape, new_shape = ((stat.S_IFMT(one.mode), one.size_bytes, one.link, one.device) for one in (old, new))

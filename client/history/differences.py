@@ -11,7 +11,11 @@ Kind = Literal["added", "removed", "modified", "unreadable"]
 
 
 class Difference(NamedTuple):
-    """``path``: relative; that of a directory ends with a slash. One that is added or removed stands for its tree."""
+    """One path that differs.
+
+    The path is relative, and ends with a slash for a directory. A directory that is added or removed stands for its
+    whole tree.
+    """
 
     change: Kind
     path: str

@@ -43,8 +43,11 @@ _BOTH_COUNT: Final = "the present file counts until its copy is whole: remove it
 async def restore(
     client: AsyncClient, old: Version, target: str, report: Report, *, replaces: bool = False, deletes: bool = False
 ) -> None:
-    """``replaces``: ``target`` may exist. ``deletes``: remove from it what was added. Failures of single files are in
-    the report. Raises OSError."""
+    """Make ``target`` what ``old`` is in its snapshot.
+
+    ``replaces``: ``target`` may exist. ``deletes``: remove from it what was added. Failures of single files are in the
+    report. Raises OSError.
+    """
     with suppress(FileNotFoundError):
         there = await client.stat(target, follow_symlinks=False)
         if not replaces:

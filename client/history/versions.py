@@ -24,8 +24,11 @@ _NOT_THERE: Final = (FileNotFoundError, NotADirectoryError, PermissionError)
 
 
 class Version(NamedTuple):
-    """``client`` reads it at ``path``, whose last ``depth`` names are in the snapshot. ``origin``: the path of which it
-    is a version."""
+    """A file or directory as one snapshot has it.
+
+    ``client`` reads it at ``path``, whose last ``depth`` names are in the snapshot. ``origin`` is the path of which it
+    is a version.
+    """
 
     snapshot: str
     client: AsyncClient
@@ -40,7 +43,7 @@ class Version(NamedTuple):
 
 
 class _Way(NamedTuple):
-    """``top``: a directory in a list of snapshots. ``below``: the names that lead from there to the path."""
+    """A way to a path through a snapshot: ``top`` is in a list of snapshots, and the names ``below`` lead on."""
 
     client: AsyncClient
     top: str
@@ -122,7 +125,10 @@ async def versions(client: AsyncClient, path: str) -> list[Version]:
 
 
 async def version_in(client: AsyncClient, path: str, snapshot: str) -> Version:
-    """``path`` may also be one in that snapshot, as :func:`versions` gives it. Raises OSError."""
+    """Return what a path was in the named snapshot.
+
+    ``path`` may also be one in that snapshot, as :func:`versions` gives it. Raises OSError.
+    """
     numbers.check_name(snapshot)
     if any(f"/{listing}/{snapshot}/" in f"{path}/" for listing in (_LIST, _ALL[1:])):
         status = await client.stat(path, follow_symlinks=False)

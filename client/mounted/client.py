@@ -154,7 +154,10 @@ class MountClient(AsyncClient):
     async def open(
         self, path: Path, flags: int = os.O_RDONLY, mode: int = 0o666, *, commit_at_close: bool = False
     ) -> MountFile:
-        """``commit_at_close`` changes nothing: the mount commits what was written even if this process is killed."""
+        """Open a regular file through the mount.
+
+        ``commit_at_close`` changes nothing: the mount commits what was written even if this process is killed.
+        """
         with errors_of(path):
             return MountFile(
                 self._tree, path, flags, *await in_thread(partial(open_regular, self._tree, path, flags, mode))

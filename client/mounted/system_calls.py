@@ -93,7 +93,7 @@ def closed_after(descriptor: int) -> Iterator[int]:
 
 @contextmanager
 def errors_of(path: Path, second: Path | None = None) -> Iterator[None]:
-    """Errors of the block name these paths of the client, and not those that the kernel got."""
+    """Make the errors of a block name these paths of the client, and not those that the kernel got."""
     try:
         with os_errors():
             yield
@@ -104,7 +104,10 @@ def errors_of(path: Path, second: Path | None = None) -> Iterator[None]:
 
 
 async def in_thread(call: Callable[[], T], *, abandon: bool = False) -> T:
-    """``abandon``: a task that is cancelled does not wait for the call. Only for calls that own their descriptors."""
+    """Run a blocking call in a thread.
+
+    With ``abandon`` a task that is cancelled does not wait for it. That is only for calls that own their descriptors.
+    """
     has_begun = False
 
     def run() -> T:

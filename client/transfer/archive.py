@@ -42,7 +42,7 @@ _KINDS: Final = {
 
 
 class Archives(Source):
-    """``paths``: "-" is the standard input. Each may hold several archives in a row."""
+    """A source that reads tar files; the path "-" is the standard input. Each may hold several archives in a row."""
 
     is_stream = True
 

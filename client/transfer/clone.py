@@ -19,7 +19,7 @@ from shoalfs.client.transfer.sync import sync
 
 
 async def clone(client: AsyncClient, source: str, copy: str, options: Options, report: Report) -> None:
-    """``copy`` appears unless the report has failures. Raises OSError."""
+    """Clone the directory ``source`` as ``copy``, which appears unless the report has failures. Raises OSError."""
     top = await client.stat(f"{source}/")
     above, name = os.path.split(copy)
     hidden = os.path.join(above, f".shoal-clone-{xxh3_64_hexdigest(os.fsencode(name), top.ino)}")

@@ -41,7 +41,7 @@ from shoalfs.mds.client import permission
 
 
 class _Listing(NamedTuple):
-    """``inos``: the directories that a symlink must not lead to, of which this one is the last."""
+    """A directory that is being listed. ``inos`` are it and those above it, to which a symlink must not lead."""
 
     path: bytes
     inos: tuple[InodeId, ...]
@@ -50,7 +50,7 @@ class _Listing(NamedTuple):
 
 
 class ClusterTree(Filesystem):
-    """``top``: a path of the client. ``follows``: as a source, show what symlinks lead to."""
+    """The tree below ``top``, a path of the client. With ``follows``, a source shows what symlinks lead to."""
 
     def __init__(self, client: AsyncClient, top: str, *, follows: bool = False) -> None:
         self._client = client

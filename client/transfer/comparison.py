@@ -16,7 +16,10 @@ def looks_same(new: Entry, old: Entry) -> bool:
 
 
 def has_attributes(old: Entry, new: Entry) -> bool:
-    """``old`` may have more extended attributes, except an access control list."""
+    """Whether ``old`` has the mode, owner and extended attributes of ``new``.
+
+    It may have more extended attributes, except an access control list.
+    """
     has_owner = new.owner in (None, old.owner) and (old.group is None or new.group in (None, old.group))
     has_list = old.xattrs.get(ACL_ACCESS) == new.xattrs.get(ACL_ACCESS)
     return old.mode == new.mode and has_owner and has_list and new.xattrs.items() <= old.xattrs.items()

@@ -39,7 +39,10 @@ _CREATE: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
 
 
 class LocalTree(Filesystem):
-    """``follows``: as a source, show what symlinks lead to. One that dangles or makes a loop has a problem."""
+    """The tree below a local directory.
+
+    With ``follows``, a source shows what symlinks lead to. A symlink that dangles or makes a loop has a problem.
+    """
 
     def __init__(self, top: str, *, follows: bool = False) -> None:
         self._top = os.fsencode(top)

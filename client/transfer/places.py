@@ -44,7 +44,11 @@ class Access:
 
 
 class Place(NamedTuple):
-    """``names``: the same for two ways to one directory, and longer for one below it. ``client`` has ``path``."""
+    """An opened source or target.
+
+    ``names`` are the same for two ways to one directory, and longer for one below it. In a cluster, ``client`` reaches
+    it at ``path``.
+    """
 
     tree: Target
     names: set[str]

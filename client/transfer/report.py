@@ -21,8 +21,11 @@ def _own_groups() -> frozenset[int] | None:
 
 @dataclass(frozen=True)
 class Options:
-    """``umask``: for directories that the source does not list. ``jobs``: large files, or batches of small ones, that
-    are under way at a time."""
+    """The options of a sync.
+
+    ``umask``: for directories that the source does not list. ``jobs``: large files, or batches of small ones, that are
+    under way at a time.
+    """
 
     selection: Selection = field(default_factory=Selection)
     deletes: bool = False
@@ -52,7 +55,10 @@ class Options:
 
 @dataclass
 class Report:
-    """``on_entry`` is called with each action, or "failed". ``on_bytes`` with each amount that was copied."""
+    """Counts what a sync does, and passes it on.
+
+    ``on_entry`` is called with each action, or "failed". ``on_bytes`` with each amount that was copied.
+    """
 
     on_entry: Callable[[str, Entry], None] = lambda action, entry: None
     on_bytes: Callable[[int], None] = lambda size_bytes: None

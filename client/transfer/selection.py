@@ -58,7 +58,10 @@ class Pattern:
 
 
 class Selection:
-    """``tops``: the names of the source's and the target's directory. The constructor raises UserError."""
+    """Decides which entries a sync takes.
+
+    ``tops``: the names of the source's and the target's directory. The constructor raises UserError.
+    """
 
     def __init__(self, include: Sequence[str] = (), exclude: Sequence[str] = (), tops: Sequence[str] = ()) -> None:
         self.include = [Pattern("--include", text) for text in include]

@@ -178,7 +178,10 @@ class _Run:
             await self._plan_directory(above, self._ledger.take("skipped directory", above))
 
     async def _plan_directory(self, path: bytes, listed: Entry | None) -> None:
-        """``listed``: its entry, if the source has one. Until step 5 its owner may write to it."""
+        """See to it that the target has this directory. Until step 5 its owner may write to it.
+
+        ``listed`` is its entry, if the source has one.
+        """
         listed = listed if listed is not None and listed.is_described else None
         old, is_claimed = self._ledger.find(path)
         if old is not None and not old.is_dir:

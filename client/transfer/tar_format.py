@@ -35,8 +35,11 @@ _CONTINUED: Final = "it continues a file of another volume, which only `tar -xM`
 
 @dataclass(slots=True)
 class Member:
-    """``extents``: offset and length of each stored range, in turn. ``is_partial``: a directory of an incremental
-    archive, which has files that are in an earlier archive."""
+    """The header of one member of an archive.
+
+    ``extents``: offset and length of each stored range, in turn. ``is_partial``: a directory of an incremental archive,
+    which has files that are in an earlier archive.
+    """
 
     kind: bytes = FILE
     name: bytes = b""
@@ -56,7 +59,7 @@ class TrailingBytes(Damaged):
 
 
 class TarReader:
-    """``pieces``: the input, of which none is empty."""
+    """Reads the members of archives from ``pieces`` of input, of which none is empty."""
 
     def __init__(self, pieces: Iterator[bytes]) -> None:
         self._pieces = pieces
@@ -135,7 +138,7 @@ class TarReader:
         return block
 
     def _member(self, block: bytes) -> Member | None:
-        """None: a header that describes the archive."""
+        """Parse the headers of the member that begins with this block. Returns None if they describe the archive."""
         member, long = Member(records=dict(self._globals)), dict[bytes, bytes]()
         while True:
             name, mode, uid, gid, size, mtime, _, kind, link, magic, prefix = _HEADER.unpack(block)

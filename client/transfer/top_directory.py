@@ -9,7 +9,10 @@ from shoalfs.mds.messages import ACL_ACCESS
 
 
 async def protect_top(top: Entry, target: Target, options: Options, report: Report, *, is_new: bool) -> None:
-    """``top``: that of the source. A directory that existed is not changed: others may depend on it. Raises OSError."""
+    """Give the target's own directory the protection of ``top``, the source's. Raises OSError.
+
+    A directory that existed is not changed, since others may depend on it.
+    """
     options.restrict(top)
     old = await target.describe_top()
     if old is not None and isinstance(target, Filesystem) and not is_new:

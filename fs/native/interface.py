@@ -150,7 +150,7 @@ class Records(Protocol):
         """Files that are no longer loaded, and whose attributes the kernel may still cache from that time."""
 
     def opened_file(self, node: int, /) -> OpenedFile | None:
-        """Return what the extension knows of a loaded file's opens, or None if the file is not loaded."""
+        """Return the extension's record of a loaded file, or None if the file is not loaded."""
 
     def set_loaded_atime(self, node: int, atime_ns: int, /) -> bool:
         """Set the access time of a loaded file. Returns False if the file is not loaded."""

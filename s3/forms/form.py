@@ -90,7 +90,7 @@ class Form:
         return bytes(value)
 
     async def _next(self) -> _Event:
-        """None also at the end of a complete form."""
+        """Return the parser's next event, reading as needed; None at the end of a part, and of a complete form."""
         try:
             while not self._events and not self._parser.closed:
                 self._events.extend(self._parser.parse(await self._take()))

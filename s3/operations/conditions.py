@@ -123,7 +123,7 @@ def _matches(header: str, etag: str) -> bool:
 
 
 def _seconds(date: str | None) -> int | None:
-    """None also for what is no date, which HTTP has a server ignore."""
+    """Return an HTTP date in seconds; None if it is missing or no date, which HTTP has a server ignore."""
     try:
         return None if date is None else int(parsedate_to_datetime(date).timestamp())
     except (ValueError, OverflowError):

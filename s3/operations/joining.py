@@ -218,7 +218,10 @@ def _described(request: Request, upload: Upload, parts: Sequence[StoredObject]) 
 
 
 def _joined_checksum(request: Request, upload: Upload, parts: Sequence[StoredObject]) -> tuple[str, str, str]:
-    """None if some part has none. Raises S3Error if the client expects another one."""
+    """Return the algorithm, value and type of the whole object's checksum; all empty if some part has none.
+
+    Raises S3Error if the client expects another one.
+    """
     found = [(one, part.size_bytes) for part in parts if (one := _checksum(part)) is not None]
     algorithms = {one.algorithm for one, _ in found}
     algorithm = algorithms.pop() if len(found) == len(parts) and len(algorithms) == 1 else ""

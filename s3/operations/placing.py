@@ -182,7 +182,10 @@ class Publisher:
             await _replace_in_realm(files, home, draft.file, path)
 
     async def _give_spare_name(self, files: AsyncClient, draft: Draft) -> bool:
-        """False: the file is in a granted directory, whose border no link crosses."""
+        """Link a draft into the gateways' own directory.
+
+        Returns False if the file is in a granted directory, whose border no link crosses.
+        """
         spare = _spare_name()
         try:
             await by_inode.link(draft.file, await self._private.home(files), spare)
@@ -237,7 +240,7 @@ async def _unnamed(files: AsyncClient, path: bytes) -> tuple[AsyncFile, FileStat
 
 
 async def _link(file: AsyncFile, path: bytes, *, only_new: bool) -> bool:
-    """False: the name is taken, and may be replaced."""
+    """Give a file its name. Returns False if the name is taken and may be replaced."""
     try:
         await file.link(path)
     except FileExistsError:

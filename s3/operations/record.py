@@ -19,7 +19,10 @@ _PART_CHECKSUMS_MAX: Final = 8192  # characters
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
-    """``headers`` are those that GET gives back (content-type, ...), ``metadata`` is without the prefix x-amz-meta-."""
+    """The S3 metadata of one object.
+
+    ``headers`` are those that GET gives back (content-type, ...), ``metadata`` is without the prefix x-amz-meta-.
+    """
 
     etag: str = ""  # without quotes; empty: derived from the file
     bytes_of: tuple[int, int] = (0, 0)  # inode and data version of the file whose bytes are described

@@ -131,7 +131,7 @@ class Walk:
     def __init__(
         self, directories: Directories, files: AsyncClient, bucket: bytes, prefix: bytes, after: bytes
     ) -> None:
-        """``bucket`` is the path of its directory."""
+        """Begin a walk of the keys with ``prefix`` that follow ``after``. ``bucket`` is the path of its directory."""
         self._directories = directories
         self._files = files
         self._bucket = bucket

@@ -26,7 +26,10 @@ from shoalfs.s3.routing import FORM_UPLOAD, About, Operation, Run
 
 
 class Operations:
-    """``files`` has the served directory as its root. :meth:`run` must be running."""
+    """Builds all operations, and their table.
+
+    ``files`` has the served directory as its root. :meth:`run` must be running.
+    """
 
     def __init__(self, files: AsyncClient) -> None:
         private = PrivateDirectory(files)

@@ -35,7 +35,10 @@ _PART: Final = re.compile(rb"[0-9]{5}")
 
 
 class Upload(msgspec.Struct, frozen=True):
-    """``algorithm`` and ``kind`` are those of the checksum that the client has asked for, or empty."""
+    """The record of a multipart upload.
+
+    ``algorithm`` and ``kind`` are those of the checksum that the client has asked for, or empty.
+    """
 
     id: str
     bucket: str
@@ -151,7 +154,7 @@ async def _status(home: AsyncClient, path: bytes) -> FileStatus | None:
 
 
 async def _load(home: AsyncClient, upload_id: str) -> Upload | None:
-    """None also for one that is just being made or removed."""
+    """Read an upload's record. Returns None if there is no such upload, or it is just being made or removed."""
     if not _ID.fullmatch(upload_id):
         return None
     try:

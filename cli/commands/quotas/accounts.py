@@ -24,7 +24,10 @@ class Order(enum.StrEnum):
 
 
 class Subject(NamedTuple):
-    """``which``: an account, or a path from the root of the filesystem. ``mount``: the one that contains the path."""
+    """The directory, user or group that a command is about.
+
+    ``which`` is an account, or a path from the root of the filesystem. ``mount`` contains that path.
+    """
 
     name: str
     which: Account | bytes

@@ -121,7 +121,7 @@ def _ask(
 
 
 def as_json(top: str | None, status: AccountStatus) -> dict[str, Any]:
-    """``top``: the nearest scratch directory at or above the path."""
+    """Return the JSON of a path's scratch state. ``top`` is the nearest scratch directory at or above the path."""
     size_bytes = status.quota.evict_above_bytes if status.quota else 0
     return {"scratch_directory": top, "used_bytes": status.usage.size_bytes, "evict_above_bytes": size_bytes or None}
 

@@ -14,8 +14,11 @@ Sums = dict[str, Usage]
 
 
 class TreeSums:
-    """``depth``: how many levels below the top get sums of their own. ``on_unread`` gets each directory that cannot be
-    read, with the reason. Methods raise what the tree raises for the top itself, and transport errors."""
+    """Sums up the usage of a tree's directories.
+
+    ``depth``: how many levels below the top get sums of their own. ``on_unread`` gets each directory that cannot be
+    read, with the reason. Methods raise what the tree raises for the top itself, and transport errors.
+    """
 
     def __init__(self, tree: Tree, depth: int, on_unread: Callable[[str, str], None]) -> None:
         self._tree = tree

@@ -21,7 +21,7 @@ class Place(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """``size_bytes``: as quotas count it. ``is_linked``: it is a file with several names."""
+    """One name in a tree. ``size_bytes`` is as quotas count it. ``is_linked``: it is a file with several names."""
 
     place: Place
     is_dir: bool

@@ -18,7 +18,7 @@ _CREATE: Final = 6
 
 
 def _new_filesystem() -> int:
-    """Negative if the kernel refuses."""
+    """Make a tmpfs that is mounted nowhere, and return its descriptor; negative if the kernel refuses."""
     call = ctypes.CDLL(None).syscall
     context: int = call(_FSOPEN, b"tmpfs", _CLOEXEC)
     if context < 0:

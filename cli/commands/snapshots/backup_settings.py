@@ -71,7 +71,7 @@ async def quotas_below(operator: Operator, directory: bytes) -> list[SavedQuota]
 
 
 def of_snapshot(point: str, name: str, quotas: list[SavedQuota], survey: Survey) -> Settings:
-    """``point``: where it is mounted. Raises OSError."""
+    """Collect the settings of the snapshot that is mounted at ``point``. Raises OSError."""
     top = os.stat(point)
     present = [one for one in quotas if os.path.isdir(os.path.join(os.fsencode(point), one.path))]
     xattrs = [(one, os.getxattr(point, one)) for one in map(os.fsencode, os.listxattr(point)) if is_copied(one)]

@@ -25,7 +25,10 @@ def find(directory: str, mds: list[str] | None, config: str | None, state: str |
 
 
 def ask(reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T]]) -> T:
-    """``what`` begins the message of a refusal. Raises UserError, and ShoalError if the cluster fails."""
+    """Run ``work`` with the leader, as an operator.
+
+    ``what`` begins the message of a refusal. Raises UserError, and ShoalError if the cluster fails.
+    """
 
     async def asked(operator: Operator) -> T:
         try:

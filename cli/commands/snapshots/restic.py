@@ -79,7 +79,7 @@ def _run(
 
 
 def version() -> tuple[int, ...]:
-    """Empty if it is unknown. Raises ShoalError and UserError, as all here."""
+    """Return restic's version; empty if it is unknown. Raises ShoalError and UserError, as all functions here do."""
     found = re.match(rb"restic (\d+)\.(\d+)\.(\d+)", _run("version").stdout)
     return tuple(map(int, found.groups())) if found else ()
 

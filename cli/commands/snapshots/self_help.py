@@ -36,7 +36,7 @@ _COLUMNS: Final = {"snapshot": "snapshot", "taken_ns": "taken", "mtime_ns": "mod
 
 
 class _Place(NamedTuple):
-    """``top``: a mount point, or the scheme with one slash. ``path``: below it."""
+    """A path below ``top``, which is a mount point, or the scheme with one slash."""
 
     top: str
     path: str
