@@ -21,7 +21,6 @@ LIMITS: Final = (
     NO_HOLDER,
     Limit("6.12", "each mounted data set takes a loop device"),
     Limit("6.16", "an `entry_timeout_ms` above 250 counts as 250"),
-    Limit("6.18", "with `ro,nolock`, a file that is removed elsewhere keeps its space until the kernel needs memory"),
 )
 
 

@@ -300,8 +300,7 @@ class MountTable(_Table, frozen=True, kw_only=True):
     sync: bool = False
     """Each write returns when its data is on disk, as with O_SYNC."""
     no_lock: bool = False
-    """flock and fcntl locks are local to this machine. Together with `read_only`, the mount does not report open files
-    to the metadata service (docs/reference/posix.md). Mount option: `nolock`."""
+    """flock and fcntl locks are local to this machine. Mount option: `nolock`."""
     holder: bool = False
     """Start a holder: a second process that keeps the mount alive, and replaces the serving process after a crash or
     for an upgrade. Programs only see a pause (docs/operations/holder.md). Needs Linux 6.9. Implies `names = "durable"`,

@@ -8,7 +8,7 @@ spec:
   accessModes: [ReadOnlyMany]
   capacity: {storage: 1Ti}  # Kubernetes wants a size; it limits nothing
   persistentVolumeReclaimPolicy: Retain
-  mountOptions: [nolock, memory=1GiB]  # without locks, opens need not be reported
+  mountOptions: [memory=1GiB]
   claimRef: {namespace: default, name: images}
   csi: {driver: csi.shoalfs, volumeHandle: /datasets/images, readOnly: true}
 ---

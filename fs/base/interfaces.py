@@ -231,6 +231,3 @@ class Kernel(Protocol):
 
     async def thread_states(self, threads: Collection[int]) -> dict[int, ThreadState]:
         """The states of threads that have sent requests."""
-
-    def recalled(self, inodes: tuple[InodeId, ...]) -> None:
-        """The leader has recalled these inodes, which are open here."""

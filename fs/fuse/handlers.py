@@ -7,7 +7,7 @@ reached pyfuse3 would end the mount. The requests that have no method here are i
 import errno
 import functools
 import mmap
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import trio
@@ -20,7 +20,6 @@ from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache, overrides_permissions
 from shoalfs.fs.fuse.kernel_cache import KernelCache
-from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS
 from shoalfs.fs.fuse.readdirplus import Timeouts
 from shoalfs.fs.fuse.user_reports import UserReports
@@ -94,7 +93,6 @@ class Operations(pyfuse3.Operations):
         timeouts: Timeouts,
         mapped: MappedPages,
         written: WrittenPages,
-        known: KnownFiles | None,
         *,
         always: int = 0,
         reports: UserReports | None = None,
@@ -108,7 +106,6 @@ class Operations(pyfuse3.Operations):
         self.init_body = b""  # the body of INIT
         self._kernel = kernel
         self._ino, self._node = root.to_inode, root.node
-        self._known = known
         self._mapped = mapped
         self._written = written
         self._vfs = vfs
@@ -126,11 +123,6 @@ class Operations(pyfuse3.Operations):
     async def _who(self, ctx: pyfuse3.RequestContext) -> Credentials:
         caller = ctx.pid, ctx.uid, ctx.gid
         return self._credentials.cached(*caller) or await self._credentials.of(*caller)
-
-    def _add_reference(self, inode: Inode) -> None:
-        """The kernel gets a reference to the inode with this reply."""
-        if self._known is not None:
-            self._known.add_reference(inode)
 
     def _packed(
         self, ctx: pyfuse3.RequestContext, inode: Inode, entry_s: float, attr_s: float, *, is_new: bool = False
@@ -199,7 +191,6 @@ class Operations(pyfuse3.Operations):
         inode = await self._vfs.lookup_or_none(await self._who(ctx), self._ino(parent), name)
         if inode is None:
             return self._absent(parent, name)
-        self._add_reference(inode)
         attributes = self._pack_entry(ctx, parent, name, inode)
         if inode.is_dir and self._kernel.keeps_names:  # a mkdir looks even a cached name up, as in os.makedirs()
             self._vfs.repeats.name(self._ino(parent), name, inode)
@@ -210,7 +201,7 @@ class Operations(pyfuse3.Operations):
 
     async def _renewed(self, ctx: pyfuse3.RequestContext, parent: InodeId, name: bytes) -> pyfuse3.EntryAttributes:
         """Makes the kernel discard the inode that it has for a restored directory (fuse_iget() in fs/fuse/inode.c)."""
-        self._add_reference(inode := await self._vfs.trash.to_renew(await self._who(ctx), parent, name))
+        inode = await self._vfs.trash.to_renew(await self._who(ctx), parent, name)
         attributes = self._packed(ctx, inode, 0.0, 0.0)
         attributes.generation = 1
         return attributes
@@ -222,21 +213,9 @@ class Operations(pyfuse3.Operations):
         inode = await (self._vfs.attributes.by_handle(ino) if name == b"." else self._vfs.parent_of(ino))
         if not inode.nlink:
             raise PosixError(errno.ESTALE)
-        self._add_reference(inode)
         attributes = self._packed(ctx, self._vfs.attributes.for_kernel(inode)[0], 0.0, 0.0)
         attributes.st_ino = self._node(inode.ino)  # not cacheable: programs may see another number
         return attributes
-
-    async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
-        """Only mounts on which the kernel reports no opens count its references: inode numbers belong to the metadata
-        service."""
-        if self._known is None:
-            return
-        for node, count in inode_list:
-            try:
-                self._known.forgotten(self._ino(node), count)
-            except Exception as error:
-                errno_of("forget", node, error)  # a FORGET has no reply
 
     @_handler
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
@@ -244,8 +223,6 @@ class Operations(pyfuse3.Operations):
         if self._vfs.still.opened:
             await self._vfs.still.before_stat(self._ino(inode), ctx.pid)
         found = await self._vfs.attributes.stat(self._ino(inode), is_for_read=is_for_read)
-        if self._known is not None:
-            await self._known.before_open(found)
         self._vfs.files.native.missed(found.ino)
         seen, left_s = self._vfs.attributes.for_kernel(found, ctx.pid)
         if not self._kernel.keeps_names:
@@ -366,13 +343,8 @@ class Operations(pyfuse3.Operations):
 
     async def _adopt(self, fh: int) -> None:
         """Take over the handle of the current request, if the native extension has opened it."""
-        if fh < OPENED_NATIVELY:
-            return
-        current = _current()
-        if self._known is not None:
-            await self._known.reading(self._ino(current[2]))
-        elif not self._vfs.files.has_handle(fh):
-            await self._vfs.files.adopt(fh, self._ino(current[2]))
+        if fh >= OPENED_NATIVELY and not self._vfs.files.has_handle(fh):
+            await self._vfs.files.adopt(fh, self._ino(_current()[2]))
 
     @_handler
     async def read(self, fh: int, off: int, size: int) -> Any:

@@ -27,7 +27,7 @@ import select
 import struct
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from itertools import filterfalse
 from typing import Final
@@ -53,14 +53,10 @@ _STORED: Final = struct.Struct("=QQI4x")  # inode, offset, length
 _UNREADABLE: Final = memoryview(mmap.mmap(-1, mmap.PAGESIZE, prot=0))
 _RESEND: Final = 7  # FUSE_NOTIFY_RESEND
 _INC_EPOCH: Final = 8  # FUSE_NOTIFY_INC_EPOCH
-_PRUNE: Final = 9  # FUSE_NOTIFY_PRUNE, with struct fuse_notify_prune_out and the inodes:
-_PRUNED: Final = struct.Struct("=IIQ")  # the number of inodes, and unused fields
 _PAGES_S: Final = 1.0
 _POLL_S: Final = 0.002
 _BLOCKED_POLLS: Final = 2  # a single poll may meet the thread at another lock
-_PRUNE_AGAIN_S: Final = 1.0
 _THREADS: Final = 16  # threads that drop pages; each may wait for one file that is being read
-_PRUNED_AT_ONCE: Final = 64  # inodes
 _REQUEST: Final = struct.Struct("=IIQ")  # the beginning of struct fuse_in_header: length, opcode, number
 _HEADERS_BYTES_MAX: Final = 64 * KIB  # the headers of a request
 _WRITE_BYTES_MAX: Final = 1 << 32  # max_write has 32 bits
@@ -71,8 +67,7 @@ _REFUSING_S: Final = 10.0
 class KernelCache:
     """The queue of inodes to be invalidated, bounded by their number. ``run`` must be running. ``on_forgetting`` is
     called before pages of an inode are invalidated: until that is done the kernel may not cache its attributes.
-    ``is_read_natively``: whether the native extension is answering a READ of the file. ``reports_opens``: whether the
-    kernel reports when files are opened and closed."""
+    ``is_read_natively``: whether the native extension is answering a READ of the file."""
 
     thread_states = staticmethod(states_of)
     state_of_own = staticmethod(state_of_own)
@@ -83,11 +78,8 @@ class KernelCache:
         on_forgetting: Callable[[InodeId], None] = lambda ino: None,
         is_read_natively: Callable[[InodeId], bool] = lambda ino: False,
         spare: Callable[[int, bool], None] = lambda node, begins: None,
-        *,
-        reports_opens: bool = True,
     ) -> None:
         self._on_forgetting = on_forgetting
-        self._reports_opens = reports_opens
         self.keeps_names = False
         self.has_epochs = False  # known from INIT, because trying one would detach mounts
         self._spare = spare  # see :meth:`Metering.spare`
@@ -104,10 +96,6 @@ class KernelCache:
         self._notified: set[InodeId] = set()  # inodes whose notification has begun
         self._idle: Parked = {}
         self._reads: dict[InodeId, dict[Reading, None]] = {}  # READs in progress, by file, in order of arrival
-        self._unneeded: dict[InodeId, None] = {}
-        self._recalled: set[InodeId] = set()  # see :meth:`prune_again`
-        self._can_prune = True
-        self._to_prune = trio.Event()
         self._node_of: Callable[[InodeId], int] = int
 
     def attach(self, fd: int, node_of: Callable[[InodeId], int]) -> None:
@@ -164,27 +152,6 @@ class KernelCache:
             self._on_forgetting(ino)
             self._stale[ino] = trio.Event()
             wake(self._idle, 1)
-
-    def recalled(self, inodes: tuple[InodeId, ...]) -> None:
-        """The leader has recalled these inodes, which are open here. If the kernel reports no opens and closes, they
-        count as closed when it has dropped them."""
-        if not self._reports_opens and self._can_prune:
-            self._recalled.update(inodes)
-            self.prune(inodes)
-
-    async def prune_again(self, may_be_removed: Callable[[InodeId], bool]) -> None:
-        """The kernel keeps a recalled inode that is in use, and does not report its close. So it is asked again, or a
-        removed file would take room until this machine needs the memory."""
-        while self._can_prune:
-            await trio.sleep(_PRUNE_AGAIN_S)
-            self._recalled = set(filter(may_be_removed, self._recalled))
-            self.prune(self._recalled)
-
-    def prune(self, inodes: Iterable[InodeId]) -> None:
-        """Make the kernel drop these inodes completely, soon, unless they are in use. Needs Linux 6.18."""
-        if self._can_prune:
-            self._unneeded.update(dict.fromkeys(inodes))
-            self._to_prune.set()
 
     def forget_attributes(self, ino: InodeId) -> bool:
         """Make the kernel request the attributes of ``ino``, including the size, again before their next use. Takes no
@@ -274,7 +241,6 @@ class KernelCache:
     async def run(self) -> None:
         """Carry out the invalidations until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._prune_unneeded)
             for _ in range(_THREADS):
                 nursery.start_soon(self._drop_stale)
 
@@ -325,23 +291,6 @@ class KernelCache:
             if start < read.span.stop and read.span.start < end:
                 await read.wait_end()
 
-    async def _prune_unneeded(self) -> None:
-        while self._can_prune:
-            await self._to_prune.wait()
-            self._to_prune = trio.Event()
-            while self._unneeded:
-                some = [self._unneeded.popitem()[0] for _ in range(min(len(self._unneeded), _PRUNED_AT_ONCE))]
-                nodes = tuple(map(self._node_of, some))
-                try:
-                    await self._in_thread(self._notify, _PRUNE, _PRUNED.pack(len(nodes), 0, 0) + _numbers(nodes))
-                except OSError as error:
-                    log.info(
-                        "the kernel has no FUSE_NOTIFY_PRUNE (%s): it keeps unused inodes until it needs the memory",
-                        error.strerror,
-                    )
-                    self._can_prune = False
-                    self._unneeded.clear()
-
     async def _in_thread(self, function: Callable[..., object], *arguments: object) -> None:
         """Call a function that waits for pages in a thread, unless the mount has ended."""
         if self._fd >= 0:
@@ -371,10 +320,6 @@ class KernelCache:
     def _notify(self, code: int, *body: bytes | memoryview) -> None:
         """Raises OSError."""
         os.writev(self._fd, [_NOTIFY.pack(_NOTIFY.size + sum(map(len, body)), code, 0), *body])
-
-
-def _numbers(nodes: tuple[int, ...]) -> bytes:
-    return struct.pack(f"={len(nodes)}Q", *nodes)
 
 
 def resend_requests(fd: int) -> None:

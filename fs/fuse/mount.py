@@ -44,12 +44,10 @@ from shoalfs.fs.fuse.image_memory import ImageMemory
 from shoalfs.fs.fuse.job_fence import JobFence
 from shoalfs.fs.fuse.job_load import JobLoad
 from shoalfs.fs.fuse.kernel_cache import KernelCache
-from shoalfs.fs.fuse.kernel_inodes import KernelInodes
 from shoalfs.fs.fuse.libraries import check_libraries
 from shoalfs.fs.fuse.loss_report import LossReport
 from shoalfs.fs.fuse.native_misses import NativeMisses
 from shoalfs.fs.fuse.native_reads import NativeReads
-from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.profiler import Profiler
 from shoalfs.fs.fuse.prompt_handlers import PromptOps
 from shoalfs.fs.fuse.raw_handlers import NativeOps
@@ -160,14 +158,7 @@ class MountOptions:
             creates_locally=not self.is_held or self.table.close == self.table.names == "ordered",
             notes_reads=not (self.table.no_atime or self.table.read_only),
             is_read_only=self.table.read_only,
-            reports_opens=not self.no_open,
         )
-
-    @property
-    def no_open(self) -> bool:
-        """Whether the kernel reports no opens. Nothing is written or locked then, so nothing depends on them. The
-        mount then keeps a record of each file that the kernel knows, which has no bound and dies with the process."""
-        return self.table.read_only and self.table.no_lock and not (self.is_held or self.memory_bytes)
 
 
 def fuse_options(options: MountOptions) -> set[str]:
@@ -212,9 +203,8 @@ async def run(
     name = f"{socket.gethostname()}:{os.getpid()}"
     held = None if inheritance is None else takeover.succeed(inheritance, options.journal_bytes)
     shim = loader.shim
-    inodes = KernelInodes(shim) if options.no_open else None
-    handles = held.handles if held else OpenHandles(inodes or shim, mappings=Mappings(is_recording=True))
-    kernel = KernelCache(handles.invalidator.contents, shim.is_reading, shim.spare, reports_opens=not options.no_open)
+    handles = held.handles if held else OpenHandles(shim, mappings=Mappings(is_recording=True))
+    kernel = KernelCache(handles.invalidator.contents, shim.is_reading, shim.spare)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
     fence, lost = LossFence(), LossList(time.time_ns, None if held is None else held.losses)
@@ -223,7 +213,7 @@ async def run(
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         engine = ReadEngine(session, chunks, options.budget, has_page_cache=True, read_ahead_end=shim.read_ahead_end)
-        of_parts = replace(options.of_parts, admit=inodes.admit if inodes else None, fence=fence, losses=lost)
+        of_parts = replace(options.of_parts, fence=fence, losses=lost)
         return Parts(session, chunks, handles, kernel, of_parts, shim, held, engine=engine)
 
     losses = LossReport(options.mountpoint, options.session_file_path)
@@ -333,9 +323,7 @@ async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
     """Run the parts; at the end, stop them in the order that the module describes."""
     options, handles, kernel, held = mount.options, mount.handles, mount.kernel, mount.held
     budget, parts, core = options.budget, connection.parts, connection.parts.core
-    vfs, pages, known = parts.vfs, core.pages, None
-    if isinstance(handles.native, KernelInodes):
-        known = KnownFiles(vfs.files, vfs.attributes, handles, pages, core.changing, handles.native)
+    vfs = parts.vfs
     written = WrittenPages(options.mountpoint, core, handles, vfs.attributes)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)
@@ -345,8 +333,6 @@ async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
         nursery.start_soon(load.run)
         nursery.start_soon(outage_log.run, core.session.outages, options.mountpoint, options.session_file_path)
         nursery.start_soon(PageRecords(handles, MappedPages(handles, kernel, vfs.files).collect, budget.share).run)
-        if known is not None:
-            nursery.start_soon(kernel.prune_again, vfs.attributes.may_be_removed)
         nursery.start_soon(nfs_exports.watch, options.mountpoint)
         if budget.ceiling_bytes:
             nursery.start_soon(MemoryGuard(budget.ceiling_bytes, core.cache, core.files).run)
@@ -363,7 +349,7 @@ async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 nursery.start_soon(mount.losses.name_paths, parts, root.ino)
                 reports = UserReports(parts, root.ino, load.limits_of)
-                handlers = _handlers(mount, parts, root, locks, known, written, reports, nursery)
+                handlers = _handlers(mount, parts, root, locks, written, reports, nursery)
                 operations, native, _ = handlers
                 kept = None if held is None else held.files
                 nursery.start_soon(parts.gathering.run, loader.shim, kept)
@@ -383,7 +369,7 @@ async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
 
 def _reading_natively(options: MountOptions, core: Core) -> AbstractAsyncContextManager[None]:
     images = ImageMemory(core.files.engine.native, options.budget) if options.table.read_only else None
-    reads = NativeReads(loader.shim, core.files.engine, core, images, reports_opens=not options.no_open)
+    reads = NativeReads(loader.shim, core.files.engine, core, images)
     return reads.running(options.budget.share)
 
 
@@ -392,7 +378,6 @@ def _handlers(
     parts: Parts,
     root: Root,
     locks: FileLocks,
-    known: KnownFiles | None,
     written: WrittenPages,
     reports: UserReports,
     nursery: trio.Nursery,
@@ -402,19 +387,17 @@ def _handlers(
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.table.sync else 0
     timeouts = name_caching.timeouts(options.table)
-    pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
+    pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
     operations = Operations(
-        vfs, locks, credentials, kernel, root, timeouts, mapped, written, known, always=always, reports=reports
+        vfs, locks, credentials, kernel, root, timeouts, mapped, written, always=always, reports=reports
     )
-    if known is not None:
-        loader.shim.refuse_opens()
     shared = None if (mount.before or options.table).no_lock else locks
     usage = partial(vfs.statfs, only_pool=True)
     ranges = FileRanges(mount.handles, usage, vfs.attributes.getattr, mapped, parts.pending.sizes)
     last = parts.pending.end_native_creates
     native = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
-        loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always
+        loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, last=last, always=always
     )
     limit_s, core = options.table.outage_limit_ms / 1000, parts.core
     late, fence = parts.pending.late, core.files.fence
@@ -433,7 +416,7 @@ def _handlers(
         takeover.record_requests(mount.held, operations, native, vfs.listings)
     timed = metrics.time_prompt if REGISTRY.is_timing else None
     make_prompt = partial(PromptOps, loader.shim, vfs, fence, credentials, pages, root, timed)
-    return _Handlers(operations, native, make_prompt if mount.held is None and known is None else None)
+    return _Handlers(operations, native, make_prompt if mount.held is None else None)
 
 
 async def _answer_kernel(mount: _Mount, parts: Parts, root: Root, handlers: _Handlers, written: WrittenPages) -> None:

@@ -38,19 +38,13 @@ _OFFERS_AT_ONCE: Final = 64
 
 
 class NativeReads:
-    """Lets the extension serve the READs of open files.
+    """Lets the extension serve the READs of open files."""
 
-    Unless the kernel ``reports_opens``, READs have to record the version that they read (`fs/fuse/no_open.py`).
-    """
-
-    def __init__(
-        self, native: Reads, engine: ReadEngine, core: Core, images: ImageMemory | None, *, reports_opens: bool
-    ) -> None:
+    def __init__(self, native: Reads, engine: ReadEngine, core: Core, images: ImageMemory | None) -> None:
         self._images = images
         self._native = native
         self._engine = engine
         self._core = core
-        self._reports_opens = reports_opens
         self._emptied_s = -_FULL_S
         self._offering: set[InodeId] = set()
 
@@ -132,6 +126,6 @@ class NativeReads:
         inode, file = core.metadata.known(ino), core.files.find(ino)
         if inode is None or not inode.extents or file is None or file.is_dirty or file.is_lost:
             return None
-        if core.kernel.is_forgetting(ino) or not (self._reports_opens or core.pages.still_good(inode)):
+        if core.kernel.is_forgetting(ino):
             return None
         return inode if core.handles.is_only_read(ino) else None

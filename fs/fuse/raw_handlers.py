@@ -19,7 +19,6 @@ from shoalfs.fs.base import fetch_ioctl
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.credentials import CredentialsCache
-from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire
@@ -68,7 +67,6 @@ class NativeOps:
         pages: DirectoryPages,
         timeouts: Timeouts,
         root: Root = _WHOLE,
-        known: KnownFiles | None = None,
         *,
         last: Callable[[], None] = lambda: None,
         always: int = 0,
@@ -82,7 +80,6 @@ class NativeOps:
         self._credentials = credentials
         self._pages = pages
         self._ino = root.to_inode
-        self._known = known
         self._timeouts = timeouts
         self._handlers: dict[int, Handler] = {
             Opcode.STATX: self._statx,
@@ -183,11 +180,7 @@ class NativeOps:
 
     async def _adopt(self, request: wire.Request, handle: int) -> None:
         """Take over the handle of the request, if the native extension has opened it."""
-        if handle < OPENED_NATIVELY:
-            return
-        if self._known is not None:
-            await self._known.reading(InodeId(request.ino))
-        elif not self._vfs.files.has_handle(handle):
+        if handle >= OPENED_NATIVELY and not self._vfs.files.has_handle(handle):
             await self._vfs.files.adopt(handle, InodeId(request.ino))
 
     def _who(self, request: wire.Request) -> Awaitable[Credentials]:
@@ -197,8 +190,6 @@ class NativeOps:
 
     async def _statx(self, request: wire.Request) -> bytes:
         inode = await self._vfs.attributes.stat(self._ino(request.ino))
-        if self._known is not None:
-            await self._known.before_open(inode)
         seen, left_s = self._vfs.attributes.for_kernel(inode)
         return wire.statx(self._vfs.outsiders.shown(seen, request.uid), min(self._timeouts.attr_s, left_s))
 
@@ -216,9 +207,6 @@ class NativeOps:
         if not asked.cookie:
             self._vfs.listings.get(asked.handle).rewind_names()
         part = await self._pages.after(asked.handle, asked.cookie, asked.size_bytes, request.pid, request.uid)
-        if self._known is not None:
-            for entry in part.entries:
-                self._pages.add_reference(entry)
         return self._shim.pack_entries(*part)
 
     # --- ranges ------------------------------------------------------------------------------------------------------

@@ -13,7 +13,6 @@ import msgspec
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX
-from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.vfs.directory_stream import FIRST_ENTRIES
@@ -47,20 +46,12 @@ class Part(NamedTuple):
 class DirectoryPages:
     """Makes the replies to listings of directories.
 
-    ``keeps_names``: whether the kernel's names can be invalidated. ``known``: for mounts on which the kernel reports no
-    opens.
+    ``keeps_names``: whether the kernel's names can be invalidated.
     """
 
-    def __init__(
-        self,
-        vfs: Vfs,
-        keeps_names: Callable[[], bool],
-        timeouts: Timeouts,
-        known: KnownFiles | None = None,
-    ) -> None:
+    def __init__(self, vfs: Vfs, keeps_names: Callable[[], bool], timeouts: Timeouts) -> None:
         self._vfs = vfs
         self._keeps_names = keeps_names
-        self._known = known
         self._timeouts = timeouts
 
     async def after(self, handle: int, cookie: int, size_bytes: int, thread: int = 0, uid: int = 0) -> Part:
@@ -82,7 +73,7 @@ class DirectoryPages:
         return part
 
     def first_from_memory(self, listing: OpenListing, size_bytes: int, thread: int, uid: int) -> Part | None:
-        """As :meth:`after` from the start, without ``known``; :meth:`sending` must follow. None: that has to wait."""
+        """As :meth:`after` from the start; :meth:`sending` must follow. None: that has to wait."""
         room_bytes = size_bytes - _DOTS_BYTES
         if room_bytes < 0 or (found := listing.rewind_from_memory()) is None:
             return None
@@ -130,11 +121,6 @@ class DirectoryPages:
         entries = (await self._vfs.readdir(handle, cookie))[: size_bytes // _DIRENT_BYTES_MIN]
         self._vfs.offer_listed(listing.ino, entries)  # du(1) looks them up once it has all names
         return NamePage(Listing(entries, eof=False)).reply(cookie, size_bytes)
-
-    def add_reference(self, shown: Shown) -> None:
-        """The kernel gets a reference to the inode with this entry."""
-        if self._known is not None and shown[2] > _DOTDOT:
-            self._known.add_reference(shown[1])
 
     def _dots(self, directory: Inode) -> list[Shown]:
         """The kernel uses only the number and the type of these. It asks for the attributes after each listing."""

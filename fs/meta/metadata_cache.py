@@ -569,7 +569,6 @@ class MetadataCache:
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(filter(self._handles.holders, request.inodes))
         self._handles.registered.update(opens)
-        self._kernel.recalled(opens)
         return m.Invalidated(opens)
 
     async def _wait_for_replies(self, overtaken: list[Overtaken], names: Names | None) -> None:

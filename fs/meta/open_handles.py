@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Final
 
 import trio
@@ -70,7 +69,6 @@ class OpenHandles:
     native: Tables = field(default_factory=NothingNative)
     mappings: Mappings = field(default_factory=Mappings)
     on_watched: Callable[[InodeId], None] = lambda ino: None  # see :meth:`ChangingFiles.watch`
-    reported_max: int | None = None  # see `fs/fuse/no_open.py`
     invalidator: Invalidator = field(init=False)
     _next: int = 1
     _files: dict[int, FileHandle] = field(default_factory=dict)
@@ -143,7 +141,7 @@ class OpenHandles:
         """The open inodes that are reported to a new leader. The newest come first, because they are closed soonest,
         and a release that overtakes its report has no effect."""
         self.invalidator.invalidate(None, (), Part.OPENS)
-        return tuple(islice(reversed(self._held), self.reported_max))
+        return tuple(reversed(self._held))
 
     def hold(self, ino: InodeId) -> None:
         """Add a handle on the inode, until :meth:`unhold`."""
@@ -201,11 +199,6 @@ class OpenHandles:
         """Take over a handle that was opened, or created, natively, because something is done with it."""
         handle.lost |= handle.file.ino in self._lost
         self._put(number, handle)
-
-    def drop(self, number: int) -> None:
-        """The handle will not be used any more."""
-        if number in self._files:
-            self.pop_file(number)
 
     def lose(self, inos: Iterable[InodeId], *, fences_writers: bool = True) -> None:
         """Locks on these files were lost: all handles that are open on them become unusable. So do all handles for

@@ -6,27 +6,22 @@ pages current; a commit of another client in between does not.
 """
 
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
 
 from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 _ENTRIES_MAX = 262_144  # about 30 MiB; inodes beyond are only read again
 
 
 class PageVersions:
-    """The data version of the pages that the kernel may have of each inode. ``on_fallen_out`` is called for each inode
-    whose entry is dropped because there are too many, ``on_spoiled`` by :meth:`spoiled`."""
+    """The data version of the pages that the kernel may have of each inode."""
 
-    def __init__(
-        self,
-        on_fallen_out: Callable[[InodeId], None] = lambda ino: None,
-        on_spoiled: Callable[[InodeId], None] = lambda ino: None,
-        share: float = 1.0,
-    ) -> None:
+    def __init__(self, share: float = 1.0) -> None:
         self._share = share  # the part of _ENTRIES_MAX that may be used
-        self._on_fallen_out = on_fallen_out
-        self._on_spoiled = on_spoiled
         self._versions: OrderedDict[InodeId, int] = OrderedDict()
         self.versions: Mapping[InodeId, int] = self._versions
 
@@ -42,17 +37,8 @@ class PageVersions:
         self._versions[ino] = data_version
         self._versions.move_to_end(ino)
         if len(self._versions) > _ENTRIES_MAX * self._share:
-            self._on_fallen_out(self._versions.popitem(last=False)[0])
-
-    def read_at(self, ino: InodeId, data_version: int) -> None:
-        """The kernel gets pages of this version. If it may have older ones, theirs stays recorded."""
-        self.valid_at(ino, self._versions.get(ino, data_version))
-
-    def are_older(self, inode: Inode) -> bool:
-        """Whether the kernel may have pages that are not the current content."""
-        return self._versions.get(inode.ino, inode.data_version) != inode.data_version
+            self._versions.popitem(last=False)
 
     def spoiled(self, ino: InodeId) -> None:
         """Another client changed the file while it was open here: the pages are of different versions."""
         self._versions.pop(ino, None)
-        self._on_spoiled(ino)

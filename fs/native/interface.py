@@ -22,9 +22,6 @@ OpenedFile: TypeAlias = tuple[int | None, int, int, int, int]
 """Of a loaded file: its data version if the kernel's pages are current, seconds and nanoseconds of its access time, its
 extents, and ``in_cache``."""
 
-References: TypeAlias = tuple[int, int, int, int, int, int]
-"""A file, how often it was named to the kernel, its size, seconds and nanoseconds of its mtime, its data version."""
-
 RawRequest: TypeAlias = tuple[int, int, int, int, int, int, bytes]
 """The opcode, the request's number, the node, user, group and thread, and the body."""
 
@@ -426,16 +423,6 @@ class Shim(Tables, Active, BufferedCopies, Reads, ReaderLinks, Gathering, Meteri
 
     def keep_names(self, entry_s: float, attr_s: float, /) -> None:
         """Set how long the kernel may cache the extension's replies, within the leases. 0: not at all."""
-
-    def refuse_opens(self) -> None:
-        """Make the kernel send no OPEN and RELEASE for files; a program that changes something gets EROFS. The handle
-        of a READ, LSEEK or FSYNC is then derived from the inode number."""
-
-    def drop_references(self, node: int, count: int, /) -> int:
-        """The kernel has forgotten so many references. Returns how many of them were not counted here."""
-
-    def take_references(self, node: int, /) -> list[References]:
-        """The references of a file that is no longer loaded; 0: of all such files."""
 
     def keep_opens(self, memory: mmap, /) -> None:
         """From now on, record each handle that the extension opens in this mapping."""

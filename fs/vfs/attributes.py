@@ -102,8 +102,7 @@ class Attributes:
             await trio.sleep(_POLL_S)
             for ino in list(self._changing.unleased):
                 try:
-                    if not (await self.stat(ino)).nlink:
-                        self._kernel.recalled((ino,))  # without a lease, its removal had no recall
+                    await self.stat(ino)
                 except ShoalError as error:
                     log.debug("inode %d: cannot check its pages, so they are dropped: %s", ino, error)
                     if ino in self._changing.inodes:
@@ -176,11 +175,6 @@ class Attributes:
         """The file is open, and the kernel has these attributes."""
         if self._cache.inode(inode.ino) is None and not self._metadata.has_write_lease(inode.ino):
             self._changing.watch(inode.ino, inode)
-
-    def may_be_removed(self, ino: InodeId) -> bool:
-        """Whether the file is open, and no lease says that it has a name."""
-        leased = self._cache.inode(ino)
-        return self._handles.is_held(ino) and (leased is None or not leased.nlink)
 
     def attributes_left_s(self, ino: InodeId, version: int | None = None) -> float:
         """How long the kernel may cache the attributes that it gets now: while they are leased. It may not cache them

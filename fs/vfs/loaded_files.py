@@ -52,8 +52,7 @@ class _Names(NamedTuple):
 class LoadedFiles:
     """Fetches files in bulk, and hands them to the extension.
 
-    ``pack``: as :meth:`ReadEngine.pack`. ``bytes_max``: as :meth:`Budget.loaded_bytes`. ``admit``: where the kernel
-    reports no opens, decides in their place whether a file may be loaded.
+    ``pack``: as :meth:`ReadEngine.pack`. ``bytes_max``: as :meth:`Budget.loaded_bytes`.
     """
 
     FIRST_MISSES: Final = 2
@@ -69,9 +68,7 @@ class LoadedFiles:
         native: Loading,
         pack: Callable[[Iterable[m.Extent], int, int], bytes],
         bytes_max: Callable[[int], int],
-        admit: Callable[[m.Inode], bool] | None,
     ) -> None:
-        self._admit = admit
         self._core = core
         self._pending = pending
         self._access_times = attributes.access_times
@@ -131,8 +128,7 @@ class LoadedFiles:
     def _bound(self) -> int:
         """The bound falls when programs take the machine's memory."""
         if (now_s := trio.current_time()) > self._bound_s + _BOUND_S:
-            # Without opens, Python takes over each file that the kernel knows when the leases end.
-            free_bytes = 0 if self._admit else room_bytes() + self._native.loaded_bytes()
+            free_bytes = room_bytes() + self._native.loaded_bytes()
             self._bound_bytes, self._bound_s = self._bytes_max(free_bytes), now_s
         return self._bound_bytes
 
@@ -171,7 +167,7 @@ class LoadedFiles:
     def load_missed(self, directory: InodeId, name: bytes, inode: m.Inode, content: m.Content) -> bool:
         """Call this in the step that has cached the reply to the lookup. False: Python has to open the file."""
         core = self._core
-        if self._admit or not (self.is_full() or core.metadata.readers.lease_of(directory)):
+        if not (self.is_full() or core.metadata.readers.lease_of(directory)):
             return False
         if core.cache.inode(inode.ino) is None or not core.metadata.keeps_name(directory, name, inode.ino):
             return False
@@ -184,7 +180,7 @@ class LoadedFiles:
         """As :meth:`load_missed`, in a shared directory: the extension opens and reads the file, but must not give its
         name to the kernel. Only the newest such files stay there."""
         core, ino = self._core, inode.ino
-        if self._admit or core.cache.inode(ino) is not inode or not core.session.ids.may_all_read(inode):
+        if core.cache.inode(ino) is not inode or not core.session.ids.may_all_read(inode):
             return False
         if ino in core.pages.versions or core.files.find(ino) is not None or not self._is_current(Asking(), inode):
             return False  # Python knows what the kernel has of it
@@ -285,9 +281,7 @@ class LoadedFiles:
             return False
         if known is not None and known.version != inode.version:
             return False
-        if self._admit is None:
-            return not handles.is_held(ino)
-        return not core.pages.are_older(inode) and self._admit(inode)
+        return not handles.is_held(ino)
 
     def _add(self, asking: Asking, directory: InodeId, name: bytes, item: m.Fetched, data: bytes) -> bool:
         inode, extents = item.inode, item.extents

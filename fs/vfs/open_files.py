@@ -300,19 +300,6 @@ class OpenFiles:
             self._handles.adopt(number, FileHandle.opened(file, os.O_RDONLY, self._pending.losses))
         return file
 
-    def hold_known(self, ino: InodeId) -> None:
-        """The kernel knows the file, on a mount for which it reports no opens. A report that it had forgotten the file
-        is cancelled: an acknowledgement may since have reported to the leader that the file is open."""
-        self._handles.hold(ino)
-        if self._releases.take_back(ino):
-            self._handles.registered.add(ino)
-
-    def forgotten(self, ino: InodeId) -> None:
-        """The kernel has forgotten the file, on a mount for which it reports no opens."""
-        self._handles.drop(OPENED_NATIVELY | ino)
-        self.unhold(ino, None)
-        self._pages.spoiled(ino)
-
     def size_bytes(self, number: int) -> int:
         """The size of the handle's file, as last known here."""
         return self._handles.file(number).file.size_bytes

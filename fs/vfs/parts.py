@@ -73,8 +73,6 @@ class PartOptions:
     creates_locally: bool = True  # False: the leader creates all files
     notes_reads: bool | None = None  # whether reads change access times; None: these are not tracked
     has_page_cache: bool = True  # the kernel caches what programs read
-    reports_opens: bool = True  # the kernel reports when files are opened and closed
-    admit: Callable[[Inode], bool] | None = None  # only without ``reports_opens``: see LoadedFiles
     clock: Callable[[], float] | None = None  # the clock of leases; None: the same as `boot_time`
     is_read_only: bool = False
     fence: LossFence = field(default_factory=LossFence)
@@ -128,7 +126,7 @@ class Parts:
             core,
             self._unhold,
             self._offer_listed,
-            Extension(native if options.reports_opens else None, self._end_gathering),
+            Extension(native, self._end_gathering),
             Modes(
                 creates_locally=options.creates_locally,
                 takes_ranges=options.creates_locally and handover is None,
@@ -159,7 +157,7 @@ class Parts:
         core, engine, budget = self.core, self.core.files.engine, options.budget
         if native is None:
             return PrefetchedFiles(core, self._opens.has_all, min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2))
-        return LoadedFiles(core, self.pending, attributes, native, engine.pack, budget.loaded_bytes, options.admit)
+        return LoadedFiles(core, self.pending, attributes, native, engine.pack, budget.loaded_bytes)
 
     def _make_core(
         self,
@@ -195,9 +193,7 @@ class Parts:
         metadata = MetadataCache(session, cache, handles, changing, above, clock)
         files = self._make_files(metadata, chunks, handles, options, engine)
         releases = ReleaseQueue(metadata, self._handover.release_queued, self._release_sent, self._stepped)
-        # Without opens, the recorded version alone decides whether the pages of a file may be used.
-        without_opens = PageVersions(kernel.forget_pages, handles.invalidator.contents)
-        pages = PageVersions(share=share) if options.reports_opens else without_opens
+        pages = PageVersions(share)
         fetched = FetchedFiles(max(options.budget.cache_bytes, int(SCAN_BYTES_MAX * share)))
         records = self._handover.steps
         return Core(
@@ -208,7 +204,7 @@ class Parts:
         self, metadata: MetadataCache, chunks: Chunks, handles: OpenHandles, options: PartOptions, engine: ReadEngine
     ) -> FileTable:
         above = TableCalls(
-            is_open=handles.is_held if options.reports_opens else lambda ino: False,
+            is_open=handles.is_held,
             make=self._make_file,
             fence=options.fence,
             losses=options.losses,

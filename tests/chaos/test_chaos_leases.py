@@ -182,8 +182,8 @@ def test_mount_stopped_past_its_lease_serves_and_commits_nothing(cluster: Cluste
     cluster.umount("other", may_have_lost=True)
 
 
-def test_mount_without_opens_stopped_past_its_lease_is_not_stale(cluster: Cluster):
-    other = cluster.mount("other", "ro,nolock")
+def test_read_only_mount_stopped_past_its_lease_is_not_stale(cluster: Cluster):
+    other = cluster.mount("other", "ro")
     (cluster.point / "f").write_bytes(b"first")
     assert (other / "f").read_bytes() == b"first"
     reader = Asker("open(path).read()", other / "f")

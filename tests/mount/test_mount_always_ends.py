@@ -84,7 +84,7 @@ def test_reads_end_however_many_wait_for_the_pages_they_fill(cluster: Cluster, m
         assert not any(lock.result() for lock in locks)
 
 
-@pytest.mark.parametrize("options", ["rw", "ro,nolock"])
+@pytest.mark.parametrize("options", ["rw", "ro"])
 def test_a_read_that_outlasts_a_truncation_gets_no_zeros(cluster: Cluster, mnt: Path, options: str):
     sizes = [0, 1, 4096, 70_000, MIB // 2, MIB - 4096, MIB - 1]
     data = made_files(mnt, 2 * len(sizes))

@@ -52,10 +52,9 @@ def lease(cluster: Cluster, top: Path) -> None:
     wait_until(is_leased, "all names are leased")
 
 
-@pytest.mark.parametrize("options", [EXPIRING, f"{EXPIRING},ro,nolock"])
-def test_kernel_caches_names(cluster: Cluster, mnt: Path, options: str):
+def test_kernel_caches_names(cluster: Cluster, mnt: Path):
     fill(mnt)
-    there = cluster.mount("expiring", options) / mnt.name
+    there = cluster.mount("expiring", EXPIRING) / mnt.name
     lease(cluster, there)
     for _ in range(1000):
         (there / "f").stat()

@@ -43,7 +43,7 @@ def test_file_handle_works_on_a_mount_that_has_never_seen_it(tree: Path, there: 
     assert (tree / "a/b/file").read_text() == "weights and more"
 
 
-@pytest.mark.parametrize("options", ["", "subdir=/{}", "ro,nolock"])
+@pytest.mark.parametrize("options", ["", "subdir=/{}"])
 def test_a_handle_is_good_after_a_remount(cluster: Cluster, tree: Path, options: str):
     options = options.format(tree.name)
     below = Path() if options.startswith("subdir") else Path(tree.name)

@@ -51,9 +51,7 @@ def stop(cluster: Cluster, name: str, stack: ExitStack) -> None:
     stack.callback(os.kill, pid, signal.SIGCONT)
 
 
-@pytest.mark.parametrize(
-    "options", [pytest.param("", marks=pytest.mark.essential), "entry-timeout-ms=300000", "ro,nolock"]
-)
+@pytest.mark.parametrize("options", [pytest.param("", marks=pytest.mark.essential), "entry-timeout-ms=300000"])
 def test_misses_need_no_python_and_changes_are_seen(cluster: Cluster, mnt: Path, options: str):
     fill(cluster, mnt.name)
     with mounted(cluster, f"subdir=/{mnt.name},{options}") as here, ThreadPoolExecutor(16) as pool:

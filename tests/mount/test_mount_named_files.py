@@ -11,7 +11,7 @@ from shoalfs.client.adapters.mounted_files import fetch_in_mount, read_into_kern
 SIZES = (0, 100, 5_000, 100_000, 2_000_000)
 
 
-@pytest.mark.parametrize("options", ["", "ro", "ro,nolock", "entry_timeout_ms=0"])
+@pytest.mark.parametrize("options", ["", "ro", "entry_timeout_ms=0"])
 def test_files_that_were_named_are_read_as_they_are_now(cluster, mnt, options):
     chance = random.Random(1)
     data = {f"{number % 3}/é {number}": chance.randbytes(SIZES[number % len(SIZES)]) for number in range(30)}

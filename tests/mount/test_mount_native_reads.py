@@ -63,7 +63,7 @@ def here(cluster: Cluster, mnt: Path) -> Iterator[Path]:
         yield root / mnt.name
 
 
-@pytest.mark.parametrize("options", ["", "ro,nolock", "memory=256MiB"])
+@pytest.mark.parametrize("options", ["", "memory=256MiB"])
 def test_reads_have_the_bytes_of_the_last_change_elsewhere(cluster: Cluster, mnt: Path, content: bytes, options: str):
     chance, expected = random.Random(1), bytearray(content)
     with (

@@ -16,14 +16,13 @@ SURROUNDINGS = {
     "no cached names": ("receivers=8,entry_timeout_ms=0", False, []),
     "long timeouts": ("receivers=8,entry_timeout_ms=300000", False, ["starved"]),
     "no cached attributes": ("receivers=8,close=ordered,attr_timeout_ms=0", False, ["exact", "Log", "Directory"]),
-    "no opens": ("ro,nolock", False, []),
 }
 
 
 def race(cluster, mnt, seconds, options, own_pids, words):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("SHOAL_CHECK_CACHES", "1")
-        here = cluster.mount("writer", options.replace("ro,nolock", ""), own_pids=own_pids)
+        here = cluster.mount("writer", options, own_pids=own_pids)
         there = cluster.mount("readers", options, own_pids=own_pids)
     try:
         command = [sys.executable, "-I", races.__file__, here / mnt.name, there / mnt.name, str(seconds), *words]

@@ -217,7 +217,7 @@ def test_fragments_of_a_stopped_chunkserver_are_computed():
                 site.process("disk2").send_signal(signal.SIGCONT)
 
 
-@pytest.mark.parametrize(("options", "is_narrowed"), [("rw", False), ("ro", True), ("ro,nolock", True)])
+@pytest.mark.parametrize(("options", "is_narrowed"), [("rw", False), ("ro", True)])
 def test_python_is_not_entered_for_each_file_of_an_epoch(site, options, is_narrowed):
     """A directory of ten times the files takes a few more pages of its listing, and nothing for each file. Only for a
     restricted client does the leader encode the stored records again, with all their fields."""

@@ -131,7 +131,7 @@ static bool select_each(struct selection *selection, PyObject *given,
 static bool select_inodes(struct selection *selection, PyObject *given)
 {
     const struct records *records = &selection->session->records;
-    bool takes_opens = selection->parts & PART_OPENS && !selection->session->opens.are_refused;
+    bool takes_opens = selection->parts & PART_OPENS;
 
     if (given != Py_None)
         return select_each(selection, given, select_given_inode);
@@ -231,9 +231,9 @@ static void hand_over(struct session *session, struct inode_record *inode, PyObj
 {
     unsigned opens = inode->ending & PART_OPENS ? atomic_exchange(&inode->opens, 0) : 0;
 
-    if (inode->loaded_as && !unloaded_add(&session->unloaded, inode, session->opens.are_refused ? opens : 0))
+    if (inode->loaded_as && !unloaded_add(&session->unloaded, inode))
         list_append(taken, PyErr_NoMemory());
-    if (opens && !session->opens.are_refused) {
+    if (opens) {
         assert(session->opens.held >= opens);
         session->opens.held -= opens;
         list_append(taken, Py_BuildValue("KI", (unsigned long long)inode->node, opens));

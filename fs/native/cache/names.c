@@ -47,11 +47,6 @@ bool answer_lookup(struct session *session, struct request *request)
     inode = show(session, request, name->node);
     if (name->node && !inode && !(shared = shared_find(session, request, name->node)))
         return false;
-    if (name->node && session->opens.are_refused) {
-        if (!inode || !name->is_loaded || inode->opens == UINT_MAX)
-            return false;
-        inode->opens++;
-    }
     if (name->is_loaded) {
         session->counts.loaded_lookups++;
     } else {

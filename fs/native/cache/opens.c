@@ -64,7 +64,7 @@ bool answer_open(struct session *session, struct request *request)
 static bool use_handle(const struct session *session, struct inode_record *file, uint64_t handle)
 {
     assert_held(&session->records.lock);
-    if (!(handle & OPENED_NATIVELY) || !file->opens || session->opens.are_refused)
+    if (!(handle & OPENED_NATIVELY) || !file->opens)
         return false;
     file->keep = true;
     return true;
@@ -111,10 +111,6 @@ bool answer_read(struct session *session, struct request *request)
     if (!request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
     if (file && (use_handle(session, file, asked.fh) || file->loaded_as)) {
-        if (session->opens.are_refused && !asked.offset) {
-            loaded_opened(session, request, file);
-            file->keep = true;
-        }
         if (file->data)
             return read_inline(&session->records, request, file, &asked);
         if (file->loaded_as && !file->attr.size)
@@ -123,31 +119,10 @@ bool answer_read(struct session *session, struct request *request)
     return read_from_chunks(session, request, &asked);
 }
 
-bool refuse_without_opens(struct session *session, struct request *request)
-{
-    if (!session->opens.are_refused)
-        return false;
-    if (request->header.opcode == FUSE_OPEN || request->header.opcode == FUSE_FLUSH)
-        return reply_error(request, ENOSYS);
-    /* mount(8) may have made it writable: a remount sends no request. */
-    return request->kind->changes && reply_error(request, EROFS);
-}
-
-void name_by_inode(const struct opens *opens, const struct request *request, void *body)
-{
-    uint64_t handle = OPENED_NATIVELY | request->header.nodeid;
-    uint32_t opcode = request->header.opcode;
-    bool is_named = opcode == FUSE_READ || opcode == FUSE_LSEEK || opcode == FUSE_FSYNC;
-
-    if (opens->are_refused && is_named && request->size >= sizeof handle)
-        memcpy(body, &handle, sizeof handle); /* the first field of each of them */
-}
-
 void opens_end(struct opens *opens)
 {
     PyBuffer_Release(&opens->kept);
     opens->kept.buf = NULL;
-    opens->are_refused = false;
     opens->maps_ids = false;
     opens->held = 0;
     opens->lists[opens->filling].count = 0;
@@ -203,12 +178,6 @@ static PyObject *opened(PyObject *module, PyObject *Py_UNUSED(args))
     return PyLong_FromUnsignedLongLong(session_of(module)->opens.opened);
 }
 
-static PyObject *refuse_opens(PyObject *module, PyObject *Py_UNUSED(args))
-{
-    session_of(module)->opens.are_refused = true;
-    Py_RETURN_NONE;
-}
-
 static PyObject *check_opens(PyObject *module, PyObject *root_uid)
 {
     struct session *session = session_of(module);
@@ -229,7 +198,6 @@ PyMethodDef opens_methods[] = {
     {"keep_opens", keep_opens, METH_VARARGS, NULL},
     {"any_open", any_open, METH_NOARGS, NULL},
     {"opened", opened, METH_NOARGS, NULL},
-    {"refuse_opens", refuse_opens, METH_NOARGS, NULL},
     {"check_opens", check_opens, METH_O, NULL},
     {0},
 };

@@ -12,14 +12,6 @@
 handler answer_open, answer_read;
 handler answer_close; /* FLUSH and RELEASE */
 
-/*
- * For mounts with `ro,nolock` (docs/internals/leases.md, "Mounts without open requests"): OPEN and FLUSH are answered
- * with ENOSYS, so the kernel does not send them again. Its READ requests then have no handle; name_by_inode() writes
- * one into the request's ``body``, made of the inode's number. Neither needs the lock.
- */
-handler refuse_without_opens;
-void name_by_inode(const struct opens *opens, const struct request *request, void *body);
-
 /* Call when the receivers have ended. */
 void opens_end(struct opens *opens);
 

@@ -123,8 +123,7 @@ struct misses {
 /* What is not atomic is under the records' lock. */
 struct opens {
     atomic_ullong opened; /* opens so far; the next handle is derived from it */
-    atomic_ullong held; /* Invariant: the sum of the records' opens, unless opens are refused */
-    atomic_bool are_refused;
+    atomic_ullong held; /* Invariant: the sum of the records' opens */
     bool maps_ids; /* the leader does not accept the kernel's permission checks */
     int64_t root_uid; /* with ``maps_ids``, the owner of root's files; negative: unknown */
     struct outsiders { /* show_outsiders() in fs/native/interface.py */
@@ -149,5 +148,4 @@ struct unloaded {
         struct node_table nodes;
         uint32_t until_s;
     } older, newer;
-    struct node_table references; /* the kernel's references, if it reports no opens (fs/fuse/kernel_inodes.py) */
 };

@@ -10,6 +10,6 @@
 void unloaded_clear(struct unloaded *unloaded);
 
 /* False: there is no memory. */
-bool unloaded_add(struct unloaded *unloaded, const struct inode_record *file, unsigned references);
+bool unloaded_add(struct unloaded *unloaded, const struct inode_record *file);
 
 extern PyMethodDef unloaded_methods[];

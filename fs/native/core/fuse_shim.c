@@ -141,7 +141,6 @@ __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse
     shim.last.header.len = 0;
     /* A request that is still in a pipe is a large write, which libfuse handles. */
     if (!(buffer->flags & FUSE_BUF_IS_FD) && request_parse(session, &request, buffer->mem, buffer->size)) {
-        name_by_inode(&session->opens, &request, (char *)buffer->mem + sizeof request.header);
         current_set(&shim.last, &request.header, request.body, request.size);
         if (request.header.opcode == FUSE_INIT)
             done = begin_session(session, fuse, buffer);

@@ -84,7 +84,7 @@ struct request_kind {
     enum concern concerns;
     enum gathered_writes writes;
     size_t name_at; /* bytes of the body before the name */
-    bool changes; /* a read-only mount refuses it */
+    bool changes; /* it counts as a change in the load of a job */
     bool is_waited_for; /* the thread in its header sends it, and waits for the reply */
 };
 

@@ -37,10 +37,10 @@ static bool deny_ioctl(struct session *Py_UNUSED(session), struct request *reque
     return reply_error(request, ENOTTY);
 }
 
-/* Only a mount without open requests counts the kernel's references. There is no reply. */
-static bool ignore_forget(struct session *session, struct request *Py_UNUSED(request))
+/* Inode numbers belong to the metadata service, so the kernel's references are not counted. There is no reply. */
+static bool ignore_forget(struct session *Py_UNUSED(session), struct request *Py_UNUSED(request))
 {
-    return !session->opens.are_refused;
+    return true;
 }
 
 #define NAME_BEHIND(type) .name_at = sizeof(struct type)
@@ -141,7 +141,7 @@ bool request_decide(struct session *session, struct request *request, struct sec
     trace_request(&session->device.trace, request);
     if (kind->is_waited_for)
         asker_heard(&session->askers, request->header.pid);
-    is_answered = refuse_without_opens(session, request) || (kind->unlocked && kind->unlocked(session, request));
+    is_answered = kind->unlocked && kind->unlocked(session, request);
     if (is_answered || !kind->cached) {
         if (replying)
             section_enter(replying, 0, 0);

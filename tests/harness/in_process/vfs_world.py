@@ -37,7 +37,6 @@ class Kernel(NoKernel):
 
     pages: list[InodeId] = field(default_factory=list)
     attributes: list[InodeId] = field(default_factory=list)
-    open_recalled: list[tuple[InodeId, ...]] = field(default_factory=list)
     names: int = 0
     threads: dict[int, ThreadState] = field(default_factory=dict)
     forgetting: set[InodeId] = field(default_factory=set)
@@ -64,9 +63,6 @@ class Kernel(NoKernel):
 
     async def thread_states(self, threads) -> dict[int, ThreadState]:
         return {thread: self.threads.get(thread, ThreadState("S", 0)) for thread in threads}
-
-    def recalled(self, inodes: tuple[InodeId, ...]) -> None:
-        self.open_recalled.append(inodes)
 
 
 class Inside:

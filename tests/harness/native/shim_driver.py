@@ -344,12 +344,6 @@ def main(path: str) -> None:
     check_writes(shim, begun(shim, library, take))
     shim.detach()
     check_kept_opens(shim, begun(shim, library, take))
-    session = begun(shim, library, take)
-    shim.refuse_opens()
-    session.send(FORGET, 30, bytes(8))
-    assert shim.serve(64) == 1
-    shim.detach()
-    assert session.silent(), "nobody waits for an answer to that"
     check_load(shim, session := begun(shim, library, take))
     check_caps(shim, session)
     print("passed")

@@ -433,23 +433,6 @@ def check_receivers(rig: Mount) -> None:
     assert session.answer()[0] == 2
 
 
-def check_references(rig: Mount) -> None:
-    shim = rig.shim
-    assert not shim.take_references(0), "where opens are reported, none are counted"
-    shim.refuse_opens()
-    for node in (60, 61, 62):
-        load_file(shim, DIRECTORY, b"r%d" % node, node, b"inline")
-        assert all(rig.ask(LOOKUP, DIRECTORY, b"r%d\0" % node) for _ in range(3))
-    shim.invalidate(None, (), Part.LOADED)
-    assert [shim.drop_references(*forgotten) for forgotten in ((60, 1), (61, 5), (63, 1))] == [0, 2, 1]
-    assert [shim.take_references(node) for node in (60, 61, 0, 0)] == [
-        [(60, 2, 6, 0, 5, 8)],
-        [],
-        [(62, 3, 6, 0, 5, 8)],
-        [],
-    ]
-
-
 def check_in_flight(rig: Mount, gate) -> None:
     rig.engine.clear()
     with gate.closed():
@@ -497,7 +480,6 @@ def main(path: str, directory: Path, rounds: int) -> None:
         check_packed_replies(rig, rounds)
         check_listings(rig)
         check_receivers(rig)
-        check_references(rig)
         check_in_flight(rig, gate)
 
 

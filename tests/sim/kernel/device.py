@@ -73,7 +73,7 @@ class Device:
         locks = FileLocks(SimpleNamespace(holds=lambda *_, flock: False), vfs.files)
         credentials = CredentialsCache(lambda pid: set(), trio.current_time)
         self.operations = handlers.Operations(
-            vfs, locks, credentials, self.cache, Root(), _TIMEOUTS, mapped, SimpleNamespace(keep=keep), None
+            vfs, locks, credentials, self.cache, Root(), _TIMEOUTS, mapped, SimpleNamespace(keep=keep)
         )
         self.cache.attach(0, int)
         self.cache.allow_names()

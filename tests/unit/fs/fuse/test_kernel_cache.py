@@ -189,7 +189,6 @@ async def test_nothing_is_told_to_a_kernel_that_has_gone(full_pipe, nursery):
         kernel.forget_names()
         kernel.forget_attributes(1)
         kernel.forget_pages(2)
-        kernel.prune([3])
         await recall(kernel, 4)
         await drop(kernel, 5)
     os.set_blocking(reading, False)

@@ -2,7 +2,6 @@
 
 import random
 import struct
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -35,8 +34,8 @@ async def cluster(tmp_path):
         yield running
 
 
-def pages_of(client, *, keeps_names=True, known=None):
-    return DirectoryPages(client.vfs, lambda: keeps_names, TIMEOUTS, known)
+def pages_of(client, *, keeps_names=True):
+    return DirectoryPages(client.vfs, lambda: keeps_names, TIMEOUTS)
 
 
 async def names_of(pages, handle, size_bytes):
@@ -156,17 +155,6 @@ async def test_a_damaged_inode_is_told_by_number_and_type(cluster):
         await filled(one, 1)
         entries = [DirEntry(3, b"bad", replace(INODE, ino=77), damaged=True)]
         assert one.vfs.shown(ROOT_INODE, entries) == [(b"bad", entries[0].inode, 3, False, False)]
-
-
-async def test_each_entry_but_the_dots_is_a_reference(cluster):
-    async with cluster.client() as one:
-        await filled(one, 2)
-        references = []
-        pages = pages_of(one, known=SimpleNamespace(add_reference=references.append))
-        part = await pages.after(one.vfs.opendir(ROOT, ROOT_INODE), 0, PLENTY, THREAD)
-        for entry in part.entries:
-            pages.add_reference(entry)
-        assert references == [part.entries[2][1], part.entries[3][1]]
 
 
 async def test_who_may_not_read_is_told(cluster):
