@@ -259,17 +259,38 @@ def read_cursor(text: str) -> tuple[str, Mark]:
 def changes(
     directory: Path, since: str | datetime | None = None, *, follow: bool = False, client: Client | None = None
 ) -> Changes:
-    """The changes at and below a path in a mount, or of ``client``, in the order of their commits. The path need not
-    exist any more. ``since``: a cursor, a time or "now"; None: all that are kept. ``follow``: wait for more instead of
-    ending, and for a path that does not exist yet. Raises OSError, also during the iteration: ChangesLostError if some
-    are no longer kept."""
+    """Iterate over the changes at and below a path, in the order of their commits.
+
+    The path is in a mount, or one of ``client``, and need not exist any more. ``since`` is a cursor, a time or "now";
+    None gives all changes that are kept. With ``follow`` the iteration waits for more instead of ending, and for a path
+    that does not exist yet. A change appears at its commit, which may be a moment after its call has returned.
+
+    An operator must have run `shoal change-log on`. Raises OSError, also during the iteration: ChangesLostError if some
+    changes are no longer kept.
+
+    >>> log = shoalfs.changes("/mnt/shoal", since="now", follow=True)
+    >>> os.mkdir("/mnt/shoal/new")
+    >>> change = next(log)
+    >>> change.kind, change.path
+    ('create', '/mnt/shoal/new')
+    """
     return Changes(directory, since, follow, client)
 
 
 def arrivals(
     directory: Path, since: str | datetime | None = None, *, follow: bool = False, client: Client | None = None
 ) -> Arrivals:
-    """The regular files that were written below a directory, have moved there or have become readable: each at least
-    once, when its writers have closed it. One that changes or moves comes again. ``since`` None: begin with all files
-    that are there. Otherwise as :func:`changes`."""
+    """Iterate over the regular files that were written below a directory, have moved there, or have become readable.
+
+    Each comes at least once, when its writers have closed it, and again if it changes or moves. If ``since`` is None,
+    the iteration begins with all files that are there. The other arguments and the errors are those of :func:`changes`.
+
+    >>> files = shoalfs.arrivals("/mnt/shoal", follow=True)
+    >>> with open("/mnt/shoal/batch-1", "w") as file:
+    ...     print("samples", file=file)
+    >>> next(files).path
+    '/mnt/shoal/batch-1'
+
+    Save ``files.cursor``, and pass it as ``since`` to continue from there.
+    """
     return Arrivals(directory, since, follow, client)

@@ -42,9 +42,21 @@ _ACCESS: Final = {
 
 
 class AsyncClient:
-    """Paths are str, bytes or os.PathLike, absolute from the client's root. All methods raise OSError, with the path.
+    """Reads and changes the files of a cluster, for programs that use trio. :func:`shoalfs.connect_async` makes one.
 
-    ``umask`` None: that of this process, at the time of each call. Cancelled: a change may or may not have been made.
+    Paths are str, bytes or os.PathLike, and begin at the client's root. A call that fails raises OSError with the path.
+    If a call is cancelled, its change may or may not have been made. If ``umask`` is None, that of the process applies.
+
+    Each call on an open file names its position, so several tasks can share the file:
+
+    >>> import trio
+    >>> async def main():
+    ...     async with shoalfs.connect_async() as client:
+    ...         await client.write("/digits", b"0123456789")
+    ...         async with await client.open("/digits") as file:
+    ...             return bytes(await file.read_at(4, 3))
+    >>> trio.run(main)
+    b'456'
     """
 
     def __init__(self, shared: Shared, who: m.Credentials, umask: int | None = 0o022) -> None:
@@ -432,7 +444,7 @@ class AsyncClient:
 
     @metered()
     async def get_xattr(self, path: Path, name: str) -> bytes:
-        """Raises OSError(ENODATA) if there is no such attribute."""
+        """Return the value of an extended attribute. Raises OSError(ENODATA) if the file has no such attribute."""
         with os_errors(path):
             inode = await self.shared.walker.inode(self.user, path)
             return await self._vfs.xattrs.get(self.user, inode.ino, os.fsencode(name))

@@ -49,15 +49,29 @@ async def connect_async(
     syncs_early: bool = False,
     snapshot: str = "",
 ) -> AsyncIterator[AsyncClient]:
-    """A client for trio, with the rights of this process's user. ``root``: the directory that is the root of all
-    paths. ``config``: a configuration file, which has the certificates of a cluster with TLS. ``state``: the directory
-    of a cluster that `shoal up` started. ``label``: what `shoal session list` calls it. ``syncs_early``: faster for a
-    program that syncs all that it writes. Raises ConnectionError if there is no such cluster, or it is silent.
+    """Connect to a cluster, and yield a client for trio with the rights of this process's user.
 
-    ``snapshot``: the client's root is that directory as it was in this snapshot, read-only; if neither ``target`` nor
-    ``root`` names one, the directory that the snapshot is of.
+    If the servers do not admit this process, the client works through a mount of this machine. Raises ConnectionError
+    if there is no such cluster, or it does not answer.
 
-    If the servers do not admit this process, the client works through a mount of this machine."""
+    - ``target``: a path in a mount, the addresses of metadata nodes, or the name of a configuration; see `Target`.
+    - ``root``: the directory at which all paths begin.
+    - ``config``: a configuration file, which has the certificates of a cluster with TLS.
+    - ``state``: the directory of a cluster that `shoal up` started.
+    - ``budget``: the client's memory.
+    - ``label``: what `shoal session list` calls the client.
+    - ``syncs_early``: faster for a program that syncs all that it writes.
+    - ``snapshot``: the client sees its root as it was in this snapshot, read-only. If neither ``target`` nor ``root``
+      names a directory, the root is the one that the snapshot is of.
+
+    >>> import trio
+    >>> async def main():
+    ...     async with shoalfs.connect_async() as client:
+    ...         await client.write("/hello.txt", b"hello")
+    ...         return await client.read("/hello.txt")
+    >>> trio.run(main)
+    b'hello'
+    """
     if target is None and config is None and state is None:
         target = os.environ.get(usable_mounts.MOUNT_ENV) or None
     if snapshot:

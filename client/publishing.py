@@ -26,12 +26,25 @@ def publish(
     wait_s: float = WAIT_S,
     client: Client | None = None,
 ) -> Published:
-    """Make the directory ``staged`` durable, rename it to ``final``, point the symlink ``latest`` beside that at it,
-    and remove all but the last ``keep`` directories that were published there. Call it in one process, when all have
-    closed their files. After a failure it may be repeated.
+    """Give a finished checkpoint its name, so that readers find all of it or nothing.
 
-    ``expect_files``: refuse another number of regular files. ``wait_s``: for files that are still open for writing.
-    Paths are in a mount, or those of ``client``. Raises OSError, and ValueError for the name or ``keep``."""
+    This makes the directory ``staged`` durable, renames it to ``final``, points the symlink ``latest`` beside it there,
+    and removes all but the last ``keep`` directories that were published in that place. Call it in one process, when
+    all have closed their files. After a failure it may be repeated.
+
+    With ``expect_files`` it refuses any other number of regular files. It waits ``wait_s`` for files that are still
+    open for writing. Paths are in a mount, or those of ``client``. Raises OSError, and ValueError for a bad name or
+    ``keep``.
+
+    >>> for step in (100, 200, 300):
+    ...     os.makedirs("/mnt/shoal/run/staged")
+    ...     with open("/mnt/shoal/run/staged/weights", "w") as file:
+    ...         print(step, file=file)
+    ...     shoalfs.publish("/mnt/shoal/run/staged", f"/mnt/shoal/run/step-{step}", keep=2)
+    Published(files=1, size_bytes=4, removed=[])
+    Published(files=1, size_bytes=4, removed=[])
+    Published(files=1, size_bytes=4, removed=['step-100'])
+    """
     (above, old), (directory, name) = (os.path.split(os.fsdecode(path).rstrip("/")) for path in (staged, final))
     check_arguments(name, keep)
     if client is None:
@@ -45,14 +58,28 @@ def publish(
 
 
 def latest_checkpoint(directory: Path, *, client: Client | None = None) -> str | None:
-    """The path of what was published last in the directory, or in the one of which it is a copy. None: nothing was, or
-    the directory does not exist. Raises OSError; with ENODATA if that checkpoint is incomplete, or all are missing."""
+    """Return the path of the checkpoint that was published last in a directory, or in the one of which it is a copy.
+
+    Returns None if nothing was published, or the directory does not exist. Raises OSError; with ENODATA if that
+    checkpoint is incomplete, or all are missing.
+
+    >>> print(shoalfs.latest_checkpoint("/mnt/shoal/run"))
+    None
+    >>> os.makedirs("/mnt/shoal/run/staged")
+    >>> open("/mnt/shoal/run/staged/weights", "w").close()
+    >>> _ = shoalfs.publish("/mnt/shoal/run/staged", "/mnt/shoal/run/step-100")
+    >>> shoalfs.latest_checkpoint("/mnt/shoal/run")
+    '/mnt/shoal/run/step-100'
+    """
     name = with_checkpoints(os.fsdecode(directory), client, Checkpoints.newest)
     return None if name is None else os.path.join(os.fsdecode(directory), name)
 
 
 def with_checkpoints(directory: str, client: Client | None, work: Callable[[Checkpoints], Awaitable[T]]) -> T:
-    """Without a client it works through the mount, and so needs no key and leaves no session if it is killed."""
+    """Run ``work`` on the checkpoints of a directory.
+
+    Without a client it works through the mount, and so needs no key and leaves no session if it is killed.
+    """
     if client is not None:
         return run_with(client, lambda files: work(Checkpoints(files, directory or "/")))
     real = os.path.realpath(directory)

@@ -48,8 +48,16 @@ _REPORT_AT_END_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """The memory of a client. ``dirty_bytes``: of written bytes that are not committed; writers wait beyond it.
-    ``cache_bytes``: of chunks that were read, and as much of files that lie in the metadata."""
+    """The limits of a client's memory.
+
+    Writers wait while ``dirty_bytes`` are written and not committed. ``cache_bytes`` is for chunks that were read, and
+    as much again for small files that are stored in the metadata.
+
+    >>> with shoalfs.connect(budget=shoalfs.Budget(cache_bytes=1 << 30)) as client:
+    ...     client.write("/sample", bytes(1000))
+    ...     client.prefetch(["/sample"])
+    1000
+    """
 
     dirty_bytes: int = DIRTY_BYTES_DEFAULT
     cache_bytes: int = READ_CACHE_BYTES_DEFAULT

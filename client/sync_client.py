@@ -1,8 +1,7 @@
 """Client: the files of a cluster for programs with threads, without a mount.
 
-It has the methods of :class:`~shoalfs.client.client.AsyncClient`, whose docstrings say what they do. Its connection is
-used by one trio loop in a thread; a process that was forked, and one that gets the client by pickle, has a connection
-of its own from its first call on.
+Each method calls that of :class:`~shoalfs.client.client.AsyncClient` with the same name, in a trio loop that has a
+thread of its own. A process that was forked, or that gets the client by pickle, connects again at its first call.
 """
 
 import logging
@@ -36,8 +35,24 @@ _left_behind: Final[list[object]] = []
 
 
 class Client:
-    """Safe to use from several threads. Use it as context manager, or call :meth:`close`; at the end of the process it
-    is closed anyway. Either flushes and closes the files that are still open for writing."""
+    """Reads and changes the files of a cluster. :func:`connect` makes one.
+
+    Paths are str, bytes or os.PathLike, and begin at the client's root. A call that fails raises OSError with the path.
+    Several threads may use one client.
+
+    Use it as a context manager, or call :meth:`close`; at the end of the process it is closed anyway. Closing flushes
+    and closes the files that are still open for writing.
+
+    >>> client = shoalfs.connect()
+    >>> client.makedirs("/notes/2026")
+    >>> client.write("/notes/2026/a.txt", b"hello")
+    >>> client.rename("/notes/2026/a.txt", "/notes/b.txt")
+    >>> client.stat("/notes/b.txt").size_bytes
+    5
+    >>> client.exists("/notes/2026/a.txt")
+    False
+    >>> client.close()
+    """
 
     def __init__(self, connect: Callable[[], AbstractAsyncContextManager[AsyncClient]]) -> None:
         self._connect = connect
@@ -81,7 +96,7 @@ class Client:
             raise error
 
     def _disconnect(self, *, for_good: bool) -> list[OSError | ValueError]:
-        """Returns the errors of the files that were still open."""
+        """Close the files that are open for writing, and end the loop. Returns the errors of those files."""
         errors = [] if self._loop is None else close_with_wrappers(open_writers(self._loop))
         with self._starting:
             self._is_closed |= for_good
@@ -101,18 +116,30 @@ class Client:
     # --- looking -----------------------------------------------------------------------------------------------------
 
     def stat(self, path: Path, *, follow_symlinks: bool = True) -> FileStatus:
+        """Return the status of a file, as stat(2) does; without ``follow_symlinks``, as lstat(2) does."""
         return self._call(AsyncClient.stat, path, follow_symlinks=follow_symlinks)
 
     def exists(self, path: Path) -> bool:
+        """Whether the path leads to a file or a directory."""
         return self._call(AsyncClient.exists, path)
 
     def scandir(self, path: Path = "/") -> list[Entry]:
+        """Return all entries of a directory, each with its status, in the order in which they were made.
+
+        >>> with shoalfs.connect() as client:
+        ...     client.write("/b", b"12")
+        ...     client.write("/a", b"1")
+        ...     [(entry.name, entry.status.size_bytes) for entry in client.scandir("/")]
+        [('b', 2), ('a', 1)]
+        """
         return self._call(AsyncClient.scandir, path)
 
     def scan(self, path: Path = "/") -> Iterator[Entry]:
+        """Yield the entries of a directory, fetching a page at a time. A name that exists throughout comes once."""
         return self._iterate(AsyncClient.scan, path)
 
     def walk(self, path: Path = "/") -> Iterator[tuple[bytes, list[Entry]]]:
+        """Yield every directory below ``path`` with its entries, from the top. Symlinks are not followed."""
         return self._iterate(AsyncClient.walk, path)
 
     def _iterate(self, method: Callable[..., Any], path: Path) -> Iterator[Any]:
@@ -123,12 +150,15 @@ class Client:
                 yield loop.call(items.__anext__)
 
     def readlink(self, path: Path) -> bytes:
+        """Return the target of a symlink."""
         return self._call(AsyncClient.readlink, path)
 
     def filesystem_id(self) -> str:
+        """Return a text that is the same for all clients with this cluster and root, and differs for all others."""
         return self._call(AsyncClient.filesystem_id)
 
     def statfs(self, path: Path = "/") -> FsStat:
+        """Return what df(1) shows for the path: the space of its pool, within the quotas above it."""
         return self._call(AsyncClient.statfs, path)
 
     # --- files -------------------------------------------------------------------------------------------------------
@@ -142,7 +172,16 @@ class Client:
         errors: str | None = None,
         newline: str | None = None,
     ) -> IO[Any]:
-        """As Python's open(). For fsync call :meth:`sync`."""
+        """Open a file, with the arguments and the result of Python's open(). For fsync call :meth:`sync`.
+
+        >>> with shoalfs.connect() as client:
+        ...     with client.open("/log.txt", "w") as file:
+        ...         print("epoch 1", file=file)
+        ...         client.sync(file)
+        ...     with client.open("/log.txt") as file:
+        ...         file.readline().split()
+        ['epoch', '1']
+        """
         flags = flags_of(mode)
         file = self._call(AsyncClient.open, path, flags)
         raw = PythonFile(file, flags, self._running)
@@ -153,7 +192,7 @@ class Client:
             raise
 
     def sync(self, file: IO[Any]) -> None:
-        """As fsync(2), for a file that :meth:`open` returned: its buffers, too."""
+        """Flush a file that :meth:`open` returned, and wait until its bytes are on disks, as fsync(2) does."""
         file.flush()
         raw = getattr(file, "buffer", file)
         raw = getattr(raw, "raw", raw)
@@ -161,83 +200,124 @@ class Client:
         raw.sync()
 
     def read(self, path: Path, start: int | None = None, end: int | None = None) -> bytes:
+        """Return all bytes of a file, or the slice ``[start:end]`` of them.
+
+        >>> with shoalfs.connect() as client:
+        ...     client.write("/digits", b"0123456789")
+        ...     client.read("/digits", 2, 5), client.read("/digits", -2)
+        (b'234', b'89')
+        """
         return self._call(AsyncClient.read, path, start, end)
 
     def write(self, path: Path, data: Buffer, *, mode: int = 0o666, durable: bool = False) -> None:
+        """Create a file, or replace its bytes. With ``durable`` they are on disks when this returns."""
         self._call(AsyncClient.write, path, data, mode=mode, durable=durable)
 
     def truncate(self, path: Path, size_bytes: int) -> None:
+        """Set the size of a file, as truncate(2) does."""
         self._call(AsyncClient.truncate, path, size_bytes)
 
     def copy_file(self, source: Path, target: Path) -> None:
+        """Copy a file by sharing its chunks, without moving their bytes.
+
+        Raises shutil.SameFileError if both paths lead to one file.
+        """
         self._call(AsyncClient.copy_file, source, target)
 
     # --- many files at once ------------------------------------------------------------------------------------------
 
     def stat_many(self, paths: Sequence[Path], *, follow_symlinks: bool = True) -> list[FileStatus | OSError]:
+        """Return the status of each path, or its error, in their order."""
         return self._call(AsyncClient.stat_many, paths, follow_symlinks=follow_symlinks)
 
     def read_many(self, paths: Sequence[Path]) -> list[bytes | OSError]:
+        """Return the bytes of each file, or its error, in their order. Many small files share one request.
+
+        >>> with shoalfs.connect() as client:
+        ...     client.write_many([("/1", b"one"), ("/2", b"two")])
+        ...     one, missing, two = client.read_many(["/1", "/none", "/2"])
+        [None, None]
+        >>> one, two, type(missing)
+        (b'one', b'two', <class 'FileNotFoundError'>)
+        """
         return self._call(AsyncClient.read_many, paths)
 
     def prefetch(self, paths: Sequence[Path]) -> int:
+        """Fetch files into the client's cache, for reads that follow. Returns their total size; skips missing ones."""
         return self._call(AsyncClient.prefetch, paths)
 
     def read_ranges(self, ranges: Sequence[tuple[Path, int | None, int | None]]) -> list[bytes | OSError]:
+        """Read many ranges at a time, each given as for :meth:`read`. Returns the bytes or the error for each."""
         return self._call(AsyncClient.read_ranges, ranges)
 
     def write_many(
         self, files: Iterable[tuple[Path, Buffer]], *, mode: int = 0o666, durable: bool = False
     ) -> list[OSError | None]:
+        """Write many files at a time, each as :meth:`write` does. Returns None or the error for each, in order."""
         return self._call(AsyncClient.write_many, list(files), mode=mode, durable=durable)
 
     # --- names -------------------------------------------------------------------------------------------------------
 
     def mkdir(self, path: Path, mode: int = 0o777) -> None:
+        """Create a directory, as mkdir(2) does."""
         self._call(AsyncClient.mkdir, path, mode)
 
     def makedirs(self, path: Path, mode: int = 0o777) -> None:
+        """Create a directory and those above it. It may exist already."""
         self._call(AsyncClient.makedirs, path, mode)
 
     def symlink(self, target: Path, path: Path) -> None:
+        """Create a symlink at ``path`` that leads to ``target``."""
         self._call(AsyncClient.symlink, target, path)
 
     def link(self, path: Path, new_path: Path) -> None:
+        """Give a file one more name."""
         self._call(AsyncClient.link, path, new_path)
 
     def unlink(self, path: Path) -> None:
+        """Remove a name that is not a directory."""
         self._call(AsyncClient.unlink, path)
 
     def rmdir(self, path: Path) -> None:
+        """Remove an empty directory."""
         self._call(AsyncClient.rmdir, path)
 
     def remove_tree(self, path: Path) -> None:
+        """Remove a directory with everything in it. Raises NotADirectoryError for a symlink, also to a directory."""
         self._call(AsyncClient.remove_tree, path)
 
     def rename(self, path: Path, new_path: Path, *, replace: bool = True) -> None:
+        """Rename atomically, as rename(2) does. Without ``replace``, raise FileExistsError if the new name exists."""
         self._call(AsyncClient.rename, path, new_path, replace=replace)
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
     def chmod(self, path: Path, mode: int) -> None:
+        """Set the permission bits of a file."""
         self._call(AsyncClient.chmod, path, mode)
 
     def chown(self, path: Path, uid: int | None = None, gid: int | None = None) -> None:
+        """Set the owner and the group of a file. None leaves one as it is."""
         self._call(AsyncClient.chown, path, uid, gid)
 
     def utime(self, path: Path, *, atime_ns: int | None = None, mtime_ns: int | None = None) -> None:
+        """Set the given times of a file. If none is given, both become the present."""
         self._call(AsyncClient.utime, path, atime_ns=atime_ns, mtime_ns=mtime_ns)
 
     def get_xattr(self, path: Path, name: str) -> bytes:
+        """Return the value of an extended attribute. Raises OSError(ENODATA) if the file has no such attribute."""
         return self._call(AsyncClient.get_xattr, path, name)
 
     def list_xattrs(self, path: Path) -> list[str]:
+        """Return the names of a file's extended attributes."""
         return self._call(AsyncClient.list_xattrs, path)
 
     def set_xattr(self, path: Path, name: str, value: bytes) -> None:
+        """Create or replace an extended attribute."""
         self._call(AsyncClient.set_xattr, path, name, value)
 
     def remove_xattr(self, path: Path, name: str) -> None:
+        """Remove an extended attribute."""
         self._call(AsyncClient.remove_xattr, path, name)
 
 
@@ -261,7 +341,17 @@ def connect(
     budget: Budget | None = None,
     snapshot: str = "",
 ) -> Client:
-    """A client for threads. Arguments and errors are those of :func:`~shoalfs.client.connect.connect_async`."""
+    """Connect to a cluster, and return a client that any thread may use.
+
+    Without arguments it finds the cluster of this machine. A path in a mount names that mount's cluster, and becomes
+    the root of the client's paths. :func:`shoalfs.connect_async` describes all arguments and errors.
+
+    >>> os.mkdir("/mnt/shoal/team")
+    >>> with shoalfs.connect("/mnt/shoal/team") as client:
+    ...     client.write("/plan.txt", b"train")
+    >>> os.listdir("/mnt/shoal/team")
+    ['plan.txt']
+    """
     options = {"root": root, "config": config, "state": state, "budget": budget, "snapshot": snapshot}
     return Client(_Connect(target, options))
 

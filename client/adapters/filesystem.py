@@ -31,13 +31,22 @@ _MISSING: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE)  # th
 
 
 class ShoalFileSystem(AbstractFileSystem):
-    """The files of a cluster without a mount. ``target``, ``root``, ``config`` and ``state`` are those of
-    :func:`shoalfs.connect`; instances with the same ones share a client. ``auto_mkdir``: directories that are missing
-    are made when a file is written, as with object stores. ``durable``: a file is on disks when it was closed, as after
-    fsync(2); otherwise that takes some seconds.
+    """The files of a cluster for fsspec, under ``shoal://``, without a mount.
+
+    ``target``, ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`; instances with the same ones
+    share a client. With ``auto_mkdir``, writing a file creates its missing directories, as in an object store. With
+    ``durable`` a file is on disks when it is closed, as after fsync(2); otherwise that takes some seconds.
 
     Nothing is cached here: the client has a cache that is always current. Unlike fsspec's defaults, calls that look for
     files raise every error but that of a missing name: a cluster that does not answer is not an empty one.
+
+    >>> import fsspec
+    >>> fs = fsspec.filesystem("shoal")
+    >>> with fs.transaction:  # both files appear at the end of the block
+    ...     fs.pipe("/tables/a", b"1")
+    ...     fs.pipe("/tables/b", b"2")
+    >>> fs.cat("shoal://tables/*")
+    {'/tables/a': b'1', '/tables/b': b'2'}
     """
 
     protocol = "shoal"

@@ -23,8 +23,18 @@ _PATH: Final = re.compile(r"([^:@]*[^/]*)/?(.*)", re.DOTALL)
 
 
 class FrozenFileSystem(AbstractFileSystem):
-    """The arguments are those of :func:`shoalfs.connect`. An instance looks a tag up once. As in ShoalFileSystem, only
-    a missing name counts as missing: other errors are raised."""
+    """Frozen versions of data sets for fsspec, read-only, under ``shoal-dataset://NAME:TAG/PATH``.
+
+    The arguments are those of :func:`shoalfs.connect`. An instance looks each tag up once. As in ShoalFileSystem, only
+    a missing name counts as missing: other errors are raised.
+
+    After `shoal dataset create images:v1 ./images`:
+
+    >>> import fsspec
+    >>> with fsspec.open("shoal-dataset://images:v1/train/cat/1.jpg") as file:
+    ...     file.read()
+    b'meow'
+    """
 
     protocol = "shoal-dataset"
 

@@ -78,14 +78,21 @@ def file_dataset(
     ahead_bytes: int = AHEAD_BYTES_DEFAULT,
     window_bytes: int = 0,
 ) -> Any:
-    """A tf.data.Dataset of pairs: the path and the bytes of each file, both as string tensors.
+    """Return a tf.data.Dataset of pairs: the path and the bytes of each file, both as string tensors.
 
     Each iteration is an epoch of its own, from number ``epoch`` on, shuffled by ``seed`` and that number. Each of
     ``ranks`` gets as many files as the others, and the same ones in every epoch: the ranks cannot agree on the number
-    of the epoch, since any may iterate more often than the others. ``read_together``: files that are read with one
-    call. ``target``, ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. A file that cannot be
-    read raises tf.errors.InvalidArgumentError with its path, and the iteration can continue with the next one.
-    ``paths`` may be the ``files()`` of :func:`shoalfs.open_dataset`; then ``window_bytes`` is as for EpochLoader.
+    of the epoch, since any may iterate more often than the others. ``read_together`` files are read with one call.
+
+    ``target``, ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. ``paths`` may be the
+    ``files()`` of :func:`shoalfs.open_dataset`; then ``window_bytes`` is as for EpochLoader. A file that cannot be read
+    raises tf.errors.InvalidArgumentError with its path, and the iteration can continue with the next one.
+
+    >>> from shoalfs.tensorflow import file_dataset
+    >>> with shoalfs.connect() as client:
+    ...     client.write("/cat.txt", b"meow")
+    >>> list(file_dataset(["/cat.txt"]).as_numpy_iterator())
+    [(b'/cat.txt', b'meow')]
     """
     share = Share(len(paths), read_together, rank, ranks)
     groups, epochs = groups_for(paths, window_bytes, shuffle=shuffle), count(epoch)

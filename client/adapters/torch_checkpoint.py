@@ -27,10 +27,20 @@ except ImportError as error:
 
 
 class PublishingWriter(FileSystemWriter):
-    """A FileSystemWriter whose checkpoint appears under its name only when it is whole.
+    """A storage writer of torch.distributed.checkpoint whose checkpoint gets its name only when it is whole.
 
-    ``path``: the checkpoint's final name, in a mount. ``keep``: as in :func:`shoalfs.publish`. ``options``: those of
-    FileSystemWriter. Each save removes what others have staged in its directory: if two overlap, the earlier fails.
+    ``path`` is the checkpoint's final name, in a mount. ``keep`` is as in :func:`shoalfs.publish`, and ``options`` are
+    those of FileSystemWriter. Each save removes what others have staged in its directory: if two overlap, the earlier
+    fails.
+
+    >>> import torch.distributed.checkpoint
+    >>> from shoalfs.torch_checkpoint import PublishingWriter
+    >>> writer = PublishingWriter("/mnt/shoal/run/step-100", keep=3)
+    >>> _ = torch.distributed.checkpoint.save({"weights": torch.ones(2)}, storage_writer=writer)
+    >>> state = {"weights": torch.zeros(2)}
+    >>> torch.distributed.checkpoint.load(state, checkpoint_id=shoalfs.latest_checkpoint("/mnt/shoal/run"))
+    >>> state
+    {'weights': tensor([1., 1.])}
     """
 
     def __init__(self, path: Path, *, keep: int | None = None, **options: Any) -> None:

@@ -54,11 +54,18 @@ class _ReadAheadDataset(Dataset):
 
 
 class FileDataset(_ReadAheadDataset):
-    """Files of a cluster, read without a mount. Item n is ``load(paths[n], data)``, by default the bytes of the file.
+    """A dataset of files that are read without a mount. Item n is ``load(paths[n], data)``, by default the bytes.
 
     Paths are those of a client, or ``shoal://`` URLs, or the ``files()`` of :func:`shoalfs.open_dataset`. ``target``,
     ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. Each worker has a client of its own.
     Reading raises OSError with the path; an error of ``load`` has a note with the path.
+
+    >>> from shoalfs.torch import FileDataset
+    >>> with shoalfs.connect() as client:
+    ...     client.write("/cat.txt", b"meow")
+    >>> dataset = FileDataset(["/cat.txt"], lambda path, data: (path, data.decode()))
+    >>> dataset[0]
+    ('/cat.txt', 'meow')
     """
 
     def __init__(
@@ -122,9 +129,21 @@ class FileDataset(_ReadAheadDataset):
 
 
 class MountedDataset(_ReadAheadDataset):
-    """Any dataset whose items are made from files of a mount, with ``paths[n]`` the file that item n needs. The mount
-    fetches the files of a batch together, and they are read ahead into the kernel's cache, where the dataset finds
-    them."""
+    """Wraps a dataset that reads files of a mount, so that its files are fetched ahead, a batch at a time.
+
+    ``paths[n]`` is the file that item n needs. The files are read into the kernel's cache, where the dataset finds
+    them.
+
+    >>> from pathlib import Path
+    >>> from shoalfs.torch import EpochLoader, MountedDataset
+    >>> class Texts(list):
+    ...     def __getitem__(self, index):
+    ...         return super().__getitem__(index).read_text()
+    >>> paths = [Path("/mnt/shoal/cat.txt")]
+    >>> _ = paths[0].write_text("meow")
+    >>> list(EpochLoader(MountedDataset(Texts(paths), paths), batch_size=1))
+    [['meow']]
+    """
 
     def __init__(
         self, dataset: Any, paths: Sequence[str | os.PathLike[str]], *, ahead_bytes: int = AHEAD_BYTES_DEFAULT

@@ -177,13 +177,26 @@ class _Sampler(DistributedSampler):
 
 
 class EpochLoader(DataLoader):
-    """A DataLoader for a FileDataset or a MountedDataset. ``options`` are further ones of DataLoader.
+    """A DataLoader for a FileDataset or a MountedDataset, which fetches files ahead and can resume within an epoch.
 
     Each iteration is an epoch of its own, shuffled by ``seed`` and the number of the epoch. Each of ``ranks`` gets its
     part, and as many batches as the others; by default they are those of torch.distributed, once it is initialized.
+    ``options`` are further ones of DataLoader.
 
     The option ``window_bytes``, for files of :func:`shoalfs.open_dataset`, lets each worker read short runs of
     neighbouring files at once, and mix them in this much memory. Batches stay about as mixed as without it.
+
+    >>> from shoalfs.torch import EpochLoader, FileDataset
+    >>> paths = ["/0", "/1", "/2", "/3"]
+    >>> with shoalfs.connect() as client:
+    ...     _ = client.write_many([(path, path.encode()) for path in paths])
+    >>> loader = EpochLoader(FileDataset(paths), batch_size=2, shuffle=False)
+    >>> next(iter(loader))
+    [b'/0', b'/1']
+    >>> resumed = EpochLoader(FileDataset(paths), batch_size=2, shuffle=False)
+    >>> resumed.load_state_dict(loader.state_dict())
+    >>> list(resumed)
+    [[b'/2', b'/3']]
     """
 
     def __init__(

@@ -33,15 +33,26 @@ if TYPE_CHECKING:
 def open_dataset(
     version: str, target: Target = None, *, root: str = "", config: str | None = None, state: str | None = None
 ) -> "Version":
-    """Open NAME:TAG or NAME@DIGEST. The other arguments are those of :func:`shoalfs.connect`. Raises ValueError for a
-    text that is neither, and OSError."""
+    """Open a frozen version of a data set, named NAME:TAG or NAME@DIGEST.
+
+    The other arguments are those of :func:`shoalfs.connect`. Raises ValueError for a text of another form, and OSError.
+
+    After `shoal dataset create images:v1 ./images`:
+
+    >>> with shoalfs.open_dataset("images:v1") as version:
+    ...     list(version.files("train/*.jpg")), version.read("train/cat/1.jpg")
+    (['train/cat/1.jpg', 'train/dog/1.jpg'], b'meow')
+    """
     reference = Reference.parse(version)
     return Version(shared_client(target, root=root, config=config, state=state), reference)
 
 
 class Version:
-    """It stays the same version if its tag moves, also in processes that get it by fork or pickle. Paths begin at its
-    root. All methods raise OSError, and are safe to use from several threads."""
+    """An open version of a data set. :func:`open_dataset` makes one.
+
+    It stays the same version if its tag moves, also in processes that get it by fork or pickle. Paths begin at its
+    root. All methods raise OSError, and are safe to use from several threads.
+    """
 
     def __init__(self, client: Client, reference: Reference) -> None:
         self._client = client
@@ -66,7 +77,7 @@ class Version:
         self._file.close()
 
     def stat(self, path: Path, *, follow_symlinks: bool = True) -> Row:
-        """It has ``mode``, ``size_bytes`` and ``sha256``."""
+        """Return the entry of a path, with its ``mode``, ``size_bytes`` and ``sha256``."""
         return self.manifest.row(self._number(path, follow=follow_symlinks))
 
     def listdir(self, path: Path = "") -> list[str]:

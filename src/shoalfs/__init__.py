@@ -1,5 +1,21 @@
 """shoalfs: a POSIX parallel filesystem for machine-learning clusters.
 
+Programs need no library to use a mount. This package adds a client that works without one, and calls that POSIX lacks:
+
+>>> import shoalfs
+>>> with shoalfs.connect() as client:
+...     client.write("/hello.txt", b"hello")
+...     client.read("/hello.txt")
+b'hello'
+
+- :func:`connect` and :func:`connect_async` open a client, for threads or for trio.
+- :func:`publish` and :func:`latest_checkpoint` keep checkpoints whole or absent.
+- :func:`open_dataset` reads a frozen version of a data set.
+- :func:`changes` and :func:`arrivals` read the change log.
+- ``shoalfs.fsspec``, ``.torch``, ``.torch_checkpoint`` and ``.tensorflow`` adapt the client to those libraries.
+
+The examples in these docstrings assume one cluster, mounted at /mnt/shoal.
+
 The code lives in the checkout's top-level folders (``fs``, ``mds``, ``chunkserver`` and so on); the links beside this
 file make them ``shoalfs.fs`` and so on. Import them by that name only.
 """
