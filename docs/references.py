@@ -97,7 +97,7 @@ from shoalfs.transport.wire.link_status import Activity, Links, Ports
 
 DOCS: Final = Path(__file__).resolve().parent
 _WIDTH: Final = 118
-_SHARED_MIN: Final = 3  # a parameter that so many subcommands have is described only once
+_SHARED_MIN: Final = 2  # a parameter that so many subcommands have is described only once
 _PAGE: Final = re.compile(r"\(docs/(\w+)/(\w+)\.md\)")
 
 _COMMANDS_HEAD: Final = """\
@@ -118,7 +118,7 @@ An error is one line on stderr: what, where, what to do next. Stdout has data on
 
 **JSON**, with `-o json` or `--json`: keys are only ever added. A key's suffix gives its unit (`_bytes`, `_ms`, `_ns`
 since 1970). An unknown value is `null`. If a name is not valid UTF-8, a second key with the suffix `_base64` holds its
-exact bytes.
+exact bytes. In the lists of keys below, a key without a type has a number, and `[X]` is a list of X.
 
 ## Values
 
@@ -156,7 +156,7 @@ These options select the cluster and the output format. A command accepts `-o` i
 `--mds`, `--config` and `--state` unless its description says otherwise.
 
 """
-_COMPLETION: Final = "| `--install-completion`, `--show-completion` | Completion for the current shell |\n"
+_COMPLETION: Final = "- `--install-completion`, `--show-completion`: Completion for the current shell\n"
 _CONFIGURATION_HEAD: Final = f"""\
 # Configuration
 
@@ -238,24 +238,30 @@ def _family(family: str, top: Any, common: Mapping[str, Any], shapes: dict[str, 
     members = list(_commands(family, top, common))
     counts = Counter(_row(p) for _, _, own in members for p in own)
     shared = {_row(p): p for _, _, own in members for p in own if counts[_row(p)] >= _SHARED_MIN}
-    if shared:
-        yield f"### {family} ...\n\nSeveral of these commands take:\n\n{_options(shared.values())}\n"
+    lacking = {_lacking(command) for _, command, _ in members}
+    all_lack = lacking.pop() if len(lacking) == 1 and len(members) > 1 else ""
+    if shared or all_lack:
+        yield f"### {family} ...\n\n"
+        yield f"{all_lack}\n\n" if all_lack else ""
+        yield f"Several of these commands take:\n\n{_options(shared.values())}\n" if shared else ""
     for name, command, own in members:
         places = [_written(p) for p in own if p.param_type_name == "argument"]
         text = command.callback.__doc__ if getattr(command, "commands", {}) else command.help
         yield f"### {' '.join([name, *places])}\n\n{_paragraph(text)}\n\n"
         if rows := [p for p in own if _row(p) not in shared]:
             yield _options(rows) + "\n"
-        also = [f"`{p.opts[-1]}`" for p in own if _row(p) in shared and p.param_type_name != "argument"]
-        notes = [f"Also {', '.join(also)}." if also else "", _lacking(command)]
+        also = [f"`{_longest(p)}`" for p in own if _row(p) in shared and p.param_type_name != "argument"]
+        notes = [f"Also {', '.join(also)}." if also else "", "" if all_lack else _lacking(command)]
         if any(notes):
             yield " ".join(filter(None, notes)) + "\n\n"
         if name in JSON:
-            shape = _shape(JSON[name]())
-            first = shapes.setdefault(shape, name)
-            yield f"```\n{shape}\n```\n\n" if first == name else f"Its JSON is that of `{first}`.\n\n"
+            yield _json(name, JSON[name](), shapes)
         if name == "shoal status":
-            yield f"With PATH, or without an operator's rights:\n\n```\n{_shape(_own_status())}\n```\n\n"
+            yield f"With PATH, or without an operator's rights:\n\n{_json(f'{name} PATH', _own_status(), shapes)}"
+
+
+def _longest(option: Any) -> str:
+    return str(max(option.opts, key=len))
 
 
 def _lacking(command: Any) -> str:
@@ -272,20 +278,20 @@ def _paragraph(text: str) -> str:
 
 
 def _options(params: Any) -> str:
-    """A table, with the arguments first."""
-    return "| | |\n|---|---|\n" + "".join(map(_row, params))
+    """Return a list of the parameters, with the arguments first."""
+    return "".join(map(_row, params))
 
 
 def _row(p: Any) -> str:
     names = [_written(p)] if p.param_type_name == "argument" else _written_option(p)
     words = ", ".join(f"`{name}`" for name in names)
     text = (p.help or "").rstrip(".")
-    if p.default not in (None, False, "", ()) and not p.required:
+    if p.default not in (None, False, "", ()) and not p.required and "Default:" not in text:
         default = getattr(p.default, "value", p.default)
         text += f"; default: {default:g}" if isinstance(default, float) else f"; default: {default}"
     if p.envvar:
         text += f"; `{p.envvar}`"
-    return f"| {_cell(words)} | {_cell(text)} |\n"
+    return f"- {words}: {' '.join(text.split())}\n"
 
 
 def _written(argument: Any) -> str:
@@ -483,41 +489,23 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
 _BY_NAME: Final = {"counters": "COUNTER", "states": "STATE"}  # objects whose keys are data
 
 
+def _json(command: str, value: object, shapes: dict[str, str]) -> str:
+    """Return the paragraph with the keys of a command's JSON, and add them to ``shapes``."""
+    shape = _shape(value)
+    if (first := shapes.setdefault(shape, command)) != command:
+        return f"Its JSON is that of `{first}`.\n\n"
+    text = shape.replace(": ", ":\0")  # no line ends between a key and its type
+    return "```\n" + textwrap.fill(text, _WIDTH, subsequent_indent="  ").replace("\0", " ") + "\n```\n\n"
+
+
 def _shape(value: object) -> str:
-    """The keys in it with the types of their values. What does not fit one line has one for each list and object."""
-    line = _line(value)
-    if len(line) <= _WIDTH:
-        return line
-    inner = value[0] if isinstance(value, list) else value
-    assert isinstance(inner, Mapping), value
-    opening, closing = ("[{", "}, ...]") if isinstance(value, list) else ("{", "}")
-    lines = [""]
-    for key, below in inner.items():
-        item = f'"{key}": {_below(key, below)}'.replace(": ", ":\0") + ", "
-        if isinstance(below, (list, Mapping)):
-            lines += [item, ""]
-        else:
-            lines[-1] += item
-    wrapped = [
-        textwrap.fill(line, _WIDTH, initial_indent="  ", subsequent_indent="    ", break_long_words=False)
-        for line in lines
-        if line
-    ]
-    return f"{opening}\n{chr(10).join(wrapped).rstrip(', ')}\n{closing}".replace("\0", " ")
-
-
-def _line(value: object) -> str:
-    if isinstance(value, Mapping):
-        return "{" + ", ".join(f'"{key}": {_below(key, inner)}' for key, inner in value.items()) + "}"
+    """Return the type of a value, with all its keys."""
     if isinstance(value, (list, tuple)):
-        return f"[{_line(value[0])}, ...]"
-    if isinstance(value, bool):
-        return "bool"
-    return "number" if isinstance(value, (int, float)) else "text"
-
-
-def _below(key: object, value: object) -> str:
-    return f"{{{_BY_NAME[str(key)]}: number, ...}}" if key in _BY_NAME else _line(value)
+        return f"[{_shape(value[0])}]"
+    if not isinstance(value, Mapping):
+        return "bool" if isinstance(value, bool) else "number" if isinstance(value, (int, float)) else "text"
+    types = {key: f"{{{_BY_NAME[key]}, ...}}" if key in _BY_NAME else _shape(inner) for key, inner in value.items()}
+    return "{" + ", ".join(key if kind == "number" else f"{key}: {kind}" for key, kind in types.items()) + "}"
 
 
 # --- configuration ----------------------------------------------------------------------------------------------------

@@ -58,6 +58,10 @@ def _lines(markdown: str) -> Iterator[str]:
             for row in block.splitlines()[2:]:
                 term, meaning = (cell.strip().replace("\\|", "|") for cell in re.split(r"(?<!\\)\|", row)[1:3])
                 yield from (".TP", _text(term), _text(meaning))
+        elif block.startswith("- `"):
+            for row in block.splitlines():
+                term, _, meaning = row.removeprefix("- ").partition("`: ")
+                yield from (".TP", _text(f"{term}`"), _text(meaning))
         else:
             yield from (".PP", *map(_text, block.splitlines()))
 

@@ -1,6 +1,10 @@
 """Parses tar archives in a row, in the formats v7, ustar, GNU and pax, as GNU tar does. Pure.
 
-Everything here raises Damaged. docs/decisions/0064-reading-tar.md says why no library does this.
+Everything here raises Damaged. `shoal sync --delete` and the digest of a data set need an archive to be read exactly,
+or refused, and the libraries return other data without an error. libarchive 3.6.2 accepts gzip with a wrong checksum,
+an archive that is cut between two members and a later volume of `tar -M`; it normalises pax names, and ignores global
+pax headers. Python 3.11's tarfile drops files after a damaged header, misreads `tar --incremental`, and cuts sparse pax
+members above 8 GiB.
 """
 
 import re

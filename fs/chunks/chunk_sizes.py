@@ -1,7 +1,7 @@
 """How the chunks of a stream grow, and which turns of the pool's schedule they take. Pure.
 
 A **stream** is what a program has written to a file without a seek or an fsync. Its chunks double as it gets longer, so
-that a file of any size has enough of them to be spread over the servers (docs/decisions/0073-growing-chunks.md).
+that a file of any size has enough of them to be spread over the servers (docs/internals/data_path.md).
 """
 
 from typing import Final

@@ -1,6 +1,6 @@
 """The leader's side of file locks: who may request them, which requests wait, and what a new leader does first.
 
-Locks are in the leader's memory (docs/decisions/0008-locks.md). A new leader knows none, so it begins with a **grace
+Locks are in the leader's memory (docs/reference/posix.md). A new leader knows none, so it begins with a **grace
 period**: it grants no lock until each session that it found has reclaimed its locks (RECLAIM_LOCKS), or has ended.
 When a session ends, its locks are released at once, after it was fenced. A silent session keeps its locks until another
 one requests or tests a lock that conflicts, or may conflict: that ends the silent session.

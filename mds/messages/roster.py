@@ -1,7 +1,7 @@
 """The roster of a cluster that has its own authority, and the requests with which machines enrol. Pure: data only.
 
 Each record is an extended attribute of the root directory, named ROSTER_PREFIX, the letter of its kind and its id. So
-the roster is replicated and dumped like all metadata (docs/decisions/0034-authority.md). It holds no secret.
+the roster is replicated and dumped like all metadata (docs/internals/formats.md). It holds no secret.
 
 Times are seconds since 1970. Keys and certificates are PEM.
 """

@@ -1,7 +1,7 @@
 """Purges removed files before their time, because a pool is nearly full, or the metadata store is full. Pure.
 
 Users do not expect a filesystem to refuse writes while it keeps removed files, so the trash keeps them only as long as
-there is space (docs/decisions/0022-the-trash-yields.md). The space of purged files is free once their chunks are
+there is space (docs/internals/space.md). The space of purged files is free once their chunks are
 deleted, so purging begins some percent before writes are refused. `mds/space/reclaim.py` decides how much has to go.
 
 Nothing is purged while deletion is suspended.

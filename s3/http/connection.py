@@ -2,6 +2,10 @@
 
 A client may send the next request before it has the answer to the last one; answers come in the order of the requests.
 A misbehaving client can at worst end its own connection.
+
+The gateway has a server of its own around llhttp, because most S3 requests are small: a GET of 4 KiB took 56 us of CPU,
+against 209 us with h11 and 714 us with Starlette on Hypercorn. llhttp also refuses input on which two programs can
+disagree about the end of a request, such as Content-Length together with Transfer-Encoding.
 """
 
 import logging

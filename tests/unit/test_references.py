@@ -1,6 +1,8 @@
 """The reference pages say what the program does: they are those that docs/references.py writes."""
 
 import importlib.util
+import subprocess
+import sys
 from pathlib import Path
 
 import msgspec
@@ -43,3 +45,11 @@ def test_keys_that_are_taken_at_other_times_exist():
     for path in config.TAKEN_ONCE | config.TAKEN_AGAIN | config.RELOADED:
         table, key = path.split(".")
         assert key in {field.name for field in msgspec.structs.fields(tables[table])}, path
+
+
+def test_manual_page_has_an_entry_for_each_parameter():
+    markdown = (DOCS / "reference/commands.md").read_text()
+    code = "from release import manual; import sys; print(manual.page(sys.stdin.read()))"
+    page = subprocess.check_output([sys.executable, "-c", code], input=markdown, text=True, cwd=DOCS.parent)
+    assert page.count(".TP\n\\&\\fB") >= markdown.count("\n- `") > 0
+    assert ".TP\n\\&\\fB\\-\\-mds ADDRESS\\fR\n\\&Address of a metadata node" in page

@@ -2,7 +2,7 @@
 
 A chunk has to be on disk before the log entry that links it: two requests and two syncs, one after the other. An inline
 extent needs only the entry. It stays in the metadata until it is merged into a chunk with its neighbours, in the
-background (docs/decisions/0044-inline-extents.md).
+background (docs/internals/data_path.md).
 
 The main rule: bytes go there only if they survive as many lost disks as in the file's pool.
 """
