@@ -3,6 +3,7 @@
 import re
 from collections import defaultdict
 from collections.abc import Callable
+from itertools import product
 from statistics import geometric_mean, median
 
 from bench.peers.report import times_as_fast
@@ -10,11 +11,13 @@ from bench.peers.rows import DEFAULTS
 
 SYSTEMS = {
     "shoalfs": "shoalfs",
+    "clear": "In the clear",
     "moosefs": "MooseFS",
     "cephfs": "CephFS",
     "kubernetes": "Kubernetes",
     "holder": "Holder",
     "three": "Three nodes",
+    "quota": "Three nodes and a quota",
     "squash": "Squash",
     "bindfs": "Pass-through",
     "local": "Local disk",
@@ -34,6 +37,14 @@ TIMED = {
     "save": "MiB of a checkpoint, written",
 }
 PROCESSES = {"mount": "Mount", "chunkserver": "Chunkserver", "mds": "Leader"}
+JOB_WRITERS = {"_one": "One writer", "_two": "Two writers"}
+JOB_CLUSTERS = {"shoalfs": "", "quota": ", three nodes and a quota"}
+CORES = {  # with the units of each row that make a GiB
+    "epoch": ("a cold epoch of 110 KiB files", 2**20 / 110),
+    "load": ("loading a checkpoint", 1024),
+    "save": ("saving a checkpoint", 1024),
+}
+CORES_OF = ("shoalfs", "clear", "moosefs")
 SLOWDOWN_MIN = 2
 FAILED, NOT_MEASURED = "failed", "Not measured."
 _MARKED = re.compile(r"<!-- figures (\w+) -->\n.*?<!-- end -->", re.DOTALL)
@@ -76,6 +87,8 @@ class Line:
             found[SYSTEMS[system]] = self.cell(system)
             if system in RATIOS:
                 found[RATIOS[system]] = _ratio(self.ratio("shoalfs", system))
+            if system == "moosefs" and "clear" in self.systems:
+                found["Ratio in the clear"] = _ratio(self.ratio("clear", system))
         return found
 
 
@@ -117,6 +130,44 @@ def _with_means(heading: str, lines: list[Line]) -> Table:
 
 def _speeds(lines: list[Line]) -> Table:
     return [{"Workload": line.title, "Unit": line.unit} | line.cells() for line in lines]
+
+
+def _jobs(lines: list[Line]) -> Table:
+    """A column for each number of writers and each cluster. Speeds are geometric means over the jobs."""
+    table = defaultdict(dict)
+    for system, (ending, writers) in product(JOB_CLUSTERS, JOB_WRITERS.items()):
+        own = [line for line in lines if line.row["row"].endswith(ending) and system in line.systems]
+        heading = writers + JOB_CLUSTERS[system]
+        for one in (system, *RATIOS) if own else ():
+            speeds = [line.figure(one) for line in own]
+            title = SYSTEMS[one if one in RATIOS else "shoalfs"]
+            table[f"{title}, files/s"][heading] = _cell(geometric_mean(speeds) if all(speeds) else None)
+        for peer in RATIOS if own else ():
+            ratios = sorted(filter(None, (line.ratio(system, peer) for line in own)))
+            slowest = ratios[: max(1, len(ratios) // 10)]
+            table[f"Ratio to {SYSTEMS[peer]}"][heading] = _mean(own, system, peer)
+            table[f"the tenth of the jobs with the lowest ratio to {SYSTEMS[peer]}"][heading] = _cell(
+                geometric_mean(slowest) if slowest else None
+            )
+    return [{"Drawn jobs": title} | cells for title, cells in table.items()]
+
+
+def _cores(lines: list[Line]) -> Table:
+    """The cores that one GiB/s keeps busy: in the mount, and in brackets in all processes but the program."""
+
+    def cell(line: Line, system: str, units_per_gib: float) -> str:
+        def cores(counts: Callable[[str], bool]) -> str:
+            us = line.figure(system, lambda turn: sum(one["cpu"] for name, one in turn["us"].items() if counts(name)))
+            return _cell(us and us * units_per_gib / 1e6)
+
+        return f"{cores(lambda name: name.endswith('mount'))} ({cores(lambda name: name not in ('program', 'leader'))})"
+
+    by_key = {line.row["row"]: line for line in lines}
+    return [
+        {"Cores for 1 GiB/s": title} | {SYSTEMS[one]: cell(by_key[key], one, units) for one in CORES_OF}
+        for key, (title, units) in CORES.items()
+        if key in by_key
+    ]
 
 
 def _million(lines: list[Line]) -> Table:
@@ -197,8 +248,9 @@ def _slowdowns(lines: list[Line]) -> Table:
 TABLES: dict[str, tuple[Callable[[list[Line]], Table], str]] = {
     "programs": (lambda lines: _with_means("Seconds", lines), "programs"),
     "calls": (lambda lines: _with_means("Calls per second", lines), "calls"),
-    "ways": (lambda lines: _with_means("Files per second", lines), "ways"),
+    "jobs": (_jobs, "jobs"),
     "node": (_speeds, "node"),
+    "cores": (_cores, "node"),
     "times": (_times, "node"),
     "mounts": (_mounts, "mounts"),
     "shared": (_speeds, "shared"),
@@ -211,7 +263,7 @@ TABLES: dict[str, tuple[Callable[[list[Line]], Table], str]] = {
     "model_links": (_links, "model_links"),
     "mlperf": (_speeds, "mlperf"),
     "options": (_options, "options"),
-    "slowdowns": (_slowdowns, "programs calls ways node options"),
+    "slowdowns": (_slowdowns, "programs calls node options"),
 }
 
 

@@ -131,6 +131,8 @@ def chosen_rows(arguments: argparse.Namespace, inputs: Path) -> Rows:
 def can_run(name: str, row: Row) -> bool:
     if name == "cephfs" and row.program is together.common_log:
         return False  # with ceph-fuse, lines are missing after simultaneous appends
+    if name == "cephfs" and row.table == "node":
+        return (row.arguments.get("kib") == 110 and not row.memory_mib) or row.unit == "MiB"  # the rest takes too long
     if name in ("moosefs", "cephfs"):
         return not row.setup.is_coded and row.table not in ("options", "million", "eviction")
     if name == "bindfs":

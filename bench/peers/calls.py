@@ -1,6 +1,5 @@
-"""Ordinary calls, one at a time, with names that no filesystem can predict."""
+"""Calls that the drawn jobs do not make, one at a time, with names that no filesystem can predict."""
 
-import fcntl
 import os
 import random
 from collections.abc import Callable
@@ -8,9 +7,9 @@ from functools import cached_property
 from itertools import count
 from typing import NamedTuple
 
-from shoalfs.cli.bench.workloads import BLOB, KIB, Sample, sync_directory
+from shoalfs.cli.bench.workloads import BLOB, Sample, sync_directory
 
-SMALL_BYTES, LINE_BYTES, FAN_OUT = 3_000, 100, 256
+SMALL_BYTES, LINE_BYTES = 3_000, 100
 
 
 def _write(path: str, size: int = SMALL_BYTES, flags: int = os.O_TRUNC, *, sync: bool = False) -> None:
@@ -47,11 +46,6 @@ class Directory:
         return os.open(f"{self.here}/log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
 
 
-def _create_fanned_out(at: Directory) -> None:
-    name = at.new_name()
-    _write(f"{at.here}/{name[:2]}/{name}")
-
-
 def _replace(at: Directory) -> None:
     _write(path := f"{at.new()}.tmp")
     os.rename(path, at.old())
@@ -60,13 +54,6 @@ def _replace(at: Directory) -> None:
 def _append_synced(at: Directory) -> None:
     os.write(at.log, BLOB[:LINE_BYTES])
     os.fsync(at.log)
-
-
-def _lock(at: Directory) -> None:
-    fd = os.open(path := f"{at.new()}.lock", os.O_WRONLY | os.O_CREAT, 0o666)
-    fcntl.flock(fd, fcntl.LOCK_EX)
-    os.unlink(path)
-    os.close(fd)
 
 
 def _hand_over(at: Directory) -> None:
@@ -79,46 +66,40 @@ class Call(NamedTuple):
     """One kind of call to measure.
 
     ``files``: how many it needs beforehand. ``removes``: the other mount writes and reads them, and each is used once.
-    ``directories``: how many the other mount makes beforehand.
     """
 
     title: str
     make: Callable[[Directory], object]
     files: int = 0
     removes: bool = False
-    directories: int = 0
 
 
 ORDINARY = {
-    "create": Call("create", lambda at: _write(at.new())),
-    "image": Call("create, 110 KiB", lambda at: _write(at.new(), 110 * KIB)),
-    "fan_out": Call(f"create in one of {FAN_OUT} directories", _create_fanned_out, directories=FAN_OUT),
     "create_sync": Call("create and fsync", lambda at: _write(at.new(), sync=True)),
     "replace": Call("replace by rename", _replace, 50),
     "overwrite": Call("overwrite", lambda at: _write(at.old()), 200),
     "append": Call("open, append, close", lambda at: _write(f"{at.here}/log", LINE_BYTES, os.O_APPEND)),
     "append_sync": Call("append and fsync", _append_synced),
-    "lock": Call("create, flock and remove a lock file", _lock),
     "attribute": Call(
         "set an extended attribute", lambda at: os.setxattr(at.old(), "user.tag", at.new_name().encode()), 200
     ),
     "remove": Call("remove what another mount has read", lambda at: os.unlink(at.old()), 1_000, removes=True),
     "hand_over": Call("create here, read there", _hand_over),
-    "create_both": Call("create on two mounts in turn", lambda at: _write(f"{at.in_turn()}/{at.new_name()}")),
     "append_both": Call(
         "append on two mounts in turn", lambda at: _write(f"{at.in_turn()}/log", LINE_BYTES, os.O_APPEND)
     ),
 }
-CALLS = ORDINARY | {"stat": Call("stat again", lambda at: os.stat(at.old()), 50)}
+CALLS = ORDINARY | {
+    "create": Call("create", lambda at: _write(at.new())),
+    "stat": Call("stat again", lambda at: os.stat(at.old()), 50),
+}
 
 
 def repeat(me, name):
     """A workload. It makes the files that it needs for at most as long as it then runs, and ends with a sync."""
     call, at = CALLS[name], Directory(name)
     os.mkdir(at.here)
-    for number in range(call.directories):
-        os.mkdir(f"{at.there}/{number:02x}")
-    maker = at.there if call.removes or call.directories else at.here
+    maker = at.there if call.removes else at.here
     for _ in me.within(range(call.files)):
         at.names.append(at.new_name())
         _write(f"{maker}/{at.names[-1]}")

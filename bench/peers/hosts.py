@@ -10,6 +10,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from harness.machine import cgroup
+
 NETWORK = "192.0.2"  # TEST-NET-1 of RFC 5737
 NATIVE_THREADS = "shoal-"  # how the names of threads begin that never run Python
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
@@ -74,6 +76,16 @@ class Host:
         rule = (f"root tbf rate {mbit}mbit burst 128kb limit 2mb" if mbit else "root pfifo limit 10000").split()
         run("tc", "-n", self.namespace, "qdisc", "replace", "dev", "eth0", *rule)
         run("tc", "-n", switch.namespace, "qdisc", "replace", "dev", self.name, *rule)
+
+    @contextmanager
+    def memory_limited(self, size_bytes: int) -> Iterator[None]:
+        """Limit what its present processes allocate from now on, including the page cache that they fill."""
+        with cgroup.made("memory", f"-{self.name}") as group:
+            if group is None:
+                raise Failed("this machine allows no memory cgroup: leave this row out")
+            group.limit(size_bytes)
+            with group.visited_by(self.pids()):
+                yield
 
     def pids(self) -> list[int]:
         return [*map(int, run("ip", "netns", "pids", self.namespace).split())]

@@ -72,8 +72,10 @@ def _measure(system: System, key: str, row: Row, seconds: float, directory: str)
     for host in clients:
         system.seen[host].update([key, *row.needs])
     os.sync()  # a row does not pay for the writes of the one before it
-    with _started(system, row, clients, seconds, directory) as ranks:
+    with _started(system, row, clients, seconds, directory) as ranks, ExitStack() as limits:
         _hear(ranks)
+        for host in dict.fromkeys(clients + system.servers) if row.memory_mib else ():
+            limits.enter_context(host.memory_limited(row.memory_mib << 20))
         # In the other tables links or the leader are the limit, whatever the servers have in memory.
         if row.is_cold and row.table in ("node", "models", "mlperf"):
             drop_kernel_caches()

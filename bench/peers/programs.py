@@ -89,7 +89,7 @@ def script(me, name, inputs):
 
 def read_at_random(me, name, mib):
     """In the file of this rank. So few reads that they seldom meet what an earlier one has fetched."""
-    path, offsets = f"{name}-{me.number}", w.shuffled(range(0, mib * MIB, 4 * KIB), 3)[: 4 * mib]
+    path, offsets = f"{name}-{me.number}", w.shuffled(range(0, mib * MIB, 4 * KIB), 3)[: 8 * mib]
     yield
     fd, done = os.open(path, os.O_RDONLY), 0
     for at in me.within(offsets):
@@ -104,6 +104,15 @@ def create_names(me, count):
     for number in range(count):
         os.close(os.open(f"names/{number:08}.jpg", os.O_CREAT | os.O_WRONLY))
     yield count
+
+
+def two_epochs(me, kib, written):
+    first = w.share_of_epoch(me, kib, written)
+    second = w.shuffled(w.share_of_epoch(me._replace(number=me.shifted(1)), kib, written), me.total)
+    yield
+    for file in first + second:
+        file.verify()
+    yield len(first + second)
 
 
 def list_names(me, count):

@@ -12,10 +12,10 @@ from shoalfs.cli.bench import rank, workloads
 
 if __name__ == "__main__":
     sys.path.append(str(Path(__file__).parents[2]))
-    from bench.peers import caches, calls, mlperf, models, programs, together, ways
+    from bench.peers import caches, calls, jobs, mlperf, models, programs, together
 
     os.setgroups([])
     os.setgid(int(sys.argv[1]))
     os.setuid(int(sys.argv[1]))
-    modules = (workloads, programs, together, caches, mlperf, models, ways)
+    modules = (workloads, programs, together, caches, mlperf, models, jobs)
     rank.serve(ChainMap({"repeat": calls.repeat}, *map(vars, reversed(modules))).__getitem__)

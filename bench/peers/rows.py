@@ -1,20 +1,22 @@
 """The rows of the tables: what is run, by how many processes, on which cluster."""
 
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.peers import caches, calls, file_tiers, mlperf, models, programs, together, ways
+from bench.peers import caches, calls, file_tiers, jobs, mlperf, models, programs, together
 from bench.peers.systems import Setup
 
 from shoalfs.cli.bench import workloads as w
 
 CLUSTER = Setup(servers=4, copies="2", mounts=12)
+MEMORY_MIB_MIN = 256  # a mount and its readers need that for their buffers
 LINK_MBIT = 200  # two slow cores can still fill four such links
 TABLES = {
     "programs": "real programs; two mounts and one server",
     "calls": "ordinary calls, one at a time; the same cluster",
-    "ways": "ways of saving a new file; the same cluster",
+    "jobs": "jobs that are drawn at random, with one and with two machines that write; two servers, one copy",
     "node": "data sets and checkpoints; one mount and one server",
     "mounts": "one epoch that 1, 4 and 12 mounts share; four servers, two copies",
     "shared": "four mounts in one directory and one file; the same cluster",
@@ -53,6 +55,7 @@ class Row(NamedTuple):
     --seconds; 0: when its work is done. ``is_cold``: no mount may have cached its files. ``variant``: how it differs
     from the rows with the same title. ``is_input``: it runs in the first round only, and later ones use its files.
     ``is_outside``: it needs the packages of outside.txt. ``is_reported``: the program yields the figure itself.
+    ``memory_mib``: what each client and each server may allocate meanwhile, with its page cache; 0: no limit.
     """
 
     title: str
@@ -67,6 +70,7 @@ class Row(NamedTuple):
     is_input: bool = False
     is_outside: bool = False
     is_reported: bool = False
+    memory_mib: int = 0
     variant: str = ""
     setup: Setup = Setup()
     table: str = ""
@@ -98,7 +102,7 @@ def rows(scale: float, inputs: Path, changes: dict[str, object]) -> Rows:
 
     found = table("programs", Setup(mounts=2), _programs(inputs))
     found |= table("calls", Setup(mounts=2), {name: _call(name) for name in calls.ORDINARY}, "call_")
-    found |= table("ways", Setup(mounts=2), _ways(), "way_")
+    found |= table("jobs", Setup(servers=2, mounts=2), _jobs(), "job_")
     found |= table("node", Setup(), _node(scaled))
     found |= table("mounts", CLUSTER, _mounts(scaled), "mounts_")
     found |= table("shared", CLUSTER, _shared(scaled), "shared_")
@@ -130,18 +134,13 @@ def _call(name: str, limit: float = 1) -> Row:
     return Row(calls.CALLS[name].title, "calls", calls.repeat, {"name": name}, limit=limit)
 
 
-def _ways() -> Rows:
-    return {
-        f"{way}_{size}": Row(
-            f"{size_bytes // 1000} KB: {title}",
-            "files",
-            ways.save_files,
-            {"way": way, "size_bytes": size_bytes},
-            limit=1,
-        )
-        for size, size_bytes in ways.SIZES.items()
-        for way, (title, _) in ways.WAYS.items()
-    }
+def _jobs() -> Rows:
+    found = {}
+    for seed, two_writers in product(range(jobs.SEEDS), (False, True)):
+        job, arguments = jobs.drawn(seed, two_writers=two_writers), {"seed": seed, "two_writers": two_writers}
+        row = Row(job.title, "files", jobs.drawn_job, arguments, 2 * job.writers, limit=1, mounts=2)
+        found[f"{seed}_{'two' if two_writers else 'one'}"] = row
+    return found
 
 
 def _data_set(kib: int, count: int, written_by: str) -> tuple[Row, Row]:
@@ -153,29 +152,45 @@ def _data_set(kib: int, count: int, written_by: str) -> tuple[Row, Row]:
 
 
 def _node(scaled: Callable[[int], int]) -> Rows:
-    """All writes come first, so that one new mount serves several cold rows."""
-    shards, names = {"name": "shard", "mib": scaled(128)}, {"count": scaled(5_000)}
-    write, epoch = _data_set(110, scaled(4_000), "write")
-    write_small, epoch_small = _data_set(4, scaled(4_000), "write_small")
+    """All writes come first, so that one new mount serves several cold rows. The files that are read are more
+    than those that are written, so that the start of a new mount is a small part of each row."""
+    shards, names = {"name": "shard", "mib": scaled(128)}, {"count": scaled(50_000)}
+    model = {"name": "model", "mib": scaled(640)}
+    images, epoch = _data_set(110, count := scaled(16_000), "images")
+    small, epoch_small = _data_set(4, scaled(40_000), "small")
+    memory_mib = max(MEMORY_MIB_MIN, count * 110 // 1024 // 4)
     return {
-        "write": write,
-        "write_small": write_small,
-        "create": Row(f"create {names['count']:,} empty files", "files", programs.create_names, names),
+        "images": images._replace(is_input=True),
+        "small": small._replace(is_input=True),
+        "model": Row("save a checkpoint", "MiB", w.write_large, model, 4, is_input=True),
+        "names": Row("create empty files", "files", programs.create_names, names, is_input=True),
+        "write": _data_set(110, scaled(4_000), "")[0],
+        "write_small": _data_set(4, scaled(8_000), "")[0],
         "save": Row(f"save a checkpoint, 4 x {shards['mib']} MiB", "MiB", w.write_large, shards, 4),
         "epoch": epoch,
         "epoch_small": epoch_small,
-        "ls": Row("list the empty files, cold", "entries", programs.list_names, names, 1, ("create",), is_cold=True),
-        "load": Row("load the checkpoint, cold", "MiB", w.read_large, shards, 4, ("save",), is_cold=True),
+        "ls": Row(
+            f"list {names['count']:,} files, cold", "entries", programs.list_names, names, 1, ("names",), is_cold=True
+        ),
+        "load": Row(
+            f"load a checkpoint, 4 x {model['mib']} MiB, cold", "MiB", w.read_large, model, 4, ("model",), is_cold=True
+        ),
+        "epochs": epoch._replace(
+            title=f"two epochs of the {count:,} files, with {memory_mib} MiB of memory",
+            program=programs.two_epochs,
+            memory_mib=memory_mib,
+        ),
         "random": Row(
-            "read 4 KiB at random, cold", "reads", programs.read_at_random, shards, 4, ("save",), 1, is_cold=True
+            "read 4 KiB at random, cold", "reads", programs.read_at_random, model, 4, ("model",), 10, is_cold=True
         ),
     }
 
 
 def _mounts(scaled: Callable[[int], int]) -> Rows:
     """Each epoch is read to its end, so that the metadata which a mount loads ahead is also used."""
-    write, epoch = _data_set(22, scaled(5_000), "write")
-    return {"write": write} | {f"epoch_{count}": epoch._replace(ranks=12, mounts=count) for count in (1, 4, 12)}
+    write, epoch = _data_set(22, scaled(50_000), "write")
+    epochs = {f"epoch_{count}": epoch._replace(ranks=12, mounts=count) for count in (1, 4, 12)}
+    return {"write": write._replace(is_input=True)} | epochs
 
 
 def _shared(scaled: Callable[[int], int]) -> Rows:

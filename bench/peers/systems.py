@@ -54,6 +54,7 @@ class Configuration(NamedTuple):
     nodes: int = 1
     options: str = ""
     grant: str = ""
+    has_quota: bool = False
 
 
 CONFIGURATIONS = {
@@ -61,6 +62,7 @@ CONFIGURATIONS = {
     "holder": Configuration(options="holder"),
     "three": Configuration(METADATA_NODES_MAX),
     "kubernetes": Configuration(METADATA_NODES_MAX, "holder"),
+    "quota": Configuration(METADATA_NODES_MAX, has_quota=True),
     "squash": Configuration(grant="--squash root"),
 }
 
@@ -183,6 +185,7 @@ class Shoalfs(System):
         self._grant, self._options, self._row_options = configuration.grant, [configuration.options, options], ""
         self._top = Path("/")  # what the mounts show of the cluster
         self._pools: set[str] = set()
+        self._has_quota = configuration.has_quota
 
     def start(self) -> None:
         first, *others = self.metadata
@@ -209,6 +212,8 @@ class Shoalfs(System):
 
     def prepare(self) -> None:
         wait_for("the placement groups to settle", self._is_settled)
+        if self._has_quota:
+            self._operate("quota", "set", "/", "--size", "1TiB", "--files", "100M")
         if self._grant:
             self._top /= "granted"
             make_directory(self.point / self._top.name)

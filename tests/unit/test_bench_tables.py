@@ -71,5 +71,5 @@ def test_slowdowns_above_two_are_named_for_each_cause(written):
     results = row("programs", "git", "s", shoalfs=[1], holder=[3], three=[2], squash=[None])
     results += row("options", "create", variant="the defaults", shoalfs=[600])
     results += row("options", "create", variant="`sync`", shoalfs=[20])
-    results += [turn for table in ("calls", "ways", "node") for turn in row(table, table, shoalfs=[1], holder=[1])]
+    results += [turn for table in ("calls", "node") for turn in row(table, table, shoalfs=[1], holder=[1])]
     assert written("slowdowns", results)[2:-2] == ["| `holder` | git (3.0) |", "| `sync` | create (30) |"]

@@ -1,8 +1,8 @@
 """A cgroup that limits memory or processor time, below the one of this process where the kernel allows that."""
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from harness.cluster import wait_until
@@ -34,6 +34,16 @@ class Cgroup:
             (self.path / "cpu.max").write_text(f"{100 * percent} 10000")
         (self.path / "cgroup.procs").write_text(str(pid))
 
+    @contextmanager
+    def visited_by(self, pids: Iterable[int]) -> Iterator[None]:
+        """Move the processes here, and afterwards to the cgroup of this process."""
+        home = self.path.parent if self._is_v1 else _own_path()
+        try:
+            _move(pids, self.path)
+            yield
+        finally:
+            _move(map(int, (self.path / "cgroup.procs").read_text().split()), home)
+
     def _counters(self, name: str) -> dict[str, int]:
         return {key: int(value) for key, value in map(str.split, (self.path / name).read_text().splitlines())}
 
@@ -41,6 +51,17 @@ class Cgroup:
     def kills(self) -> int:
         """Processes that the kernel has killed for lack of memory."""
         return self._counters("memory.oom_control" if self._is_v1 else "memory.events")["oom_kill"]
+
+
+def _move(pids: Iterable[int], path: Path) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            (path / "cgroup.procs").write_text(str(pid))
+
+
+def _own_path() -> Path:
+    """The cgroup of this process in version 2."""
+    return _ROOT / Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip()
 
 
 def _parent(controller: str) -> tuple[Path, bool] | None:
