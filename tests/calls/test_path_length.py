@@ -1,6 +1,7 @@
 """Upper bounds on the requests that one operation sends to the leader.
 
-They apply to the cheapest operations of a run, which load changes least. `./check` runs this step alone.
+They apply to the cheapest operations of a run, which load changes least, and with a margin to the mean of all.
+`./check` runs this step alone.
 `python -m bench calls --only WORD --functions 200` shows what has grown.
 """
 
@@ -18,13 +19,18 @@ REQUESTS_MAX = {
     "publish 256 KB": 4,
     "count under a lock": 7,
 }
+MEAN_MARGIN = 0.4  # for batches and releases that a timer sends
 
 
 def test_requests_of_each_operation():
     require_fuse()
     with counted() as cluster:
         for title, row in ROWS.items():
-            for _ in range(3):  # where each operation outlasts a timer, all of them have its work
-                if (requests := int(cluster.measure(row, 40).least["requests"])) <= REQUESTS_MAX[title]:
+            limit = REQUESTS_MAX[title]
+            for _ in range(5):  # where each operation outlasts a timer, all of them have its work
+                counts = cluster.measure(row, 40)
+                least, mean = int(counts.least["requests"]), counts.mean["requests"]
+                if least <= limit and mean <= limit + MEAN_MARGIN:
                     break
-            assert requests <= REQUESTS_MAX[title], title
+            assert least <= limit, title
+            assert mean <= limit + MEAN_MARGIN, title
