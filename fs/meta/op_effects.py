@@ -11,7 +11,6 @@ from shoalfs.base.method import Message
 from shoalfs.fs.meta.lease_table import UNKNOWN, Name, Unknown
 from shoalfs.mds import messages as m
 
-CHANGES_NAMES: Final = frozenset(m.requests_with(m.Effect.ADDS_NAMES, m.Effect.REMOVES_NAMES))
 CHANGES_ATTRIBUTES: Final[Any] = m.requests_with(m.Effect.ATTRIBUTES)  # each has an `ino`
 
 

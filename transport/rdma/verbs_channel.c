@@ -141,14 +141,12 @@ static void copy(struct verbs_channel *verbs, enum direction direction, struct p
 static void send_some(struct verbs_channel *verbs, struct parts *parts)
 {
     struct flow *flow = &verbs->flow;
-    /* The native threads of a chunkserver of 0.4.0 fetch no slots. */
-    bool may_use_slots = flow->layout.is_acceptor || !is_adopted(verbs);
 
     verbs->is_flushing = false;
     if (verbs->is_peer_gone)
         flow_fail(flow, ECONNRESET, "the peer is gone");
     for (int turn = 0; turn < RDMA_CREDITS && parts->bytes && flow_has_room(flow); turn++) {
-        bool is_bulk = may_use_slots && parts->bytes >= BULK_BYTES_MIN;
+        bool is_bulk = parts->bytes >= BULK_BYTES_MIN;
         struct iovec room = flow_reserve(flow, parts->bytes, is_bulk);
 
         copy(verbs, SENDING, parts, room.iov_base, room.iov_len);
