@@ -1,6 +1,6 @@
 """Writes the SVG files in docs/pictures: `.venv/bin/python docs/pictures.py`.
 
-The plot takes its figures from the tables in docs/reference/performance.md, so the two cannot disagree.
+The plot takes its ratios from the tables in docs/reference/performance.md, so the two cannot disagree.
 Each picture has a white background, which keeps it readable on a dark page.
 """
 
@@ -77,7 +77,7 @@ def system() -> str:
 
 
 Cells = dict[str, str]
-BARS: Final = {"shoalfs": BLUE, "Kubernetes": TEAL}
+BARS: Final = {"Ratio": BLUE, "Ratio in the clear": TEAL}  # by the heading of their column
 CURVES: Final = {
     "One epoch on many mounts: files/s": ("shoalfs", "MooseFS"),
     "Metadata server's CPU time: us a file": ("Leader, us", "MooseFS's master, us"),
@@ -99,19 +99,15 @@ def _figure(cells: Cells, heading: str) -> float | None:
     return float(found[0].replace(",", "")) if found else None
 
 
-def _speed(cells: Cells, system: str) -> float | None:
-    """Relative to MooseFS."""
-    ours, theirs = _figure(cells, system), _figure(cells, "MooseFS")
-    if not (ours and theirs):
-        return None
-    return theirs / ours if "Seconds" in cells else ours / theirs
-
-
 def _groups() -> dict[str, list[Cells]]:
     calls = _table("calls")
-    worst = sorted(calls[:-1], key=lambda cells: _speed(cells, "shoalfs") or 0)[:WORST_CALLS]
+    worst = sorted(calls[:-1], key=lambda cells: _figure(cells, "Ratio") or 0)[:WORST_CALLS]
     means = [cells | {"title": f"geometric mean of all {len(calls) - 1}"} for cells in calls[-1:]]
+    jobs = next((cells for cells in _table("jobs") if cells["title"] == "Ratio to MooseFS"), {})
     return {
+        "Drawn jobs: the mean": [
+            {"title": one.lower(), "Ratio": jobs[one]} for one in jobs if "," not in one and "writer" in one
+        ],
         "Real programs": _table("programs")[:-1],
         "Data sets and checkpoints": _table("node"),
         "Checkpoints over limited links": _table("links"),
@@ -121,11 +117,11 @@ def _groups() -> dict[str, list[Cells]]:
 
 def _bars(cells: Cells, y: float) -> list[str]:
     shapes = [text(PAR_X - DOUBLING * DOUBLINGS - 34, y + 13, cells["title"], anchor="end")]
-    for number, (system, colour) in enumerate(BARS.items()):
-        top, speed = y + 9 * number, _speed(cells, system)
+    for number, (heading, colour) in enumerate(BARS.items()):
+        top, speed = y + 9 * number, _figure(cells, heading)
         length = round(DOUBLING * max(-DOUBLINGS, min(DOUBLINGS, math.log2(speed or 1))), 1)
-        if system in cells:
-            label = "failed" if speed is None else f"{speed:.{1 if speed >= 2 else 2}f}"
+        if heading in cells:
+            label = "failed" if speed is None else cells[heading]
             x, anchor = (PAR_X + length - 3, "end") if length < 0 else (PAR_X + length + 3, "start")
             shapes.append(rect(PAR_X + min(length, 0), top, abs(length), 8, colour))
             shapes.append(f'<g font-size="9">{text(x, top + 7.5, label, anchor=anchor)}</g>')
@@ -159,11 +155,11 @@ def figures() -> str:
     title, y = "Speed of shoalfs relative to MooseFS", 72
     shapes = [
         text(20, 24, title, anchor="start", bold=True),
-        text(20, 43, "All hosts share one machine; only shoalfs encrypts", anchor="start", fill=FAINT),
+        text(20, 43, "All hosts share one machine; MooseFS does not encrypt", anchor="start", fill=FAINT),
         text(PAR_X - 10, 70, "slower", anchor="end", fill=FAINT),
         text(PAR_X + 10, 70, "times as fast", anchor="start", fill=FAINT),
     ]
-    legend = (("shoalfs", BLUE), ("Kubernetes: holder, three metadata nodes", TEAL), ("MooseFS", ORANGE))
+    legend = (("shoalfs with TLS", BLUE), ("shoalfs with chunk data in the clear", TEAL), ("MooseFS", ORANGE))
     for number, (name, colour) in enumerate(legend):
         shapes += [rect(530, 14 + 17 * number, 16, 10, colour), text(552, 24 + 17 * number, name, anchor="start")]
     for heading, group in _groups().items():

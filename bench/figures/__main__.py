@@ -2,8 +2,8 @@
 
 It needs root, MooseFS, Ceph, bindfs, git, rsync and an idle machine. Each part is a run of `peers`, whose results are
 kept in .shoal/figures. A part can be run alone, by its name: the tables of the others keep their figures and captions.
-The ceilings of scale.md follow from the page. A row that fails, hangs, or finds no time left is shown as failed,
-and the exit status is then 1.
+The ceilings of scale.md and the table of the README follow from the page. A row that fails, hangs, or finds no time
+left is shown as failed, and the exit status is then 1.
 
 The parts of docs/reference/programs.md run outside programs, and only if they are named. They need --python.
 """
@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 
-from bench.figures import ceilings, tables
+from bench.figures import ceilings, headlines, tables
 from bench.peers.report import machine
 
 from harness.programs import ROOT
@@ -23,6 +23,7 @@ from harness.programs import ROOT
 PAGE = ROOT / "docs/reference/performance.md"
 OUTSIDE_PAGE = ROOT / "docs/reference/programs.md"
 SCALE = ROOT / "docs/reference/scale.md"
+README = ROOT / "README.md"
 RESULTS = ROOT / ".shoal/figures"
 PARTS = {
     "everyday": "--only programs,calls --seconds 0.75"
@@ -103,6 +104,7 @@ def main() -> int:
                 f"with {cause}:", "; ".join(f"{title}: {times:.1f} times" for times, title in slower) or "no slowdown"
             )
     SCALE.write_text(ceilings.updated(SCALE.read_text(), PAGE.read_text()))
+    README.write_text(headlines.updated(README.read_text(), PAGE.read_text()))
     if is_incomplete := bool(failed or not runs + outside_runs):
         print(f"incomplete: repeat with `python -m bench figures {' '.join(failed)}`", file=sys.stderr)
     return int(is_incomplete)

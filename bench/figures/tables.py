@@ -146,7 +146,7 @@ def _jobs(lines: list[Line]) -> Table:
             ratios = sorted(filter(None, (line.ratio(system, peer) for line in own)))
             slowest = ratios[: max(1, len(ratios) // 10)]
             table[f"Ratio to {SYSTEMS[peer]}"][heading] = _mean(own, system, peer)
-            table[f"the tenth of the jobs with the lowest ratio to {SYSTEMS[peer]}"][heading] = _cell(
+            table[f"Ratio to {SYSTEMS[peer]}, slowest tenth"][heading] = _cell(
                 geometric_mean(slowest) if slowest else None
             )
     return [{"Drawn jobs": title} | cells for title, cells in table.items()]

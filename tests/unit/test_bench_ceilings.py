@@ -1,6 +1,6 @@
-"""The ceilings of scale.md are the inverses of the times in performance.md."""
+"""The ceilings of scale.md and the table of the README follow from performance.md."""
 
-from bench.figures import ceilings
+from bench.figures import ceilings, headlines
 from bench.figures.tables import marked
 
 from harness.programs import ROOT
@@ -15,3 +15,9 @@ def test_page_has_the_ceilings_of_the_published_times():
     scale, performance = ((ROOT / f"docs/reference/{name}.md").read_text() for name in ("scale", "performance"))
     assert "<!-- figures ceilings -->" in scale
     assert ceilings.updated(scale, performance) == scale, "run `python -m bench figures --write-only`"
+
+
+def test_readme_has_the_published_figures():
+    readme, performance = ((ROOT / name).read_text() for name in ("README.md", "docs/reference/performance.md"))
+    assert "<!-- figures headlines -->" in readme
+    assert headlines.updated(readme, performance) == readme, "run `python -m bench figures --write-only`"

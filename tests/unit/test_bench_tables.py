@@ -73,3 +73,23 @@ def test_slowdowns_above_two_are_named_for_each_cause(written):
     results += row("options", "create", variant="`sync`", shoalfs=[20])
     results += [turn for table in ("calls", "node") for turn in row(table, table, shoalfs=[1], holder=[1])]
     assert written("slowdowns", results)[2:-2] == ["| `holder` | git (3.0) |", "| `sync` | create (30) |"]
+
+
+def test_drawn_jobs_have_their_mean_and_the_tenth_that_is_furthest_behind(written):
+    results = []
+    for seed in range(20):
+        ours = 25 if seed < 2 else 100
+        results += row("jobs", f"job_{seed}_one", shoalfs=[400], moosefs=[100], cephfs=[50])
+        results += row("jobs", f"job_{seed}_two", shoalfs=[ours], moosefs=[100], cephfs=[50])
+    lines = written("jobs", results)
+    assert lines[0] == "| Drawn jobs | One writer | Two writers |"
+    assert "| shoalfs, files/s | 400 | 87 |" in lines
+    assert "| Ratio to MooseFS | 4.0 | 0.87 |" in lines
+    assert "| Ratio to MooseFS, slowest tenth | 4.0 | 0.25 |" in lines
+
+
+def test_cores_leave_out_the_program_and_count_the_leader_once(written):
+    us = {"mount": 1_000, "chunkserver": 900, "mds": 100, "leader": 100, "program": 500}
+    results = row("node", "load", shoalfs=[1], clear=[1], moosefs=[1])
+    results = [turn | {"us": {name: {"cpu": spent} for name, spent in us.items()}} for turn in results]
+    assert written("cores", results)[2] == "| loading a checkpoint | 1.0 (2.0) | 1.0 (2.0) | 1.0 (2.0) |"

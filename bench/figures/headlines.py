@@ -1,0 +1,50 @@
+"""Copies a few rows of docs/reference/performance.md into the README: some that shoalfs wins, some that it loses."""
+
+import re
+from typing import NamedTuple
+
+from bench.figures.tables import marked
+
+SYSTEMS = ("shoalfs", "MooseFS", "CephFS")
+
+
+class Headline(NamedTuple):
+    """``row``: how the first cell of its line begins in that table of the page."""
+
+    title: str
+    table: str
+    row: str
+
+
+HEADLINES = (
+    Headline("read a cold epoch of 110 KiB files, files/s", "node", "cold epoch"),
+    Headline("write a data set of such files, files/s", "node", "write"),
+    Headline("load a checkpoint, MiB/s", "node", "load"),
+    Headline("append to a file and fsync, calls/s", "calls", "append and fsync"),
+    Headline("save small checkpoints from four machines, shards/s", "ranks", "save small checkpoints"),
+    Headline("share a compile cache under locks, entries/s", "ranks", "share a compile cache"),
+)
+
+
+def _block(name: str) -> re.Pattern[str]:
+    return re.compile(rf"<!-- figures {name} -->\n.*?<!-- end -->", re.DOTALL)
+
+
+def _line(block: str, headline: Headline) -> str:
+    head, *rows = (
+        [cell.strip() for cell in line.split("|")[1:-1]] for line in block.splitlines() if line.startswith("| ")
+    )
+    cells = dict(zip(head, next(row for row in rows if row[0].startswith(headline.row)), strict=True))
+    return f"| {' | '.join([headline.title, *(cells.get(system, '').partition('±')[0] for system in SYSTEMS)])} |"
+
+
+def updated(readme: str, performance: str) -> str:
+    """Return the README with the medians of the page ``performance``, and the machine that they are of."""
+    blocks = {one.table: _block(one.table).search(performance)[0] for one in HEADLINES}
+    lines = [f"| Higher is better | {' | '.join(SYSTEMS)} |", "|---" * (1 + len(SYSTEMS)) + "|"]
+    lines += [_line(blocks[one.table], one) for one in HEADLINES]
+    captions = (re.search(r"<sub>(shoalfs [\d.]+\d).* turns?\. (.*)</sub>", block) for block in blocks.values())
+    caption = " ".join(dict.fromkeys(f"{found[1]} on {found[2]}" for found in captions))
+    return _block("headlines").sub(
+        lambda _: marked("headlines", "\n".join([*lines, "", f"<sub>{caption}</sub>"])), readme
+    )
