@@ -34,6 +34,7 @@ class Method(Generic[Q, A]):
     offer a method without roles. ``has_long_reply``: the reply describes the whole cluster, and may be as long as a
     payload. ``fetched_bytes``: about how much payload the reply to a request has. It is given only for methods whose
     requests may be repeated and may overtake each other, so that they can take any path to their server.
+    ``may_be_cleartext``: whether a request may travel outside of TLS; given only for reads and writes of chunks.
     """
 
     number: int
@@ -45,6 +46,7 @@ class Method(Generic[Q, A]):
     roles: frozenset[str] = frozenset()
     has_long_reply: bool = False
     fetched_bytes: Callable[[Q], int] | None = None
+    may_be_cleartext: Callable[[Q], bool] | None = None
     reply_bytes_max: int = field(init=False)
 
     def __post_init__(self) -> None:

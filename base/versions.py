@@ -59,6 +59,7 @@ OWN_TRASH: Final = Feature("own-trash", 15)
 NOTED_DUMPS: Final = Feature("noted-dumps", 15)
 GARBAGE_SIZES: Final = Feature("garbage-sizes", 15)
 ABANDONED_FILES: Final = Feature("abandoned-files", 15)
+CLEARTEXT: Final = Feature("cleartext", 15)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -95,6 +96,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     NOTED_DUMPS,
     GARBAGE_SIZES,
     ABANDONED_FILES,
+    CLEARTEXT,
 )
 
 OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused

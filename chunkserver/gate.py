@@ -7,6 +7,8 @@ that may be restricted is served.
 
 A restricted client gets no descriptors of segments, because segments contain the chunks of all clients. The first
 server of a chain checks for the others.
+
+The rules also name the networks in which chunks may travel in the clear, though never those of a restricted client.
 """
 
 import logging
@@ -66,6 +68,7 @@ class Gate:
         self._rules: ChunkRules | None = None
         self._is_wanted = trio.Event()
         self._next_answer = trio.Event()  # to a question that is not sent yet
+        service.cleartext.is_restricted = lambda name: self.restriction(name) is not None
         for method in [one for one in service.methods.values() if CLIENT in one.roles]:
             service.replace(method, partial(self._handle, method, service.handlers[method.number]))
         service.add(CHECK_READER, self._check_reader)  # for restricted clients too: it gives no bytes and no permit
@@ -93,6 +96,8 @@ class Gate:
         before = self._rules
         if (changed := (await self._leader.call(GET_CHUNK_RULES, request)).body.rules) is not None:
             self._rules = changed
+            self._service.cleartext.follow(changed.policy.cleartext_networks)
+            self._service.cleartext.review()
             self._is_wanted.set()
         if self._rules is not before:
             self.on_change()

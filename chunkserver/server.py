@@ -22,7 +22,7 @@ from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver import metrics
 from shoalfs.chunkserver.buffer_sizes import further_bytes
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
-from shoalfs.chunkserver.client.messages import ADD_TARGET
+from shoalfs.chunkserver.client.messages import ADD_TARGET, PUT_CHAIN
 from shoalfs.chunkserver.forwarder import Addresses, Forwarder
 from shoalfs.chunkserver.gate import Gate
 from shoalfs.chunkserver.heartbeat.agent import HeartbeatLoop, report_absent_targets
@@ -102,7 +102,7 @@ async def run(
     places = TargetLocations(disk, None if options.added_path is None else f"{options.added_path}.places", options.node)
     async with (
         open_target_manager(disk, cluster_id, added, places, limit) as manager,
-        open_network(carriers, hello) as network,
+        open_network(carriers, hello, cleartext=(PUT_CHAIN,)) as network,
     ):
         leader = LeaderFinder(network, options.mds, HEARTBEAT_TIMEOUT_MS)
         async with trio.open_nursery() as opening:  # if all disks take long, they are still not replaced
@@ -112,6 +112,7 @@ async def run(
         forwarder = Forwarder(network, Addresses(leader), further := lambda: further_bytes(len(manager.targets.living)))
         service = ChunkService(options.node, manager.targets, forwarder, options.local_reads)
         service.rpc.further_bytes = further
+        service.rpc.cleartext = network.cleartext
         service.rpc.add(ADD_TARGET, manager.answer_add)
         service.rpc.add(DISK_TIME, partial(disk_time, partial(metrics.disk_timings, service.rpc, manager.targets)))
         gate = Gate(leader, service.rpc) if options.listen.startswith("tcp:") else None  # else there is no certificate

@@ -27,7 +27,7 @@ from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.chunkserver.client.cache_messages import CacheStatus
 from shoalfs.cli.bench import plan as bench_plan
 from shoalfs.cli.bench import report as bench_report
-from shoalfs.cli.cluster import operating, upgrading
+from shoalfs.cli.cluster import cleartext, operating, upgrading
 from shoalfs.cli.cluster.join_token import JoinToken
 from shoalfs.cli.commands import (
     acknowledge,
@@ -442,6 +442,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal cluster readmit": _new_tokens,
     "shoal cluster token create": _new_tokens,
     "shoal cluster upgrade status": _upgrade,
+    "shoal cluster cleartext": lambda: cleartext.as_json(("text",), GrantsChanged()),
     "shoal cluster token list": lambda: operating.token_rows(Roster(0, tokens={"id": _of(Token)})),
     "shoal cluster cert list": lambda: operating.certificate_rows(
         Roster(0, machines={"id": msgspec.structs.replace(_of(Machine), role="client")})

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from bench.peers.hosts import Host, open_hosts, run, wait_for
+from bench.peers.hosts import NETWORK, Host, open_hosts, run, wait_for
 
 PAYLOAD = 1448 / 1514  # of a frame of Ethernet with TCP
 METADATA_NODES_MAX = 3
@@ -49,16 +49,19 @@ class Setup(NamedTuple):
 
 
 class Configuration(NamedTuple):
-    """Of shoalfs. ``nodes``: for metadata. ``grant``: the options of a grant that confines each mount."""
+    """Of shoalfs. ``nodes``: for metadata. ``grant``: the options of a grant that confines each mount.
+    ``is_clear``: chunks travel without encryption."""
 
     nodes: int = 1
     options: str = ""
     grant: str = ""
     has_quota: bool = False
+    is_clear: bool = False
 
 
 CONFIGURATIONS = {
     "shoalfs": Configuration(),
+    "clear": Configuration(is_clear=True),
     "holder": Configuration(options="holder"),
     "three": Configuration(METADATA_NODES_MAX),
     "kubernetes": Configuration(METADATA_NODES_MAX, "holder"),
@@ -186,12 +189,15 @@ class Shoalfs(System):
         self._top = Path("/")  # what the mounts show of the cluster
         self._pools: set[str] = set()
         self._has_quota = configuration.has_quota
+        self._is_clear = configuration.is_clear
 
     def start(self) -> None:
         first, *others = self.metadata
         self._set_up(first, "init", "--replicas", 2 if self.setup.is_coded else self.setup.copies)
         for host in others:
             self._set_up(host, "join", self._token("metadata"))
+        if self._is_clear:
+            self._operate("cluster", "cleartext", f"{NETWORK}.0/24")
         at_once(self._join, self.servers + self.clients)
 
     def _join(self, host: Host) -> None:

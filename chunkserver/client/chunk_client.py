@@ -77,6 +77,7 @@ from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.messages import OBJECT_STORE, CopySource, Receipt, Target
 from shoalfs.transport.carriers.bare_link import Bare
 from shoalfs.transport.native.payloads import hash_blocks
+from shoalfs.transport.rpc.cleartext import Cleartext
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.path_state import PathState
 from shoalfs.transport.rpc.router import Router
@@ -127,8 +128,12 @@ class ChunkClient:
     def router(self) -> Router:
         return self._network.router
 
+    @property
+    def cleartext(self) -> Cleartext:
+        return self._network.cleartext
+
     def dial_for_reads(self, address: str, path: PathState | None = None) -> AbstractAsyncContextManager[Bare | None]:
-        return self._network.dial_for_reads(address, path)
+        return self._network.dial_for_reads(address, path, for_chunks=True)
 
     async def call(
         self,

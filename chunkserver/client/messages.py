@@ -270,12 +270,26 @@ class TargetAdded(Message, frozen=True):
     stands_by: str = ""  # which other server has the target, if this one is to take over from it
 
 
+def _has_no_permit(request: PutChunk | PutChain | GetChunk) -> bool:
+    return not request.permit
+
+
 _CLIENTS: Final = frozenset({"client", "admin"})
 _PEERS: Final = frozenset({"chunkserver"})  # they fetch missing copies, and pass chunks on
 _CLIENTS_AND_PEERS: Final = _CLIENTS | _PEERS
 _ADMIN: Final = frozenset({"admin"})
 
-PUT: Final = Method(200, "chunk.put", PutChunk, ChunkStored, CHUNK_BYTES_MAX, 0, _CLIENTS, fetched_bytes=lambda _: 0)
+PUT: Final = Method(
+    200,
+    "chunk.put",
+    PutChunk,
+    ChunkStored,
+    CHUNK_BYTES_MAX,
+    0,
+    _CLIENTS,
+    fetched_bytes=lambda _: 0,
+    may_be_cleartext=_has_no_permit,
+)
 GET: Final = Method(
     201,
     "chunk.get",
@@ -285,20 +299,45 @@ GET: Final = Method(
     PAYLOAD_BYTES_MAX,
     _CLIENTS_AND_PEERS,
     fetched_bytes=lambda get: get.length_bytes,
+    may_be_cleartext=_has_no_permit,
 )
 SYNC: Final = Method(202, "chunk.sync", SyncChunks, ChunksSynced, roles=_CLIENTS, fetched_bytes=lambda _: 0)
 LIST: Final = Method(203, "chunk.list", ListChunks, ChunksListed, roles=_ADMIN)
 VERIFY: Final = Method(204, "chunk.verify", VerifyChunks, ChunksVerified, roles=_ADMIN)
 SERVER_STATUS: Final = Method(205, "chunk.status", GetServerStatus, ServerStatus, roles=_ADMIN)
 PUT_CHAIN: Final = Method(
-    206, "chunk.put_chain", PutChain, ChainStored, CHUNK_BYTES_MAX, 0, _CLIENTS_AND_PEERS, fetched_bytes=lambda _: 0
+    206,
+    "chunk.put_chain",
+    PutChain,
+    ChainStored,
+    CHUNK_BYTES_MAX,
+    0,
+    _CLIENTS_AND_PEERS,
+    fetched_bytes=lambda _: 0,
+    may_be_cleartext=_has_no_permit,
 )
 ADD_TARGET: Final = Method(207, "chunk.add_target", AddTarget, TargetAdded, roles=_ADMIN)
 GET_MANY: Final = Method(
-    208, "chunk.get_many", GetChunks, ChunksRead, 0, GET_MANY_BYTES_MAX, _CLIENTS, fetched_bytes=lambda _: 0
+    208,
+    "chunk.get_many",
+    GetChunks,
+    ChunksRead,
+    0,
+    GET_MANY_BYTES_MAX,
+    _CLIENTS,
+    fetched_bytes=lambda _: 0,
+    may_be_cleartext=lambda get: not any(get.permits),
 )
 PUT_MANY: Final = Method(
-    211, "chunk.put_many", PutChunks, ChunksStored, PUT_LARGE_BYTES_MAX, 0, _CLIENTS, fetched_bytes=lambda _: 0
+    211,
+    "chunk.put_many",
+    PutChunks,
+    ChunksStored,
+    PUT_LARGE_BYTES_MAX,
+    0,
+    _CLIENTS,
+    fetched_bytes=lambda _: 0,
+    may_be_cleartext=lambda many: all(map(_has_no_permit, many.puts)),
 )
 FETCH_MANY: Final = Method(
     212,

@@ -11,10 +11,11 @@ from typing import Annotated, Final
 import trio
 import typer
 
-from shoalfs.base import values
+from shoalfs.base import ip_networks, values
 from shoalfs.base.errors import UserError
 from shoalfs.cli.cluster import (
     addresses,
+    cleartext,
     founding,
     join_token,
     joining,
@@ -383,6 +384,31 @@ def revoke_certificate(node: MachineArgument, config: ConfigOption = None, state
     """Revoke a machine's certificate. Within seconds all servers close its connections and refuse new ones."""
     trio.run(operating.revoke_certificate, _existing(config, state), node)
     say(f"the certificate of {node} was revoked")
+
+
+@app.command("cleartext")
+def set_cleartext(
+    networks: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[NETWORK]...", help="Trusted network, such as 10.1.0.0/16. Replaces the earlier ones."),
+    ] = None,
+    off: Annotated[bool, typer.Option("--off", help="Encrypt everywhere again, also on open connections.")] = False,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: UpStateOption = None,
+) -> None:
+    """Send file data without encryption within trusted networks, which saves processor time. Whoever can see their
+    packets can read that data, and whoever can change them can read and forge any file's data. Without arguments,
+    show the networks."""
+    if off and networks:
+        raise UserError("--off is for all networks: to drop one, name the others without --off")
+    try:
+        wanted = ip_networks.checked(networks or ()) if off or networks else None
+    except ValueError as error:
+        raise UserError(str(error)) from error
+    setting = call(locate(mds, config, state), partial(cleartext.change, wanted))
+    (print_json if output is Format.JSON else cleartext.show)(setting)
 
 
 @upgrade_app.command("status")

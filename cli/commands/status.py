@@ -306,6 +306,7 @@ def as_json(
         "used_bytes": sum(usage[target.id].used_bytes for target in present if target.id in usage),
         "counters": dict(sorted(found.counters.items())),
         "links": connections.as_rows(links, own_name()),
+        "cleartext_networks": list(found.cleartext_networks),
         "links_left_out": connections.left_out(links),
         "metadata": msgspec.structs.asdict(found.store),
         "tiers": _tiers(present, usage),

@@ -12,7 +12,13 @@ from shoalfs.host.operator_calls import ask_all
 from shoalfs.mds.messages import MdsStatus, TargetState
 from shoalfs.transport.wire.link_status import LINKS, GetLinks, Links, LinkStatus
 
-_CARRIERS: Final = {"tcp": "TCP", "tls": "TLS", "unix": "Unix sockets", "verbs": "RDMA"}
+_CARRIERS: Final = {
+    "cleartext": "TCP in the clear",
+    "tcp": "TCP",
+    "tls": "TLS",
+    "unix": "Unix sockets",
+    "verbs": "RDMA",
+}
 _SHOWN_MAX: Final = 40  # on the screen; the JSON output has all that the servers report
 
 

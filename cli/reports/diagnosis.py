@@ -179,6 +179,8 @@ def notes(found: MdsStatus) -> list[str]:
             lines.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
     if found.upkeep.rebalance_paused:
         lines.append("rebalancing is paused: `shoal rebalance start`")
+    if networks := ", ".join(found.cleartext_networks):
+        lines.append(f"file data is not encrypted within {networks}: see `shoal cluster cleartext`")
     lines += losses(found)
     lines += waiting_clients(found) + silent_clients(found)
     return lines + saturated(found) + slow_targets(found) + single_copies(found) + scarce_metadata(found)

@@ -104,6 +104,7 @@ class ReadEngine:
         self._waiters: dict[int, _Waiter] = {}
         self._tickets = count()
         self._signalled = trio.Event()
+        chunks.cleartext.on_change = self.native.end_links
         if (node_cache := chunks.node_cache) is not None:
             self.native.set_node_cache(os.fsencode(node_cache.chunks), has_page_cache, 0)
 

@@ -89,6 +89,9 @@ class Engine(Windows, Protocol):
     def work_of(self, server: int, /) -> tuple[int, int]:
         """All bytes that it has sent, and the microseconds in which it owed any."""
 
+    def end_links(self) -> None:
+        """Send nothing more on the present connections. Their reads are routed again."""
+
     def close_links(self, idle_ms: int, /) -> list[tuple[int, int]]:
         """Close those that have failed, or were unused for so long. Returns the server of each, and an errno or 0.
         Those whose servers are late begin to fail here, so call it often while :meth:`review` returns True."""

@@ -94,6 +94,19 @@ PyObject *method_set_cut(PyObject *self, PyObject *args)
     return unlocked(engine);
 }
 
+PyObject *method_end_links(PyObject *self, PyObject *Py_UNUSED(args))
+{
+    struct engine *engine = locked(self);
+
+    for (struct link *link = LIST_FIRST(&engine->links); link; link = LIST_NEXT(link, in_engine)) {
+        if (link->state == IDLE)
+            link_end(engine, link, 0);
+        else if (link->state == BUSY)
+            stream_interrupt(link->stream);
+    }
+    return unlocked(engine);
+}
+
 static bool is_unused(const struct link *link, int64_t since_ms)
 {
     return link->state == IDLE && link->used_ms <= since_ms;

@@ -252,6 +252,7 @@ static PyTypeObject engine_type = {
             METHOD(no_link, METH_VARARGS),
             METHOD(set_cut, METH_VARARGS),
             METHOD(work_of, METH_VARARGS),
+            METHOD(end_links, METH_NOARGS),
             METHOD(close_links, METH_VARARGS),
             METHOD(review, METH_NOARGS),
             METHOD(trouble, METH_VARARGS),

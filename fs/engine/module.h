@@ -55,6 +55,7 @@ PyObject *method_wanted_links(PyObject *self, PyObject *args);
 PyObject *method_add_link(PyObject *self, PyObject *args);
 PyObject *method_set_cut(PyObject *self, PyObject *args);
 PyObject *method_no_link(PyObject *self, PyObject *args);
+PyObject *method_end_links(PyObject *self, PyObject *args);
 PyObject *method_close_links(PyObject *self, PyObject *args);
 PyObject *close_links(PyObject *self, int64_t idle_ms);
 

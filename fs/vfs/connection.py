@@ -15,7 +15,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Nothing
 from shoalfs.base.speeds import Work
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
-from shoalfs.chunkserver.client.messages import PUT, PUT_CHAIN, PUT_MANY
+from shoalfs.chunkserver.client.messages import GET, GET_MANY, PUT, PUT_CHAIN, PUT_MANY
 from shoalfs.chunkserver.client.node_cache import CachePaths, NodeCache
 from shoalfs.fs.base.profile import Sources
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -174,8 +174,16 @@ async def connect(
     """
     hello, calls = Hello(PROTOCOL_VERSION, cluster.id, m.CLIENT, name), Dispatcher(handles, start.ledger)
     puts = PUT, PUT_MANY, PUT_CHAIN
+    calls.owner.on_cleartext = calls.service.cleartext.follow
     async with (
-        open_network(cluster.carriers, hello, calls.service, parallel=puts, read_on=calls.read_on) as network,
+        open_network(
+            cluster.carriers,
+            hello,
+            calls.service,
+            parallel=puts,
+            read_on=calls.read_on,
+            cleartext=(*puts, GET, GET_MANY),
+        ) as network,
         open_session(network, cluster.nodes, label, owner=calls.owner, start=start) as session,
     ):
         cache = NodeCache(CachePaths(cluster.cache), network, session.permits) if cluster.cache else None

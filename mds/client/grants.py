@@ -70,6 +70,11 @@ async def enforce(leader: LeaderFinder, is_enforced: bool) -> GrantsChanged:
     return await _change(leader, ChangeGrants(enforce=is_enforced))
 
 
+async def allow_cleartext(leader: LeaderFinder, networks: tuple[str, ...]) -> GrantsChanged:
+    """Replace the networks of :class:`GrantPolicy`. A leader of 0.8.0 ignores this."""
+    return await _change(leader, ChangeGrants(cleartext_networks=networks))
+
+
 async def grants_of(leader: LeaderFinder, name: str) -> Grants | None:
     """Return the grants of a name, or None if the name has no record."""
     return (await leader.call(LIST_GRANTS, ListGrants(name[:64], 1))).body.names.get(name)

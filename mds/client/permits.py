@@ -2,7 +2,7 @@
 
 from bisect import bisect_right, insort
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from shoalfs.base.ids import ChunkId, chunk_sequence
@@ -15,7 +15,9 @@ PERMITS_KEPT_MAX: Final = 131_072  # 25 MiB. A read of a chunk whose permit was 
 class Permits:
     """Keeps a restricted client's permits, by chunk. It stays empty for other clients."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_first: Callable[[], None] = lambda: None) -> None:
+        self.has_any = False
+        self._on_first = on_first  # is called before the first permit is kept
         self._of_chunks: OrderedDict[ChunkId, bytes] = OrderedDict()  # the one that came last at the end
         self._of_ranges: list[tuple[int, int, bytes]] = []  # first and end of reserved sequence numbers, in order
 
@@ -27,6 +29,7 @@ class Permits:
             for item in reply.items:
                 self._keep(item.extents, item.permits)
         elif isinstance(reply, PermittedChunks) and reply.permit:
+            self._note_one()
             insort(self._of_ranges, (reply.first_sequence, reply.first_sequence + reply.count, reply.permit))
 
     def of(self, chunk: ChunkId) -> bytes:
@@ -41,8 +44,14 @@ class Permits:
     def of_all(self, chunks: Sequence[ChunkId]) -> tuple[bytes, ...]:
         return tuple(map(self.of, chunks)) if self._of_ranges or self._of_chunks else ()
 
+    def _note_one(self) -> None:
+        if not self.has_any:
+            self.has_any = True
+            self._on_first()
+
     def _keep(self, extents: Sequence[m.Extent], permits: Sequence[bytes]) -> None:
         for extent, permit in zip(extents, permits, strict=False):
+            self._note_one()
             self._of_chunks[extent.chunk] = permit
             self._of_chunks.move_to_end(extent.chunk)
         while len(self._of_chunks) > PERMITS_KEPT_MAX:

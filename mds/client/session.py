@@ -76,6 +76,7 @@ from shoalfs.mds.messages import (
     OpenSession,
     Outcome,
     Renew,
+    Renewed,
     ReserveChunks,
     ReserveInodes,
     Room,
@@ -137,6 +138,7 @@ class SessionOwner:
     take_used: Callable[[], tuple[InodeId, ...]] = tuple  # the leased inodes that were used since the last call
     on_new_leader: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint  # invalidates what is cached under leases
     on_lost: Callable[[], None] = lambda: None  # the service has ended the session
+    on_cleartext: Callable[[tuple[str, ...]], None] = lambda networks: None  # see Renewed; called for each renewal
     on_locks_lost: Callable[[Iterable[InodeId]], None] = lambda inos: None
     is_pending: Callable[[InodeId], bool] = lambda ino: False  # see LockClient
     is_leased: Callable[[InodeId], bool] = lambda ino: False  # likewise
@@ -195,7 +197,7 @@ class MdsClient:
         self._reserving = trio.Lock()
         self._pause = trio.CancelScope()  # before the next renewal
         self.outages = Outages(trio.current_time, is_hard=start.is_hard)
-        self.permits = Permits()
+        self.permits = Permits(lambda: owner.on_cleartext(()))  # a permit may come before the next renewal
         self.readers = Readers(cast("Network", leader.network), lambda: leader.address)
         self.ids = IdMapping()
         self.locks = LockClient(self, self._lose_locks, owner.is_pending, owner.is_leased)
@@ -525,7 +527,7 @@ class MdsClient:
                 await self._reopen(session)
             if session != self.session:
                 return
-            self.ids.learn(reply.grants)
+            self._learn_access(reply)
             if reply.want_opens:
                 if not (renew.is_partial and renew.reported_term == term):
                     await self._owner.on_new_leader()
@@ -547,6 +549,10 @@ class MdsClient:
             pause_ms = reply.pause_ms or self.ttl_ms / SESSION_RENEWALS_PER_TTL
             with self._pause, trio.move_on_after(max(0, sent + pause_ms / 1000 - boot_time())):
                 await self._leader.wait_doubtful()
+
+    def _learn_access(self, reply: Renewed) -> None:
+        self.ids.learn(reply.grants)
+        self._owner.on_cleartext(() if self.permits.has_any else reply.cleartext_networks)
 
     async def close(self) -> None:
         """End the session: the leader releases its locks and reservations at once. No other one follows."""

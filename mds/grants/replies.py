@@ -77,6 +77,7 @@ def adjusted(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
 
 
 def _renewed(reach: Reach, reply: m.Renewed) -> m.Renewed:
+    reply = replace(reply, cleartext_networks=())
     if reach.applies_grants:
         return replace(reply, grants=None if reach.predicts else reach.restricted.terms)
     return replace(reply, takes_steps=reach.may_step)

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from shoalfs.base import certificate
+from shoalfs.base import certificate, ip_networks
 from shoalfs.base.errors import DamagedRecord, PosixError, ShoalError, from_wire
 from shoalfs.base.ids import SessionId
 from shoalfs.base.limits import LISTING_BYTES_MAX
+from shoalfs.base.versions import CLEARTEXT
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants.guard import Guard
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
@@ -101,9 +102,13 @@ class GrantService:
                 before = {name: grants.restrictions(txn, name) for name in _named(request)}
                 begins_to_enforce = bool(request.enforce) and not grants.load_policy(txn).is_enforced
             ended = await self._apply(call, request, partial(self._concerned, before, begins_to_enforce))
-        log.info("%s has changed grants, which ends %d sessions", call.connection, len(ended))
+        if (networks := request.cleartext_networks) is None:
+            log.info("%s has changed grants, which ends %d sessions", call.connection, len(ended))
+        else:
+            log.info("%s has allowed cleartext in %s", call.connection, ", ".join(networks) or "no network")
         with self._store.read() as txn:
-            only_adds = request.enforce is None and all(_only_adds(txn, *item) for item in before.items())
+            keeps_policy = request.enforce is None and request.cleartext_networks is None
+            only_adds = keeps_policy and all(_only_adds(txn, *item) for item in before.items())
             changes = 0 if only_adds else grants.load_policy(txn).changes  # chunkservers ask before they refuse
         with trio.move_on_after(_SPREAD_S):
             for event in ended:
@@ -147,6 +152,7 @@ class GrantService:
 
     def _check(self, txn: ReadTxn, request: ChangeGrants) -> None:
         """Raises PosixError for a change that would not hold, or would lock a server or an operator out."""
+        _check_networks(txn, request.cleartext_networks or ())
         connections = [one for one in self._service.accepted if certificate.is_proof(one.proved)]
         if request.enforce and (lacking := {certificate.name_of(one.proved) for one in connections if one.lacks_role}):
             raise PosixError(
@@ -226,6 +232,16 @@ class GrantService:
             if not held.are_unlimited
         }
         return ChunkRulesReply(ChunkRules(policy, restricted, frozenset(rows.keys() - restricted.keys())))
+
+
+def _check_networks(txn: ReadTxn, networks: ip_networks.Networks) -> None:
+    """Raises PosixError. The operation does not parse them, because releases of Python differ in what they accept."""
+    if networks and not CLEARTEXT.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version):
+        raise PosixError(errno.EOPNOTSUPP, "the cluster is too old for it: run `shoal cluster upgrade finish` first")
+    try:
+        ip_networks.checked(networks)
+    except ValueError as error:
+        raise PosixError(errno.EINVAL, str(error)) from error
 
 
 def _named(request: ChangeGrants) -> set[str]:

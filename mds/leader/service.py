@@ -45,6 +45,7 @@ from shoalfs.mds.messages.insight import LIST_USAGE
 from shoalfs.mds.messages.readers import LEASE_DIRECTORIES, LeaseDirectories
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.access.grants import load_policy
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.ops.write_set import child_of
 from shoalfs.mds.query import history, reads, scans, trash
@@ -505,6 +506,7 @@ class MdsService:
             takes_data_steps=has_room and not room.has_quotas,
             room=room,
             takes_parts=True,
+            cleartext_networks=self._state.setting(txn, load_policy).cleartext_networks,
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
         )
@@ -692,6 +694,7 @@ class MdsService:
             store=self._store.room(),
             pool_usage=self._state.pool_usage(txn),
             kept_for_dump=counts.merged_garbage * protected_garbage.has_recent_dump(txn, time.time_ns()),
+            cleartext_networks=load_policy(txn).cleartext_networks,
             deletions_delayed=self._state.garbage.delay_reason,
             held_back=self.jobs.held_back(txn),
             snapshots=history.status(txn, time.time_ns(), self._state.schedule_failures),

@@ -165,6 +165,7 @@ class MdsStatus(Message, frozen=True):
     held_back: tuple[str, ...] = ()  # the limits that make calls wait now
     pool_usage: tuple[PoolUsage, ...] = ()  # of the pools that the leader has counted
     kept_for_dump: int = 0  # of ``garbage_chunks``, at most: replaced ones that stay for a day after `shoal dump`
+    cleartext_networks: tuple[str, ...] = ()  # as in GrantPolicy
 
 
 class ListPoolUsers(Message, frozen=True):

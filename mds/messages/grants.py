@@ -6,6 +6,7 @@ from typing import Annotated, Final
 from msgspec import Meta, field
 
 from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.ip_networks import NETWORKS_MAX
 from shoalfs.base.method import Message, Method
 from shoalfs.mds.messages.methods import CHUNKSERVER, OPERATORS
 from shoalfs.mds.messages.namespace import ChunksReserved
@@ -19,6 +20,7 @@ PERMIT_KEY_BYTES: Final = 32
 
 _Id = Annotated[int, Meta(ge=0, le=ID_MAX)]
 _Name = Annotated[str, Meta(min_length=1, max_length=64)]
+_Networks = Annotated[tuple[Annotated[str, Meta(max_length=43)], ...], Meta(max_length=NETWORKS_MAX)]
 
 
 class IdRange(Message, frozen=True):
@@ -68,12 +70,14 @@ class GrantPolicy(Message, frozen=True):
     """The cluster's one record about grants as a whole.
 
     ``key`` signs permits. ``changes`` counts the changes of all grants and of this record. ``is_enforced``: a client
-    whose name has no grants may do nothing, and a certificate without a role is refused.
+    whose name has no grants may do nothing, and a certificate without a role is refused. ``cleartext_networks``:
+    within each of these, chunks may travel outside of TLS.
     """
 
     key: bytes = b""
     changes: int = 0
     is_enforced: bool = False
+    cleartext_networks: tuple[str, ...] = ()
 
 
 class Allow(Message, frozen=True):
@@ -99,6 +103,7 @@ class ChangeGrants(Message, frozen=True):
     withdraw: Withdraw | None = None
     enforce: bool | None = None
     key: bytes = b""
+    cleartext_networks: _Networks | None = None
 
 
 class GrantsChanged(Message, frozen=True):

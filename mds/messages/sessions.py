@@ -117,6 +117,7 @@ class Renewed(Message, frozen=True):
     takes_data_steps: bool = False  # a step may be a COMMIT_INLINE; not with a full store or any quota
     room: Room = Room()
     takes_parts: bool = False  # the leader knows ``Renew.is_partial``
+    cleartext_networks: tuple[str, ...] = ()  # as in GrantPolicy; none for a restricted client
 
 
 RECLAIMED_LOCKS_MAX: Final = 16_384  # in one message

@@ -49,6 +49,23 @@ def socket_parts(link: Link) -> SocketParts | None:
     return SocketParts(below._sock, session, cipher) if isinstance(below, SocketLink) else None
 
 
+def tls_of(link: Link) -> TlsLink | None:
+    """The TLS link that carries its bytes. None: there is none, or only one below verbs."""
+    if isinstance(link, Dialled | Accepted):
+        link = link._path
+    return link if isinstance(link, TlsLink) else None
+
+
+def tls_ends(link: Link) -> tuple[str, str] | None:
+    """The local and the remote IP address of a link whose bytes go through TLS. None: it has none."""
+    if tls_of(link) is None or (sock := socket_of(link)) is None or sock.family == socket.AF_UNIX:
+        return None
+    try:
+        return sock.getsockname()[0], sock.getpeername()[0]
+    except OSError:
+        return None
+
+
 def socket_of(link: Link) -> socket.socket | None:
     """Also the one below verbs. None: it has none."""
     if isinstance(link, Dialled | Accepted):

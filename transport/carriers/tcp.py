@@ -189,12 +189,12 @@ class NamedLink(TlsLink):
 
     @property
     def info(self) -> LinkInfo:
-        if self._info is None:
+        if self._info is None or self._info.carrier != self._carrier:
             if self._peer is None:  # there was no handshake yet, or it proved nothing
                 return LinkInfo("tls", roles=certificate.RIGHTS["client"] if self._is_server else None)
             names, terms = self._peer.names, terms_of(self._peer.der)
             self._info = LinkInfo(
-                "tls",
+                self._carrier,
                 peer=certificate.as_peer(names),
                 may_serve=terms.may_serve,
                 peer_until=terms.ends,

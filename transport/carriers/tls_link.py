@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError
+from shoalfs.base.errors import NotAllowed, PeerUnreachable, ProtocolViolation, ShoalError
 from shoalfs.base.limits import KIB
 from shoalfs.transport.carriers.tls_session import WRONG_NAME, Context, PeerCertificate
 from shoalfs.transport.wire.link import Link, LinkInfo
@@ -32,16 +32,27 @@ class TlsLink:
         # In place of the first bytes a dialler may get the alert that refuses its certificate.
         self._has_received = False
         self._has_ended = False
+        self.is_cleartext = False
         self._unused = memoryview(b"")  # received, and not decrypted yet
         self._cipher = memoryview(bytearray(_RECEIVED_BYTES))
 
     @property
     def name(self) -> str:
-        return f"{self._below.name} tls"
+        return f"{self._below.name} {self._carrier}"
 
     @property
     def info(self) -> LinkInfo:
-        return LinkInfo("tls")
+        return LinkInfo(self._carrier)
+
+    @property
+    def _carrier(self) -> str:
+        return "cleartext" if self.is_cleartext else "tls"
+
+    def leave_tls(self) -> None:
+        """Go on over the link below. Both ends do so after the same byte. Raises ProtocolViolation."""
+        if self._unused:
+            raise ProtocolViolation("bytes behind the hello that ends TLS")
+        self.is_cleartext = True
 
     async def handshake(self) -> None:
         await self._below.handshake()
@@ -64,6 +75,8 @@ class TlsLink:
             raise NotAllowed(f"{self.name}: its certificate cannot be read: {error}: issue a new one") from error
 
     async def receive_into(self, view: memoryview) -> int:
+        if self.is_cleartext:
+            return await self._below.receive_into(view)
         while not self._has_ended:
             try:
                 used, count, self._has_ended = self._session.decrypt(self._unused, view)
@@ -81,9 +94,11 @@ class TlsLink:
 
     def parts(self) -> tuple[Link, object, bytes]:
         """The link below, the native session, and what is received and not decrypted yet."""
-        return self._below, self._session.native, bytes(self._unused)
+        return self._below, None if self.is_cleartext else self._session.native, bytes(self._unused)
 
     def send_now(self, buffers: Sequence[Buffer]) -> bool:
+        if self.is_cleartext:
+            return self._below.send_now(buffers)
         return self._below.send_now([self._encrypted(memoryview(one).cast("B")) for one in buffers if len(one)])
 
     async def drain(self) -> None:

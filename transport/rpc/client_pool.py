@@ -8,6 +8,9 @@ One thread encrypts for a connection. So the calls of some methods may use **fur
 is dialled when all have a backlog, and closed when it has been idle for a while. No call waits for such a dial. The
 caller's congestion control keeps the backlog of a slow link short, so that has only one.
 
+Where the cluster allows **cleartext** (cleartext.py), the calls of some methods use further connections that have left
+TLS. The first connection stays in TLS, and carries these calls too until such a one is there, or if that breaks.
+
 A connection that has fallen back from verbs to TCP is closed between two calls once verbs work again.
 
 A server may have several **paths** (router.py). Calls that may be repeated are spread over them. All others keep to the
@@ -52,6 +55,7 @@ REDIAL_MS_MIN: Final = 50  # backoff after the first failed dial; it doubles up 
 PARALLEL_MAX: Final = 8  # connections to one address
 PARALLEL_IDLE_S: Final = 5.0  # a further connection is closed after this time without a call, or twice that
 
+_DECLINED_S_MAX: Final = 64.0  # between two requests for cleartext to a server that declines them
 _MEASURED_BYTES_MIN: Final = 64 * KIB  # the time of a smaller call says nothing about its path
 _PROCESSORS_EACH: Final = 4
 _VERBS_RETRY_S: Final = 30.0
@@ -73,6 +77,7 @@ class _Peer:
         self.address = address
         self.first = first  # None: this is not a further connection
         self.further: list[_Peer] = []
+        self.is_cleartext = False
         self.is_used = False  # since the last look whether it is idle
         self.connection: Connection | None = None
         self.dialling: trio.Event | None = None  # set when that dial has succeeded or failed
@@ -95,9 +100,12 @@ class Network:
         chance: Callable[[], float],
         parallel: Collection[AnyMethod],
         read_on: ReadOn = nothing_read,
+        cleartext: Collection[AnyMethod] = (),
     ) -> None:
         self._parallel = frozenset(method.number for method in parallel)
-        self._further_max = min(processors() // _PROCESSORS_EACH, PARALLEL_MAX) - 1
+        self._further_max = max(0, min(processors() // _PROCESSORS_EACH, PARALLEL_MAX) - 1)
+        self._cleartext_methods = frozenset(method.number for method in cleartext)
+        self.cleartext = service.cleartext
         self.counters = service.counters
         self._carriers = carriers
         self._hello = hello
@@ -152,10 +160,40 @@ class Network:
                 return reply
         if peer.connection is None:
             raise DeadlineExceeded(str(peer.failure or f"{method} to {address}: not connected in time"))
-        connection = peer.connection
-        if connection.backlogged and method.number in self._parallel:
-            connection = self._least_busy(peer, connection)
-        return await connection.call(method, request, payload, timeout_ms=timeout_ms)
+        return await self._call_beside(peer, peer.connection, None, method, request, payload, timeout_ms)
+
+    async def _call_beside(
+        self,
+        peer: _Peer,
+        first: Connection,
+        path: PathState | None,
+        method: Method[Q, A],
+        request: Q,
+        payload: Payload,
+        timeout_ms: int,
+    ) -> Reply[A]:
+        """Call over ``first``, or over a further connection on its path."""
+        if (chosen := self._in_the_clear(peer, first, path, method, request)) is not None:
+            try:
+                return await chosen.call(method, request, payload, timeout_ms=timeout_ms)
+            except PeerUnreachable:
+                if not chosen.ended:
+                    raise
+                self.counters["calls_rerouted"] += 1
+        if first.backlogged and method.number in self._parallel:
+            first = self._least_busy(peer, first, path)
+        return await first.call(method, request, payload, timeout_ms=timeout_ms)
+
+    def _in_the_clear(
+        self, peer: _Peer, first: Connection, path: PathState | None, method: Method[Q, A], request: Q
+    ) -> Connection | None:
+        """The connection without TLS for this request. None: it has to stay in TLS, or none is connected yet."""
+        if not (self.cleartext.networks and method.number in self._cleartext_methods and self.cleartext.allows(first)):
+            return None
+        if method.may_be_cleartext is None or not method.may_be_cleartext(request):
+            return None
+        chosen = self._least_busy(peer, first, path, is_cleartext=True)
+        return None if chosen is first else chosen
 
     async def _call_any_path(
         self, server: ServerPaths, method: Method[Q, A], request: Q, payload: Payload, size_bytes: int, timeout_ms: int
@@ -167,11 +205,10 @@ class Network:
         size_bytes = size_bytes if size_bytes >= _MEASURED_BYTES_MIN else 0
         repeats = len(server.states)
         while (path := await server.choose(size_bytes)) is not None and (connection := path.connection) is not None:
-            if connection.backlogged and method.number in self._parallel:
-                connection = self._least_busy(self._peer(server.address), connection, path)
+            peer = self._peer(server.address)
             try:
                 with server.measuring(path, size_bytes):
-                    return await connection.call(method, request, payload, timeout_ms=timeout_ms)
+                    return await self._call_beside(peer, connection, path, method, request, payload, timeout_ms)
             except PeerUnreachable:
                 if not (repeats and connection.ended and server.connected()):
                     raise
@@ -191,27 +228,39 @@ class Network:
     ) -> bool:
         """As :meth:`Connection.begin_call`. Also False if ``address`` is not connected."""
         peer = self._peers.get(address)
-        if peer is None or peer.connection is None:
+        if peer is None or (first := peer.connection) is None:
             return False
-        return peer.connection.begin_call(method, request, done, payload, timeout_ms=timeout_ms)
+        if (chosen := self._in_the_clear(peer, first, None, method, request)) is None:
+            return first.begin_call(method, request, done, payload, timeout_ms=timeout_ms)
 
-    def _least_busy(self, peer: _Peer, first: Connection, path: PathState | None = None) -> Connection:
+        def answered(result: Reply[A] | ShoalError) -> None:
+            is_cut = isinstance(result, PeerUnreachable) and chosen.ended
+            if not (is_cut and first.begin_call(method, request, done, payload, timeout_ms=timeout_ms)):
+                done(result)
+
+        return chosen.begin_call(method, request, answered, payload, timeout_ms=timeout_ms)
+
+    def _least_busy(
+        self, peer: _Peer, first: Connection, path: PathState | None, *, is_cleartext: bool = False
+    ) -> Connection:
         """The first connection without a backlog, so that the last ones become idle. If there is none, a further one is
-        dialled for later calls."""
-        busy, further = [first], [one for one in peer.further if one.path is path]
+        dialled for later calls. With ``is_cleartext``, ``first`` is returned only if no such one is connected."""
+        busy = [] if is_cleartext else [first]
+        further = [one for one in peer.further if one.path is path and one.is_cleartext == is_cleartext]
         for one in further:
-            if one.connection is not None:
+            if one.connection is not None and not one.connection.ended:
                 one.is_used = True
                 if not one.connection.backlogged:
                     return one.connection
                 busy.append(one.connection)
         if len(busy) <= self._further_max and first.status.carrier != "verbs":  # Python's thread drives those
-            if len(busy) > len(further):
+            if len(busy) + is_cleartext > len(further):
                 further.append(_Peer(peer.address, peer, path))
+                further[-1].is_cleartext = is_cleartext
                 peer.further.append(further[-1])
             if spare := next((one for one in further if one.connection is None), None):
                 self._dial(spare)
-        return min(busy, key=lambda connection: connection.in_flight)
+        return min(busy, key=lambda connection: connection.in_flight, default=first)
 
     async def hello(self, address: str) -> Hello:
         """The hello of the peer at ``address``; connects if necessary. Raises as :meth:`call`."""
@@ -222,12 +271,18 @@ class Network:
         return peer.connection.peer
 
     @asynccontextmanager
-    async def dial_for_reads(self, address: str, path: PathState | None = None) -> AsyncIterator[Bare | None]:
+    async def dial_for_reads(
+        self, address: str, path: PathState | None = None, *, for_chunks: bool = False
+    ) -> AsyncIterator[Bare | None]:
         """A new connection to a chunkserver, for a native stream to adopt inside the ``with`` block. None: only Python
-        can use it. Raises ShoalError, or UserError if the address can never work. There is no backoff."""
-        opener = partial(self._open, msgspec.structs.replace(self._hello, reads_only=True))
-        _, link = await self.router.connect(address, opener, path, is_handed_over=True)
+        can use it. Raises ShoalError, or UserError if the address can never work. There is no backoff.
+
+        ``for_chunks``: it may be in the clear, so the caller must end it at ``cleartext.on_change``."""
+        opener = partial(self._open, msgspec.structs.replace(self._hello, reads_only=True, cleartext=for_chunks))
+        connection, link = await self.router.connect(address, opener, path, is_handed_over=True)
         with closing(link):
+            if connection.ended:
+                raise PeerUnreachable(connection.ended)
             yield bare(link)
 
     def notify_now(self, address: str, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
@@ -310,8 +365,8 @@ class Network:
         assert peer.dialling is not None
         with peer.scope:
             try:
-                opener = partial(self._open, self._hello)
-                peer.connection, link = await self.router.connect(peer.address, opener, peer.path)
+                opener = partial(self._open, msgspec.structs.replace(self._hello, cleartext=peer.is_cleartext))
+                connection, link = await self.router.connect(peer.address, opener, peer.path)
             except (ShoalError, UserError) as error:
                 self.counters["dials_failed"] += 1
                 peer.failure = error
@@ -321,7 +376,13 @@ class Network:
             finally:
                 peer.dialling.set()
                 peer.dialling = None
-            peer.failures, peer.failure = 0, None
+            if peer.is_cleartext and not connection.is_cleartext:
+                connection.close("the server keeps TLS")
+                link.close()
+                peer.rests_until = trio.current_time() + min(_DECLINED_S_MAX, 1 << min(peer.failures, 16))
+                peer.failures += 1
+                return
+            peer.connection, peer.failures, peer.failure = connection, 0, None
             peer.broken = trio.Event()
             if peer.first is not None:
                 self._nursery.start_soon(_close_when_idle, peer.first, peer, peer.connection)
@@ -387,12 +448,13 @@ async def open_network(
     chance: Callable[[], float] = _RANDOM.random,
     parallel: Collection[AnyMethod] = (),
     read_on: ReadOn = nothing_read,
+    cleartext: Collection[AnyMethod] = (),
 ) -> AsyncIterator[Network]:
     """A :class:`Network` for the ``with`` block. ``service`` answers requests over the connections that this side
     dialled (a server's push); by default it has no methods for that. ``chance`` spreads the backoffs. Calls of
-    the ``parallel`` methods may use further connections."""
+    the ``parallel`` methods may use further connections, and those of the ``cleartext`` methods ones without TLS."""
     async with trio.open_nursery() as nursery:
         try:
-            yield Network(carriers, hello, nursery, service or Service(), chance, parallel, read_on)
+            yield Network(carriers, hello, nursery, service or Service(), chance, parallel, read_on, cleartext)
         finally:
             nursery.cancel_scope.cancel()

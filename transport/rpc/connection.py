@@ -35,7 +35,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.base.metrics.timings import Timing
-from shoalfs.transport.carriers.bare_link import Bare, bare, socket_parts
+from shoalfs.transport.carriers.bare_link import Bare, bare, socket_parts, tls_ends, tls_of
 from shoalfs.transport.carriers.local_peer import Stranger
 from shoalfs.transport.native.payloads import extension
 from shoalfs.transport.rpc.connection_limit import ServerFull
@@ -84,6 +84,10 @@ class Connection:
         self._room = room
         self._dialler = dialler
         self.is_for_reads = hello.reads_only  # the native threads that serve reads take only requests
+        self.is_for_chunks = hello.cleartext  # its dialler asks for cleartext where that is allowed
+        self.takes_all = not (self.is_for_reads or self.is_for_chunks)
+        self.is_cleartext = False
+        self.ends: tuple[str, str] | None = None  # the local and the remote IP address; known after `greet`, with TLS
         self._session = Session(hello, service.methods, extension().Wire, dialler=dialler)
         self._wire = self._session.wire
         self._scope = trio.CancelScope()
@@ -259,22 +263,56 @@ class Connection:
             with trio.fail_after(step_ms / 1000):
                 await self._link.handshake()
             with trio.fail_after(step_ms / 1000):
-                if self._dialler:
-                    await _send_first(self._link, self._session.greeting(self._link.info.reason))
-                event = await self._first_event()
-                if isinstance(event, Refused):
-                    raise event.reason
-                assert isinstance(event, Greeted), event
-                self._meet()
-                if not self._dialler and self.peer.role == "client" and not self.peer.reads_only:
-                    self._service.limit.admit_client()
-                if event.answer:
-                    await _send_first(self._link, event.answer)
+                await (self._greet_server() if self._dialler else self._greet_dialler())
         except BaseException as error:
             if isinstance(error, (ProtocolViolation, VersionMismatch, WrongCluster, Stranger, ServerFull)):
                 self._driver.send_last(self._session.refusal(error))
             self._link.close()
             raise
+
+    async def _greet_server(self) -> None:
+        self.ends, cleartext = tls_ends(self._link), self._service.cleartext
+        asks = self.is_for_chunks and cleartext.allows(self)
+        await _send_first(self._link, self._session.greeting(self._link.info.reason, cleartext=asks))
+        await self._hear_hello()
+        if self.peer.cleartext:
+            if not asks or self.peer.role != "chunkserver":
+                raise ProtocolViolation(f"{self._link.name}: the server leaves TLS, which this side does not allow")
+            self._leave_tls()
+        if self.is_for_chunks:
+            cleartext.watch(self, asks)
+
+    async def _greet_dialler(self) -> None:
+        answer, cleartext = await self._hear_hello(), self._service.cleartext
+        if self.peer.role == "client" and not self.peer.reads_only:
+            self._service.limit.admit_client()
+        if not (self.peer.cleartext and is_proof(self.proved)):
+            return await _send_first(self._link, answer)
+        self.ends = tls_ends(self._link)
+        agrees = cleartext.allows(self)
+        await _send_first(self._link, self._session.greeting(cleartext=agrees))
+        if agrees:
+            self._leave_tls()
+        return cleartext.watch(self, agrees)
+
+    async def _hear_hello(self) -> bytes:
+        """Returns the answer that an acceptor has to send."""
+        event = await self._first_event()
+        if isinstance(event, Refused):
+            raise event.reason
+        assert isinstance(event, Greeted), event
+        self._meet()
+        return event.answer
+
+    def _leave_tls(self) -> None:
+        tls = tls_of(self._link)
+        assert tls is not None, "it has ends"
+        if self._wire.inside_frame:
+            raise ProtocolViolation("bytes behind the hello that ends TLS")
+        tls.leave_tls()
+        self._session.confine_to_chunks()
+        self.is_cleartext = True
+        self._service.counters["connections_cleartext"] += 1
 
     def _meet(self) -> None:
         """Store the peer's identity. Raises Stranger if its certificate is revoked, or is not for its role."""

@@ -61,7 +61,7 @@ class PathState:
     @property
     def connection(self) -> Connection | None:
         """The oldest one that takes all requests."""
-        return next((one for one in self._sockets if not (one.ended or one.is_for_reads)), None)
+        return next((one for one in self._sockets if one.takes_all and not one.ended), None)
 
     def read_so_far(self) -> Work:
         return self._read_on(self)

@@ -109,7 +109,7 @@ class Router:
                 state.add(connection, sock)
             server.note_up(state)
             self._look_at(server)
-        if connection.peer.role == "mds" and connection.peer.takes_paths and not connection.is_for_reads:
+        if connection.peer.role == "mds" and connection.peer.takes_paths and connection.takes_all:
             self._nodes[address] = connection
         return connection, link
 

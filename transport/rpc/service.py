@@ -17,6 +17,7 @@ from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.base.metrics.families import Family, counter, gauge
 from shoalfs.base.versions import FIRST_VERSION
 from shoalfs.transport.rpc import activity
+from shoalfs.transport.rpc.cleartext import Cleartext
 from shoalfs.transport.rpc.connection_limit import ConnectionLimit
 from shoalfs.transport.wire.link_status import ACTIVITY, LINKS, Activity, GetActivity, GetLinks, Links
 from shoalfs.transport.wire.session import Hello
@@ -74,6 +75,7 @@ class Service:
         self.limit = ConnectionLimit(self.counters)
         self.revoked: frozenset[str] = frozenset()
         self.needs_roles = False
+        self.cleartext = Cleartext()
         self.gate: CrowdGate | None = None  # of a server that has timers to keep
         self.adopter: Adopter | None = None
         self.further_bytes: Callable[[], int] = int  # of payloads that it may hold beyond the usual limit

@@ -25,10 +25,11 @@ class Stalled(PeerUnreachable):
 class LinkInfo:
     """How a link moves bytes, for people.
 
-    ``carrier`` is "unix", "tcp", "tls", "verbs" or "memory". ``device`` and ``counters`` are those of verbs. ``reason``
-    says why it is not verbs; it is empty where they were not an option. ``peer`` is the identity of the other end as
-    the kernel or a certificate proves it, else empty. ``may_serve``: its certificate, if it has one, is not for clients
-    only. ``peer_until`` is when that expires. ``roles``: what its certificate lets it say in a hello; None: anything.
+    ``carrier`` is "unix", "tcp", "tls", "cleartext" (TCP after a TLS handshake), "verbs" or "memory". ``device`` and
+    ``counters`` are those of verbs. ``reason`` says why it is not verbs; it is empty where they were not an option.
+    ``peer`` is the identity of the other end as the kernel or a certificate proves it, else empty. ``may_serve``: its
+    certificate, if it has one, is not for clients only. ``peer_until`` is when that expires. ``roles``: what its
+    certificate lets it say in a hello; None: anything.
     """
 
     carrier: str

@@ -75,6 +75,8 @@ class Hello(Message, frozen=True):
 
     ``hosts``: the addresses of a server that has several, without the port; it is known by the first. ``takes_paths``:
     it answers the methods of rpc/port_reports.py. ``token``: random bytes by which the dialler names this connection.
+
+    ``cleartext``: the dialler asks that the connection leaves TLS after both hellos; the acceptor agrees.
     """
 
     version: int = PROTOCOL_VERSION
@@ -90,6 +92,7 @@ class Hello(Message, frozen=True):
     hosts: HostList = ()
     takes_paths: bool = False
     token: bytes = b""
+    cleartext: bool = False
 
 
 # --- what a received frame means -------------------------------------------------------------------------------------
@@ -178,14 +181,18 @@ class Session:
         self._hello = msgspec.structs.replace(
             hello, release=__version__, newest=newest, takes_waits=not hello.reads_only
         )
-        self._methods = methods
+        self._methods = self._all_methods = methods
         self._dialler = dialler
         self._awaited: dict[int, AnyMethod] = {}  # the outstanding requests that are not abandoned
 
+    def confine_to_chunks(self) -> None:
+        """Answer only the methods that may travel in the clear: from now on anybody on the wire can send requests."""
+        self._methods = {number: one for number, one in self._methods.items() if one.may_be_cleartext}
+
     # --- sending: each returns the bytes that precede the payload ---
-    def greeting(self, no_verbs: str = "") -> bytes:
+    def greeting(self, no_verbs: str = "", *, cleartext: bool = False) -> bytes:
         """The hello of this side."""
-        hello = msgspec.structs.replace(self._hello, no_verbs=no_verbs[:LINK_REASON_CHARS_MAX])
+        hello = msgspec.structs.replace(self._hello, no_verbs=no_verbs[:LINK_REASON_CHARS_MAX], cleartext=cleartext)
         return self.wire.one_way(Kind.HELLO, 0, _encode(hello), 0)
 
     def request(
@@ -301,8 +308,10 @@ class Session:
         return f"the server {what} {server}, who calls it {what} {caller}"
 
     def _refusal_of(self, number: int) -> ShoalError:
-        if (method := self._methods.get(number)) is None:
+        if (method := self._all_methods.get(number)) is None:
             return UnknownMethod(f"method {number} is not offered here")
+        if number not in self._methods:
+            return NotAllowed(f"{method.name} needs TLS: a connection in the clear only reads and stores chunks")
         allowed = " and ".join(sorted(method.roles))
         return NotAllowed(f"{method.name} is for {allowed}, not for a peer of role {self.peer.role[:20]!r}")
 

@@ -1,4 +1,5 @@
-"""CHANGE_GRANTS: give or withdraw grants of one name, or set whether names without any are refused.
+"""CHANGE_GRANTS: give or withdraw grants of one name, set whether names without any are refused, or name the
+networks for cleartext.
 
 Only the leader proposes this, because it adds the key, and ends the sessions that the change concerns. A request that
 changes nothing writes nothing.
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.method import Nothing
+from shoalfs.base.versions import CLEARTEXT
 from shoalfs.mds.messages.grants import (
     PERMIT_KEY_BYTES,
     ChangeGrants,
@@ -31,10 +33,12 @@ def change_grants(txn: Txn, context: Context, request: ChangeGrants) -> Nothing:
     if len(request.key) != PERMIT_KEY_BYTES or (request.allow and request.withdraw):
         raise BadMessage("a change of grants has a key, and gives or withdraws")
     policy = grants.load_policy(txn)
-    is_enforced = policy.is_enforced if request.enforce is None else request.enforce
+    changed = policy if request.enforce is None else replace(policy, is_enforced=request.enforce)
+    if request.cleartext_networks is not None and CLEARTEXT.is_in(context.cluster_version):
+        changed = replace(changed, cleartext_networks=request.cleartext_networks)
     has_changed = _change_name(txn, request, policy.changes + 1)
-    if has_changed or is_enforced != policy.is_enforced:
-        changed = replace(policy, key=policy.key or request.key, changes=policy.changes + 1, is_enforced=is_enforced)
+    if has_changed or changed != policy:
+        changed = replace(changed, key=policy.key or request.key, changes=policy.changes + 1)
         records.GRANT_POLICY.store(txn, keys.GRANT_POLICY, changed)
     return Nothing()
 

@@ -138,7 +138,9 @@ async def gated_server(directory, carrier="tcp", call_ms_max=600_000, hosts=(), 
             hello = Hello(role="chunkserver", hosts=hosts, takes_paths=bool(hosts))
             server.address = await nursery.start(serve, *place, server.service, hello)
             client = carriers("gpu", "client")
-            server.connect = lambda **hello: enter(open_network(client, Hello(name="gpu", **hello)))
+            server.connect = lambda cleartext=(), **hello: enter(
+                open_network(client, Hello(name="gpu", **hello), cleartext=cleartext)
+            )
             server.reading, server.ordinary = await server.connect(reads_only=True), await server.connect()
             yield server
             nursery.cancel_scope.cancel()

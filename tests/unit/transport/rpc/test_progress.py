@@ -107,9 +107,9 @@ def as_of_0_4(monkeypatch) -> None:
     """Hellos lack the last field, and WAIT is an unknown frame."""
     greeting = Session.greeting
 
-    def older(self, *reason):
+    def older(self, *reason, **wishes):
         self._hello = msgspec.structs.replace(self._hello, takes_waits=False)
-        return greeting(self, *reason)
+        return greeting(self, *reason, **wishes)
 
     monkeypatch.setattr(Session, "greeting", older)
     monkeypatch.setattr(session, "Waiting", lambda: pytest.fail("a WAIT came"))
