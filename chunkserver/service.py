@@ -115,13 +115,14 @@ class ChunkService:
         self.rpc.add(SURVEY_BUCKET, self._survey_bucket)
 
     def _target(self, number: TargetId) -> Target:
+        """Return the target with this number. Raises TargetDown if this server has none."""
         for target in self._targets.living.values():
             if target.id == number and number:
                 return target
         raise TargetDown(f"target {number} is not on {self._node}")
 
     def _read_target(self, call: Call, number: TargetId, size_bytes: int = 0) -> Target:
-        """Other chunkservers read only to repair."""
+        """Return the target for a read, and count the read as a job's unless another chunkserver reads to repair."""
         target = self._target(number)
         if call.peer.role != CHUNKSERVER:
             target.jobs.note()
@@ -129,6 +130,7 @@ class ChunkService:
         return target
 
     def _wait_for_disk(self, call: Call, number: TargetId, size_bytes: int = 0) -> None:
+        """Charge the disk's work to the caller, and have the caller wait while the target's queue moves."""
         ON_BEHALF.set((call.peer.name, _ACCESS_BYTES + size_bytes))
         call.wait_while(partial(self._is_working, number))
 
@@ -138,10 +140,12 @@ class ChunkService:
         return any(target.id == number and not (target.is_stalled or target.failed) for target in targets)
 
     async def _put(self, call: Call, request: PutChunk, payload: memoryview) -> ChunkStored:
+        """Answer PUT: store one chunk, and return its receipt."""
         self._wait_for_disk(call, request.target, len(payload))
         return ChunkStored(await self._store(request.target, request, payload), PUT_LARGE_BYTES_MAX)
 
     async def _put_many(self, call: Call, request: PutChunks, payload: memoryview) -> ChunksStored:
+        """Answer PUT_MANY: store several chunks, together if possible, and return a result for each."""
         sizes_bytes = request.sizes_bytes
         if not 0 < len(request.puts) == len(sizes_bytes) <= GET_MANY_CHUNKS_MAX:
             raise BadMessage(f"1 to {GET_MANY_CHUNKS_MAX} chunks are stored at a time, each with its size")
@@ -165,7 +169,7 @@ class ChunkService:
         return ChunksStored(tuple(results[at] for at in range(len(results))), PUT_LARGE_BYTES_MAX)
 
     async def _store_together(self, puts: Sequence[PutChunk], parts: Sequence[memoryview]) -> list[Receipt] | None:
-        """In one write, one commit of the index and one sync. None: they do not go together."""
+        """Store chunks with one write, one commit of the index and one sync. Returns None if they cannot share that."""
         first, chunks = puts[0], []
         for put, part in zip(puts, parts, strict=True):
             if put.target != first.target or put.durable != first.durable:
@@ -224,6 +228,7 @@ class ChunkService:
         )
 
     async def _get(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, Payload]:
+        """Answer GET: return verified blocks of a chunk, with their hashes unless the client has these."""
         reply, blocks = await self._read(call, request)
         if request.known_hash and not request.may_be_exact and request.known_hash == chunk_hash(reply.block_hashes):
             reply = msgspec.structs.replace(reply, block_hashes=b"")
@@ -283,6 +288,7 @@ class ChunkService:
         return SegmentOpened(await sharing.give(request.segment, request.ticket, direct=request.direct))
 
     async def _sync(self, call: Call, request: SyncChunks, payload: memoryview) -> ChunksSynced:
+        """Answer SYNC: put chunks on disk, and return their durable receipts."""
         _check_ids(*request.chunks)
         target = self._target(request.target)
         self._wait_for_disk(call, target.id)

@@ -215,8 +215,10 @@ class ChunkStore:
                 self._fail(f"cannot withdraw a record: {error}", faults.meaning(error))
 
     def _require_room(self, size_bytes: int, *, is_promised: bool = False) -> None:
-        """Raises TargetFull if a record of this size does not fit, TargetDown if the disk does not report its free
-        space."""
+        """Check that a record of this size fits.
+
+        Raises TargetFull; TargetDown if the disk does not report its space.
+        """
         with self._writing():
             capacity, free = self._directory.space().for_chunks
         room = free - capacity + fill_bytes_max(capacity, is_promised=is_promised)
@@ -415,6 +417,7 @@ class ChunkStore:
     # --- failure and the end -----------------------------------------------------------------------------------------
 
     def _require_healthy(self) -> None:
+        """Raise TargetDown if the target is out of service."""
         if reason := self.failed or self.given_up:
             raise TargetDown(f"{self.path} is out of service: {reason}")
 
@@ -434,8 +437,10 @@ class ChunkStore:
             raise self.judge(error) from error
 
     def judge(self, error: Exception) -> TargetDown | TargetFull:
-        """The answer after an error of the disk or the index: no space, a passing shortage, or out of service from now
-        on, as after every failed sync."""
+        """Turn an error of the disk or the index into the answer: no space, a passing shortage, or out of service.
+
+        The last takes the target out of service, as every failed sync does.
+        """
         if isinstance(error, IndexFull):
             return TargetFull(f"{self.path} has no room for its index")
         if isinstance(error, SyncFailed):

@@ -72,6 +72,8 @@ class _Flight:
 
 
 class ChunkReader:
+    """Returns verified bytes of extents, for all files of a mount."""
+
     def __init__(
         self,
         metadata: Metadata,
@@ -110,8 +112,11 @@ class ChunkReader:
         return self.cache.span(extent.chunk, start + shift, end + shift)
 
     async def read(self, extent: Extent) -> list[memoryview]:
-        """The bytes of the extent, in order, as read-only views. Raises a replica's error if no replica has them
-        intact. If this is cancelled, other readers that wait for the same bytes fetch them again."""
+        """Return the bytes of an extent, in order, as read-only views.
+
+        Raises a replica's error if no replica has them intact. If this is cancelled, other readers that wait for the
+        same bytes fetch them again.
+        """
         views = await self.fetch(extent)
         self.cache.were_read(extent.chunk, extent.chunk_offset_bytes, extent.chunk_offset_bytes + extent.length_bytes)
         return views
@@ -213,6 +218,7 @@ class ChunkReader:
                 self._land(flight, keys)
 
     def _land(self, flight: _Flight, keys: Iterable[_Block]) -> None:
+        """End a request, and wake the readers that wait for its blocks."""
         for key in keys:
             del self._flights[key]
         flight.landed.set()
@@ -270,7 +276,7 @@ class ChunkReader:
         return pieces
 
     async def _read(self, piece: Piece, start: int, end: int, is_ahead: bool) -> list[memoryview]:
-        """The bytes [start, end) of a piece."""
+        """Return the bytes [start, end) of a chunk or fragment: from the cache, by the engine, or by requests."""
         which = piece.id
         view = self.cache.span(which, start, end, keep=is_ahead or piece.place is None)  # last use: see `cached`
         if view is not None:
@@ -314,7 +320,10 @@ class ChunkReader:
                 first = at
 
     async def _fetch(self, piece: Piece, blocks: range) -> Run | None:
-        """Fetch these blocks, or wait for the request that already does. None: it ended without them, try again."""
+        """Fetch these blocks, or wait for the request that already does.
+
+        After None, try again: it ended without them.
+        """
         on_its_way = self._flights.get((piece.id, blocks[0]))
         if on_its_way is not None:
             await on_its_way.landed.wait()
@@ -362,7 +371,10 @@ class ChunkReader:
         raise next(iter(failures.values()), ChunkMissing(f"no target may hold chunk {piece.chunk:#x}"))
 
     async def _get_cold(self, target: TargetId, piece: Piece, blocks: range) -> memoryview:
-        """A mount waits for the chunkserver and for the network, but not for an object store that fails."""
+        """Fetch blocks from an object store.
+
+        A mount waits for its chunkserver and the network, but not for the store.
+        """
         last: list[ShoalError] = []
 
         async def attempt() -> tuple[memoryview | None, dict[TargetId, ShoalError]]:
@@ -407,8 +419,11 @@ class ChunkReader:
         return likely
 
     def _replicas(self, piece: Piece, avoid: Collection[TargetId], offset: int = 0) -> list[Target]:
-        """A copy that the engine could not read comes first, so that its damage is met here, and reported. The
-        parts of a large chunk begin with different copies."""
+        """Return the replicas of a chunk in the order in which to ask them.
+
+        A copy that the engine could not read comes first, so that its damage is met here, and reported. The parts of a
+        large chunk begin with different copies.
+        """
         placement = self._current()
         replicas = placement.replicas(piece.chunk, self._metadata.session + offset // GET_BYTES_MAX, avoid)
         suspect = self._engine.trouble(piece)[0]
@@ -449,6 +464,7 @@ class ChunkReader:
         self._counters["cold_bytes" if target.media == OBJECT_STORE else "fetched_bytes"] += size_bytes
 
     def _failed_at(self, target: Target, piece: Piece, error: ShoalError) -> None:
+        """Count and report a target's failure, and avoid the target for a while if it did not answer."""
         self._counters["replicas_failed"] += 1
         if isinstance(error, ChunkCorrupt):
             self._counters["chunks_corrupt"] += 1
@@ -471,7 +487,7 @@ class ChunkReader:
         return self.cold.slots if target.media == OBJECT_STORE else self._slots
 
     def _share_of(self, target: Target, piece: Piece) -> AbstractAsyncContextManager[None]:
-        """The readahead of one large chunk must leave slots for the next chunks, which are on other servers."""
+        """Limit the requests for one copy of a large chunk, to leave slots for the next chunks on other servers."""
         if piece.piece_bytes <= GET_BYTES_MAX or target.media == OBJECT_STORE:
             return nullcontext()
         return self._shares.setdefault((target.id, piece.chunk), trio.Semaphore(_GETS_OF_COPY_MAX))

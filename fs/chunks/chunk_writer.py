@@ -190,8 +190,7 @@ class ChunkWriter:
         return [done for load in self._loads.values() for done in load.take_done()]
 
     def committed(self, stored: Stored) -> None:
-        """The chunk is linked. Targets of its group that did not store it are reported, so that they fetch it at once
-        and not only after an inventory."""
+        """Report the targets that lack a chunk which was just linked, so that they fetch it before an inventory."""
         if len(members := self._current().members(stored.chunk)) > len(stored.receipts):
             for target in set(members).difference(stored.holders):
                 self._bad.note(target, stored.chunk, ChunkMissing())
@@ -224,8 +223,11 @@ class ChunkWriter:
         durable: bool,
         waits: bool = True,
     ) -> Stored:
-        """The caller has a slot. ``pieces``: of the payload, if they are known. ``begun``: by an earlier attempt.
-        ``waits`` False: it leaves an outage to the file's commit, because chunks of other pools queue behind it."""
+        """Hash the payload, and try placement groups until one has stored it. The caller has a slot.
+
+        ``pieces`` are the encoded payload, if that is known. ``begun`` is what an earlier attempt has stored. Unless it
+        ``waits``, an outage is left to the file's commit, because chunks of other pools queue behind this one.
+        """
         inode, offset_bytes, payload, _ = write
         index = turn_of(inode.chunk_bytes, offset_bytes, sum(map(len, payload)))
         session, attempts = self._metadata.session, 0
@@ -272,7 +274,7 @@ class ChunkWriter:
     async def _begin(
         self, inode: Inode, index: int, size_bytes: int, begun: PartialChunk | None
     ) -> tuple[PartialChunk, list[tuple[int, Target]], Owed]:
-        """The chunk of the next attempt, and the targets that get it, with their places. Raises as :meth:`_group`."""
+        """Choose the chunk number and the targets of the next attempt. Raises as :meth:`_group`."""
         if begun is not None and begun.session == self._metadata.session:
             chosen, placement = await self._group(inode.pool, inode.ino, index), self._current()
             if rest := begun.rest(placement, chosen, placement.min_ack(inode.pool)):
@@ -343,6 +345,7 @@ class ChunkWriter:
                 nursery.start_soon(self._store_alone, one)
 
     async def _store_alone(self, one: _InRound) -> None:
+        """Store one chunk of a round by itself, with the usual retries, and report the result."""
         try:
             async with self._slots[one.write.inode.pool]:
                 result: Stored | ShoalError = await self._store(
@@ -387,7 +390,7 @@ class ChunkWriter:
         return [results[at] for at in range(len(writes))]
 
     def _parts(self, batch: Mapping[int, Write]) -> Collection[Mapping[int, Write]]:
-        """Raises TargetDown if the map does not have the pool."""
+        """Split a batch among the servers. Raises TargetDown if the map does not have the pool."""
         first = next(iter(batch.values())).inode
         if first.pool not in self._batch_parts:
             self._batch_parts[first.pool] = BatchParts(first.pool, first.ino, self._loads[first.pool])
@@ -524,12 +527,13 @@ class ChunkWriter:
                 silent = await sync_once(self._chunks, self._current(), self._counters, short, receipts)
 
     def _current(self) -> Placement:
+        """Return the placement for the newest cluster map."""
         if self._placement.epoch != self._metadata.map.epoch:
             self._placement = Placement(self._metadata.map, self._placement)
         return self._placement
 
     async def _group(self, pool: PoolId, ino: InodeId, index: int) -> PlacementGroup:
-        """A group that may take the chunk. Raises PosixError(ENOSPC), TargetDown."""
+        """Choose a group that may take the chunk. Raises PosixError(ENOSPC), TargetDown."""
         for refreshed in (False, True):
             if refreshed:
                 await self._metadata.refresh_map()
@@ -543,9 +547,10 @@ class ChunkWriter:
         raise TargetDown(f"no placement group of pool {pool} has enough targets that are up")
 
     async def _admit(self, pool: PoolId, ino: InodeId, index: int, size_bytes: int) -> tuple[PlacementGroup, Owed]:
-        """The group of :meth:`_choose`, once its servers have room: that comes with their answers, or their timeouts.
-        After a failure no chunk waits, or all would meet their timeouts one after the other. Raises as
-        :meth:`_group`."""
+        """Return the group of :meth:`_choose` once its servers have room, which comes with their answers or timeouts.
+
+        After a failure no chunk waits, or all would meet their timeouts one after the other. Raises as :meth:`_group`.
+        """
         load, began_s = self._loads[pool], trio.current_time()
         while True:
             group, targets, has_room, is_rerouted = await self._choose(pool, ino, index, size_bytes)
@@ -634,12 +639,12 @@ class ChunkWriter:
 
 
 def _is_stored(receipts: Sequence[Receipt], errors: Sequence[ShoalError], need: int) -> bool:
-    """A full target would stay without its copy, so its group takes no chunk."""
+    """Whether a chunk has enough receipts, and met no full target: that one would stay without its copy."""
     return len(receipts) >= need and not (errors and any(isinstance(error, TargetFull) for error in errors))
 
 
 def _batches(writes: Sequence[Write]) -> Iterator[dict[int, Write]]:
-    """The writes that fit into one request, by their places. A large one is alone."""
+    """Group writes into requests, each by its position in ``writes``. A large write is alone."""
     filling: dict[PoolId, tuple[dict[int, Write], int]] = {}
     for at, write in enumerate(writes):
         size_bytes = sum(map(len, write.payload))

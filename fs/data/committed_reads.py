@@ -1,4 +1,9 @@
-"""Reads the committed bytes of a file, from its inode or from chunks."""
+"""CommittedReads: reads the committed bytes of a file, from its inode or from chunks.
+
+A read first finds the extents of its range (`fs/data/extent_fetcher.py`), then fetches their chunks in parallel
+(`fs/chunks/chunk_reader.py`), and fills the holes with zeros. Chunks never change, but the file may get others
+meanwhile, so a failed read looks its extents up again before it gives up.
+"""
 
 import errno
 import logging
@@ -63,8 +68,9 @@ class CommittedReads:
         self.known = fetcher.known
 
     async def read(self, start: int, end: int, into: memoryview | None = None) -> Buffer:
-        """The bytes [start, end), with zeros for holes; fewer if the file ends before in the version that was read.
-        They are the beginning of ``into``, if that is given. Raises PosixError(EIO).
+        """Return the bytes [start, end), with zeros for holes; fewer if the version that was read ends before.
+
+        If ``into`` is given, they are its beginning. Raises PosixError(EIO).
 
         If a chunk cannot be read, the known extents may be outdated (the chunk was replaced and deleted), or the
         cluster map may be. Both are fetched again. The read fails only for a chunk that the range still has then.
@@ -92,17 +98,19 @@ class CommittedReads:
         return data
 
     def _final_error(self, failures: _Failures, present: _Located, deadline_s: float) -> ShoalError | None:
-        """The error with which the read fails. None: another attempt may succeed."""
+        """Return the error with which the read fails, or None if another attempt may succeed."""
         is_late = trio.current_time() > deadline_s and not self._metadata.outages.is_hard
         linked = present.chunks
         errors = (error for chunk, error in failures.items() if is_late or chunk in linked)
         return next((error for error in errors if not isinstance(error, NoLongerWanted)), None)
 
     async def _locate(self, start: int, end: int) -> _Located:
+        """Find the inline bytes or the extents of a range, asking the leader if they are not cached."""
         found = await self._fetcher.current(start, end)
         return _Located(found, self._contents.inode.size_bytes)
 
     async def _read(self, start: int, end: int, located: _Located) -> Buffer | _Failures:
+        """Fetch the located bytes and join them, or return the error of each chunk that failed."""
         end = max(start, min(end, located.size_bytes))
         if isinstance(located.found, bytes):
             return join(start, end, [(start, located.found)])
@@ -113,6 +121,7 @@ class CommittedReads:
         return failures or join(start, end, list(place(extents, read)))
 
     async def _read_into(self, into: memoryview, start: int, end: int, located: _Located) -> Buffer | _Failures:
+        """Fetch the located bytes into a buffer, or return the error of each chunk that failed."""
         end = max(start, min(end, located.size_bytes))
         if isinstance(located.found, bytes):
             into[: len(located.found)] = located.found

@@ -1,5 +1,6 @@
-"""Committer: stores the units of one file and links them into it. Callers must hold the file's lock.
+"""Committer: makes written bytes part of their file. Callers must hold the file's lock.
 
+Bytes come here as **units**, each the payload of one chunk, in the file's **backlog** (`fs/data/pending_writes.py`).
 The main rule: **a chunk is on the disks of ``min_ack`` targets before its commit is sent**. So the metadata never
 refers to bytes that a power cut can take, and whatever is committed is durable.
 
@@ -91,6 +92,8 @@ class Opener:
 
 
 class Committer:
+    """Stores the units of one file as chunks, and has the leader link them into the file."""
+
     def __init__(
         self,
         metadata: Metadata,
@@ -137,8 +140,11 @@ class Committer:
             landed.set()
 
     async def _store(self, offset_bytes: int, payload: Sequence[memoryview]) -> Stored:
-        """The reserves are used only once the reservation has ended, so that no more is accepted than they hold.
-        Promised bytes go there without a wait: recalls, and removals that would free space, queue behind them."""
+        """Store a payload durably, in the pool's reserves if it is promised and nothing else has room.
+
+        The reserves are used only once the reservation has ended, so that no more is accepted than they hold. Promised
+        bytes go there without a wait: recalls, and removals that would free space, queue behind them.
+        """
         inode = self._contents.inode
         store = partial(self._writer.store, inode, offset_bytes, payload, durable=True)
         try:
@@ -161,13 +167,14 @@ class Committer:
         await self._store_all([*closed.units])
 
     async def _give_up_refused(self, units: Iterable[Unit]) -> None:
+        """Discard the chunks whose receipts the leader would refuse, so that their units are stored again."""
         epochs = {target.id: target.epoch for target in (await self._metadata.refresh_map()).targets}
         chunks = {unit: unit.stored.chunk for unit in units if unit.stored is not None}
         give_up_refused(chunks, epochs)
         self._writer.discards.add(chunk for unit, chunk in chunks.items() if unit.stored is None)
 
     def store_later(self, unit: Unit, queue: StoreQueue, ended: Callable[[Exception | None], None]) -> None:
-        """As :meth:`store` without a sync, in the background, for a unit that was just taken."""
+        """Store a unit that was just taken in the background, without a sync. ``ended`` gets the error, if any."""
         self._in_flight[unit] = landed = trio.Event()
 
         def done(result: "Stored | Exception | None") -> None:
@@ -186,9 +193,11 @@ class Committer:
         queue.add(Write(self._contents.inode, unit.offset_bytes, unit.payload), unit.payload_bytes, done)
 
     async def commit(self, *, for_fsync: bool = False, is_stored: bool = False) -> None:
-        """Commit everything that is in the backlog now; ``is_stored``: only its first units that are stored, if there
-        are any. ``for_fsync``: more small commits are likely to follow, so a few bytes at the end go inline. Raises
-        ShoalError: then the uncommitted bytes are still in the backlog."""
+        """Commit everything that is in the backlog now. After a ShoalError the uncommitted bytes are still there.
+
+        With ``is_stored``, commit only its first units that are stored, if there are any. ``for_fsync``: more small
+        commits are likely to follow, so a few bytes at the end go inline.
+        """
         if not (self._backlog or self.truncation):
             return
 
@@ -238,7 +247,7 @@ class Committer:
                 await landed.wait()
 
     def committed_whole(self, closed: ClosedBytes, created: Inode) -> None:
-        """The file was created with this content."""
+        """Record that the leader has created the file with the content of ``closed``, and release those bytes."""
         reply = Committed(created, 0, previous_data_version=1)
         if closed.data is None:
             self._contents.committed_extents(reply, closed.held().extents)
@@ -284,6 +293,7 @@ class Committer:
                     raise
 
     def _fits_inline(self, end_bytes: int) -> bool:
+        """Whether the file is stored in its inode, and may stay there with bytes up to ``end_bytes``."""
         inode = self._contents.inode
         return self._contents.is_inline and max(inode.size_bytes, end_bytes) <= inode.inline_bytes_max
 
@@ -330,6 +340,7 @@ class Committer:
 
     @contextmanager
     def _noting_refusal(self, units: Iterable[Unit], *, are_cut_again: bool) -> Iterator[None]:
+        """Keep the units' chunks for another attempt if a quota refuses the commit in the block."""
         try:
             yield
         except PosixError as error:
@@ -338,6 +349,7 @@ class Committer:
             raise
 
     async def _commit_inline(self) -> None:
+        """Send the whole backlog in one COMMIT_INLINE, which stores it in the metadata."""
         units = self._backlog.units
         patches = tuple(patches_of(self._backlog.read(0, FILE_SIZE_BYTES_MAX)))
         request = CommitInline(self._contents.inode.ino, patches, replaces=self.truncation is not None)
@@ -348,7 +360,7 @@ class Committer:
         self._backlog.drop(units)
 
     async def _land(self, commit: Awaitable[T]) -> T:
-        """The commit of an append."""
+        """Await the commit of an append, and record whether it may have been applied."""
         self.may_have_landed = self.is_landing = True
         try:
             return await commit
@@ -366,6 +378,7 @@ class Committer:
         return reply.offset_bytes
 
     async def _commit_extents(self, units: tuple[Unit, ...], *, for_fsync: bool) -> None:
+        """Store and sync the units, link them in the order of writing, and release them: steps 1 to 4 above."""
         if for_fsync and (extent := self._merger.as_inline(units, append=False)) is not None:
             await self._link(CommitExtents(self._contents.inode.ino, (extent,), ()))
             self._backlog.drop(units)
@@ -451,12 +464,15 @@ class Committer:
             request = result.rest
 
     def _send(self, op: Op, request: CommitInline | CommitExtents, reply: type[R]) -> Awaitable[R]:
+        """Send a commit under the session in which its bytes were written."""
         request = msgspec.structs.replace(request, is_promised=self.is_promised, writer=self.opener.uid)
         return self._metadata.mutate(op, request, reply, self.session)
 
     async def _fill(self) -> tuple[list[Unit], int | None]:
-        """The inline bytes, as a unit that is linked below everything else when the file stops being inline, with their
-        data version. Nothing if the file has extents or is empty."""
+        """Return the file's inline bytes as a unit, with their data version; nothing if it has extents or is empty.
+
+        When the file outgrows its inode, that unit is linked below everything else.
+        """
         if self._contents.inline == b"" or not (inline := await self._fetcher.inline()):
             return [], None
         return [Unit([(0, inline)])], self._contents.inode.data_version
@@ -482,6 +498,7 @@ class Committer:
             await all_of(lost)
 
     def _report(self, units: Iterable[Unit]) -> None:
+        """Tell the writer that these units' chunks are linked."""
         for unit in units:
             if unit.stored:
                 self._writer.committed(unit.stored)

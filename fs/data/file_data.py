@@ -165,8 +165,10 @@ class FileData(FileView):
     # --- reading --------------------------------------------------------------------------------------------
 
     async def read(self, offset_bytes: int, size_bytes: int) -> Buffer:
-        """The bytes at this offset: at most ``size_bytes``, fewer only at the end of the file. Raises PosixError(EIO)
-        if no replica returns some of them."""
+        """Return at most ``size_bytes`` from this offset, uncommitted writes included; fewer only at the end.
+
+        Raises PosixError(EIO) if no replica returns some of them.
+        """
         if self._lost is not None and not is_lack_of_room(self._lost):  # else the file is just shorter
             self._raise_if_lost()
         if self._committer.truncation:
@@ -186,8 +188,10 @@ class FileData(FileView):
         return await self._read_layers(offset_bytes, end, self.committed.read)
 
     async def _read_layers(self, start: int, end: int, committed: Callable[[int, int], Awaitable[Buffer]]) -> Buffer:
-        """The bytes [start, end). ``committed`` reads what is not in memory; if it finds that the file was shortened
-        meanwhile, there are fewer."""
+        """Join the bytes [start, end) from memory and, for the gaps, from ``committed``.
+
+        There are fewer if that finds the file shortened.
+        """
         pieces, gaps = self.in_memory(start, end)
         written_end = self._uncommitted_end_bytes
         for (low, high), data in zip(gaps, await all_of([partial(committed, *gap) for gap in gaps]), strict=True):
@@ -202,7 +206,7 @@ class FileData(FileView):
         return self._lost is not None
 
     async def read_ahead(self, start: int, end: int, certain_end: int = 0) -> None:
-        """These bytes are being read, and all up to ``certain_end`` will be."""
+        """Start readahead: [start, end) is being read, and all up to ``certain_end`` will be."""
         cold_bytes = await self.committed.cold_window_bytes(start, end)
         if not self._contents.is_inline:
             self._services.read_ahead(self, start, end, certain_end, cold_bytes)
@@ -232,6 +236,7 @@ class FileData(FileView):
     def _put(
         self, offset_bytes: int, data: Buffer, written_ns: int, *, is_given: bool = False, is_kept: bool = True
     ) -> None:
+        """Add bytes to the dirty ranges. A fault in doing so loses the file (:meth:`break_off`)."""
         try:
             self._dirty.write(offset_bytes, data, is_given=is_given)
             if self._hole.cost_bytes:
@@ -241,6 +246,7 @@ class FileData(FileView):
             raise self.break_off(error) from error
 
     def _wrote(self, written_ns: int, *, is_kept: bool = True) -> None:
+        """Account for a write, and tell write-back that the file is dirty."""
         if not self._share.cost_bytes:
             self._written_in = self._services.metadata.session
         if is_kept:
@@ -250,7 +256,7 @@ class FileData(FileView):
         self._services.wrote(self)
 
     def shown(self) -> Inode:
-        """:attr:`inode`, for a program. The modification time that it gets stays the same after the commit."""
+        """Return :attr:`inode` for a program, and see to it that the commit keeps its modification time."""
         now = self.inode
         if not now.size_bytes or (self._written_ns and self.is_dirty):
             self._services.metadata.keep_times(now)
@@ -274,7 +280,7 @@ class FileData(FileView):
         return True
 
     def resize(self, size_bytes: int, at_ns: int) -> None:
-        """As :meth:`fill`, for a size that is accepted."""
+        """Take over a size that was accepted, as :meth:`fill` takes over bytes."""
         try:
             self._dirty.truncate(size_bytes)
             self._hole.set(size_bytes)
@@ -304,7 +310,7 @@ class FileData(FileView):
         return True
 
     async def _commit_appends(self) -> None:
-        """Begins every commit. Appends that come meanwhile may stay, unless other writes have come after them."""
+        """Commit the appends, as each commit does first. Later ones may stay, unless other writes follow them."""
         await self._appends.commit(self._doubt_appends)
         if self._appends.cost_bytes and (self._dirty or self.backlog):
             await self._appends.commit(self._doubt_appends)
@@ -364,7 +370,7 @@ class FileData(FileView):
             raise PosixError(errno.EIO, f"{len(lacking)} chunks of the file are on no disk that answers")
 
     def _take_hole(self) -> int | None:
-        """The size that a commit of the backlog has to add, if any."""
+        """Return the size that a commit of the backlog has to add, if any."""
         if self._hole.cost_bytes:
             self._hole.take(self.backlog.end_bytes)
         return self._hole.taken_bytes
@@ -376,7 +382,7 @@ class FileData(FileView):
             self._hole.committed(size_bytes)
 
     def inline_changes(self) -> CommitInline | None:
-        """All its changes, for a step. None: not all are kept and fit into the inode, or a commit has had some."""
+        """Return all changes as one step; None unless all are kept, fit into the inode, and are in no commit yet."""
         contents = self._contents
         is_idle = self._lock.free and not (self.kept.pauses or self.backlog or self._lost or self._refused)
         is_known = contents.is_inline and (contents.inline is not None or self._committer.truncation)
@@ -389,12 +395,12 @@ class FileData(FileView):
         return CommitInline(self.ino, patches, written_ns=shown.mtime_ns, replaces=replaces, writer=uid)
 
     def stepped(self, request: CommitInline, inode: Inode) -> None:
-        """From now on the changes count as committed, with this result."""
+        """Count the changes as committed from now on, with ``inode`` as the result."""
         self._contents.stepped(inode, request)
         self._drop_uncommitted(is_stepped=True)
 
     def lose_steps(self, error: ShoalError, *, is_open: bool) -> None:
-        """The file's steps will not be committed after all. As :meth:`lose`."""
+        """Lose the file as :meth:`lose` does, because its steps will not be committed after all."""
         self.lose(error)
         self._contents.stepped_version, self._contents.mixed = 0, True
         self._lost = error if is_open else None
@@ -455,7 +461,7 @@ class FileData(FileView):
             await self._committer.store_closed(closed, is_stale=is_stale)
 
     def created_whole(self, closed: ClosedBytes, inode: Inode) -> None:
-        """The file was created with this content."""
+        """Record that the leader has created the file with this content."""
         try:
             self._committer.committed_whole(closed, inode)
             if closed.hole_end_bytes is not None:
@@ -465,7 +471,7 @@ class FileData(FileView):
             self.break_off(error)
 
     def created_empty(self, inode: Inode) -> None:
-        """The file was created without its content, perhaps in another pool than that of its chunks."""
+        """Record that the file was created without its content, perhaps in another pool than that of its chunks."""
         self._contents.learn(inode, b"")
         self._services.writer.discards.add_units(self.backlog.units)
         for unit in self.backlog.units:
@@ -481,7 +487,7 @@ class FileData(FileView):
             self._look_at_pieces()
 
     def created_with(self, stored: Stored) -> None:
-        """This mount has created the file with this one chunk."""
+        """Record that this mount has created the file with this one chunk."""
         contents = self._contents
         contents.learn_page(contents.inode, (stored.extent(contents.inode.size_bytes),), 0, None)
         contents.is_own, contents.foreign_changes = True, 0
@@ -505,7 +511,7 @@ class FileData(FileView):
             self._services.merge(self, *around)
 
     def store_full_windows(self, queue: StoreQueue) -> None:
-        """Have complete windows stored on the chunkservers before the commit."""
+        """Have each complete chunk's worth of bytes stored in the background, ahead of its commit."""
         session = self._written_in
 
         def ended(error: Exception | None) -> None:
@@ -646,7 +652,7 @@ class FileData(FileView):
         self.recharge()
 
     def mark_refusal_reported(self) -> None:
-        """A close has returned the error of the last commit."""
+        """Record that a close has returned the error of the last commit."""
         self._is_refusal_reported = self._refused is not None
 
     @property
@@ -655,22 +661,22 @@ class FileData(FileView):
         return self._refused is not None
 
     def give_up(self) -> None:
-        """The last handle was closed. Bytes that cannot be committed are dropped if a close has returned the error: the
-        file keeps its committed content."""
+        """Drop the bytes that cannot be committed, at the last close, if a close has returned their error.
+
+        The file keeps its committed content.
+        """
         if self._refused is None or not self._is_refusal_reported:
             return
         log.warning("inode %d: truncated, the rest could not be written: %s", self.ino, self._refused)
         self._drop_uncommitted()
 
     def _fault(self, error: Exception) -> PosixError:
-        """An unexpected exception ended a commit or a similar operation; written bytes are kept. Returns the error to
-        raise."""
+        """Log an unexpected exception of a commit, and return the error to raise. Written bytes are kept."""
         self._contents.forget()
         return Fault(errno_of("a commit", f"inode {self.ino}", error), "a bug in shoalfs: see the mount's log")
 
     def break_off(self, error: Exception) -> PosixError:
-        """An exception interrupted the tracking of written bytes. Returns the error that all calls on this file raise
-        from now on."""
+        """Lose the file after an exception in the tracking of its bytes. Returns the error of all further calls."""
         self._lost = lost = self._fault(error)
         if self.kept:
             self._services.lost(self)
@@ -684,8 +690,10 @@ class FileData(FileView):
         return lost
 
     def lose(self, error: ShoalError) -> None:
-        """The session, the lease or the inode no longer exists. Uncommitted bytes may never be committed: they are
-        dropped, and all further calls on this file fail, because a reader would not get what was written."""
+        """Drop the uncommitted bytes, because the session, the lease or the inode no longer exists.
+
+        All further calls on this file fail, because a reader would not get what was written.
+        """
         if self.is_dirty:
             log.error("inode %d: uncommitted writes are lost: %s", self.ino, error)
             if self.kept and not self._closes:  # the queue reports the loss of closed bytes
@@ -695,13 +703,13 @@ class FileData(FileView):
         self._contents.forget()
 
     def refuse(self, error: ShoalError) -> None:
-        """The metadata service rejected a file that was created locally: all further calls on it fail."""
+        """Make all further calls fail, because the leader has rejected this file, which was created locally."""
         self._lost = error
         self.discard()
         self._contents.forget()
 
     def closed(self) -> None:
-        """All writers of lost bytes have closed the file: the next open gets the committed content."""
+        """End a loss once all its writers have closed the file: the next open gets the committed content."""
         self._lost, self.opener.users = None, frozenset()
 
     def _take(self, taken: Callable[[], list[Unit]]) -> list[Unit]:
@@ -748,6 +756,7 @@ class FileData(FileView):
         return CommitLock(lock, self._raise_if_lost, begin, failed, self._fault, self.recharge, closes)
 
     def _turn_failed(self, session: SessionId, error: ShoalError, *, of_all: bool) -> None:
+        """Handle a failure under the lock. ``of_all``: it was a commit of written bytes, and concerns all handles."""
         if isinstance(error, SessionGone) and self._written_in > session:
             return  # the bytes that are here now are of a later session
         if of_all:

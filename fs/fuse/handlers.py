@@ -1,7 +1,11 @@
-"""Operations: the FUSE handlers, which unpack a request, call the :class:`~shoalfs.fs.vfs.vfs.Vfs` and pack the reply.
+"""Operations: the FUSE handlers, where the kernel's requests enter Python.
 
-They make no decisions. Every failure becomes an errno for the kernel (`fs/base/request_errors.py`): an exception that
-reached pyfuse3 would end the mount. The requests that have no method here are in `fs/fuse/raw_handlers.py`.
+A handler unpacks its request, calls the :class:`~shoalfs.fs.vfs.vfs.Vfs`, and packs the reply with the time for which
+the kernel may cache it. What a call means is decided there, not here. Every failure becomes an errno for the kernel
+(`fs/base/request_errors.py`): an exception that reached pyfuse3 would end the mount.
+
+The native extension answers the most frequent requests before they get here (docs/internals/native.md). Requests that
+pyfuse3 has no method for are in `fs/fuse/raw_handlers.py`. docs/internals/tour.md follows a file from here to the disk.
 """
 
 import errno
@@ -44,8 +48,10 @@ _DOTS = (b".", b"..")
 def _handler(
     function: Callable[Concatenate["Operations", P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate["Operations", P], Coroutine[Any, Any, T]]:
-    """Turn every failure into an errno, so that only this request fails. That includes what the end of the mount
-    cancels: programs, and threads that wait for a page, need an answer."""
+    """Wrap a handler so that each failure becomes an errno, and only its own request fails.
+
+    That includes the cancellation at the end of the mount: programs, and threads that wait for a page, need an answer.
+    """
 
     @functools.wraps(function)
     async def handle(self: "Operations", /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -64,20 +70,22 @@ def _file_info(number: int, caching: Caching) -> pyfuse3.FileInfo:
 
 
 def _current() -> tuple[int, int, int, bytes, int]:
-    """The current request, with fields that pyfuse3 does not provide. Must be called before the first await: afterwards
-    the current request is another one."""
+    """Return the current request, with the fields that pyfuse3 does not provide.
+
+    Call it before the handler's first await: afterwards the current request is another one.
+    """
     current = loader.shim.current()
     assert current is not None, "the request has bypassed the native extension"
     return current
 
 
 def _time(time_ns: int, *, now: bool) -> int:
-    """A time for the metadata service, as near as it can store it."""
+    """Return the nearest time that the metadata service can store, or NOW for the leader's present time."""
     return NOW if now else min(max(time_ns, TIME_NS_MIN), TIME_NS_MAX)
 
 
 class Operations(pyfuse3.Operations):
-    """One method per FUSE request."""
+    """The handlers of one mount: one method for each FUSE request."""
 
     supports_dot_lookup = True
     enable_writeback_cache = False  # the kernel would control size and mtime
@@ -114,6 +122,7 @@ class Operations(pyfuse3.Operations):
         self._timeouts = timeouts
 
     def init(self) -> None:
+        """Keep the body of the kernel's INIT, and let the mount go on."""
         if (current := loader.shim.current()) is not None:  # otherwise the mount ends
             self.init_body = current[3]
         self.begun.set()
@@ -121,12 +130,14 @@ class Operations(pyfuse3.Operations):
     # --- packing -----------------------------------------------------------------------------------------------------
 
     async def _who(self, ctx: pyfuse3.RequestContext) -> Credentials:
+        """Return the credentials of the calling process, with its supplementary groups."""
         caller = ctx.pid, ctx.uid, ctx.gid
         return self._credentials.cached(*caller) or await self._credentials.of(*caller)
 
     def _packed(
         self, ctx: pyfuse3.RequestContext, inode: Inode, entry_s: float, attr_s: float, *, is_new: bool = False
     ) -> pyfuse3.EntryAttributes:
+        """Convert an inode for the kernel, which may cache its name for ``entry_s`` and the rest for ``attr_s``."""
         attributes = pyfuse3.EntryAttributes()
         attributes.st_ino = inode.ino
         attributes.entry_timeout = entry_s
@@ -148,7 +159,7 @@ class Operations(pyfuse3.Operations):
     def _pack_entry(
         self, ctx: pyfuse3.RequestContext, parent: int, name: bytes, inode: Inode, *, is_new: bool = False
     ) -> pyfuse3.EntryAttributes:
-        """The attributes, with the name that leads to the inode."""
+        """Pack a reply that gives the kernel a name with its inode, and record that this reply is in flight."""
         seen, left_s = self._vfs.attributes.for_kernel(inode)
         if not self._vfs.replies.sent(ctx.pid, (inode.ino,), is_unconditional=is_new, size_bytes=seen.size_bytes):
             self._vfs.repeats.attributes(seen)  # for the GETATTR that follows
@@ -159,11 +170,12 @@ class Operations(pyfuse3.Operations):
     def _pack_new_entry(
         self, ctx: pyfuse3.RequestContext, parent: int, name: bytes, inode: Inode
     ) -> pyfuse3.EntryAttributes:
+        """Pack the reply to a call that has added a name, and invalidate the directory's attributes."""
         self._vfs.changed(self._ino(parent))
         return self._pack_entry(ctx, parent, name, inode, is_new=True)
 
     def _entry_timeout(self, parent: int, name: bytes, seen: Inode | None) -> float:
-        """How long the kernel may cache that the name leads to this inode (None: that it does not exist)."""
+        """Return how long the kernel may cache that the name leads to ``seen``; for None, that it does not exist."""
         directory = self._ino(parent)
         if seen is not None:
             self._vfs.repeats.single(directory, name, seen)
@@ -174,7 +186,7 @@ class Operations(pyfuse3.Operations):
         return min(self._timeouts.entry_s, self._vfs.attributes.name_left_s(directory, name, ino))
 
     def _absent(self, parent: int, name: bytes) -> pyfuse3.EntryAttributes:
-        """A negative entry: the kernel may cache that the name does not exist."""
+        """Pack a negative entry: the kernel may cache that the name does not exist."""
         attributes = pyfuse3.EntryAttributes()
         attributes.st_ino = 0
         attributes.entry_timeout = self._entry_timeout(parent, name, None)
@@ -184,6 +196,7 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def lookup(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
+        """Resolve one name of a path, for any call that takes a path."""
         if name in _DOTS:
             return await self._by_handle(ctx, self._ino(parent), name)
         if name.startswith(trash_attribute.RENEWAL):
@@ -200,16 +213,18 @@ class Operations(pyfuse3.Operations):
         return attributes
 
     async def _renewed(self, ctx: pyfuse3.RequestContext, parent: InodeId, name: bytes) -> pyfuse3.EntryAttributes:
-        """Makes the kernel discard the inode that it has for a restored directory (fuse_iget() in fs/fuse/inode.c)."""
+        """Make the kernel discard its inode for a restored directory (fuse_iget() in Linux's fs/fuse/inode.c)."""
         inode = await self._vfs.trash.to_renew(await self._who(ctx), parent, name)
         attributes = self._packed(ctx, inode, 0.0, 0.0)
         attributes.generation = 1
         return attributes
 
     async def _by_handle(self, ctx: pyfuse3.RequestContext, ino: InodeId, name: bytes) -> pyfuse3.EntryAttributes:
-        """The kernel looks up "." and ".." for a handle of name_to_handle_at(2), as NFS servers use, if the handle is
-        of another mount or the kernel has forgotten the file; programs never do. It follows ".." up to the root, which
-        must have the kernel's number of the root."""
+        """Look up "." or "..", which the kernel does for a handle of name_to_handle_at(2), as NFS servers use.
+
+        It does so if the handle is of another mount, or it has forgotten the file; programs never do. It follows ".."
+        up to the root, which must have the kernel's number of the root.
+        """
         inode = await (self._vfs.attributes.by_handle(ino) if name == b"." else self._vfs.parent_of(ino))
         if not inode.nlink:
             raise PosixError(errno.ESTALE)
@@ -219,6 +234,7 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
+        """Answer stat(2), and the kernel's own check of the attributes before it reads or checks a permission."""
         is_for_read = wire.is_of_a_handle(_current()[3])
         if self._vfs.still.opened:
             await self._vfs.still.before_stat(self._ino(inode), ctx.pid)
@@ -238,6 +254,7 @@ class Operations(pyfuse3.Operations):
         fh: int | None,
         ctx: pyfuse3.RequestContext,
     ) -> pyfuse3.EntryAttributes:
+        """Change the mode, owner, size or times, as for chmod(2), chown(2), truncate(2) and utimensat(2)."""
         if fields.update_atime and attr.st_atime_ns == TOUCH_ATIME_NS:
             return self._packed(ctx, self._written.answer(self._ino(inode)), 0.0, 0.0)
         atime_now, mtime_now = wire.present_times(_current()[3])
@@ -312,6 +329,7 @@ class Operations(pyfuse3.Operations):
         flags: int,
         ctx: pyfuse3.RequestContext,
     ) -> None:
+        """Rename, and see to it that the entry which the kernel moves does not outlast a lease."""
         old, new = (self._ino(parent_old), name_old), (self._ino(parent_new), name_new)
         moved = await self._vfs.rename(await self._who(ctx), *old, *new, flags)
         if (expiring := self._vfs.replies.names).timeout_s:
@@ -328,6 +346,7 @@ class Operations(pyfuse3.Operations):
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, ctx: pyfuse3.RequestContext
     ) -> tuple[pyfuse3.FileInfo, pyfuse3.EntryAttributes]:
+        """Create a file and open it: open(2) with O_CREAT, for a name that the kernel has not found."""
         inode, number, caching = await self._vfs.create(
             await self._who(ctx), self._ino(parent), name, mode & 0o7777, flags | self._always, umask=ctx.umask
         )
@@ -335,6 +354,7 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
+        """Open an existing file, and tell the kernel whether its cached pages are still current."""
         ino = self._ino(inode)
         number, caching = await self._vfs.files.open(await self._who(ctx), ino, flags | self._always)
         self._vfs.attributes.opened(ino, flags, keeps_pages=caching.keep)
@@ -348,6 +368,7 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def read(self, fh: int, off: int, size: int) -> Any:
+        """Return bytes of a file, for the page cache or for a direct read."""
         current = _current()
         ino = self._ino(current[2])
         with self._reading(ino, off, size) as reading:
@@ -373,6 +394,7 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def write(self, fh: int, off: int, buf: bytes) -> int:
+        """Accept bytes of write(2), or pages of a mapping that the kernel writes back."""
         _, _, node, body, _ = _current()
         if (flags := wire.write_flags(body)) is None:
             return await self._mapped.write(fh, off, buf)
@@ -385,6 +407,7 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def flush(self, fh: int) -> None:
+        """Handle close(2). The kernel sends FLUSH for each descriptor, and the program gets its error."""
         current = _current()
         try:
             await self._vfs.files.flush(fh)
@@ -394,11 +417,13 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def fsync(self, fh: int, datasync: bool) -> None:
+        """Handle fsync(2) and fdatasync(2), which do the same here."""
         await self._adopt(fh)
         await self._vfs.files.fsync(fh)
 
     @_handler
     async def release(self, fh: int) -> None:
+        """End a handle whose last descriptor and mapping are gone. No program waits for this, or gets its error."""
         current = _current()
         ino = self._ino(current[2])
         with self._locks.closing(ino):

@@ -1,12 +1,15 @@
 """MetadataCache: the metadata session of a mount, with a cache of names and inodes under leases.
 
-The rest of the mount uses it as its metadata session (:class:`~shoalfs.fs.base.interfaces.Metadata`). It caches every
-reply that comes with a lease. All mutations of this mount go through it, and correct the cache. When the leader recalls
-what another client is about to change, it invalidates that here and in the kernel, **before** it acknowledges the
-recall.
+The rest of the mount reaches the leader through this class (:class:`~shoalfs.fs.base.interfaces.Metadata`). It keeps
+three rules:
+
+* A reply that comes with a lease is cached, unless a recall has overtaken it.
+* Each mutation of this mount corrects the cache before it returns.
+* When the leader recalls what another client is about to change, that is invalidated here and in the kernel
+  **before** the recall is acknowledged.
 
 **Fencing.** Cached data is used while the lease clock runs (``leased_until`` of the session). When the clock has run
-out, all of it is invalidated, and requests wait until the leader is reached again. The kernel may cache a name or an
+out, everything is invalidated, and requests wait until the leader is reached again. The kernel may cache a name or an
 attribute only for the time that the clock has left, so a mount whose process is stopped is fenced as well.
 """
 
@@ -58,7 +61,7 @@ _LOOKS_PER_LEASE = 10
 
 
 class FetchedFile(NamedTuple):
-    """All that an open of this file would fetch, for its data version. ``inode`` None: it is unknown."""
+    """All that an open of a file would fetch, for its data version. ``inode`` is None if the file was not fetched."""
 
     inode: m.Inode | None
     data: bytes
@@ -116,7 +119,7 @@ class CacheCalls(NamedTuple):
 
 
 class MetadataCache:
-    """See the module. :meth:`run` must be running."""
+    """Answers from the cache what is leased, and sends all else to the leader. :meth:`run` must be running."""
 
     session: SessionId = forwarded("_session.session")
     map: m.ClusterMap = forwarded("_session.map")
@@ -179,7 +182,7 @@ class MetadataCache:
         return max(0.0, self._session.leased_until - self._clock())
 
     async def run(self) -> None:
-        """Check the lease clock until cancelled."""
+        """Watch the lease clock until cancelled, and drop everything when it runs out."""
         while True:
             left_s = self.left_s()
             self._handles.native.believe_until(self._session.leased_until)
@@ -204,7 +207,7 @@ class MetadataCache:
         return await self._session.read(method, request)
 
     def known(self, ino: InodeId) -> m.Inode | None:
-        """The inode, if it is cached and its lease is valid."""
+        """Return the inode with this mount's uncommitted changes, if it is cached and its lease is valid; else None."""
         if (inode := self._cache.inode(ino)) is None or not self.left_s():
             return None
         if len(self._cache.cached) > LEASES_MANY and len(self._used) < _USED_MAX:
@@ -212,8 +215,10 @@ class MetadataCache:
         return self._listener.view(inode)
 
     def take_used(self) -> tuple[InodeId, ...]:
-        """Inodes that were used since the last call. The leader decides which leases are old, and does not see uses of
-        the cache, so they travel with the next renewal."""
+        """Return the inodes that were used since the last call.
+
+        They travel with the next renewal: the leader decides which leases are old, and does not see uses of the cache.
+        """
         used, self._used = self._used, set()
         return tuple(used)
 
@@ -224,7 +229,7 @@ class MetadataCache:
     async def lookup(
         self, who: m.Credentials, parent: InodeId, name: bytes, *, with_content: bool = False
     ) -> m.Inode | None:
-        """What the name leads to; None if it does not exist. Raises ShoalError.
+        """Return the inode of a name, from the cache or the leader; None if there is no such name. Raises ShoalError.
 
         For a cached name the search permission is not checked again: the kernel has checked it with leased attributes.
         Size and times of an inode that is not leased may be outdated.
@@ -266,7 +271,10 @@ class MetadataCache:
         return found.inode if found.inode is None else self._listener.view(found.inode)
 
     async def lookup_many(self, request: m.LookupMany) -> tuple[tuple[m.Found, ...], Buffer]:
-        """The answers to the first of the names, as many as fit one reply, and its payload. Raises ShoalError."""
+        """Look up the first of the names, as many as fit one reply. Returns the answers and the payload.
+
+        Raises ShoalError.
+        """
         cache = self._cache
         with cache.ask() as asking:
             answer, payload = await self.readers.answer(request) or await self.read(m.LOOKUP_MANY, request)
@@ -277,7 +285,10 @@ class MetadataCache:
         return answer.items, payload
 
     async def getattr(self, ino: InodeId) -> m.Inode:
-        """The attributes. Raises ShoalError."""
+        """Return an inode, from the cache or the leader. Raises ShoalError.
+
+        If a change overtakes the reply, the request is repeated a few times.
+        """
         left = _OVERTAKEN_MAX
         while True:
             known = self.known(ino) or self.shared.whole_file(ino)
@@ -305,15 +316,17 @@ class MetadataCache:
                 return self._listener.view(entry.inode)
 
     async def readdir(self, request: m.ReadDir) -> m.Listing:
-        """A page of a listing, never from the cache; its entries are cached if it says so. Raises ShoalError."""
+        """Fetch a page of a listing, never from the cache, and cache the entries that are leased. Raises ShoalError."""
         if request.is_uncached:
             return (await self.read_in_session(m.READDIR, msgspec.structs.replace(request, session=self.session))).body
         with self._cache.ask() as asking:
             return await self._listed(asking, request)
 
     async def readdir_many(self, who: m.Credentials, inos: Sequence[InodeId]) -> Sequence[m.Listing | None]:
-        """The first pages of these directories, as :class:`Listings` has them. Raises ShoalError: NotAllowed if
-        the leader lists only one at a time for this client."""
+        """Fetch the first pages of these directories, as :class:`Listings` has them.
+
+        Raises ShoalError: NotAllowed if the leader lists only one at a time for this client.
+        """
         if len(inos) == 1:
             return [await self.readdir(m.ReadDir(who, inos[0], 0, READDIR_ENTRIES_MAX))]
         with self._cache.ask() as asking:
@@ -324,8 +337,10 @@ class MetadataCache:
             return reply.body.items
 
     async def list_all(self, who: m.Credentials, directory: InodeId, count_max: int) -> AsyncGenerator[m.Listing, None]:
-        """The pages of a listing, up to ``count_max`` entries. If that is the whole directory, and it was leased all
-        the time, all its names are known afterwards. Raises ShoalError."""
+        """Yield the pages of a listing, up to ``count_max`` entries. Raises ShoalError.
+
+        If that is the whole directory, and it was leased all the time, all its names are known afterwards.
+        """
         with self._cache.ask() as asking:
             cookie = count = 0
             leased = True
@@ -348,8 +363,10 @@ class MetadataCache:
         return listing
 
     async def fetch_files(self, inos: tuple[InodeId, ...]) -> list[FetchedFile]:
-        """The content of those of these files that are leased now, for later opens. May return fewer results: then
-        request the rest. Raises ShoalError."""
+        """Fetch the content of these files for later opens, as far as they can be leased. Raises ShoalError.
+
+        There may be fewer results than files: then request the rest.
+        """
         with self._cache.ask() as asking:
             reply = await self.read_in_session(m.FETCH_FILES, m.FetchFiles(self.session, inos))
             found, start = [], 0
@@ -364,7 +381,7 @@ class MetadataCache:
             return found
 
     async def open(self, request: m.Open) -> Reply[m.Opened]:
-        """Open a file at the leader. Raises ShoalError."""
+        """Open a file at the leader, and record the leases in the reply. Raises ShoalError."""
         with self._cache.ask() as asking:
             reply = await self.read_in_session(m.OPEN, request)
             if reply.body.leased:
@@ -385,14 +402,16 @@ class MetadataCache:
         return bool(self._handles.holders(inode.ino) and inode.ino in self._handles.registered)
 
     def offer_bare(self, *inos: InodeId) -> None:
-        """Programs request extended attributes of these inodes. For those that have none, not even from a step, the
-        native extension answers from now on."""
+        """Let the extension answer requests for the extended attributes of those inodes that are known to have none."""
         cached, shown = self._cache.inode, self._listener.shown
         self._handles.offer_bare([ino for ino in inos if (known := cached(ino)) and shown(known).is_bare])
 
     def closed(self, ino: InodeId) -> None:
-        """The last handle on the inode is closed. Steps that have changed it stay covered by its write lease: its
-        RELEASE and a recall wait for them, and a new leader learns of them."""
+        """Give up the write lease of an inode whose last handle is closed.
+
+        Steps that have changed the inode stay covered by the lease: its RELEASE and a recall wait for them, and a new
+        leader learns of them.
+        """
         known = self._cache.inode(ino)
         if known is not None and not known.nlink:
             self._cache.drop(inodes=(ino,))
@@ -457,7 +476,10 @@ class MetadataCache:
     # --- changing ----------------------------------------------------------------------------------------------------
 
     async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId = NO_SESSION) -> M:
-        """As :meth:`Metadata.mutate`. The cache is corrected before this returns or raises."""
+        """Have the leader apply one mutation, after the uncommitted changes that must precede it; return its reply.
+
+        The cache is corrected before this returns or raises. :meth:`Metadata.mutate` describes the errors.
+        """
         if (outcome := self._applied_before(op)) is not None:
             answer = msgspec.msgpack.decode(outcome, type=reply)
             found = effects(request, answer)  # others may have changed all that since, so nothing of it is cached
@@ -547,7 +569,7 @@ class MetadataCache:
     # --- dropping ----------------------------------------------------------------------------------------------------
 
     async def handle_invalidate(self, request: m.Invalidate) -> m.Invalidated:
-        """The leader recalls leases. Replies when neither this mount nor the kernel uses the named data any more."""
+        """Carry out the leader's recall: return only when neither this mount nor the kernel uses the named data."""
         if request.session != self.session:
             return m.Invalidated()  # nothing of an earlier session is cached
         if request.everything:
@@ -580,25 +602,28 @@ class MetadataCache:
         await self.replies.names.wait_out(names, began_s + within_s - trio.current_time())
 
     def drop_everything(self) -> list[Overtaken]:
-        """The leases have ended, or may have. Returns the replies that the kernel has yet to install."""
+        """Invalidate all caches, because the leases may have ended.
+
+        Returns the replies still in flight to the kernel.
+        """
         self._listener.revoke(None)
         self._valid = False
         return self.recalls.drop_all()
 
     def session_lost(self) -> None:
-        """There is a new session, which has no leases."""
+        """Forget all leases, also the write leases: the new session has none."""
         self.drop_everything()
         self._cache.writes.clear()
         self.contended.clear()
 
     async def meet_new_leader(self) -> None:
-        """The new leader does not know what an earlier one has leased."""
+        """Invalidate all caches, because a new leader does not know what an earlier one has leased."""
         overtaken = self.drop_everything()
         await trio.lowlevel.checkpoint()
         await self._wait_for_replies(overtaken, None)
 
 
 def _closed_file(changing: ChangingFiles, handles: OpenHandles, ino: InodeId) -> FileData | None:
-    """The data of a file that was open here, and is at rest."""
+    """Return the data of a file that was open here and has no uncommitted bytes; else None."""
     file = None if handles.is_held(ino) else changing.find(ino)
     return None if file is None or file.is_dirty else file

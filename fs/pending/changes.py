@@ -98,10 +98,11 @@ _OPS: Final = {
 
 
 class PendingChanges:
-    """:meth:`run` must be running. ``released`` is called once for each handle that was given to :meth:`release`, when
-    it no longer counts as open.
+    """The interface to a mount's uncommitted changes. :meth:`run` must be running.
 
-    Methods that wait raise ShoalError. Those that return None for a request leave it to the leader."""
+    Methods that wait raise ShoalError. Those that return None for a request leave it to the leader. ``released`` is
+    called once for each handle that was given to :meth:`Closing.release`, when it no longer counts as open.
+    """
 
     def __init__(
         self,
@@ -200,12 +201,13 @@ class PendingChanges:
     # --- names and attributes ----------------------------------------------------------------------------------------
 
     async def create(self, request: m.Create) -> m.Inode | None:
+        """Create a file locally, under the directory's write lease or a claim. Returns None if the leader has to."""
         if not self._modes.creates_locally or self._records.was_applied(m.Op.CREATE):
             return None
         return await self._creates.make(request) or await self.claims.create(request)
 
     async def change_name(self, request: m.Mkdir | m.Symlink | m.Link | m.Unlink | m.Rmdir) -> m.Inode | None:
-        """The inode after it has got or lost the name."""
+        """Add or remove a name locally, and return its inode as it is afterwards; None if the leader has to."""
         if self._records.was_applied(op := _OPS[type(request)]):
             return None
         if isinstance(request, (m.Unlink, m.Rmdir)):
@@ -228,9 +230,11 @@ class PendingChanges:
         return self._names.begin_unlinks(who, parent)
 
     async def rename(self, request: m.Rename, sync_source: Callable[[], Awaitable[None]]) -> m.Renamed | InodeId | None:
-        """A number: that pending file will be created under the new name. None: the leader has to rename.
-        ``sync_source`` makes durable what was written to the source; it is called unless that is a pending file,
-        which the queue creates before the rename."""
+        """Rename locally. Returns None if the leader has to, and a number if that pending file just takes the new name.
+
+        ``sync_source`` makes durable what was written to the source. It is called unless that is a pending file, which
+        the queue creates before the rename.
+        """
         if self._records.was_applied(m.Op.RENAME):
             return None
         if (pending := self._creates.rename(request) or await self.claims.rename(request)) is not None:
@@ -390,7 +394,7 @@ class PendingChanges:
     # --- the leader and the session ----------------------------------------------------------------------------------
 
     async def handle_write_back(self, request: m.WriteBack) -> m.WrittenBack:
-        """The leader recalls a write lease."""
+        """Answer the leader's recall of a write lease, by committing what was kept under it."""
         return await self._recalls.handle_write_back(request)
 
     def leased_inodes(self) -> tuple[InodeId, ...]:

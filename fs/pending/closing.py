@@ -1,4 +1,9 @@
-"""Closing: does the waiting of a close that :meth:`FileChanges.close` asks for, and ends released handles."""
+"""Closing: carries out close(2), and the release of a handle.
+
+:meth:`FileChanges.close` decides whether a close may return before its commit. It never waits, so that its decision and
+the file's place in the queue are one step. This module does the waiting around it: for earlier changes, for room in the
+queue, or for the commit.
+"""
 
 import logging
 
@@ -17,6 +22,8 @@ log = logging.getLogger("shoal.fs.pending")
 
 
 class Closing:
+    """Closes and releases the written files of one mount."""
+
     def __init__(self, core: Core, modes: Modes, sender: QueueSender, closes: ClosedFiles, files: FileChanges) -> None:
         self._core = core
         self._modes = modes
@@ -28,8 +35,11 @@ class Closing:
         self._files = files
 
     async def close(self, file: FileData) -> None:
-        """close(2) of a writer: commit what was written. If no other client can see the file before that, it returns
-        as soon as it is in the queue (`fs/pending/closed_files.py`)."""
+        """Handle close(2) of a writer: commit what was written, or raise the error.
+
+        If no other client can see the file before its commit, this may return as soon as the file is in the queue
+        (`fs/pending/closed_files.py`).
+        """
         if not (self._has_changes(file) or self._modes.durable_close):
             return
         if not file.size_bytes and self._files.may_rewrite(file):
@@ -53,7 +63,10 @@ class Closing:
             raise
 
     def _keep_order(self, file: FileData) -> None:
-        """The file is closed without a commit. On a mount its program may not know: an exit ignores the error."""
+        """Make later changes wait for a file that is closed without its commit.
+
+        On a mount its program may not know of the failure: an exit ignores the error.
+        """
         if file.kept and not file.is_refused and self._core.session.outages.is_hard:
             self._late.add(file)
 
@@ -65,8 +78,11 @@ class Closing:
         return file.ino in self._queue.files and not self._queue.files[file.ino].is_promised
 
     async def release(self, file: FileData) -> None:
-        """A handle is released, so no error can be returned any more. What was written through a shared mapping after
-        the close is committed now. If that fails it is tried again, and the handle counts as open until then."""
+        """End a handle, and commit what was written through a shared mapping after its close.
+
+        No program can get an error any more. So a commit that fails is tried again, and the handle counts as open until
+        then.
+        """
         if not (self._has_changes(file) or file.ino in self._closes.inodes):
             self._late.released(file.ino, file)
             return
@@ -92,8 +108,10 @@ class Closing:
         return self._closes.handles(file.ino) + self._late.handles.get(file, 0)
 
     async def closed_attributes(self, file: FileData) -> m.Inode | None:
-        """The times that a program gets of a closed file must not change with its commit. Returns attributes that the
-        commit will contain. None: no commit is due any more, or it keeps whatever times are shown."""
+        """Return the attributes of a closed file as its commit will have them, so that its times do not change later.
+
+        Returns None if no commit is due any more, or if the commit keeps whatever times are shown.
+        """
         if file.ino in self._closes.inodes and (file.ino in self._queue.files or not self._modes.is_eager):
             file.refresh(self._queue.shown(file.committed_inode))  # it may have got a link while it had no FileData
             now = file.inode

@@ -81,8 +81,10 @@ class FileChanges:
         return inode
 
     def take_over(self, directory: m.Inode, buffered: Buffered) -> None:
-        """Go on as if the calls that the native extension has answered had come here. Most files are never used again,
-        so a closed one gets no FileData if it can do without."""
+        """Continue a file that the native extension has created, as if its calls had come here.
+
+        Most files are never used again, so a closed one gets no FileData if it can do without.
+        """
         core, data, is_solid = self._core, buffered.data, not (buffered.offset_bytes or buffered.hole_end_bytes)
         may_be_step = (
             is_solid and (buffered.is_closed or buffered.is_synced) and len(data) <= directory.inline_bytes_max
@@ -111,6 +113,7 @@ class FileChanges:
             self._open(core.files.file(inode), buffered)
 
     def _fill(self, file: FileData, buffered: Buffered) -> None:
+        """Replay the writes and closes of a buffered file on its FileData."""
         file.refresh(file.committed_inode, b"")
         if buffered.is_flushed_empty:
             self._closes.add(file, has_returned=True)
@@ -124,6 +127,7 @@ class FileChanges:
             self._closes.keep_handle(file.ino)
 
     def _open(self, file: FileData, buffered: Buffered) -> None:
+        """Adopt the handle of a buffered file that is still open."""
         handle = FileHandle.opened(file, buffered.flags, self._sender.losses.count)
         handle.is_direct, handle.was_closed = bool(buffered.flags & os.O_DIRECT), buffered.is_flushed
         file.opener.users |= {buffered.uid}
@@ -136,8 +140,11 @@ class FileChanges:
             self._core.changing.reading(file.ino, 0, file.size_bytes + mmap.PAGESIZE)
 
     def moved_out(self, directory: InodeId, buffered: Buffered) -> None:
-        """The file was created there, and renamed in the native extension. Only the directory's times show that, so it
-        gets them by a step, if programs may have seen them."""
+        """Date the directory in which a buffered file was created before the extension renamed it elsewhere.
+
+        Only the directory's times show that the file was there, so it gets them by a step, if programs may have seen
+        them.
+        """
         if (cached := self._cache.inode(directory)) is None:
             return
         shown = self._queue.shown(cached)
@@ -147,8 +154,11 @@ class FileChanges:
     # --- a place in the queue ----------------------------------------------------------------------------------------
 
     def close(self, file: FileData) -> Close:
-        """Decide whether a close returns early, and if so give the file's changes their place in the queue. They are
-        all reserved, because other writes have waited for their commits."""
+        """Decide whether a close may return before its commit, and if so give the file's changes a place in the queue.
+
+        All rules for that are here. The changes have their reservations, because other writes have waited for their
+        commits.
+        """
         ino, writes, modes, closes = file.ino, self._cache.writes, self._modes, self._closes
         if modes.committed_close or modes.durable_close or not self._session.is_current:
             return Close.WAITS
@@ -170,8 +180,11 @@ class FileChanges:
         return Close.QUEUED if closes.add(file) else Close.WAITS
 
     def place(self, ino: InodeId) -> bool:
-        """A step is to change this file. What was written to it enters the queue first, as if a duplicate of its
-        descriptor were closed. Returns whether it is pending, and the queue creates it with all of that."""
+        """Put what was written to a file into the queue, ahead of a step that is to change the file.
+
+        That is as if a duplicate of its descriptor were closed. Returns whether the file is pending, and the queue
+        creates it with all that was written.
+        """
         new, files = self._queue.files.get(ino), self._core.files
         if not self._modes.takes_steps or self._view.to_change(ino) is None or (new is not None and new.has_claim):
             return False
@@ -185,7 +198,7 @@ class FileChanges:
         return is_whole and new.takes_steps and not self._complete(new, file)
 
     def release(self, file: FileData) -> bool:
-        """A handle is released. True: it counts as open until the close before it is committed."""
+        """Keep a released handle until the close before it is committed. Returns False if no such close is queued."""
         if not self._closes.keep_handle(file.ino):
             return False
         if (new := self._queue.files.get(file.ino)) is not None and self._handles.holders(file.ino) == new.handles:
@@ -240,7 +253,7 @@ class FileChanges:
         return self._base_of(file) is not None and file.inline_changes() is not None
 
     def rewrite(self, file: FileData) -> bool:
-        """Make a step of an older file's changes. False: they stay with the file."""
+        """Make a step of an older file's changes. Returns False if they have to stay with the file."""
         if (inode := self._base_of(file)) is None or (request := file.inline_changes()) is None:
             return False
         written = effects.written(inode, request, file.inode.ctime_ns)
@@ -252,7 +265,7 @@ class FileChanges:
         return True
 
     def _base_of(self, file: FileData) -> m.Inode | None:
-        """The inode to which a step would apply the file's changes. None: they need a command of their own."""
+        """Return the inode to which a step would apply the file's changes; None if they need a command of their own."""
         session, known = self._session, file.committed_inode
         if not self._modes.is_eager or known.storage is not m.Storage.INLINE or file.ino in self._queue.files:
             return None

@@ -1,4 +1,9 @@
-"""FileWrites: the writes to open files: their leases, and what they mean for the kernel's pages."""
+"""FileWrites: decides whether a write may stay in memory, and keeps the kernel's pages right.
+
+A write is **kept**, and returns at once, if this mount has the file's write lease and a reservation of space for it.
+Then no other client can read the file before the commit, and the commit cannot fail for lack of room. Any other write
+is committed before it returns. :meth:`FileWrites._write_at` has this rule; appends and mapped pages are variants of it.
+"""
 
 import errno
 import logging
@@ -44,20 +49,27 @@ class FileWrites:
         self._bypassed_alone: dict[InodeId, int] = {}
 
     async def before_reader(self, ino: InodeId) -> None:
-        """The file is being opened for reading, and that handle counts already."""
+        """Drop the pages that a write has bypassed, because the file is being opened for reading.
+
+        The new handle counts as open already.
+        """
         if (before_bytes := self._bypassed_alone.pop(ino, None)) is not None:
             await self._changing.bypassed(ino, before_bytes)
 
     def closed(self, ino: InodeId) -> bool:
-        """The file's last handle is gone. Returns whether the kernel may have pages that lack a write."""
+        """Forget a file whose last handle is gone. Returns whether the kernel may have pages that lack a write."""
         return self._bypassed_alone.pop(ino, None) is not None
 
     def are_committed(self, ino: InodeId) -> bool:
+        """Whether all that this mount has written to the file is committed."""
         return not self._file_table.is_dirty(ino)
 
     async def write(self, number: int, offset_bytes: int, data: Buffer, flags: int | None = None) -> int:
-        """Write ``data``; with O_APPEND at the end of the file at the time of the commit, whatever offset the kernel
-        gives. ``flags``: of this call, since fcntl(2) and pwritev2(2) change them; None: those of the open."""
+        """Write ``data`` through a handle, and return its length.
+
+        With O_APPEND it lands at the end that the file has at the commit, whatever offset the kernel gives. ``flags``
+        are those of this call, since fcntl(2) and pwritev2(2) change them; None means those of the open.
+        """
         handle = self._handles.file(number)
         appends = handle.append if flags is None else bool(flags & os.O_APPEND)
         is_sync = handle.sync or bool((flags or 0) & os.O_DSYNC)  # O_SYNC includes it
@@ -82,6 +94,7 @@ class FileWrites:
         return len(data)
 
     async def _append_direct(self, handle: FileHandle, offset_bytes: int, data: Buffer, *, is_sync: bool) -> None:
+        """Append bytes that have bypassed the page cache."""
         await self._before_write(handle, is_cached=False)
         before_bytes = handle.file.size_bytes
         landed = await self._append(handle, data, is_sync=is_sync)
@@ -91,7 +104,7 @@ class FileWrites:
     async def _bypassed(
         self, handle: FileHandle, before_bytes: int, offset_bytes: int, landed: int, length_bytes: int
     ) -> bool:
-        """A WRITE has passed the page cache. Returns whether the file's pages were dropped for it."""
+        """Drop the file's pages after a WRITE that has bypassed them, if that is needed. Returns whether it was."""
         ino = handle.file.ino
         if (given := self._given.get(ino)) is not None:
             given.outdate(min(landed, before_bytes), landed + length_bytes)
@@ -106,7 +119,10 @@ class FileWrites:
         return True
 
     async def _append_cached(self, handle: FileHandle, offset_bytes: int, data: Buffer, *, is_sync: bool) -> None:
-        """O_APPEND was set after the open. The kernel has put the bytes into its pages, at the size that it knows."""
+        """Append through a handle that got O_APPEND after its open.
+
+        The kernel has put the bytes into its pages, at the size that it knows, which may be the wrong place.
+        """
         ino, end_bytes = handle.file.ino, offset_bytes + len(data)
         await self._before_write(handle, is_cached=True)
         with self._handles.waiting_write(ino):
@@ -121,7 +137,7 @@ class FileWrites:
             await self._changing.bypassed(ino, offset_bytes, is_misplaced=True)
 
     async def write_pages(self, number: int, offset_bytes: int, pages: Buffer) -> int:
-        """The kernel writes mapped pages back. They keep their offset, even if the handle has O_APPEND."""
+        """Accept mapped pages that the kernel writes back. They keep their offset, even if the handle has O_APPEND."""
         handle = self._handles.file(number)
         file, late = handle.file, self._pending.late
         late.add(file)  # on an older kernel munmap(2) has returned already
@@ -149,8 +165,11 @@ class FileWrites:
 
     @contextmanager
     def _unless_fenced(self, ino: InodeId) -> Iterator[None]:
-        """Encloses a WRITE of pages. The kernel sends it through any handle that has mapped the file, so it is refused
-        while a fenced one may have. A refused page stays cached with its stores, and has to be dropped."""
+        """Refuse a WRITE of pages while a fenced handle may have mapped the file.
+
+        The kernel sends such a WRITE through any handle that has mapped the file. A refused page stays cached with its
+        stores, and has to be dropped.
+        """
         fenced = self._handles.mappings.fenced.values()
         try:
             if ino in fenced:
@@ -161,6 +180,7 @@ class FileWrites:
                 self._changing.recalled(ino, None)
 
     async def _before_write(self, handle: FileHandle, *, is_cached: bool) -> None:
+        """Check that the handle may write, and clear the set-id bits. Raises PosixError."""
         if not handle.write:
             raise PosixError(errno.EBADF)
         if handle.file.committed_inode.is_sealed:
@@ -176,7 +196,7 @@ class FileWrites:
         await self._pending.before_write(ino)
 
     async def _append(self, handle: FileHandle, data: Buffer, *, is_sync: bool) -> int:
-        """Returns where ``data`` lands. It stays in memory if no other client can see or move the end of the file."""
+        """Append ``data``, and return where it lands. It stays in memory if no other client can see or move the end."""
         file, ino, fence = handle.file, handle.file.ino, self._files.fence
         if data and not is_sync:
             if not self._metadata.has_write_lease(ino):
@@ -205,12 +225,15 @@ class FileWrites:
     async def _write_at(
         self, handle: FileHandle, offset_bytes: int, data: Buffer, *, is_sync: bool, is_cached: bool
     ) -> None:
-        """Request a write lease if it is missing. Commit the write without one or a reservation, or if ``is_sync``."""
+        """Keep a write in memory if a lease and a reservation cover it, requesting these if needed; else commit it.
+
+        With ``is_sync`` it is always committed.
+        """
         file, ino, leases = handle.file, handle.file.ino, self._pending.ranges
         end_bytes = offset_bytes + len(data)
 
         async def accept(*, is_kept: bool) -> None:
-            """The file has room, so nothing comes between the check of the locks and the write."""
+            """Hand the bytes to the file. It has room, so nothing comes between the check of the locks and that."""
             handle.check_locks()
             if self._files.fence.is_up:
                 self._files.fence.check_call()

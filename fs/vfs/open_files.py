@@ -1,10 +1,13 @@
-"""OpenFiles: files as programs have them open, with the POSIX calls that need no names.
+"""OpenFiles: the POSIX calls on open files: open, read, close, fsync.
 
-`fs/vfs/vfs.py` adds the calls on names, `fs/vfs/attributes.py` has those on attributes.
-:class:`~shoalfs.fs.data.file_table.FileTable` keeps uncommitted writes, in a
-:class:`~shoalfs.fs.data.file_data.FileData` for each file.
+Each open makes a **handle**. All handles of one file share its :class:`~shoalfs.fs.data.file_data.FileData`, which has
+the uncommitted writes. The kernel sends FLUSH at each close(2), and RELEASE when nothing uses the handle any more. The
+leader counts a file as open until this mount reports the last release, so that a removed file keeps its bytes until
+then.
 
-Cancelled: every method leaves the mount usable; a mutation may or may not have been applied.
+Writes are in `fs/vfs/file_writes.py`, calls on names in `fs/vfs/vfs.py`, and those on attributes in
+`fs/vfs/attributes.py`. A method that is cancelled leaves the mount usable; its mutation may or may not have been
+applied.
 """
 
 import errno
@@ -53,7 +56,7 @@ def _caching(flags: int, *, keep: bool) -> Caching:
 
 
 class OpenFiles:
-    """The files of one mount."""
+    """Opens, reads, syncs and closes the files of one mount. Handles are passed as their ``number``."""
 
     def __init__(
         self, core: Core, pending: PendingChanges, attributes: Attributes, scans: DirectoryLoader, native: NativeOpens
@@ -150,8 +153,10 @@ class OpenFiles:
         return self._add(file, flags, keep=keep), _caching(flags, keep=keep)
 
     async def _prepare_pages(self, file: FileData, flags: int, *, keep: bool, is_open: bool) -> bool:
-        """Returns whether the kernel may keep its pages. If they can be mapped for writing from now on, their extents
-        must be known (`fs/meta/given_pages.py`)."""
+        """Bring the kernel up to date for a new handle, and return whether it may keep its pages.
+
+        If the pages can be mapped for writing from now on, their extents must be known (`fs/meta/given_pages.py`).
+        """
         if flags & os.O_ACCMODE == os.O_RDONLY and file.has_uncommitted_hole:
             await file.flush(durable=False)  # SEEK_HOLE would, and `tar` fails if the ctime moves while it reads
         ino, mappings, before = file.ino, self._handles.mappings, file.foreign_changes
@@ -176,7 +181,7 @@ class OpenFiles:
         return keep and not file.is_mixed
 
     async def _truncate(self, who: m.Credentials, file: FileData, flags: int) -> None:
-        """For O_TRUNC. A small file is then truncated when its new bytes are committed, if at all."""
+        """Empty a file for O_TRUNC. For a small file that waits for the commit of its new bytes, if there are any."""
         ino, inode, session = file.ino, file.committed_inode, self._session
         self._file_table.fence.check_call()
         if flags & os.O_ACCMODE and not flags & (os.O_APPEND | os.O_DSYNC) and self._pending.sizes.resize(file, 0):
@@ -205,9 +210,10 @@ class OpenFiles:
         self._metadata.offer_bare(ino)  # the kernel asks before the first write
 
     def _open_here(self, who: m.Credentials, ino: InodeId, flags: int, *, needs_bytes: bool = True) -> m.Inode | None:
-        """The inode, if everything that the leader would return is cached under a lease. The leader need not know of
-        the open: before the inode's last name is removed it recalls all leases on the inode, and the mount then reports
-        that it is open.
+        """Open a file without a request, and return its inode; None unless all that OPEN returns is leased here.
+
+        The leader need not know of the open: before the inode's last name is removed it recalls all leases on the
+        inode, and the mount then reports that it is open.
 
         The kernel has checked the permission, with leased attributes and access control lists, but without the grants.
         """
@@ -250,8 +256,10 @@ class OpenFiles:
 
     @asynccontextmanager
     async def unlinked_here(self, who: m.Credentials, parent: InodeId, name: bytes) -> AsyncIterator[None]:
-        """Encloses the removal of a name. If the inode behind it is open here, that is reported to the leader first,
-        which recalls nothing from the session that sends the mutation."""
+        """Enclose the removal of a name: if its inode is open here, report that to the leader first.
+
+        The leader would not learn it otherwise, since it recalls nothing from the session that sends the mutation.
+        """
         found = await self._metadata.lookup(who, parent, name) if self._handles.has_unregistered() else None
         ino = self._cache.name(parent, name) if found is None else found.ino  # a shared directory caches few names
         if not isinstance(ino, int):
@@ -279,6 +287,7 @@ class OpenFiles:
             self._handles.registered.add(ino)
 
     def _add(self, file: FileData, flags: int, *, keep: bool) -> int:
+        """Make a handle for the file, and return its number."""
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self._changing.expect_writes(file.ino)
         handle = FileHandle.opened(file, flags, self._pending.losses)
@@ -305,6 +314,10 @@ class OpenFiles:
         return self._handles.file(number).file.size_bytes
 
     async def read(self, number: int, offset_bytes: int, size_bytes: int, *, fills_pages: bool = False) -> Buffer:
+        """Read through a handle. Without a lease the attributes are fetched first, so that others' writes show.
+
+        ``fills_pages``: the kernel puts the result into its page cache.
+        """
         handle = self._handles.file(number)
         if not handle.read and not handle.write:
             raise PosixError(errno.EBADF)
@@ -325,11 +338,11 @@ class OpenFiles:
         return data
 
     async def write(self, number: int, offset_bytes: int, data: Buffer) -> int:
-        """As :meth:`FileWrites.write`."""
+        """Write through a handle: see :meth:`FileWrites.write`."""
         return await self.writes.write(number, offset_bytes, data)
 
     async def flush(self, number: int) -> None:
-        """close(2), also of a duplicate: commit everything written, or raise the error."""
+        """Handle close(2) of any descriptor: commit what was written, or queue it. Raises the error of the writes."""
         if number >= OPENED_NATIVELY and not self._handles.has(number):
             return  # nothing was done with the handle
         handle = self._handles.file(number)
@@ -339,7 +352,7 @@ class OpenFiles:
             handle.check_locks()
 
     async def fsync(self, number: int) -> None:
-        """fsync(2): make durable what any client has written to the file, and this mount's earlier changes."""
+        """Make durable what any client has written to the file, and this mount's earlier changes, as fsync(2) must."""
         handle = self._handles.file(number)
         self._pending.make_step(handle.file)
         await self._pending.commit(handle.file, durable=True)
@@ -350,7 +363,7 @@ class OpenFiles:
         handle.check_locks()
 
     async def release(self, number: int, ino: InodeId | None = None) -> None:
-        """The kernel has released the handle. ``ino``: its inode; needed if the native extension has opened it."""
+        """End a handle that the kernel has released. ``ino`` is needed if the native extension has opened it."""
         if number >= OPENED_NATIVELY and not self._handles.has(number):
             assert ino is not None
             self.unhold(ino, self._file_table.find(ino))  # nothing was done with the handle
@@ -360,7 +373,10 @@ class OpenFiles:
             await self._pending.closing.release(self._handles.pop_file(number).file)
 
     def unhold(self, ino: InodeId, file: FileData | None) -> None:
-        """A handle no longer counts as open. ``file``: its data; None: it was not opened after all."""
+        """Stop counting one handle as open. After the last one, clean up, and report the close to the leader.
+
+        ``file`` is None if the open has failed.
+        """
         if not self._handles.unhold(ino):
             return
         self.fresh.discard(ino)
@@ -389,14 +405,14 @@ class OpenFiles:
             self.native.offer(ino)
 
     def removed(self, inode: m.Inode) -> None:
-        """This mount has removed a name of the inode."""
+        """Drop what is kept of an inode if the name that this mount has removed was its last, and it is not open."""
         if inode.is_dir and not inode.nlink:
             self._cache.drop(directories=(inode.ino,))
         elif not inode.nlink and not self._handles.holders(inode.ino):
             self.forget_removed(inode.ino)
 
     def forget_removed(self, *inos: InodeId) -> None:
-        """The files cannot be opened again, and are not open."""
+        """Drop what is kept of files that are not open, and cannot be opened again."""
         for ino in inos:
             self._file_table.removed(ino)
             self._scans.removed(ino)
@@ -405,7 +421,7 @@ class OpenFiles:
     # --- for locks ---------------------------------------------------------------------------------------------------
 
     def check_locks(self, number: int) -> None:
-        """Raises PosixError(EIO) for a handle that a lost lock has fenced: see :meth:`OpenHandles.lose`."""
+        """Raise PosixError(EIO) for a handle that a lost lock has fenced: see :meth:`OpenHandles.lose`."""
         self._handles.file(number).check_locks()
 
     async def commit(self, ino: InodeId) -> None:
@@ -428,8 +444,10 @@ class OpenFiles:
             log.warning("a lock is released before earlier closes are committed: %s", error)
 
     async def revalidate(self, lock: m.Lock) -> None:
-        """The lock was just granted: bring the kernel's pages up to date, also those that are mapped. A cancellation
-        comes too late for that."""
+        """Bring the kernel's pages up to date, also mapped ones, after a lock was granted.
+
+        That cannot be cancelled, since the program has the lock already.
+        """
         ino, inode = lock.ino, self._session.locks.take_inode(lock)
         if not (inode or ino in self._changing.inodes or self._changing.is_dropping(ino)) and self._metadata.known(ino):
             return

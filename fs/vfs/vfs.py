@@ -1,10 +1,14 @@
-"""Vfs: the POSIX calls of one mount, based on the metadata service and file data, and independent of the kernel.
+"""Vfs: the POSIX calls of one mount, independent of the kernel.
 
-Each FUSE handler translates to one method of Vfs, its ``files`` or its ``attributes``; tests call the same methods.
-Names are bytes, inodes are :class:`~shoalfs.mds.messages.Inode` values, failures are
+Each FUSE handler calls one method of Vfs, of its ``files`` or of its ``attributes``. The Python client and the tests
+call the same methods. Names are bytes, inodes are :class:`~shoalfs.mds.messages.Inode` values, and failures are
 :class:`~shoalfs.base.errors.ShoalError`.
 
-Cancelled: every method leaves the mount usable; a mutation may or may not have been applied.
+Most changes of names have two routes. The method first offers the request to ``pending``, which applies it locally if
+this mount has the write leases (docs/internals/steps.md). If that returns None, the request goes to the leader, and the
+call waits for the reply.
+
+A method that is cancelled leaves the mount usable; its mutation may or may not have been applied.
 """
 
 import errno
@@ -38,8 +42,7 @@ from shoalfs.mds import messages as m
 
 
 class Vfs:
-    """The filesystem of one mount: names and directories. ``files``: what programs have open. ``attributes``: of all
-    inodes."""
+    """The calls on names and directories. ``files`` has those on open files, and ``attributes`` those on inodes."""
 
     def __init__(
         self,
@@ -76,14 +79,14 @@ class Vfs:
     # --- names -------------------------------------------------------------------------------------------------------
 
     async def lookup(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
-        """Raises PosixError(ENOENT) and others."""
+        """Return the inode of a name. Raises PosixError(ENOENT) if there is none."""
         inode = await self.lookup_or_none(who, parent, name)
         if inode is None:
             raise PosixError(errno.ENOENT)
         return inode
 
     async def lookup_or_none(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode | None:
-        """As :meth:`lookup`, but None if there is no such name."""
+        """Return the inode of a name, as programs on this mount should see it, or None if there is none."""
         if self._cache.shared.leased:
             ino = self._cache.shared.name(parent, name) or self._cache.name(parent, name)
             if isinstance(ino, int) and (shared := self.attributes.last_shown(InodeId(ino))) is not None:
@@ -96,19 +99,23 @@ class Vfs:
     async def mknod(
         self, who: m.Credentials, parent: InodeId, name: bytes, mode: int, rdev: int, *, umask: int = 0
     ) -> m.Inode:
+        """Create a special file or an empty regular one, always at the leader."""
         return await self.attributes.change(m.Op.MKNOD, m.Mknod(who, parent, name, mode, rdev, umask))
 
     async def mkdir(self, who: m.Credentials, parent: InodeId, name: bytes, mode: int, *, umask: int = 0) -> m.Inode:
+        """Create a directory, and return its inode."""
         request = m.Mkdir(who, parent, name, mode, umask)
         return await self._pending.change_name(request) or await self.attributes.change(m.Op.MKDIR, request)
 
     async def symlink(self, who: m.Credentials, parent: InodeId, name: bytes, target: bytes) -> m.Inode:
+        """Create a symlink, and return its inode."""
         request = m.Symlink(who, parent, name, target)
         made = await self._pending.change_name(request) or await self.attributes.change(m.Op.SYMLINK, request)
         self._targets.put(made, target)
         return made
 
     async def readlink(self, ino: InodeId) -> bytes:
+        """Return the target of a symlink, from memory if its inode is leased."""
         known = self._metadata.known(ino)
         if known is not None and (target := self._targets.get(known)) is not None:
             return target
@@ -118,6 +125,7 @@ class Vfs:
         return target
 
     async def link(self, who: m.Credentials, ino: InodeId, new_parent: InodeId, new_name: bytes) -> m.Inode:
+        """Give an inode one more name, and return the inode."""
         request = m.Link(who, ino, new_parent, new_name)
         if (linked := await self._pending.change_name(request)) is not None:
             return self.attributes.seen(linked)
@@ -125,6 +133,7 @@ class Vfs:
         return await again_after_trim(link, partial(self._metadata.getattr, ino))
 
     async def unlink(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
+        """Remove the name of a file, and return its inode as it is afterwards."""
         request = m.Unlink(who, parent, name)
         removed = await self._pending.change_name(request)
         if removed is None:
@@ -140,6 +149,7 @@ class Vfs:
         return self._pending.begin_unlinks(who, parent)
 
     async def rmdir(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
+        """Remove an empty directory, and return its inode as it is afterwards."""
         request = m.Rmdir(who, parent, name)
         removed = await self._pending.change_name(request)
         if removed is None:
@@ -149,7 +159,7 @@ class Vfs:
         return self.attributes.seen(removed)
 
     def rmdir_now(self, who: m.Credentials, parent: InodeId, name: bytes) -> bool:
-        """Remove the directory without a wait. False: use :meth:`rmdir`."""
+        """Remove a directory without waiting. Returns False if that is not possible: then use :meth:`rmdir`."""
         if (removed := self._pending.remove_now(m.Rmdir(who, parent, name))) is not None:
             self.trash.removed(removed.ino)
             self.files.removed(removed)
@@ -164,9 +174,12 @@ class Vfs:
         new_name: bytes,
         flags: int,
     ) -> InodeId:
-        """As renameat2(2). What this mount has written to the source is made durable first: after any crash the new
-        name leads to the old bytes or to the new ones. The exception is a pending file that gets a free name: its
-        new name is on disk when the file or the directory is synced, like its creation. Returns what has moved."""
+        """Rename as renameat2(2) does, and return the inode that has moved.
+
+        What this mount has written to the source is made durable first, so after any crash the new name leads to the
+        old bytes or to the new ones. The exception is a pending file that gets a free name: like its creation, the new
+        name is on disk when the file or the directory is synced.
+        """
         request = m.Rename(who, parent, name, new_parent, new_name, flags)
         was_uncached = self._cache.shared.leased >= {parent, new_parent}
         renamed = await self._pending.rename(request, partial(self._harden, who, parent, name))
@@ -194,7 +207,7 @@ class Vfs:
             return await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
 
     async def put_file(self, directory: m.Inode, request: m.PutFile) -> m.Inode | None:
-        """As :meth:`WholeFiles.put`. For clients without a kernel."""
+        """Create or replace a whole file with one command (:meth:`WholeFiles.put`), for clients without a kernel."""
         async with self.files.unlinked_here(request.who, request.parent, request.name):
             reply = await self.whole_files.put(directory, request)
         if reply is None:
@@ -203,6 +216,7 @@ class Vfs:
         return reply.moved
 
     async def _replaced(self, renamed: m.Renamed, *, is_step: bool = False) -> None:
+        """Record the inodes in the reply to a rename, and forget the one that has lost its name."""
         self.attributes.seen(renamed.moved)
         if renamed.other is not None:
             if not is_step:
@@ -222,18 +236,22 @@ class Vfs:
     # --- the rest of inodes ------------------------------------------------------------------------------------------
 
     def changed(self, *inos: InodeId) -> None:
-        """A call has changed these inodes, and its reply lacks their attributes. The kernel invalidates them itself,
-        but would still install a reply from before (fuse_dir_changed() in Linux's fs/fuse/dir.c)."""
+        """Invalidate the kernel's attributes of inodes that a call has changed without returning them.
+
+        The kernel does that itself, but would still install a reply from before (fuse_dir_changed() in Linux's
+        fs/fuse/dir.c).
+        """
         for ino in inos:
             self.kernel.forget_attributes(ino)
 
     def attributes_changed(self, ino: InodeId) -> None:
-        """As :meth:`changed`. The native extension answers the kernel's next request for those of a file."""
+        """Invalidate as :meth:`changed` does, and let the extension answer the kernel's next GETATTR of a file."""
         self.changed(ino)
         if (known := self._metadata.known(ino)) is not None and known.is_file:
             self.repeats.written(known)
 
     async def access(self, who: m.Credentials, ino: InodeId, mask: int) -> bool:
+        """Ask the leader whether the user has the permissions in ``mask``, as for access(2)."""
         try:
             await self._metadata.read(m.ACCESS, m.Access(who, ino, mask))
         except PosixError as error:
@@ -243,8 +261,10 @@ class Vfs:
         return True
 
     async def statfs(self, ino: InodeId, *, only_pool: bool = False) -> m.FsStat:
-        """The space of its pool, within the quotas above it. An inode that is not committed yet has the pool and
-        the quotas of its directory."""
+        """Return the space of an inode's pool, within the quotas above it.
+
+        An inode that is not committed yet has the pool and the quotas of its directory.
+        """
         path = [ino]
         while (path[-1] in self._pending or self._pending.has_changed(path[-1])) and len(path) <= STATFS_ABOVE_MAX:
             if (inode := self._metadata.known(path[-1])) is None or inode.parent in path:
@@ -259,14 +279,17 @@ class Vfs:
     # --- directories -------------------------------------------------------------------------------------------------
 
     def opendir(self, who: m.Credentials, ino: InodeId, flags: int = os.O_DIRECTORY, thread: int = 0) -> int:
+        """Begin a listing, and return its handle."""
         number = self.listings.open(who, ino)
         if not flags & os.O_DIRECTORY:
             self.still.open(number, ino, thread)
         return number
 
     async def readdir(self, number: int, cookie: int) -> tuple[m.DirEntry, ...]:
-        """The entries after ``cookie`` (0: from the start), without "." and ".."; none at the end. They may have been
-        fetched some time ago: see :meth:`Attributes.newest`."""
+        """Return the entries after ``cookie`` (0: from the start), without "." and ".."; none at the end.
+
+        They may have been fetched some time ago: see :meth:`Attributes.newest`.
+        """
         listing = self.listings.get(number)
         entries, just_came = await listing.after(cookie)
         if just_came:
@@ -274,15 +297,18 @@ class Vfs:
         return entries
 
     def listed(self, directory: InodeId, entries: Sequence[m.DirEntry]) -> None:
-        """A listing has turned to the page with these entries."""
+        """Pass the inodes in a new page of a listing to those files whose data this mount keeps."""
         if kept := self._file_table.kept_among([entry.inode.ino for entry in entries]):
             for entry in entries:
                 if entry.inode.ino in kept and not entry.damaged:
                     self.attributes.seen(entry.inode)
 
     def shown(self, directory: InodeId, entries: Sequence[m.DirEntry]) -> list[Shown]:
-        """What the kernel gets for these entries of a listing now: for each the results of ``newest``, ``view``,
-        ``attributes_left_s`` and ``name_left_s`` of :class:`~shoalfs.fs.vfs.attributes.Attributes`."""
+        """Return what the kernel gets for these entries now: each with its newest inode, and what may be cached.
+
+        This does in one loop what ``newest``, ``view``, ``attributes_left_s`` and ``name_left_s`` of
+        :class:`~shoalfs.fs.vfs.attributes.Attributes` do for one entry.
+        """
         believed = self.left_s() > 0
         cached, find, view = self._cache.inode, self._file_table.find, self._metadata.view
         names = self._cache.names(directory) if believed else {}
@@ -340,7 +366,11 @@ class Vfs:
     async def create(
         self, who: m.Credentials, parent: InodeId, name: bytes, mode: int, flags: int, *, umask: int = 0
     ) -> tuple[m.Inode, int, Caching]:
-        """open(2) with O_CREAT. Returns the inode, the handle, and what the kernel may cache."""
+        """Create a file and open it, as open(2) with O_CREAT. Returns the inode, the handle, and what the kernel may
+        cache.
+
+        If another client has created the name meanwhile, that file is opened, unless the flags have O_EXCL.
+        """
         request = m.Create(who, parent, name, mode, exclusive=bool(flags & os.O_EXCL), umask=umask)
         made = await self._pending.create(request)
         if made is not None:
@@ -357,7 +387,7 @@ class Vfs:
     async def tmpfile(
         self, who: m.Credentials, parent: InodeId, mode: int, flags: int, umask: int
     ) -> tuple[m.Inode, int, Caching]:
-        """open(2) with O_TMPFILE; returns as :meth:`create`."""
+        """Create a file without a name and open it, as open(2) with O_TMPFILE. Returns as :meth:`create`."""
         request = m.Tmpfile(who, parent, mode, linkable=not flags & os.O_EXCL, umask=umask)
         made = (await self._metadata.mutate(m.Op.TMPFILE, request, m.Entry)).inode
         self._handles.registered.add(made.ino)

@@ -206,6 +206,7 @@ class MdsClient:
         self._adopt(opened)
 
     def _adopt(self, opened: SessionOpened) -> None:
+        """Begin to work under a session, without any lease or reserved number."""
         self.session: SessionId = opened.session
         self.ttl_ms = opened.ttl_ms
         self.leased_until = 0.0  # see the module's description; on boot_time()
@@ -231,8 +232,11 @@ class MdsClient:
         return self.map
 
     async def read(self, method: Method[Q, A], request: Q) -> Reply[A]:
-        """Send a read request to the leader. Raises ShoalError: what the service answers, or a transport error after
-        ``retry_ms``; SessionGone if the session in the request has ended (a new one is open when this raises)."""
+        """Send a read request to the leader, and return the reply.
+
+        Raises ShoalError: what the service answers, or a transport error after ``retry_ms``; SessionGone if the session
+        in the request has ended (a new one is open by then).
+        """
         session = self.session
         try:
             if method.number == SET_LOCK.number:  # the leader lets only some of these wait
@@ -271,7 +275,7 @@ class MdsClient:
         self._owner.on_locks_lost({lock.ino for lock in locks})
 
     async def mutate(self, op: Op, request: Message, reply: type[M]) -> M:
-        """As :meth:`change`, for one mutation and a caller that caches nothing. Raises ShoalError."""
+        """Have one mutation applied, and return its reply, for a caller that caches nothing. Raises ShoalError."""
         ((answer, _),), _ = await self.change(op, (request,), reply)
         if isinstance(answer, ShoalError):
             raise answer
@@ -285,9 +289,11 @@ class MdsClient:
         settled: Callable[[], None] = lambda: None,
         session: SessionId = NO_SESSION,
     ) -> tuple[list[tuple[M | ShoalError, bool]], tuple[Inode, ...]]:
-        """Have mutations applied, at most CHANGES_TOGETHER_MAX, each once. Returns for each the reply or the error, and
-        whether the session may cache its inodes; and changed directories as they are now, if the session may cache
-        them. ``session``: they are applied under this one, or not at all.
+        """Have at most CHANGES_TOGETHER_MAX mutations applied, each exactly once.
+
+        Returns for each the reply or the error, and whether the session may cache its inodes; and the changed
+        directories as they are now, if the session may cache them. If ``session`` is given, they are applied under that
+        one or not at all.
 
         The errors: PosixError for outcomes that POSIX names, SessionGone if the session has ended (a new one is open
         when this returns). Cancelled: they may still be applied; ``settled`` is called when they have been, or cannot
@@ -375,7 +381,7 @@ class MdsClient:
         return await self._mutations.carry_out(session, commands)
 
     async def _fence_doubtful(self, session: SessionId, slots: Slots) -> dict[int, Outcome]:
-        """Returns the outcomes by their slots. Raises ShoalError."""
+        """Fence all commands that got no reply, and return their outcomes by slot. Raises ShoalError."""
         doubtful, outcomes = slots.doubtful.copy(), {}
         for (slot, seq), result in zip(doubtful.items(), await self._fence(session, doubtful), strict=True):
             if isinstance(result, ShoalError):
@@ -430,7 +436,7 @@ class MdsClient:
         return [SessionGone()] * len(sent), False, ()
 
     async def chunk_sequence(self) -> int:
-        """The next chunk number that is reserved for this session. Raises as :meth:`mutate`."""
+        """Take the next chunk number that is reserved for this session, reserving more if needed. Raises ShoalError."""
         while self._next_sequence == self._end_sequence:  # only then the lock: it lets one task pass in each round
             async with self._reserving:
                 if self._next_sequence == self._end_sequence:
@@ -487,10 +493,11 @@ class MdsClient:
                     await trio.sleep(1)
 
     def renew_soon(self) -> None:
+        """End the pause before the next renewal."""
         self._pause.cancel()
 
     async def _renew_until_lost(self) -> None:
-        """Returns when there is a new session. Raises ShoalError."""
+        """Renew the present session, which moves the lease clock on, until there is a new one. Raises ShoalError."""
         session, term = self.session, 0
         report = nothing = Renew(NO_SESSION)
         while session == self.session:
@@ -565,6 +572,7 @@ class MdsClient:
         await _end_left(self._leader, self._client, nonce)
 
     async def _reopen(self, lost: SessionId) -> None:
+        """Replace a session that has ended, after its owner has dropped what depended on it."""
         async with self._reopening:
             if self.session != lost or self._until_close.cancel_called:
                 return  # another task was first, or this client ends
@@ -578,12 +586,14 @@ class MdsClient:
 
 
 def _answer(outcome: Outcome, reply: type[M]) -> M | ShoalError:
+    """Decode an outcome into the operation's reply, or its error."""
     if outcome.code:
         return from_wire(outcome.code, outcome.text)
     return msgspec.msgpack.decode(outcome.body, type=reply)
 
 
 async def _open_new(leader: LeaderFinder, client: str, previous: PreviousSession) -> SessionOpened:
+    """Open a session under a new nonce, and fetch the cluster map."""
     nonce = os.urandom(16)
     previous.remember(nonce)  # first: if this client is killed before the session exists, the next one ends it
     opened = await _open(leader, client, nonce)
@@ -595,6 +605,7 @@ async def _whole_map(leader: LeaderFinder) -> ClusterMap:
 
 
 async def _begin(leader: LeaderFinder, client: str, start: SessionStart) -> SessionOpened:
+    """Continue the session of a predecessor; or else end one that was left behind, and open a new one."""
     if start.ledger.continued:  # not by its nonce: a new leader would take it for one that has no locks to reclaim
         return SessionOpened(start.ledger.continued, SESSION_TTL_MS, await _whole_map(leader))
     if start.previous.nonce:
@@ -627,8 +638,10 @@ async def _open(leader: LeaderFinder, client: str, nonce: bytes) -> SessionOpene
 
 
 def caches_nothing() -> Service:
-    """Answers the leader's invalidations and recalls for a client that caches nothing. Without replies other clients
-    would wait for this one, and its session would be ended."""
+    """Return a service that acknowledges all recalls at once, for a client that caches nothing.
+
+    Without its replies other clients would wait for this one, and its session would be ended.
+    """
 
     async def dropped(call: Call, request: Invalidate, payload: memoryview) -> Invalidated:
         return Invalidated()

@@ -57,6 +57,7 @@ class _Submission(msgspec.Struct):
     error: ShoalError | None = None
 
     def answer(self, position: int, index: int, outcome: Outcome | ShoalError) -> None:
+        """Record the outcome of one command. After the last one, call ``done``, or ``failed`` if any has failed."""
         if isinstance(outcome, ShoalError):
             self.error = self.error or outcome
         else:
@@ -78,7 +79,7 @@ _Waiting = Waiting[_Submission]
 
 
 class GroupCommit:
-    """Turns commands into entries. ``run`` must be running for commands to be answered."""
+    """Gathers commands into log entries, and hands their outcomes back. :meth:`run` must be running."""
 
     def __init__(
         self,
@@ -151,10 +152,12 @@ class GroupCommit:
         is_valid: Callable[[], bool] = _always,
         inodes: Iterable[InodeId] = (),
     ) -> None:
-        """As :meth:`submit`, for at least one command, without waiting. ``done`` or ``failed`` is called once all have
-        an outcome or have failed, in the step in which the last one was applied. ``is_valid`` is called just before
-        they are proposed; if it returns False, they fail with NotLeader. They stay behind earlier commands of their
-        session, and behind those with one of these ``inodes``. Without a session, behind those of the same operation.
+        """Queue at least one command for the next log entry, without waiting.
+
+        ``done`` or ``failed`` is called once all have an outcome or have failed, in the step in which the last one was
+        applied. ``is_valid`` is called just before they are proposed; if it returns False, they fail with NotLeader.
+        They stay behind earlier commands of their session, and behind those with one of these ``inodes``; without a
+        session, behind those of the same operation.
 
         Raises Overloaded when too many wait already, and PosixError(E2BIG); then none was queued.
         """
@@ -183,6 +186,7 @@ class GroupCommit:
         await self._trigger.run()
 
     def _propose_queued(self) -> None:
+        """Propose waiting commands as entries, while fewer than ENTRIES_IN_FLIGHT_MAX are under way."""
         queue = self._queue
         while (queue.small or queue.large or self._registrations) and self._in_flight < ENTRIES_IN_FLIGHT_MAX:
             if self._registrations:
@@ -193,6 +197,7 @@ class GroupCommit:
             self._propose(taken)
 
     def _next_registrations(self) -> list[_Waiting]:
+        """Take the registrations for one entry: those that are quick, and at most one that is not."""
         taken: list[_Waiting] = []
         while self._registrations and len(taken) < QUICK_REGISTRATIONS_MAX:
             taken.append(self._registrations.popleft())
@@ -201,6 +206,7 @@ class GroupCommit:
         return taken
 
     def _propose(self, taken: list[_Waiting]) -> None:
+        """Encode the commands that are still valid as one entry with the leader's time, and hand it to Raft."""
         batch, commands, items = [], [], 0
         for w in taken:
             if w.submission.is_valid():
@@ -221,6 +227,7 @@ class GroupCommit:
             self._ended(batch, items, error)
 
     def _ended(self, batch: list[_Waiting], items: int, result: tuple[int, list[Outcome]] | ShoalError) -> None:
+        """Pass the outcomes of an applied entry, or its failure, to those who submitted its commands."""
         self._in_flight -= 1
         self._items_in_flight -= items
         if self._queue.small or self._queue.large or self._registrations:

@@ -1,8 +1,11 @@
-"""The RPC methods of the metadata service: access checks, and where each reply comes from.
+"""MdsService: the leader's answers to clients.
 
-Reads are answered from the leader's store, without Raft, and without waiting while its lease holds. Mutations go
-through the :class:`~shoalfs.mds.leader.group_commit.GroupCommit`. What only the leader remembers (open files, usage) is
-recorded in the same task step as the read to which it belongs, so that no unlink can come between.
+A **read** (:meth:`MdsService._answer`) is answered from the leader's store, without Raft, once other clients have
+committed what they keep of it. A **mutation** (:meth:`MdsService._mutate`) waits until other clients have dropped what
+it changes (`mds/leases/coherence.py`), and then goes into the log (`mds/leader/group_commit.py`).
+
+What only the leader remembers (leases, open files, usage) is recorded in the same task step as the read to which it
+belongs, so that no unlink can come between.
 """
 
 import errno
@@ -93,8 +96,10 @@ _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 
 
 def _unsettled(txn: ReadTxn, coherence: Coherence, request: Any) -> Iterator[tuple[SessionId, InodeId, bytes | None]]:
-    """What other sessions must commit before the read, as the arguments of :meth:`Coherence.settle`. Each is looked
-    for only after the caller has settled the one before. Raises PosixError."""
+    """Yield what other sessions must commit before a read, as arguments of :meth:`Coherence.settle`.
+
+    Each is looked for only after the caller has settled the one before. Raises PosixError.
+    """
     if type(request) in _REPORTING and request.is_as_stored:
         return
     session: SessionId = getattr(request, "session", SessionId(0))
@@ -119,7 +124,7 @@ def _unsettled(txn: ReadTxn, coherence: Coherence, request: Any) -> Iterator[tup
 
 
 def _names_of(txn: ReadTxn, path: bytes) -> Iterator[tuple[InodeId, bytes]]:
-    """Each is looked up only after the caller has settled it. Raises PosixError."""
+    """Yield each directory and name of a path, looking it up after the caller has settled it. Raises PosixError."""
     ino = ROOT_INODE
     for name in reads.names_of(path):
         yield ino, name
@@ -147,7 +152,7 @@ def _readdir_many(coherence: Coherence, txn: BulkTxn, request: m.ReadDirMany, en
 
 
 async def _date(batcher: GroupCommit, is_current: Callable[[], bool], ino: InodeId, dated: Callable[[], None]) -> None:
-    """See :class:`Dating`."""
+    """Have a shared directory dated through the log, and call ``dated`` if that is applied. See :class:`Dating`."""
     ended = trio.Event()
 
     def applied(_index: int, _outcomes: list[m.Outcome]) -> None:
@@ -169,6 +174,8 @@ class _Result(msgspec.Struct):
 
 
 class MdsService:
+    """Serves the requests of clients and chunkservers while this node leads. :meth:`run` must be running."""
+
     _coherence: Coherence  # of the last leadership of this node
 
     def __init__(
@@ -204,6 +211,7 @@ class MdsService:
         self.jobs = JobService(store, state, self.leading, now_ms, self.counters)
 
     def install(self, service: Service) -> None:
+        """Add the methods of the metadata service to ``service``."""
         self._service = service
         answers: list[tuple[Method[Any, Any], Callable[[BulkTxn, Any], Any]]] = [
             (m.LOOKUP, self._lookup),
@@ -271,7 +279,7 @@ class MdsService:
     # --- answering with and without waiting --------------------------------------------------------------------------
 
     async def _answer(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Q, _: memoryview) -> Any:
-        """Answers a read, once the store is known to have everything that was acknowledged before."""
+        """Answer a read by ``function``, once the store has all that was acknowledged, and what others keep of it."""
         if type(request) in _RECALLING and self._writes.needs_recall(request):
             await self._writes.recall_first(call, request)
         if not (has_lease := self.leads() and not self._is_overdue()):
@@ -292,7 +300,7 @@ class MdsService:
         return reply
 
     async def _look(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Any, ino: InodeId) -> Any:
-        """The reply to a read of a directory whose holder keeps its write lease; else None."""
+        """Answer a read of a directory without ending another session's write lease; None if that is not possible."""
         if type(request) not in _LOOKING or not request.session or not getattr(_find(self._txn, ino), "is_dir", False):
             return None
         coherence = self._coherence
@@ -308,14 +316,20 @@ class MdsService:
         return reply
 
     def _must_make_room(self, request: object) -> bool:
-        """Trio runs all tasks that are ready before it looks at timers and sockets again. After a failover those are
-        the requests of all mounts, for seconds, which would cost this leadership, too. So once Raft is overdue, the
-        rest is answered a few in each turn; heartbeats in a queue of their own, because their delay would take targets
-        down. A renewal costs less than its waiting would."""
+        """Whether a request has to queue, so that Raft gets its turn.
+
+        Trio runs all tasks that are ready before it looks at timers and sockets again. After a failover those are the
+        requests of all mounts, for seconds, which would cost this leadership, too. So once Raft is overdue, the rest is
+        answered a few in each turn; heartbeats in a queue of their own, because their delay would take targets down. A
+        renewal costs less than its waiting would.
+        """
         return self._is_overdue() and not isinstance(request, m.Renew)
 
     async def _lead_with_room(self, request: object) -> None:
-        """As :meth:`leading`. The group is not asked again in the queue: only a few would pass in each round."""
+        """Wait as :meth:`leading` does, and then for the request's turn if Raft is overdue.
+
+        The group is not asked again in the queue: only a few requests would pass in each round.
+        """
         if self._is_overdue() and not self._log.term_as_leader():  # in an election all peers ask all the time
             raise NotLeader(self._log.leader_address())
         await self.leading()
@@ -329,6 +343,7 @@ class MdsService:
                     await self.leading()
 
     def _read(self, function: Callable[[BulkTxn, Q], Any], txn: BulkTxn, call: Call, request: Q) -> Any:
+        """Count a read, check its sender, and run ``function``. This does not wait."""
         self.counters["reads"] += 1
         if type(request) in _PERIODIC:
             self.counters["periodic"] += 1
@@ -344,8 +359,11 @@ class MdsService:
             self._hear(call, request.session)
 
     def _hear(self, call: Call, session: SessionId) -> None:
-        """A request of this session came. Raises SessionGone if it is not alive, NotAllowed if it belongs to another
-        client, PeerUnreachable if it has replaced this connection."""
+        """Check that a session may send this request, and note the connection over which to recall its leases.
+
+        Raises SessionGone if it is not alive, NotAllowed if it belongs to another client, PeerUnreachable if it has
+        replaced this connection.
+        """
         self._state.sessions.check(session, call.connection.proved)
         self._coherence.recalls.heard(session, call.connection)
 
@@ -377,6 +395,7 @@ class MdsService:
     # --- reads under leases ------------------------------------------------------------------------------------------
 
     def _lookup(self, txn: BulkTxn, request: m.Lookup) -> m.LookedUp:
+        """Find a name, and lease the name and its inode to the session as far as possible."""
         self.counters["questions"] += 1
         if not request.session or request.name in (b".", b".."):
             inode = reads.lookup(txn, request).inode
@@ -405,6 +424,7 @@ class MdsService:
         return (self._coherence.found_many(request, found) if request.session else found), payload
 
     def _getattr(self, txn: ReadTxn, request: m.GetAttr) -> m.Stat:
+        """Load an inode, and lease it to the session; of a shared inode, only what does not change."""
         self.counters["questions"] += 1
         inode = reads.getattr_(txn, request).inode
         if request.is_as_stored:
@@ -427,6 +447,7 @@ class MdsService:
         return m.Stat(coherence.sharing.shown(txn, inode), rights_leased=rights_leased)
 
     def _readdir(self, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, Payload]:
+        """Read a page of a listing, and lease its names and inodes."""
         self.counters["questions"] += 1
         if request.is_as_stored:
             return reads.readdir(txn, request), b""
@@ -449,6 +470,7 @@ class MdsService:
     # --- sessions ----------------------------------------------------------------------------------------------------
 
     def _open(self, txn: ReadTxn, request: m.Open) -> tuple[m.Opened, Payload]:
+        """Count a file as open in the session. Returns its inode, its leases, and its bytes if they are inline."""
         self.counters["questions"] += 1
         opened, inline = reads.open_(txn, request)
         ino = opened.inode.ino
@@ -464,6 +486,7 @@ class MdsService:
         return m.Opened(opened.inode, leased, write_leased), inline
 
     def _renew(self, txn: ReadTxn, request: m.Renew) -> m.Renewed:
+        """Keep a session alive, take its report, and tell it the cluster's features, free space and map."""
         opens = request.opens if request.reported_term == self._state.term else None
         reports = opens is not None and not self._state.sessions.has_reported(request.session)
         want_opens = self._state.sessions.renew(
@@ -512,6 +535,7 @@ class MdsService:
         )
 
     def _release(self, txn: ReadTxn, request: m.Release) -> Nothing:
+        """Count files as closed in the session, which ends their write leases."""
         self._state.sessions.release(request.session, request.inos)
         self._coherence.sharing.closed(request.session, request.inos)
         for ino in request.inos:
@@ -519,8 +543,10 @@ class MdsService:
         return Nothing()
 
     async def _note_reads(self, call: Call, request: m.NoteReads, payload: memoryview) -> Nothing:
-        """Returns when the access times are set. Several mounts read the same files, so known times are not
-        proposed."""
+        """Set the access times of files that were read, and return when that is applied.
+
+        Several mounts read the same files, so times that are known already are not proposed.
+        """
         await self.leading()
         self._hear(call, request.session)
         news = tuple(read for read in request.reads[:READS_NOTED_MAX] if is_news(self._txn, read))
@@ -532,6 +558,7 @@ class MdsService:
     # --- mutations ---------------------------------------------------------------------------------------------------
 
     async def _mutate(self, call: Call, request: m.Mutate, payload: memoryview) -> Any:
+        """Answer MUTATE: check that the sender may send these commands, and have them applied."""
         request = authorised(request, call.peer.role, call.connection.proved)
         await self.leading()
         self._check_owner(call, request)
@@ -540,6 +567,7 @@ class MdsService:
         return await self._apply(request)
 
     async def _apply(self, request: m.Mutate) -> StoredMutated:
+        """Recall what the commands change, put them into the log, and wait for their outcomes."""
         admission = await self._coherence.admit(request, self._txn)
         result = _Result({})
         self._submit(request, admission, result.set)
@@ -553,7 +581,10 @@ class MdsService:
         return answer
 
     def _check_owner(self, call: Call, request: m.Mutate) -> None:
-        """Raises SessionGone, and NotAllowed if the session or the target belongs to another peer."""
+        """Check that the session, or the target that registers, belongs to this peer.
+
+        Raises SessionGone, NotAllowed.
+        """
         if request.session:
             self._hear(call, request.session)
             self._reservations.admit(request.session, request.commands, self._batcher.is_full)
@@ -564,7 +595,7 @@ class MdsService:
     def _submit(
         self, request: m.Mutate, admission: Admission, done: Callable[[StoredMutated | ShoalError], None]
     ) -> None:
-        """Have the commands applied; ``done`` is called later. Raises as :meth:`GroupCommit.begin`."""
+        """Queue the commands for the log; ``done`` gets the reply or the error. Raises as :meth:`GroupCommit.begin`."""
 
         def applied(index: int, outcomes: list[m.Outcome]) -> None:
             leased, directories = admission.end(outcomes)
@@ -591,7 +622,7 @@ class MdsService:
         leased: tuple[bool, ...],
         directories: tuple[InodeId, ...],
     ) -> StoredMutated:
-        """The reply, and what the leader must remember of it. Called in the step in which the mutation was applied."""
+        """Build the reply to a mutation, and update the leader's memory, in the step in which it was applied."""
         self.counters["mutations"] += len(outcomes)
         for command, outcome in zip(request.commands, outcomes, strict=True):
             if command.op in _REMEMBERED and not outcome.code:
@@ -602,7 +633,7 @@ class MdsService:
         return StoredMutated(index, tuple(outcomes), leased, stored)
 
     def _remember(self, session: SessionId, command: m.Command, outcome: m.Outcome) -> None:
-        """Sessions that begin and end, targets that register, and files that are open from their creation."""
+        """Record the sessions that begin or end, the targets that register, and the files that are created open."""
         sessions = self._state.sessions
         if command.op in (m.Op.CREATE, m.Op.TMPFILE):
             if sessions.knows(session):
@@ -622,7 +653,7 @@ class MdsService:
             self._state.session_ended(msgspec.msgpack.decode(command.body, type=m.EndSession).session)
 
     async def _evict(self, call: Call, request: m.EvictSession, payload: memoryview) -> Nothing:
-        """Ends a session once its client has dropped all caches, or once its TTL is over."""
+        """End a session once its client has dropped all caches, or once its TTL is over."""
         await self.leading()
         session = request.session
         self._state.sessions.hear(self._now_ms())
@@ -644,7 +675,7 @@ class MdsService:
         return statfs(txn, request, space_of, time.time_ns(), is_store_full=self._batcher.is_full())
 
     def status_if_leading(self) -> m.MdsStatus | None:
-        """The answer to STATUS without waiting, so also of a leader that is about to learn that it was replaced."""
+        """Return the status without waiting, or None on a follower. A leader that was just replaced still answers."""
         if not self._state.term or self._state.term != self._log.term_as_leader():
             return None
         return self._status(self._txn, m.GetStatus())

@@ -94,6 +94,7 @@ def _has_file(outcome: m.Outcome) -> bool:
 
 
 def _touched(txn: ReadTxn, session: SessionId, commands: Sequence[m.Command]) -> WriteSet:
+    """Return the names and inodes that these commands will change."""
     touched = touched_by(txn, commands)
     for command in commands:
         if command.op == m.Op.CREATE and (ino := _created_before(txn, session, command)) is not None:
@@ -122,9 +123,12 @@ class Admission(msgspec.Struct):
     inodes: Iterable[InodeId] = ()  # that it changes, with the directories of its names
 
     def end(self, outcomes: Sequence[m.Outcome] | None) -> tuple[tuple[bool, ...], tuple[InodeId, ...]]:
-        """The mutation was applied with these outcomes. None: it never will be, or this is unknown, and then another
-        leader decides. Returns for each outcome whether the session may cache its inodes; and the directories with
-        changed names, and all that steps have changed, whose present inodes it may cache."""
+        """Remove the mutation's marks, and lease its results to its session.
+
+        ``outcomes`` is None if it will never be applied, or if that is unknown, and then another leader decides.
+        Returns for each outcome whether the session may cache its inodes; and the inodes that it may cache besides: the
+        directories with changed names, and all that steps have changed.
+        """
         change = self._change
         if change is None:
             return (), ()
@@ -148,7 +152,10 @@ async def _wait_in(parked: Parked) -> None:
 
 
 class Coherence:
-    """``is_over``: there is another leadership, as ``is_current`` says."""
+    """The leases of one leadership: grants them with replies, and recalls them before changes.
+
+    ``is_current`` returns whether that leadership still lasts.
+    """
 
     def __init__(
         self,
@@ -189,8 +196,11 @@ class Coherence:
     # --- replies under leases ----------------------------------------------------------------------------------------
 
     def looked_up(self, request: m.Lookup, inode: m.Inode | None) -> m.LookedUp:
-        """A name that is missing in a contended directory is likely to be made next. That would recall a lease on its
-        names, and with it all names in the session's kernel."""
+        """Return the reply to a lookup, with the leases that the session can have.
+
+        A name that is missing in a contended directory gets none, since it is likely to be created next. That would
+        recall a lease on the directory's names, and with it all names in the session's kernel.
+        """
         session, parent = request.session, request.parent
         self.conflicts.read(parent, session, is_poll=inode is None)
         if parent in self.sharing.inodes:
@@ -209,6 +219,7 @@ class Coherence:
         return m.LookedUp(inode, leased, name_leased, is_claimable)
 
     def found_many(self, request: m.LookupMany, answer: StoredFoundMany) -> StoredFoundMany:
+        """Add the leases that the session can have to the reply to a LookupMany."""
         session, items = request.session, []
         is_known = not self._sessions.in_grace(session)
         for (parent, name), item in zip(request.items, answer.items, strict=False):
@@ -223,7 +234,7 @@ class Coherence:
         return StoredFoundMany(tuple(items))
 
     def lease(self, session: SessionId, inode: m.Inode | InodePrefix) -> bool:
-        """Whether the session may cache ``inode`` as the reply has it."""
+        """Lease an inode to the session if possible. Returns whether it may cache the inode as the reply has it."""
         if not session or not self._may_last(session, inode):
             return False
         if self._sessions.unreported and S_ISDIR(inode.mode):
@@ -239,10 +250,14 @@ class Coherence:
         return leased
 
     def _may_last(self, session: SessionId, inode: m.Inode | InodePrefix) -> bool:
-        """An inode without a name is removed without any recall, so only a session that has it open may cache it."""
+        """Whether the session may cache the inode at all.
+
+        One without a name is removed without a recall, unless open.
+        """
         return bool(inode.nlink) or self._sessions.may_have_open(session, inode.ino)
 
     def listed(self, request: m.ReadDir, listing: StoredListing) -> StoredListing:
+        """Add the leases that the session can have to a page of a listing."""
         session = request.session
         if not session:
             return listing
@@ -303,8 +318,10 @@ class Coherence:
         return tuple(leased)
 
     def _lease_made(self, session: SessionId, reply: m.Stepped) -> bool:
-        """What steps have made is born with its write lease, on which the session has relied since. No other session
-        knows the number yet. Returns whether all were granted."""
+        """Grant the write leases of the inodes that steps have made. Returns whether all were granted.
+
+        The session has relied on them since it made the inodes. No other session knows their numbers yet.
+        """
         for ino in reply.removed:
             self.table.drop_inode(session, ino)
             self._sessions.note_removed(session, ino)
@@ -358,8 +375,10 @@ class Coherence:
         return ino in self.sharing.inodes and bool(self.sharing.others(session, ino, name))
 
     async def settle(self, session: SessionId, ino: InodeId, name: bytes | None = ATTRIBUTES) -> None:
-        """Return when all that other sessions wrote there before this call is committed, or never will be. In a grace
-        period the writers are not known, so this first waits for their reports."""
+        """Have other sessions commit what they keep of an inode or a name, and wait until they have, or never will.
+
+        In a grace period the writers are not known, so this first waits for their reports.
+        """
         if self._sessions.in_grace(session):
             await self._grace.wait_for_reports(session)
         writer = self.table.writer(ino)
@@ -456,8 +475,10 @@ class Coherence:
         return shared is not None
 
     def restore_writes(self, session: SessionId, inodes: Iterable[InodeId]) -> None:
-        """A session that an earlier leader knew keeps written bytes of these inodes. The grace period lasts, so no
-        other session has got a lease on them."""
+        """Give a session back the write leases that it had from an earlier leader.
+
+        The grace period still lasts, so no other session has got a lease on these inodes.
+        """
         for ino in inodes:
             if not self.table.lease_write(session, ino):
                 log.warning("session %d has uncommitted writes to inode %d without a lease", session, ino)
@@ -488,8 +509,11 @@ class Coherence:
     # --- mutations ---------------------------------------------------------------------------------------------------
 
     async def admit(self, request: m.Mutate, txn: ReadTxn) -> Admission:
-        """Do steps 1 to 3. ``txn`` always shows the present state. Raises NotLeader if the leadership ends meanwhile,
-        and PosixError(EWOULDBLOCK) if the request may not wait. Cancelled: nothing is left behind."""
+        """Wait until no other session caches what a mutation changes: steps 1 to 3 of the module's description.
+
+        ``txn`` always shows the present state. Raises NotLeader if the leadership ends meanwhile, and
+        PosixError(EWOULDBLOCK) if the request may not wait. A cancellation leaves nothing behind.
+        """
         session, commands = request.session, request.commands
         while True:
             if not (touched := _touched(txn, session, commands)):
@@ -521,7 +545,7 @@ class Coherence:
         return Admission(self, change, commands, self.is_current, touched.inodes.union(dict(touched.names)))
 
     def _in_the_way(self, session: SessionId, touched: WriteSet) -> Callable[[], Awaitable[object]] | None:
-        """What the mutation has to wait for before it sets its marks."""
+        """Return what the mutation has to wait for before it sets its marks, or None."""
         if self._sessions.unreported and self._sessions.in_grace(session):
             return partial(self._grace.wait_for_reports, session)
         if touched.names:
@@ -535,6 +559,7 @@ class Coherence:
         return partial(_wait_in, self._blocked) if self.turns.holds_back(session, touched) else None
 
     def end(self, change: Change) -> None:
+        """Remove the marks of a change, and wake the mutations that wait for them."""
         self.sharing.end(change)
         self.table.end(change)
         wake(self._blocked)
@@ -555,6 +580,7 @@ class Coherence:
                     await wait_for(event)
 
     async def _wait_recalled(self, change: Change) -> None:
+        """Send the recalls of a change, and wait until all are acknowledged."""
         dropped = trio.Event()
         ino = next(iter(change.recalls.values())).subject
         self.contention.recalled(ino, len(change.recalls))
@@ -582,7 +608,7 @@ class Coherence:
     # --- sessions ----------------------------------------------------------------------------------------------------
 
     def ended(self, session: SessionId) -> None:
-        """The session has ended, and its client does not rely on any lease any more."""
+        """Forget the leases of a session that has ended. Its client does not rely on them any more."""
         self.table.forget(session)
         self.sharing.ended(session)
         self.recalls.ended(session)

@@ -73,7 +73,7 @@ class _DamagedCommandError(Exception):
 
 
 class Machine:
-    """Implements :class:`shoalfs.mds.raft.interfaces.StateMachine` over a formatted store."""
+    """Applies log entries to a formatted store. Implements :class:`shoalfs.mds.raft.interfaces.StateMachine`."""
 
     def __init__(self, store: Store, on_damage: OnDamage) -> None:
         self._store = store
@@ -102,8 +102,10 @@ class Machine:
         return self._store.durable_applied()
 
     def apply(self, entries: Sequence[tuple[int, int, bytes]], members: Members | None = None) -> list[list[Outcome]]:
-        """Returns for each entry the outcomes of its commands. Raises StorageFailed and, unless damage is refused,
-        DamagedRecord; the store is then as before the call."""
+        """Apply committed entries, each as (index, term, bytes). Returns for each the outcomes of its commands.
+
+        Raises StorageFailed and, unless damage is refused, DamagedRecord; the store is then as before the call.
+        """
         refused: dict[tuple[int, int], DamagedRecord] = {}
         is_alone = members is None and (self._members is None or len(self._members.members) == 1)
         while True:
@@ -123,6 +125,7 @@ class Machine:
         members: Members | None,
         refused: Mapping[tuple[int, int], DamagedRecord],
     ) -> list[list[Outcome]]:
+        """Apply the entries in one transaction. The commands in ``refused`` get their error instead."""
         applied, made = self._applied, self._format
         outcomes: list[list[Outcome]] = []
         logs_changes, places, self._places = self._logs_changes, self._places, {}  # a failure drops the cache
@@ -174,7 +177,10 @@ class Machine:
 
 
 def _run(txn: WriteBatch, context: Context, command: Command) -> Outcome:
-    """Apply a command, or return its outcome if it was applied already. Raises DamagedRecord."""
+    """Apply one command and record its outcome, or return that outcome if the command is a retry.
+
+    Raises DamagedRecord.
+    """
     session = context.session
     op = _OPS.get(command.op)
     if command.op in _FEATURES and not _FEATURES[command.op].is_in(context.cluster_version):
@@ -204,8 +210,11 @@ def _run(txn: WriteBatch, context: Context, command: Command) -> Outcome:
 
 
 def _repeated(recorded: Recorded, command: Command) -> Outcome:
-    """The leader acts on an outcome as on one of the command's operation, so no other gets it. RESERVE_CHUNKS, on which
-    it does not act, may be sent to learn what became of a slot."""
+    """Return the recorded outcome for a retry, or an error if the slot was used for something else.
+
+    The leader acts on an outcome as on one of the command's operation, so no other operation gets it. The exception is
+    RESERVE_CHUNKS, on which it does not act: clients send that to learn what became of a slot.
+    """
     if command.seq != recorded.seq:
         return _outcome_of(StaleOperation())
     if recorded.op and command.op not in (recorded.op, Op.RESERVE_CHUNKS):
@@ -214,6 +223,10 @@ def _repeated(recorded: Recorded, command: Command) -> Outcome:
 
 
 def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw) -> Outcome:
+    """Decode a request and call its operation from `mds/ops/table.py`.
+
+    Returns the reply or the refusal as an outcome.
+    """
     if op is None:
         return _outcome_of(BadMessage("there is no such operation"))
     try:

@@ -40,6 +40,10 @@ Range = tuple[int, int]
 
 
 def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progress:
+    """Check the extents, their receipts and the quotas; then link the extents, and update the inode.
+
+    The reply says which extents are left for another commit, if any.
+    """
     inode = load_writable(txn, request.ino)
     inline_bytes = _check_layout(txn, inode, request)
     base_bytes = inode.size_bytes if request.append else 0
@@ -98,8 +102,10 @@ def may_fit_after_trim(context: Context, inode: Inode, since: Feature = TRIM_FIR
 def check_quotas(
     txn: Txn, context: Context, inode: Inode, written: Sequence[Range], hole: Range | None = None
 ) -> Inode:
-    """As :func:`~shoalfs.mds.model.quota.check_bytes`, for these ranges of the file. ``hole``: a range around them that
-    is emptied first. Only a bounded number of old extents is taken into account."""
+    """Check the quotas for writing these ranges of the file, as :func:`~shoalfs.mds.model.quota.check_bytes` does.
+
+    ``hole`` is a range around them that is emptied first. Only a bounded number of old extents is taken into account.
+    """
     if not written or not quota.applies(txn, context):
         return inode
     covered = _joined(written)
@@ -117,7 +123,7 @@ def check_quotas(
 
 
 def _joined(written: Sequence[Range]) -> list[Range]:
-    """The same bytes, as ranges that are in order and apart."""
+    """Return the same bytes as ranges that are in order and apart."""
     ranges: list[Range] = []
     for first, end in sorted(written):
         if ranges and first <= ranges[-1][1]:
@@ -181,7 +187,10 @@ def _has_room(txn: Txn, inode: Inode, edit: extents.Edit, ranges: list[Range], b
 
 
 def _link(edit: extents.Edit, placed: list[Extent], cluster_version: int) -> tuple[int, int]:
-    """Returns how many of the last extents are left, and where the first of these continues."""
+    """Link extents until the command has changed as many rows as it may.
+
+    Returns how many of the last extents are left, and the offset at which the first of these continues.
+    """
     # Older nodes search in any case, and so treat rows behind the end of a damaged file in another way.
     if ENTRY_ROWS.is_in(cluster_version) and edit.append(placed):
         return 0, 0
@@ -193,8 +202,10 @@ def _link(edit: extents.Edit, placed: list[Extent], cluster_version: int) -> tup
 
 
 def _check_layout(txn: ReadTxn, inode: Inode, request: CommitExtents) -> bytes:
-    """The inline bytes that the extents replace. Raises LayoutConflict unless the client has seen exactly these
-    bytes."""
+    """Return the inline bytes that the extents replace.
+
+    Raises LayoutConflict unless the client has seen exactly these.
+    """
     if request.inline_version is not None:
         if inode.storage is not Storage.INLINE:
             raise LayoutConflict("the file has moved to chunks")
@@ -210,8 +221,10 @@ def _check_layout(txn: ReadTxn, inode: Inode, request: CommitExtents) -> bytes:
 
 
 def _check_extents(asked: Sequence[Extent], base_bytes: int = 0, size_bytes: int = 0) -> int:
-    """The file's size afterwards, if their offsets count from ``base_bytes``. Raises BadMessage or EFBIG if the extents
-    are invalid by themselves."""
+    """Check that the extents are valid by themselves, and return the file's size with them.
+
+    Their offsets count from ``base_bytes``. Raises BadMessage, PosixError(EFBIG).
+    """
     if len(asked) > EXTENTS_PER_COMMIT_MAX:
         raise BadMessage(f"a commit has at most {EXTENTS_PER_COMMIT_MAX} extents")
     for extent in asked:
@@ -229,7 +242,7 @@ def _check_extents(asked: Sequence[Extent], base_bytes: int = 0, size_bytes: int
 
 
 def _in_chunks(context: Context, inode: Inode, placed: list[Extent]) -> list[Extent]:
-    """Without the inline extents. Raises BadMessage unless the file may have these."""
+    """Return the extents that are not inline. Raises BadMessage if the file may not have the inline ones."""
     inlined = [extent for extent in placed if not extent.chunk]
     if not inlined:
         return placed

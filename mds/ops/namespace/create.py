@@ -28,7 +28,10 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 
 
 def create(txn: Txn, context: Context, request: Create) -> Created:
-    """Does not check permission to open an existing file: the OPEN that follows does."""
+    """Create the file and its name, or return the file that has the name already.
+
+    This does not check the permission to open an existing file: the OPEN that follows does.
+    """
     who = request.who
     check_request(request)
     parent = dentry.search(txn, who, request.parent)
@@ -61,8 +64,11 @@ def create(txn: Txn, context: Context, request: Create) -> Created:
 
 
 def directory_times(request: Create, before: tuple[int, int], now_ns: int, cluster_version: int) -> tuple[int, int]:
-    """The mtime and ctime that the new name gives a directory with those ``before``. A later change may have been
-    committed first. Nodes from before a feature do not see its field."""
+    """Return the mtime and ctime that a new name gives a directory whose times were ``before``.
+
+    A later change may have been committed first. A field of the request counts only once its feature is on, since older
+    nodes do not see it.
+    """
     given = request.attributes or NO_ATTRIBUTES
     if given.directory_ns is not None and DIRECTORY_TIMES.is_in(cluster_version):
         seen_ns = min(given.directory_ns, now_ns)
@@ -73,8 +79,10 @@ def directory_times(request: Create, before: tuple[int, int], now_ns: int, clust
 
 
 def check_request(request: Create) -> None:
-    """Raises unless it is valid by itself, and the file's creator may set its attributes, so that :func:`setattr_` will
-    not refuse them."""
+    """Check that a request is valid by itself, and that the file's creator may set its attributes.
+
+    :func:`setattr_` will then not refuse them. Raises BadMessage, PosixError.
+    """
     asked, who = request.attributes, request.who
     if request.data and request.extents:
         raise BadMessage("a file has its bytes in the inode or in chunks")
@@ -130,6 +138,7 @@ def _is_empty(child: Inode) -> bool:
 
 
 def _complete(txn: Txn, context: Context, request: Create, child: Inode) -> Inode:
+    """Give a new file the contents, the size and the attributes that came with its request."""
     is_first, child = _is_empty(child), filled(txn, context, request, child)
     given = request.attributes
     if given is None:
@@ -162,7 +171,7 @@ def _are_times(given: NewAttributes) -> bool:
 
 
 def filled(txn: Txn, context: Context, request: Create, child: Inode) -> Inode:
-    """The file with the contents in the request, unless it has contents already."""
+    """Store the request's contents in the file, unless it has some already. Returns the file."""
     if not _is_empty(child):
         return child
     if request.extents:
