@@ -97,7 +97,7 @@ from shoalfs.transport.wire.link_status import Activity, Links, Ports
 
 DOCS: Final = Path(__file__).resolve().parent
 _WIDTH: Final = 118
-_SHARED_MIN: Final = 2  # a parameter that so many subcommands have is described only once
+_SHARED_MIN: Final = 3  # a parameter that so many subcommands have is described once; so are so many that two have
 _PAGE: Final = re.compile(r"\(docs/(\w+)/(\w+)\.md\)")
 
 _COMMANDS_HEAD: Final = """\
@@ -135,6 +135,7 @@ Options, mount options and keys of the configuration take the same notations. Wh
 | time | `today`, `15:00`, `yesterday 8:30`, `2027-01-31 8:00`, `2h ago` | local; `15:00` is the last such time |
 
 ## Paths
+
 
 | typed | means |
 |---|---|
@@ -237,7 +238,8 @@ def _family(family: str, top: Any, common: Mapping[str, Any], shapes: dict[str, 
     """A command with its subcommands. Parameters that several of these have stand once, before them."""
     members = list(_commands(family, top, common))
     counts = Counter(_row(p) for _, _, own in members for p in own)
-    shared = {_row(p): p for _, _, own in members for p in own if counts[_row(p)] >= _SHARED_MIN}
+    least = 2 if sum(count > 1 for count in counts.values()) >= _SHARED_MIN else _SHARED_MIN
+    shared = {_row(p): p for _, _, own in members for p in own if counts[_row(p)] >= least}
     lacking = {_lacking(command) for _, command, _ in members}
     all_lack = lacking.pop() if len(lacking) == 1 and len(members) > 1 else ""
     if shared or all_lack:
