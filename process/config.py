@@ -224,7 +224,7 @@ class ChunkserverTable(_Table, frozen=True, kw_only=True):
     failover."""
     local_reads: bool = True
     """Clients on this machine that run as root or as the chunkserver's user read its disks directly
-    (docs/internals/data_path.md)."""
+    (docs/internals/read_path.md)."""
     metrics: HostPort = HostPort("")
     """Address on which the chunkserver serves metrics, without authentication: `"127.0.0.1:9741"`
     (docs/operations/monitoring.md). Empty: metrics are not served."""
