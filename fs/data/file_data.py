@@ -333,7 +333,7 @@ class FileData(FileView):
                 async with self._exclusive(session):
                     # Bytes written meanwhile go to the offsets that the program gave, as if written after the append.
                     landed = await self._committer.append(data) if data else self.size_bytes
-                    self._look_at_pieces()
+                    self._request_merge()
                     return landed
         finally:
             self._appends_waiting -= 1
@@ -361,7 +361,7 @@ class FileData(FileView):
             await self._committer.commit(for_fsync=durable)
             await self._commit_hole(hole_bytes)
             self.kept.ended(kept)
-            self._look_at_pieces()
+            self._request_merge()
 
     async def check_stored(self) -> None:
         """Have the targets confirm each committed chunk. Raises PosixError(EIO) if one is lost."""
@@ -484,7 +484,7 @@ class FileData(FileView):
             await self._committer.commit_first(closed.units)
             await self._commit_hole(closed.hole_end_bytes)
             self.kept.ended(closed.writes)
-            self._look_at_pieces()
+            self._request_merge()
 
     def created_with(self, stored: Stored) -> None:
         """Record that this mount has created the file with this one chunk."""
@@ -498,14 +498,14 @@ class FileData(FileView):
         async with self._exclusive():
             await self._commit_appends()
             await self._committer.commit(is_stored=is_stored)
-            self._look_at_pieces()
+            self._request_merge()
 
     async def merge(self, start: int, end: int) -> int:
         """Merge the inline extents in [start, end). Returns how many were merged. Raises ShoalError: the outcome
         may be unknown, and the cached extents are invalidated. Cancelled: the outcome is unknown as well."""
         return 0 if self._lost else await self.merger.merge(start, end)
 
-    def _look_at_pieces(self) -> None:
+    def _request_merge(self) -> None:
         around = self.merger.ragged()
         if around is not None:
             self._services.merge(self, *around)
@@ -516,7 +516,7 @@ class FileData(FileView):
 
         def ended(error: Exception | None) -> None:
             if isinstance(error, SessionGone):
-                self._turn_failed(session, error, of_all=False)
+                self._failed_under_lock(session, error, of_all=False)
             elif error is not None:  # the bytes stay in the backlog, and the next commit tries again
                 self._note_failure(error if isinstance(error, ShoalError) else self._fault(error))
             self.recharge()
@@ -749,13 +749,13 @@ class FileData(FileView):
             committer.session, committer.is_promised = session or self._written_in, not session and bool(self.kept)
 
         def failed(error: ShoalError) -> None:
-            self._turn_failed(committer.session, error, of_all=not session)
+            self._failed_under_lock(committer.session, error, of_all=not session)
 
         lock = Lock() if is_of_close else self._lock
         closes = partial(self._services.metadata.wait_closed, self.ino)
         return CommitLock(lock, self._raise_if_lost, begin, failed, self._fault, self.recharge, closes)
 
-    def _turn_failed(self, session: SessionId, error: ShoalError, *, of_all: bool) -> None:
+    def _failed_under_lock(self, session: SessionId, error: ShoalError, *, of_all: bool) -> None:
         """Handle a failure under the lock. ``of_all``: it was a commit of written bytes, and concerns all handles."""
         if isinstance(error, SessionGone) and self._written_in > session:
             return  # the bytes that are here now are of a later session

@@ -161,16 +161,16 @@ class FileChanges:
         """
         ino, writes, modes, closes = file.ino, self._cache.writes, self._modes, self._closes
         if modes.committed_close or modes.durable_close or not self._session.is_current:
-            return Close.WAITS
+            return Close.WAITS  # the mount's options, or the cluster's version, demand it
         if ino not in writes or file.is_lost or file.is_refused or closes.is_held_up():
-            return Close.WAITS
+            return Close.WAITS  # others could read the file first, or the program has to get an error
         if not self._core.files.reservation.can_store(file.committed_inode, file.size_bytes):
-            return Close.WAITS
+            return Close.WAITS  # its chunks might not be stored
         if (new := self._queue.files.get(ino)) is None:
             if not (modes.is_eager and file.may_commit_later):
-                return Close.WAITS
+                return Close.WAITS  # the leader knows the file, and only a small change of it may be queued
         elif not (new.request.parent in writes or new.is_claimed):
-            return Close.WAITS
+            return Close.WAITS  # others could look its name up first
         if not (closes.room or ino in closes.inodes):
             return Close.NO_ROOM
         if new is None:

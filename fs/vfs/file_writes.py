@@ -35,7 +35,6 @@ class FileWrites:
     def __init__(self, core: Core, pending: PendingChanges, attributes: Attributes, fresh: set[InodeId]) -> None:
         self._metadata = core.metadata
         self._handles = core.handles
-        self._files = core.files
         self._kernel = core.kernel
         self._changing = core.changing
         self._given = core.handles.mappings.given
@@ -197,7 +196,7 @@ class FileWrites:
 
     async def _append(self, handle: FileHandle, data: Buffer, *, is_sync: bool) -> int:
         """Append ``data``, and return where it lands. It stays in memory if no other client can see or move the end."""
-        file, ino, fence = handle.file, handle.file.ino, self._files.fence
+        file, ino, fence = handle.file, handle.file.ino, self._file_table.fence
         if data and not is_sync:
             if not self._metadata.has_write_lease(ino):
                 await self._metadata.request_write_lease(ino, appends=True)
@@ -235,8 +234,8 @@ class FileWrites:
         async def accept(*, is_kept: bool) -> None:
             """Hand the bytes to the file. It has room, so nothing comes between the check of the locks and that."""
             handle.check_locks()
-            if self._files.fence.is_up:
-                self._files.fence.check_call()
+            if self._file_table.fence.is_up:
+                self._file_table.fence.check_call()
             await file.write(offset_bytes, data, is_kept=is_kept)
             self._pending.written(ino)  # while this waited, a program may have got older times
             if is_cached:

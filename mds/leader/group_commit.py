@@ -9,6 +9,7 @@ wait in a queue of their own, of which each entry takes one, or several that are
 nor does Raft. With one for each entry, slow syncs would let all wait until their servers give up and ask again.
 """
 
+import errno
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -37,7 +38,6 @@ ENTRIES_IN_FLIGHT_MAX: Final = 2
 REGISTRATIONS_QUEUED_MAX: Final = 256  # answered in two seconds or so; a server that waits longer asks again
 QUICK_REGISTRATIONS_MAX: Final = 16  # in one entry
 
-_E2BIG = 7
 _NO_OUTCOME: Final = Outcome(0)
 
 
@@ -172,7 +172,7 @@ class GroupCommit:
         for position, command in enumerate(commands):
             size_bytes = len(command.body) + COMMAND_OVERHEAD_BYTES
             if size_bytes > COMMAND_BYTES_MAX:
-                raise PosixError(_E2BIG, f"an operation is larger than {COMMAND_BYTES_MAX} bytes")
+                raise PosixError(errno.E2BIG, f"an operation is larger than {COMMAND_BYTES_MAX} bytes")
             waiting.append(Waiting(session, command, size_bytes, self._items_of(command), submission, position))
         if registers:
             self._registrations.extend(waiting)
@@ -208,13 +208,13 @@ class GroupCommit:
     def _propose(self, taken: list[_Waiting]) -> None:
         """Encode the commands that are still valid as one entry with the leader's time, and hand it to Raft."""
         batch, commands, items = [], [], 0
-        for w in taken:
-            if w.submission.is_valid():
-                batch.append(w)
-                items += w.items
-                commands.append((w.session, w.command))
+        for waiting in taken:
+            if waiting.submission.is_valid():
+                batch.append(waiting)
+                items += waiting.items
+                commands.append((waiting.session, waiting.command))
             else:
-                w.submission.answer(w.position, 0, NotLeader())
+                waiting.submission.answer(waiting.position, 0, NotLeader())
         if not batch:
             return
         entry = encode_entry(self.now_ns(), commands, is_full=self.is_full(), cluster_version=self._cluster_version())
@@ -233,14 +233,14 @@ class GroupCommit:
         if self._queue.small or self._queue.large or self._registrations:
             self._trigger.fire()
         if isinstance(result, ShoalError):
-            for w in batch:
-                w.submission.answer(w.position, 0, result)
+            for waiting in batch:
+                waiting.submission.answer(waiting.position, 0, result)
             return
         index, outcomes = result
         assert len(outcomes) == len(batch), (len(outcomes), len(batch))
         self.entries += 1
         self.commands += len(batch)
-        for w, outcome in zip(batch, outcomes, strict=True):
-            if w.submission.missing > 1 and w.command.op == Op.TMPFILE and not outcome.code:
-                self.on_tmpfile(w.session, w.command, outcome)
-            w.submission.answer(w.position, index, outcome)
+        for waiting, outcome in zip(batch, outcomes, strict=True):
+            if waiting.submission.missing > 1 and waiting.command.op == Op.TMPFILE and not outcome.code:
+                self.on_tmpfile(waiting.session, waiting.command, outcome)
+            waiting.submission.answer(waiting.position, index, outcome)
