@@ -1,5 +1,5 @@
 # The manual as a site: `mkdocs serve`, or `mkdocs build --strict`, which fails on a broken link and on a page that `nav` lacks.
-# The pages are also read as plain files in the repository, so they link only to files below docs/, by relative paths.
+# The pages are also read as plain files in the repository, so they link by relative paths: to files below docs/, and to functions (see the hook).
 site_name: shoalfs
 site_dir: build/site
 use_directory_urls: false # the built site works from a local directory, too
@@ -11,6 +11,8 @@ markdown_extensions: # numbered steps with code blocks between them, as GitHub s
   - pymdownx.superfences
   - pymdownx.highlight:
       use_pygments: false
+hooks:
+  - docs/source_links.py
 validation:
   omitted_files: warn
   absolute_links: warn
@@ -73,6 +75,7 @@ nav:
       - Scale: reference/scale.md
       - Changelog: changelog.md
   - Internals:
+      - The life of a file: internals/tour.md
       - Architecture: internals/architecture.md
       - Data path: internals/data_path.md
       - Read path: internals/read_path.md

@@ -100,6 +100,26 @@ def test_files_that_documents_name_exist():
             assert (ROOT / path).exists(), f"{name(document)} names {path}"
 
 
+def defined_names(node: ast.AST) -> set[str]:
+    """The functions and classes of a module, and their members as ``Class.member``."""
+    children = [child for child in node.body if isinstance(child, (ast.ClassDef, *FUNCTIONS))]
+    return {child.name for child in children} | {
+        f"{child.name}.{member}" for child in children for member in defined_names(child)
+    }
+
+
+def test_functions_that_documents_link_to_exist():
+    links = [
+        (document, function, target)
+        for document in sorted((ROOT / "docs").rglob("*.md"))
+        for function, target in re.findall(r"\[`([\w.]+)`\]\((\.\./[./\w]+\.py)\)", document.read_text())
+    ]
+    assert any(document.name == "tour.md" for document, _, _ in links)
+    for document, function, target in links:
+        defined = defined_names(ast.parse((document.parent / target).read_text()))
+        assert function in defined, f"{name(document)}: {target} has no {function}"
+
+
 def test_every_decision_is_in_the_index():
     index = (ROOT / "docs/decisions/README.md").read_text()
     assert not [path.name for path in (ROOT / "docs/decisions").glob("0*.md") if f"({path.name})" not in index]
