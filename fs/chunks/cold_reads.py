@@ -1,8 +1,11 @@
-"""ColdReads: what is different about reading chunks that are in an object store.
+"""ColdReads: readahead and retries for chunks that are in an object store.
 
-A request takes tens of milliseconds and costs money, so requests are large and readahead reaches far. They have slots
-of their own, so that a store which hangs holds up no read from a disk. And a target that is down is waited for, because
-no other has the chunk, and another chunkserver may be taking it over.
+Such reads differ from those of a disk in three ways:
+
+* A request takes tens of milliseconds and costs money, so requests are large and readahead reaches far.
+* Requests have slots of their own, so that a store which hangs holds up no read from a disk.
+* A read waits for a target that is down, because no other target has the chunk. Another chunkserver may be taking
+  the target over.
 """
 
 import math
@@ -27,23 +30,30 @@ _FILES_MAX: Final = 64
 
 
 class _Outage(NamedTuple):
+    """When the first of a target's consecutive failures began, and when the last one ended."""
+
     first_s: float
     last_s: float
 
 
 class ColdReads:
+    """The state of one mount's reads from object stores. ``cache_bytes`` is the size of its read cache."""
+
     def __init__(self, cache_bytes: int) -> None:
         self.slots = trio.CapacityLimiter(COLD_GETS_IN_FLIGHT_MAX)
         self._cache_bytes = cache_bytes
         self._reading: dict[InodeId, float] = {}  # when each file was read last, the oldest first
         self._outages: dict[TargetId, _Outage] = {}
         self._given_up: dict[ChunkId, tuple[float, str]] = {}  # until when each chunk is given up, and why
-        # The timeouts of reads that have not failed.
+        # The timeouts of the reads that are in their first attempt. Each answer of the target extends them.
         self._limits: defaultdict[TargetId, set[trio.CancelScope]] = defaultdict(set)
 
     def window_bytes(self, ino: InodeId, *, is_last: bool) -> int:
-        """Note a read of this file. Returns how far to read ahead in it. All files share half of the cache, or they
-        would evict each other's bytes before these are read. ``is_last``: the read reaches the file's end."""
+        """Record a read of a file, and return how far to read ahead in it.
+
+        The files that are being read share half of the cache, or they would evict each other's bytes before these are
+        read. With ``is_last`` the read reaches the file's end, and the file gives its share back.
+        """
         now, reading = trio.current_time(), self._reading
         reading.pop(ino, None)
         reading[ino] = now
@@ -61,9 +71,14 @@ class ColdReads:
         attempt: Callable[[], Awaitable[tuple[memoryview | None, dict[TargetId, ShoalError]]]],
         refresh_map: Callable[[], Awaitable[object]],
     ) -> memoryview:
-        """Repeat ``attempt`` until it gives the bytes, at most for COLD_TIMEOUT_S without progress: until its first
-        failure, each read that ``target`` answers is progress. If ``target`` has been failing for so long, there is one
-        attempt. Raises ChunkMissing, ChunkCorrupt, and TargetDown with the last reason."""
+        """Repeat ``attempt``, which asks ``target`` for the chunk once, until it returns the bytes.
+
+        A read has COLD_TIMEOUT_S. While its first attempt is under way, that time begins again whenever the target
+        answers another read: the store is then busy, not broken. If the target has been failing for that long already,
+        the read gets a single attempt.
+
+        Raises ChunkMissing or ChunkCorrupt at once, and TargetDown with the last reason when the time is over.
+        """
         until_s, reason = self._given_up.get(chunk, (-math.inf, ""))
         if trio.current_time() < until_s:
             raise TargetDown(reason)
@@ -95,7 +110,10 @@ class ColdReads:
         raise TargetDown(reason)
 
     def _failing_s(self, target: TargetId, began_s: float) -> float:
-        """Note a failed attempt. Returns how long the target has been failing; after a long pause that is not known."""
+        """Record a failed attempt that began at ``began_s``, and return how long the target has been failing.
+
+        After a long time without any attempt the count begins again, since the target may have worked meanwhile.
+        """
         now, known = trio.current_time(), self._outages.get(target)
         first_s = began_s if known is None or began_s - known.last_s > COLD_TIMEOUT_S else known.first_s
         self._outages[target] = _Outage(first_s, now)

@@ -1,17 +1,27 @@
 /*
- * The index of all runs that are cached or being fetched. Chunks never change, so none is ever stale. Runs do not
- * overlap.
+ * The read engine's cache of chunk data.
  *
- * A run is *spent* when programs have got as many bytes of it as it has. Those are evicted first, and on a mount, where
- * the kernel has their bytes, only a few are kept: a stream goes through the same buffers, and pushes nothing else out.
+ * A *run* is a range of one chunk or fragment that is fetched with one request. A hash table, the *index*, finds the
+ * runs that are cached or being fetched; those do not overlap. Chunks never change, so no run is ever stale. The index
+ * and each request that uses a run hold a reference to it.
+ *
+ * A run that has its bytes lies on one of three *shelves*, which are lists in the order of use:
+ *
+ *   FETCHED  it came from a server, and programs have yet to read it
+ *   WRITTEN  this client has written it
+ *   SPENT    programs have got as many bytes of it as it has
+ *
+ * The limit of FETCHED is that of the whole cache. Spent runs are evicted first. On a mount, where the kernel has their
+ * bytes, only a few are kept: so a stream goes through the same buffers, and pushes nothing else out.
  * While reads are degraded, no fragment is spent: a later one of its chunk may have to be computed from it.
  */
 #include "engine.h"
 
 #include <stdlib.h>
 
-#define EXTRA_MS 30000
+#define EXTRA_MS 30000 /* how long the cache stays larger after the last wide readahead */
 
+/* No run crosses a multiple of RUN_BYTES_MAX, so all runs that could hold an offset are in one bucket. */
 static struct bucket *bucket_of(struct engine *engine, const struct range *of, size_t offset)
 {
     uint64_t key = (of->chunk ^ of->chunk >> CHUNK_SEQUENCE_BITS) * 1031 + of->fragment * 17 + offset / RUN_BYTES_MAX;
@@ -20,6 +30,7 @@ static struct bucket *bucket_of(struct engine *engine, const struct range *of, s
     return &engine->index[key * 0x9e3779b97f4a7c15u >> 32 & engine->index_mask];
 }
 
+/* Whether the run is of the same chunk and fragment as the range. */
 static bool is_of(const struct run *run, const struct range *of)
 {
     return run->at.chunk == of->chunk && run->at.fragment == of->fragment;
@@ -43,6 +54,7 @@ struct run *cache_add(struct engine *engine, const struct range *of, size_t offs
     struct run *run;
 
     end = smaller(end, round_up(start + 1, RUN_BYTES_MAX));
+    /* Shorten the new run so that it fits between its neighbours. */
     LIST_FOREACH (run, bucket, in_bucket)
         if (is_of(run, of) && run->at.offset > offset)
             end = smaller(end, run->at.offset);
@@ -110,6 +122,7 @@ static void unshelve(struct engine *engine, struct run *run)
     engine->shelves[run->shelf].bytes -= buffer_capacity(run->at.length);
 }
 
+/* Takes the run out of the index. Requests that still use it keep it alive. */
 static void evict(struct engine *engine, struct run *run)
 {
     assert(run && run->is_indexed);
@@ -131,6 +144,7 @@ size_t cache_used_bytes(const struct engine *engine)
     return engine->shelves[FETCHED].bytes + engine->shelves[WRITTEN].bytes + engine->shelves[SPENT].bytes;
 }
 
+/* Returns the oldest spent run, or else the run that was unused for longest. */
 static struct run *next_victim(struct engine *engine)
 {
     struct run *spent = oldest(engine, SPENT);
@@ -173,7 +187,7 @@ void cache_limit_extra(struct engine *engine, size_t bytes_max)
     cache_shrink(engine, engine->shelves[FETCHED].bytes_max + engine->extra_bytes);
 }
 
-/* May evict the run itself. */
+/* Puts the run on a shelf as its newest, and evicts what exceeds the limits. That may be the run itself. */
 static void shelve(struct engine *engine, struct run *run, enum shelf shelf)
 {
     run->shelf = shelf;
@@ -185,6 +199,7 @@ static void shelve(struct engine *engine, struct run *run, enum shelf shelf)
     cache_shrink(engine, engine->shelves[FETCHED].bytes_max + engine->extra_bytes);
 }
 
+/* One run of a request is ready or has failed. After the last, hands the request to a native thread or to Python. */
 static void request_part_ended(struct engine *engine, struct request *request)
 {
     assert(request->pending);

@@ -28,11 +28,12 @@ struct run *cache_add_exact(struct engine *engine, const struct range *of);
 struct run *cache_add_in_place(struct engine *engine, const struct range *of, struct sink *sink, char *place);
 /* Ends a pending run that is in no queue: with its verified bytes, or with NULL. */
 void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf shelf);
-/* The run was used, and a program has got so many of its bytes. */
+/* Marks the run as just used. A program has got ``read_bytes`` of it; with 0 it is about to be read. */
 void cache_use(struct engine *engine, struct run *run, size_t read_bytes);
 size_t cache_used_bytes(const struct engine *engine);
+/* Evicts runs until the cache uses at most ``bytes_max``. */
 void cache_shrink(struct engine *engine, size_t bytes_max);
-/* This range is read ahead: the cache grows for a while, if the window for such chunks needs that. */
+/* Lets the cache grow for a while, if reading ahead in chunks like this one needs a wider window. */
 void cache_widen(struct engine *engine, const struct range *ahead);
 /* Bounds that growth, and ends it if its time is over. */
 void cache_limit_extra(struct engine *engine, size_t bytes_max);
@@ -49,9 +50,9 @@ void hash_lists_shrink(struct hash_lists *lists, size_t bytes_max);
 
 /* --- given.c --- */
 
-/* The kernel has asked for this. */
+/* Records that the kernel has asked for this range. */
 void given_note(struct engine *engine, const struct range *range);
-/* Whether it probably has the block with this byte of the chunk. */
+/* Whether the kernel probably has the block with this byte of the chunk. */
 bool given_has(struct engine *engine, const struct range *of, size_t offset);
 
 /* --- pace.c --- */

@@ -1,12 +1,18 @@
 /*
- * The blocks that the kernel has asked for. It probably still has them, so readahead leaves them out: a scan of a file
- * that is partly cached, as of a mapped model, would fetch those parts again. If the kernel does ask for one again, it
- * does not keep them, and all are forgotten.
+ * Remembers which blocks the kernel was given, so that readahead can skip them.
+ *
+ * The kernel probably still has these blocks in its page cache. Without this table, a scan of a file that is partly
+ * cached, such as a mapped model, would fetch the cached parts again.
+ *
+ * The table is a hint. It has a fixed number of slots, each with one bit for each block of RUN_BYTES_MAX of a chunk,
+ * and a collision overwrites the slot. If the kernel asks for a block a second time, it is evidently dropping pages.
+ * Then ``given_era`` rises, which changes every key, and so forgets all blocks at once.
  */
 #include "engine.h"
 
 _Static_assert(RUN_BYTES_MAX / BLOCK_BYTES == 64, "a bit for each block");
 
+/* Returns the slot for this offset of the chunk, and in ``key`` what the slot holds if it is about that offset. */
 static struct given *slot_of(struct engine *engine, const struct range *of, size_t offset, uint64_t *key)
 {
     uint64_t place[] = {of->chunk, of->fragment, offset / RUN_BYTES_MAX, engine->given_era};
@@ -29,6 +35,7 @@ bool given_has(struct engine *engine, const struct range *of, size_t offset)
     return slot->key == key && slot->blocks & bit_of(offset);
 }
 
+/* Only whole blocks count; the last block of a chunk may be short. */
 void given_note(struct engine *engine, const struct range *range)
 {
     size_t end = range->offset + range->length;

@@ -1,14 +1,16 @@
-"""Dumps of all metadata at regular times, on the node's own disk or on one mounted there.
+"""Backups: writes dumps of all metadata at regular times, to the node's own disk or to one mounted there.
 
-Each node that is configured for it writes its own, of what it has applied, so a backup does not depend on the leader.
-The order: write a temporary file, sync it, rename it, sync the directory, and only then remove the oldest backup. A
-crash leaves an incomplete file, which the next backup removes (`process/new_file.py`), and never fewer
-complete backups than are to be kept. If a backup fails, the node goes on and tries again soon. Until then
-`shoal status`, `shoal doctor` and a metric report the failure.
+Each node that is configured for it dumps what it has applied, so a backup does not depend on the leader. If a backup
+fails, the node goes on and tries again soon. Until then `shoal status`, `shoal doctor` and a metric report the failure.
 
-Compaction and moves replace the chunks of files that no program has changed, and the leader keeps the old ones until
-a later dump exists (`mds/backup/dump_survey.py`). So while such garbage is newer than the last dump, an *interim* dump
-is written in each half of the grace period. The next dump replaces it, so it displaces none of the regular ones.
+**Order on disk.** Write a temporary file, sync it, rename it, sync the directory, and only then remove the oldest
+backup. So a crash never leaves fewer complete backups than are to be kept. It may leave an incomplete file, which the
+next backup removes (`process/new_file.py`).
+
+**Interim dumps.** Compaction and moves give a file new chunks although no program has changed it. The last dump still
+names the old chunks, so the leader keeps them until there is a later dump (`mds/backup/dump_survey.py`). To free them
+sooner, the node writes an *interim* dump in each half of the garbage's grace period, as long as there are such chunks.
+The next dump replaces an interim one, which therefore displaces no regular dump.
 """
 
 import errno
@@ -42,31 +44,34 @@ from shoalfs.transport.rpc.service import Call, Service
 log: Final = logging.getLogger("shoal.mds.backup")
 _PART_OF_0_1: Final = "backup.part"  # what a crash of release 0.1 left
 _RETRY_S: Final = 5.0  # doubled after each failure, up to the interval
-_LATE_S: Final = 3_600.0
+_LATE_S: Final = 3_600.0  # an attempt may take at least so long before it counts as hanging
 _INTERIM_S_MIN: Final = 60.0
 _REST_FACTOR: Final = 4  # interim dumps of a large store must not follow each other without a pause
-_LOOKED_AT_MAX: Final = 1_000
+_LOOKED_AT_MAX: Final = 1_000  # rows of garbage that are searched for a replaced chunk
 _HEADER_BYTES_MAX: Final = 4_096
 T = TypeVar("T")
 
 
 class Backups:
-    """The regular dumps of one node. Without a ``backup_dir`` there are none. ``scratch``: a directory on the
-    node's own disk that is emptied at each start."""
+    """Writes the regular dumps of one node, if it has a ``backup_dir``, and reports their state.
+
+    ``scratch`` is a directory on the node's own disk that is emptied at each start.
+    """
 
     def __init__(self, store: LmdbStore, table: MdsTable, scratch: Path) -> None:
         self._scratch = scratch
         self._store = store
         self._table = table
         self._newest_ns = 0
-        self.dumped_ns = 0 if table.backup_dir else None  # as in Dumped
-        self._interim: Path | None = None  # the newest dump, if it is one
-        self._regular_ns = 0
-        self._took_s = 0.0  # of the newest dump
+        self.dumped_ns = 0 if table.backup_dir else None  # the time of the newest dump's state; see Dumped
+        self._interim: Path | None = None  # the newest dump, if it is an interim one
+        self._regular_ns = 0  # when the newest regular dump was written
+        self._took_s = 0.0  # how long the newest dump took
         self._failure = ""
         self._late_at = math.inf  # when the attempt in progress counts as failed
 
     def status(self) -> BackupStatus:
+        """Return when the newest dump was written, and why the last attempt failed or is overdue."""
         is_late = time.monotonic() > self._late_at
         failure = "the dump in progress does not end" if is_late else self._failure
         return BackupStatus(self._table.backup_dir, self._newest_ns, failure)
@@ -91,6 +96,7 @@ class Backups:
             await self._make_forever(Path(self._table.backup_dir), lambda: not stopping.is_set())
 
     async def _make_forever(self, directory: Path, is_wanted: Callable[[], bool]) -> None:
+        """Wait until a dump is due, write it, and so on. After a failure, try again with growing pauses."""
         interval_s, retry_s = self._table.backup_interval_ms / 1000, _RETRY_S
         while True:
             try:
@@ -101,6 +107,7 @@ class Backups:
                 left_s = interval_s - max(0.0, time.time() - self._regular_ns / 1e9)
                 is_interim = await self._wait(0 if self._failure else left_s)
                 replaced = self._interim
+                # A new interim dump, and the one that this dump replaces, do not count towards ``backup_keep``.
                 keep = self._table.backup_keep + is_interim + (replaced is not None)
                 work = partial(make, directory=directory, keep=keep, is_wanted=is_wanted)
                 began_s = trio.current_time()
@@ -120,7 +127,7 @@ class Backups:
                 log.info("backup %s is written", path)
 
     async def _wait(self, left_s: float) -> bool:
-        """For the next regular dump. Returns True, and sooner, if an interim one is due."""
+        """Wait ``left_s`` for the next regular dump. Returns True, and sooner, if an interim dump is due."""
         with trio.move_on_after(max(0.0, left_s)):
             while True:
                 await trio.sleep(max(_INTERIM_S_MIN, self._table.garbage_grace_ms / 2000, _REST_FACTOR * self._took_s))
@@ -130,7 +137,7 @@ class Backups:
         return False
 
     async def _attempt(self, work: Awaitable[T]) -> T:
-        """A directory on another machine may hang."""
+        """Await work on the directory, and have :meth:`status` report it if it hangs, as on a remote filesystem."""
         self._late_at = time.monotonic() + max(_LATE_S, 2 * self._table.backup_interval_ms / 1000)
         try:
             return await work
@@ -139,7 +146,7 @@ class Backups:
 
 
 def _has_replaced_after(txn: ReadTxn, dumped_ns: int) -> bool:
-    """Whether chunks were replaced after this time. With much newer garbage that is assumed."""
+    """Whether compaction or a move has replaced chunks after this time. With much newer garbage that is assumed."""
     if not scans.counts(txn).merged_garbage:
         return False
     newer = scans.garbage_before(txn, keys.U64_MAX, _LOOKED_AT_MAX, (dumped_ns + 1, 0))
@@ -155,7 +162,10 @@ async def _set_on_cancel(stopping: threading.Event) -> None:
 
 
 def _newest_ns(store: LmdbStore, directory: Path) -> int:
-    """When the newest backup was written; 0 if there is none. Raises OSError if no other could be written."""
+    """Create the directory if needed, and return when its newest backup was written; 0 if there is none.
+
+    Raises OSError if no backup could be written there.
+    """
     os.makedirs(directory, mode=0o700, exist_ok=True)
     if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(directory))
@@ -163,7 +173,7 @@ def _newest_ns(store: LmdbStore, directory: Path) -> int:
 
 
 def _dumped_ns(store: LmdbStore, directory: Path) -> int:
-    """The time of the state in the newest backup; 0 if there is none, or it cannot be read."""
+    """Return the time of the state in the newest backup; 0 if there is none, or it cannot be read."""
     for path in dump_file.kept(directory, _cluster_id(store))[-1:]:
         with suppress(OSError, UserError), path.open("rb") as file:
             return dump_format.read_header(file.readline(_HEADER_BYTES_MAX)).time_ns
@@ -178,8 +188,10 @@ def _cluster_id(store: LmdbStore) -> bytes:
 def make(
     source: dump_file.Source, directory: Path, keep: int, is_wanted: Callable[[], bool] = lambda: True
 ) -> Path | None:
-    """Write one backup now; slow, for a thread. None: ``is_wanted`` became false. Raises OSError, StorageFailed,
-    DamagedRecord. Old backups are removed only after that."""
+    """Write one backup, then remove all but the newest ``keep``, and return its path. This is slow: use a thread.
+
+    Returns None if ``is_wanted`` became false meanwhile. Raises OSError, StorageFailed, DamagedRecord.
+    """
     os.makedirs(directory, mode=0o700, exist_ok=True)
     cluster_id = _cluster_id(source.store)
     (directory / _PART_OF_0_1).unlink(missing_ok=True)

@@ -1,3 +1,10 @@
+/*
+ * Sends, receives and waits on one RDMA connection. verbs_channel.h has the interface, and the rule for waking.
+ *
+ * Every use of the flow lies between enter() and leave(). The first takes the lock and handles what the device has
+ * completed; the second wakes each direction for which that has brought something. The TCP socket carries no bytes
+ * any more: it becomes readable only when the peer is gone.
+ */
 #include "transport/rdma/verbs_channel.h"
 
 #include <fcntl.h>
@@ -12,6 +19,7 @@
 
 #define BULK_BYTES_MIN 8192 /* less is sent inline, which needs no second operation */
 
+/* Whether a native stream has taken the connection over from Python. */
 static bool is_adopted(const struct verbs_channel *verbs)
 {
     return verbs->channel.socket_fd >= 0;
@@ -19,6 +27,7 @@ static bool is_adopted(const struct verbs_channel *verbs)
 
 /* --- waiting --- */
 
+/* Whether a caller in this direction need not wait: it can move bytes, or would find an error or the end. */
 static bool is_ready(const struct verbs_channel *verbs, enum direction direction)
 {
     const struct flow *flow = &verbs->flow;
@@ -30,6 +39,7 @@ static bool is_ready(const struct verbs_channel *verbs, enum direction direction
     return verbs->is_flushing ? flow_is_delivered(flow) : flow_has_room(flow);
 }
 
+/* Asks the device for an event at the next completion. */
 static void arm(struct verbs_channel *verbs)
 {
     if (verbs->is_armed || verbs->flow.error)
@@ -40,6 +50,7 @@ static void arm(struct verbs_channel *verbs)
     flow_progress(&verbs->flow); /* what has completed before causes no event */
 }
 
+/* Locks, ends this direction's wait, and handles the completions so far. */
 static void enter(struct verbs_channel *verbs, enum direction direction)
 {
     mutex_lock(&verbs->lock);
@@ -49,7 +60,7 @@ static void enter(struct verbs_channel *verbs, enum direction direction)
     flow_progress(&verbs->flow);
 }
 
-/* Returns the errno of the flow. */
+/* Wakes the waiters that can go on, arms the queue for the others, and unlocks. Returns the errno of the flow. */
 static int leave(struct verbs_channel *verbs)
 {
     int error;
@@ -81,6 +92,7 @@ bool verbs_expect(struct verbs_channel *verbs, enum direction direction)
     return !must_wait;
 }
 
+/* Consumes the device's event. The queue has to be armed again for the next one. */
 static void take_event(struct verbs_channel *verbs)
 {
     struct ibv_cq *queue = verbs->flow.pair->recv_cq;
@@ -138,6 +150,7 @@ static void copy(struct verbs_channel *verbs, enum direction direction, struct p
     enter(verbs, direction);
 }
 
+/* Sends from the front of the parts, as far as the peer's credits allow. */
 static void send_some(struct verbs_channel *verbs, struct parts *parts)
 {
     struct flow *flow = &verbs->flow;
@@ -154,6 +167,7 @@ static void send_some(struct verbs_channel *verbs, struct parts *parts)
     }
 }
 
+/* Fills the front of the parts with the bytes that have arrived. */
 static void receive_some(struct verbs_channel *verbs, struct parts *parts)
 {
     struct flow *flow = &verbs->flow;
@@ -188,12 +202,14 @@ void verbs_flush(struct verbs_channel *verbs, bool is_end)
 
 /* --- for jobs --- */
 
+/* Sets whether the completion queue wakes this direction's epoll descriptor. */
 static void watch_queue(struct verbs_channel *verbs, enum direction direction, uint32_t events)
 {
     epoll_ctl(verbs->waiters[direction].epoll_fd, EPOLL_CTL_MOD, verbs->queue_fd, &(struct epoll_event){events, {0}});
 }
 
-/* This thread watches the queue for both directions, so that completions of its own do not wake Python. */
+/* Moves a large payload in a job's thread, until it is done, the peer is quiet, or the turn is over. This thread
+ * watches the queue for both directions, so that completions of its own do not wake Python. */
 static void move_in_job(struct channel *channel, enum direction direction, struct parts *parts, struct turn turn)
 {
     struct verbs_channel *verbs = (struct verbs_channel *)channel;
@@ -213,6 +229,7 @@ static void move_in_job(struct channel *channel, enum direction direction, struc
 
 /* --- for streams --- */
 
+/* Waits until this direction is ready. At the deadline the connection fails with ETIMEDOUT. */
 static void wait_until(struct verbs_channel *verbs, enum direction direction, int64_t deadline_ms)
 {
     while (!verbs_expect(verbs, direction)) {
@@ -225,6 +242,7 @@ static void wait_until(struct verbs_channel *verbs, enum direction direction, in
     }
 }
 
+/* Sends all parts. The timeout is for each wait, so a slow peer that takes bytes is no failure. */
 static int send_parts(struct channel *channel, struct iovec *first, size_t count, int timeout_ms)
 {
     struct verbs_channel *verbs = (struct verbs_channel *)channel;
@@ -239,6 +257,7 @@ static int send_parts(struct channel *channel, struct iovec *first, size_t count
     return verbs->flow.error;
 }
 
+/* Fills the whole buffer by the deadline. */
 static int receive(struct channel *channel, void *buffer, size_t size, int64_t deadline_ms)
 {
     struct verbs_channel *verbs = (struct verbs_channel *)channel;
@@ -257,6 +276,7 @@ static bool has_news(struct channel *channel)
     return is_ready(verbs, RECEIVING);
 }
 
+/* Receives what has arrived, without waiting, and sets ``count`` to its size. */
 static int take_arrived(struct channel *channel, void *buffer, size_t size, size_t *count)
 {
     struct verbs_channel *verbs = (struct verbs_channel *)channel;
@@ -268,6 +288,7 @@ static int take_arrived(struct channel *channel, void *buffer, size_t size, size
     return verbs->flow.error;
 }
 
+/* Returns a descriptor that becomes readable when there is something to receive. */
 static int watch(struct channel *channel)
 {
     struct verbs_channel *verbs = (struct verbs_channel *)channel;
@@ -279,7 +300,8 @@ static int watch(struct channel *channel)
 
 /* --- lifetime --- */
 
-/* The socket stays watched when a stream has adopted it: epoll knows the open file, of which the stream has a copy. */
+/* Makes the descriptors on which one direction waits. The socket stays watched when a stream has adopted it: epoll
+ * knows the open file, of which the stream has a copy. */
 static bool open_waiter(const struct verbs_channel *verbs, struct waiter *waiter)
 {
     struct epoll_event readable = {.events = EPOLLIN};

@@ -80,7 +80,7 @@ class History:
         return (1 << bisect_right(self._generations, generation)) - 1
 
     def newest(self, mask: int) -> int:
-        """Its generation; 0: there is none."""
+        """Return the generation of the newest snapshot in ``mask``, or 0 if ``mask`` is empty."""
         return self._generations[mask.bit_length() - 1] if mask else 0
 
     def after(self, ino: InodeId) -> int:
