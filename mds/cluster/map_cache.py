@@ -51,8 +51,12 @@ class MapCache:
         with store.read() as txn:
             self._complete_from = map_store.load_epoch(txn)  # since then all changes are noted, and no row was removed
         self.on_grants: Callable[[], None] | None = None  # is called after a transaction that has changed any
-        self.read = store.read
-        self.durable_applied = store.durable_applied
+
+    def read(self) -> AbstractContextManager[ReadTxn]:
+        return self._store.read()
+
+    def durable_applied(self) -> int:
+        return self._store.durable_applied()
 
     def write(self) -> AbstractContextManager[Txn]:
         """The store's write transaction."""

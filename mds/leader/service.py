@@ -202,7 +202,6 @@ class MdsService:
         self._heartbeats = Heartbeats(state, now_ms, beside)
         self._quotas = QuotaLeases(store.now, state, now_ms)
         self._writes = WriteLeases(store.now, state, self._quotas, self.leading, self._hear, now_ms)
-        self.recall_first = self._writes.recall_first
         self._caches = CacheEviction(store, state, self._apply, now_ms)
         self._read_ahead = ReadAhead()
         self._directory_names = DirectoryNames()
@@ -298,6 +297,10 @@ class MdsService:
         if has_lease and not self._log.may_serve_reads():  # the process was stopped in between
             return await self._answer(function, call, request, _)
         return reply
+
+    async def recall_first(self, call: Call, request: Any) -> None:
+        """Recall the leases of other sessions that are in the way of a request's answer."""
+        await self._writes.recall_first(call, request)
 
     async def _look(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Any, ino: InodeId) -> Any:
         """Answer a read of a directory without ending another session's write lease; None if that is not possible."""

@@ -23,7 +23,7 @@ No promise of Raft depends on any of this: the leases are lost with the leader, 
 
 import errno
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import itemgetter
@@ -166,17 +166,12 @@ class Coherence:
         dating: Dating | None = None,
         tree: Tree | None = None,
     ) -> None:
-        def note_owed(session: SessionId, directory: InodeId, owed: m.OwedNames) -> None:
-            self.write_backs.note_owed(session, directory, owed)
-            if (shared := self.sharing.inodes.get(directory)) is not None and session in shared.recalling:
-                shared.stuck.add(session)
-
         self._now_ms = now_ms
         self.table = LeaseTable(LEASES_PER_SESSION_MAX, tree)
         self.write_backs = WriteBacks()
-        self.recalls = Recalls(nursery, sessions, is_current, self.table.drop_write, note_owed)
+        # Recalls and sharing need each other: sharing sends recalls, and an answer may say that a session is stuck.
+        self.recalls = Recalls(nursery, sessions, is_current, self.table.drop_write, self._note_owed)
         self.needs = sessions.needs
-        self.opens_among = sessions.opens_among
         self.contention = Contention(now_ms)
         self.holdups = Holdups(now_ms, self.contention.waited)
         self.sharing: Sharing = Sharing(nursery, self, now_ms, dating or Dating())
@@ -192,6 +187,16 @@ class Coherence:
     @property
     def is_over(self) -> bool:
         return not self.is_current()
+
+    def opens_among(self, inos: set[InodeId]) -> Mapping[SessionId, object]:
+        """Return the sessions that have any of these inodes open."""
+        return self._sessions.opens_among(inos)
+
+    def _note_owed(self, session: SessionId, directory: InodeId, owed: m.OwedNames) -> None:
+        """Record that a session is stuck in the recall of a directory, and which names it still owes."""
+        self.write_backs.note_owed(session, directory, owed)
+        if (shared := self.sharing.inodes.get(directory)) is not None and session in shared.recalling:
+            shared.stuck.add(session)
 
     # --- replies under leases ----------------------------------------------------------------------------------------
 

@@ -85,8 +85,7 @@ class Leases(Protocol):
     holdups: Holdups
     contention: Contention
 
-    @property
-    def opens_among(self) -> Callable[[set[InodeId]], Mapping[SessionId, object]]: ...
+    def opens_among(self, inos: set[InodeId]) -> Mapping[SessionId, object]: ...
 
     @property
     def is_over(self) -> bool: ...

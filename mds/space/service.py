@@ -72,12 +72,15 @@ class SpaceService:
         self._lead = lead
         self._term = term
         self._last: _Leadership | None = None
-        state.on_mutated = lambda request, outcomes: self._now().compaction.candidates.applied(
-            request, outcomes, clock.now_ms()
-        )
+        # This service is built on the leader's state, and `mds/leader/service.py` calls it through that.
+        state.on_mutated = self._note_mutated
         state.pool_usage = self._pool_usage
         service.add(MAKE_ROOM, self._make_room)
         service.add(GET_ROOM, self._get_room)
+
+    def _note_mutated(self, request: m.Mutate, outcomes: list[m.Outcome]) -> None:
+        """Make the files that a mutation has changed candidates for compaction."""
+        self._now().compaction.candidates.applied(request, outcomes, self._clock.now_ms())
 
     def _now(self) -> _Leadership:
         if self._last is None or self._last.term != self._state.term:
