@@ -1,6 +1,8 @@
 """Chunks in the clear: what a relay between a client and a chunkserver sees, and what each end refuses."""
 
 import dataclasses
+import threading
+from array import array
 from contextlib import asynccontextmanager, suppress
 
 import pytest
@@ -8,13 +10,16 @@ import trio
 
 from chunkserver_support import content, hash_of
 from harness.in_process.gated_server import gated_server, until
+from harness.native.engine_rig import RemoteRig, frame
 from shoalfs.base import ip_networks, permit
 from shoalfs.base.errors import ChunkConflict, ChunkCorrupt, NotAllowed, PeerUnreachable, ProtocolViolation
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.local_messages import LOCATE, LocateChunks
 from shoalfs.chunkserver.client.messages import GET, PUT, SYNC, GetChunk, PutChunk, SyncChunks
+from shoalfs.fs.chunks.read_engine import load_module
+from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.messages import Target, TargetState
-from shoalfs.mds.messages.grants import ChunkRules, GrantPolicy
+from shoalfs.mds.messages.grants import ChunkRules, GrantPolicy, PermittedChunks
 from shoalfs.transport.rpc.connection import Connection
 from shoalfs.transport.wire.session import Session
 
@@ -274,6 +279,36 @@ async def test_each_path_to_a_server_gets_its_own_decision(tmp_path):
         for path in paths:
             async with rig.network.dial_for_reads(rig.address, path, for_chunks=True) as bare:
                 assert (bare.session is None) == (path.path.host == "127.0.0.2")
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_the_read_engine_sends_nothing_more_on_links_that_it_has_ended(is_busy):
+    data, asked, may_answer = content(1, 100_000), threading.Event(), threading.Event()
+    with RemoteRig(load_module(), {1: data, 2: data}) as rig:
+        rig.engine.set_map(0, array("I", [1, 0]).tobytes(), array("I", [0, 1, 1]).tobytes())
+        assert rig.read((1,)) == [data]
+        if is_busy:
+            rig.answer = lambda target, *parts: asked.set() or (may_answer.wait(100) and frame(*parts))
+            rig.submit(1, (2,))
+            while not asked.wait(0.01):
+                rig.supply()
+        rig.engine.end_links()
+        if is_busy:
+            assert rig.result(1) != [data], "Python reads it"
+            may_answer.set()
+        else:
+            assert rig.read((2,)) == [data]
+            assert len(rig.used_links) == 2
+
+
+def test_a_client_hears_of_its_first_permit_before_it_can_send_that():
+    seen = []
+    permits = Permits(lambda: seen.append(permits.of(5)))
+    permits.learn(PermittedChunks(1, 10))
+    assert not permits.has_any
+    for first in (1, 11):
+        permits.learn(PermittedChunks(first, 10, permit=b"permit"))
+    assert (seen, permits.has_any, permits.of(5)) == ([b""], True, b"permit")
 
 
 @pytest.mark.parametrize("text", ["10.1.0.0", "10.1.2.3/16", "10.1.0.0/33", "rack1", "", "fe80::%eth0/64"])
