@@ -27,7 +27,7 @@ class Log(Protocol):
 
 
 async def commit_regularly(store: LmdbStore) -> None:
-    """Until cancelled; closing the store commits the rest. Raises StorageFailed."""
+    """Commit the store periodically until cancelled; closing it commits the rest. Raises StorageFailed."""
     store.commits_later = True
     while True:
         await next_period(COMMIT_MS / 1000)

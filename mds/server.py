@@ -128,7 +128,7 @@ class MdsOptions:
 
     @property
     def layout(self) -> Layout:
-        """That of a new filesystem's root."""
+        """The layout of a new filesystem's root."""
         return Layout(int(self.table.chunk_bytes), int(self.table.inline_bytes))
 
 
@@ -219,8 +219,10 @@ def _founding(options: MdsOptions, cluster_id: bytes) -> Members:
 
 
 def _check_founders(store: LmdbStore, journal: Journal, cluster_id: bytes, options: MdsOptions) -> None:
-    """Before the first entry the configuration names the founders. Afterwards this logs configured peers that are not
-    members. Raises UserError."""
+    """Store the founders from the configuration before the first entry; afterwards log peers that are not members.
+
+    Raises UserError.
+    """
     with store.read() as txn:
         members = records.MEMBERS.load(txn, keys.MEMBERS) or founders_of(options)
     if journal.last_index == 0 and members.index == 0:

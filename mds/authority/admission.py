@@ -67,8 +67,11 @@ def check_granted_name(roster: Roster, secret: bytes, machine: Machine) -> None:
 
 
 def check_unique(roster: Roster, machine: Machine) -> None:
-    """With another's name a machine would count as the same failure domain; with another's address it could pass for
-    that server."""
+    """Raise NotAllowed if another machine has this one's name or address.
+
+    With another's name a machine would count as the same failure domain; with another's address it could pass for that
+    server.
+    """
     for other in roster.members.values():
         if other.key_id == machine.key_id:
             continue

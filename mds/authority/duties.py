@@ -37,7 +37,7 @@ class Node:
 
 
 async def run(files: MachineFiles, node: Node, *, task_status: trio.TaskStatus[None]) -> None:
-    """Until cancelled. Start it before the node listens. Raises UserError."""
+    """Serve the roster and sign certificates until cancelled. Start it before the node listens. Raises UserError."""
     roster = RosterService(node.store, node.service, node.leading)
 
     def members() -> tuple[str, ...]:

@@ -181,7 +181,9 @@ class EnrolmentService:
         return signing.issue(self._authority, self._key, holder, now_s, self._life_s)
 
     def _nodes(self) -> tuple[str, ...]:
-        """With this one, also while it replays entries from before it joined."""
+        """Return the addresses of all metadata nodes: this one's too, even while it replays entries from before it
+        joined.
+        """
         return tuple(dict.fromkeys((*self._members(), self._listen)))
 
     @asynccontextmanager

@@ -42,8 +42,11 @@ class Source:
     undo_log: UndoLog
 
     def write(self, file: BinaryIO, is_wanted: Callable[[], bool]) -> int | None:
-        """Once, in a thread. Returns the last entry in the dump; None if ``is_wanted`` became false. The file is
-        flushed, and its end is not synced. Raises OSError, and StorageFailed, also at a row that cannot be read."""
+        """Write the dump; call this once, in a thread.
+
+        Returns the last entry in the dump; None if ``is_wanted`` became false. The file is flushed, and its end is not
+        synced. Raises OSError, and StorageFailed, also at a row that cannot be read.
+        """
         scratch, store = self.undo_log.directory, os.path.dirname(self.store.data_path)
         command = [sys.executable, "-P", "-m", "shoalfs.mds.backup.dump_worker", store, str(scratch)]
         with (
@@ -63,7 +66,10 @@ class Source:
         return msgspec.json.decode(head.partition(b"\n")[0], type=Header).index
 
     def _copy(self, pipe: int, file: BinaryIO, is_wanted: Callable[[], bool]) -> bytes | None:
-        """Returns the first bytes, with a whole line."""
+        """Copy the worker's output to the file.
+
+        Returns its first bytes, with a whole line; None if it is not wanted.
+        """
         head, unsynced_bytes, readable = b"", 0, select.poll()
         readable.register(pipe, select.POLLIN)
         while is_wanted():

@@ -182,7 +182,10 @@ _TEXT_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 def read_header(line: bytes) -> Header:
-    """Raises UserError if this is not the first line of a dump that this program reads."""
+    """Decode the first line of a dump.
+
+    Raises UserError if this is not the first line of a dump that this program reads.
+    """
     if line.startswith(_COMPRESSED):
         raise _refused(1, "the file is compressed: unpack it, or pipe it in and name - as the file")
     if line.startswith(_TEXT_MARKS) or line.endswith(b"\r\n"):
@@ -251,7 +254,10 @@ def _key(kind: _Kind, parts: tuple[int | str, ...]) -> bytes:
 
 
 def _record(record: type[Message], value: dict[str, Any] | str) -> Message:
-    """On the wire and on disk a record is an array, so the fields are put in order first."""
+    """Build a record from its fields by name.
+
+    On the wire and on disk a record is an array, so the fields are put in order first.
+    """
     if isinstance(value, str):
         raise ValueError("a record is expected, not bytes")
     fields = {field.name: field for field in msgspec.structs.fields(record)}

@@ -34,7 +34,7 @@ class FragmentLine(msgspec.Struct, frozen=True):
     hashes: str
 
     def parsed(self, payload_bytes: int, payload_hash: str) -> Fragment:
-        """Raises ValueError if the description is invalid."""
+        """Return the fragment that the line describes. Raises ValueError if the description is invalid."""
         fragment = Fragment(self.place, self.data, self.parity, self.chunk_bytes, bytes.fromhex(self.hashes))
         if not fragment.fits(payload_bytes) or fragment.hash.hex() != payload_hash:
             raise ValueError("this is no fragment of a chunk")

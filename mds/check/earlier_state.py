@@ -108,7 +108,7 @@ class _Rows:
         return self._present.get(key) if noted is None else _value(noted)
 
     def range(self, first: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes | None]]:
-        """Also the keys that did not exist, with None."""
+        """Yield the rows of a range as they were, and with None the keys that did not exist then."""
         present = _between(self._present, first, end, reverse=reverse)
         if self._earlier is None or next(_between(self._earlier, first, end, reverse=reverse), None) is None:
             return present

@@ -22,7 +22,7 @@ _TEXT_CHARACTERS_MAX: Final = 160
 
 
 class Findings:
-    """At most FINDINGS_MAX findings; a last one counts the others."""
+    """Collects the findings of a check: at most FINDINGS_MAX, and a last one that counts the others."""
 
     def __init__(self) -> None:
         self._found: list[Finding] = []

@@ -30,7 +30,7 @@ def _snapshots(txn: ReadTxn, findings: Findings) -> list[Snapshot]:
 
 
 def _values(txn: ReadTxn, findings: Findings, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes | None]]:
-    """These rows ``b`` with the values that they keep."""
+    """Yield the ``b`` rows of a range with the values that they keep, and report those that are damaged."""
     for key, stored in findings.rows(txn, first, end, _NONE):
         try:
             value = kept_rows.value_of(key, stored)
@@ -89,7 +89,7 @@ def check(txn: ReadTxn, findings: Findings) -> Iterator[None]:
 
 
 def path_of(txn: ReadTxn, ino: InodeId) -> Generator[None, None, bytes | None]:
-    """Of a file in a snapshot. A part that cannot be found is shown by its number, as in /a/#17."""
+    """Find the path of a file in a snapshot. A part that cannot be found is shown by its number, as in /a/#17."""
     history = History(_snapshots(txn, damage := Findings()))
     if (snapshot := history.shown.get(numbers.parts(ino)[0])) is None:
         return None

@@ -176,7 +176,10 @@ def _inode(key: bytes, value: bytes, findings: Findings) -> Inode | None:
 def _check_inode(
     txn: ReadTxn, inode: Inode, parents: list[InodeId], findings: Findings
 ) -> Generator[None, None, _Checked]:
-    """Returns the inode's extents in chunks, without those that a truncation cut off: no file needs their bytes."""
+    """Check one inode and its rows.
+
+    Returns the inode's extents in chunks, without those that a truncation cut off: no file needs their bytes.
+    """
     _check_orphan(txn, inode, findings)
     _check_xattrs(txn, inode, findings)
     _check_acls(inode, findings)

@@ -82,7 +82,7 @@ class _Turns:
         self._resumed_s = 0.0
 
     def answer(self, page: Page) -> None:
-        """Returns when there is a request to work for. Raises EOFError if none will come."""
+        """Send a page, and wait for the next request. Raises EOFError if none will come."""
         self._state.suspend()
         while True:
             _write(sys.stdout.buffer, PAGE + msgspec.msgpack.encode(page))

@@ -79,7 +79,10 @@ async def enrol(
     key: bytes,
     known: KnownHosts | None = None,
 ) -> Enrolled:
-    """Raises NotAllowed if the authority refuses; after another ShoalError the token may be used up for this key."""
+    """Ask the authority to admit this machine, and to sign its key.
+
+    Raises NotAllowed if the authority refuses; after another ShoalError the token may be used up for this key.
+    """
     request = Enrol(secret, name, address, signing.public_of(key), signing.sign(key, ENROL.name.encode()))
     return (await _ask(nodes, authority, ENROL, request, known))[1]
 

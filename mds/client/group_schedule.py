@@ -32,7 +32,7 @@ _KEPT_CHANGED_MAX: Final = 0.02  # of the groups
 
 
 class Risk(NamedTuple):
-    """Of a group. Less is safer: more members, fewer of them on one node, fewer in one rack."""
+    """How exposed a group is to failures. Less is safer: more members, fewer of them on one node, fewer in one rack."""
 
     negated_members: int
     on_nodes: tuple[int, ...]
@@ -68,7 +68,10 @@ class GroupSchedule:
         return sum(self._groups.get(group.id) != group.targets for group in groups) <= _KEPT_CHANGED_MAX * len(groups)
 
     def groups_from(self, turn: int, variant: int) -> Iterator[PlacementGroup]:
-        """Once around the cycle. ``variant`` chooses among groups with the same members."""
+        """Yield the groups once around the cycle, from ``turn`` on.
+
+        ``variant`` chooses among groups with the same members.
+        """
         self._turns.extend(islice(self._coming, _TURNS_PER_USE))
         for step in range(len(self._turns)):
             groups = self._turns[(turn + step) % len(self._turns)]

@@ -53,7 +53,7 @@ class _Caller:
         return self._holds(inode, lambda stored: permission.is_owner(self._who, stored))
 
     def may_remove(self, directory: m.Inode, child: m.Inode | None) -> bool:
-        """By the sticky bit. ``child`` None: any."""
+        """Whether the sticky bit lets the caller remove ``child`` from the directory; for None, any entry."""
         return not directory.mode & stat.S_ISVTX or self.owns(directory) or (child is not None and self.owns(child))
 
     def may_set(self, inode: m.Inode, request: m.SetAttr) -> bool:

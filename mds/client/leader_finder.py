@@ -152,7 +152,10 @@ class LeaderFinder:
             asked_at = trio.current_time()
 
     async def reconnect_after_cuts(self) -> None:
-        """Until cancelled. A member that is only slow accepts the first probe, and keeps its connection."""
+        """Replace connections that a cut of the network has left hanging, until cancelled.
+
+        A member that is only slow accepts the first probe, and keeps its connection.
+        """
         probed: set[str] = set()
 
         async def probe(address: str) -> None:
@@ -184,13 +187,13 @@ class LeaderFinder:
                 self._on_silence = lambda address: None
 
     async def learn(self) -> None:
-        """Until cancelled, learn of members that have joined. For a client that does not :meth:`watch`."""
+        """Learn of members that have joined, until cancelled. This is for a client that does not :meth:`watch`."""
         for turn in itertools.count():
             await trio.sleep(_POLLS_PER_REFRESH * _POLL_MS / 1000)
             await self._learn(turn)
 
     async def _learn(self, turn: int) -> None:
-        """From another member, if that follows the same leader."""
+        """Learn the members from another member, if that follows the same leader; else from the leader."""
         address = self.address
         if not address.startswith("tcp:"):  # a group on other carriers does not grow to other machines
             return

@@ -26,7 +26,7 @@ def updated(known: ClusterMap, update: MapUpdate) -> ClusterMap:
 
 
 def _with(known: tuple[Row, ...], changed: Sequence[Row]) -> tuple[Row, ...]:
-    """In the order of their numbers, as both are: new rows have the highest."""
+    """Return the known rows with the changed ones. All are in the order of their numbers: new rows have the highest."""
     if not changed:
         return known
     return tuple({row.id: row for rows in (known, changed) for row in rows}.values())

@@ -35,11 +35,14 @@ class QuotaClient:
         await self._mutate(m.Op.SET_QUOTA, m.SetQuota(await self.account(which), limits))
 
     async def remove(self, which: m.Account | bytes) -> None:
-        """It need not have a quota."""
+        """Remove an account's quota, if it has one."""
         await self._mutate(m.Op.REMOVE_QUOTA, m.RemoveQuota(await self.account(which)))
 
     async def set_scratch(self, which: m.Account | bytes, *, is_scratch: bool, evict_above_bytes: int = 0) -> None:
-        """Raises NotAllowed while the cluster's version is too old."""
+        """Make a directory a scratch directory, a cache, or an ordinary one.
+
+        Raises NotAllowed while the cluster's version is too old.
+        """
         ino = InodeId((await self.account(which)).id)
         await self._mutate(m.Op.SET_SCRATCH, m.SetScratch(ino, is_scratch, evict_above_bytes))
 

@@ -59,7 +59,7 @@ class Readers:
         self._readers = {address: self._readers.get(address) or _Reader() for address in turned}
 
     def usable(self) -> list[str]:
-        """Those that have not just failed, the quickest first."""
+        """Return the readers that have not just failed, the quickest first."""
         now, readers = trio.current_time(), self._readers
         usable = [address for address, one in readers.items() if not (one.has_failed and now < one.known_until)]
         return sorted(usable, key=lambda address: readers[address].wait_s(now))

@@ -33,7 +33,7 @@ _DUE_SHARE: Final = 3
 
 
 def own_certificate(files: MachineFiles) -> signing.Certificate:
-    """Raises UserError."""
+    """Read this machine's certificate. Raises UserError."""
     try:
         return signing.read(files.read(files.cert), files.read(files.ca))
     except ValueError as error:
@@ -41,7 +41,10 @@ def own_certificate(files: MachineFiles) -> signing.Certificate:
 
 
 async def renew(files: MachineFiles) -> signing.Certificate:
-    """Raises ShoalError, UserError, OSError; the old certificate stays then."""
+    """Get a new certificate, store it, and return it.
+
+    Raises ShoalError, UserError, OSError; the old certificate stays then.
+    """
     await trio.to_thread.run_sync(files.write, files.cert, await enrolment.ask_renewal(files))
     return own_certificate(files)
 
@@ -56,14 +59,20 @@ async def note_nodes(files: MachineFiles) -> tuple[str, ...]:
 
 
 async def check_clock(files: MachineFiles) -> None:
-    """Raises UserError if this machine's clock is off, or another cluster answers; PeerUnreachable."""
+    """Check this machine's clock against the cluster's.
+
+    Raises UserError if this machine's clock is off, or another cluster answers; PeerUnreachable.
+    """
     await enrolment.ask_about(
         files.read_lines(files.nodes), signing.fingerprint(files.read(files.ca)), files.known_hosts()
     )
 
 
 async def check_accepted(files: MachineFiles) -> None:
-    """Raises NotAllowed if the first metadata node that answers refuses this machine's certificate; UserError."""
+    """Check that the cluster accepts this machine.
+
+    Raises NotAllowed if the first metadata node that answers refuses this machine's certificate; UserError.
+    """
     carriers = Carriers.standard(TlsPaths(str(files.ca), str(files.cert), str(files.key)))
     carriers.known = files.known_hosts()
     with single_error():
@@ -75,7 +84,10 @@ async def check_accepted(files: MachineFiles) -> None:
 
 
 async def run(files: MachineFiles, *, task_status: "trio.TaskStatus[None]") -> None:
-    """Until cancelled. It has started once the certificate is valid; until then it raises as :func:`renew`."""
+    """Renew the certificate whenever that is due, until cancelled.
+
+    It has started once the certificate is valid; until then it raises as :func:`renew`.
+    """
     if own_certificate(files).ends_s <= time.time():
         await _revive(files)
     task_status.started()

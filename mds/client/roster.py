@@ -51,7 +51,7 @@ class RosterClient:
         return True
 
     async def remove(self, kind: type[Record], ident: str) -> None:
-        """It need not be there."""
+        """Remove a record, if it is there."""
         request = m.RemoveXattr(m.ROOT_CREDENTIALS, ROOT_INODE, _name(kind, ident))
         try:
             await self.session.mutate(m.Op.REMOVEXATTR, request, m.Entry)
@@ -85,7 +85,7 @@ async def open_roster(
 
 
 async def read_roster(carriers: Carriers, nodes: Sequence[str], cluster_id: bytes, name: str) -> Roster:
-    """Without a session, so nothing is written to the log. Raises ShoalError."""
+    """Fetch the roster without a session, so that nothing is written to the log. Raises ShoalError."""
     with single_error():
         async with open_network(carriers, Hello(cluster_id=cluster_id, role=m.ADMIN, name=name)) as network:
             return (await LeaderFinder(network, nodes, RETRY_MS).call(GET_ROSTER, Nothing())).body

@@ -114,7 +114,7 @@ class PreviousSession(Protocol):
     """Of the previous session, whose client does not run any more; empty if there is none."""
 
     def remember(self, nonce: bytes) -> None:
-        """From now on there may be a session with this nonce; empty: there is none any more."""
+        """Record that there may be a session with this nonce from now on; if it is empty, that there is none."""
 
 
 class NoPreviousSession:

@@ -24,7 +24,7 @@ class SnapshotClient:
         return (await self._leader.call(m.RESOLVE, m.ResolvePath(path))).body.inode.ino
 
     async def take(self, path: bytes, name: str, *, is_for_backup: bool = False) -> m.TakenSnapshot:
-        """Returns when it is durable. Raises EEXIST if the name is in use."""
+        """Take a snapshot of a directory, and return when it is durable. Raises EEXIST if the name is in use."""
         request = m.CreateSnapshot(name, await self.directory(path), path, secrets.token_bytes(16), is_for_backup)
         try:
             return (await self._leader.call(m.TAKE_SNAPSHOT, request, m.TAKE_MS + 5_000)).body
@@ -32,7 +32,7 @@ class SnapshotClient:
             raise _too_old() from None
 
     async def all(self) -> m.SnapshotListing:
-        """With those that backups are reading."""
+        """List all snapshots, also those that backups are reading."""
         found: list[m.Snapshot] = []
         while True:
             request = m.ListSnapshots(found[-1].generation if found else 0)
@@ -45,7 +45,7 @@ class SnapshotClient:
                 return m.SnapshotListing(tuple(found), True, page.held_bytes)
 
     async def remove(self, snapshot: m.Snapshot) -> None:
-        """May be repeated. The leader frees its space afterwards."""
+        """Remove a snapshot; this may be repeated. The leader frees its space afterwards."""
         await self._mutate(m.Op.REMOVE_SNAPSHOT, m.RemoveSnapshot(snapshot.generation))
 
     async def schedules(self) -> tuple[m.ScheduleStatus, ...]:

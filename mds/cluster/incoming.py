@@ -26,8 +26,10 @@ class Incoming:
             self._of_node[target.node] = self._of_node.get(target.node, 0) + load
 
     def least_busy(self, spared: Set[TargetId], targets: Sequence[Target]) -> list[Target]:
-        """Those with the least to copy, and among them those whose server has the least. ``spared``: unless there is
-        no other."""
+        """Return the targets with the least to copy, and among them those whose server has the least.
+
+        Targets in ``spared`` are returned only if there is no other.
+        """
         targets = [target for target in targets if target.id not in spared] or targets
         idlest = _least(targets, [self._of_target.get(target.id, 0) for target in targets])
         return _least(idlest, [self._of_node.get(target.node, 0) for target in idlest])

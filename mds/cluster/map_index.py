@@ -26,8 +26,11 @@ _GROUP_BITS = PG_MAX.bit_length()
 
 
 class MapIndex:
-    """Never changes, and shares unchanged parts with the indexes of other epochs. ``unusual``: the targets that are not
-    simply up, in any order, so that what looks for them need not go through thousands."""
+    """The cluster map of one epoch, with tables for lookups.
+
+    It never changes, and shares unchanged parts with the indexes of other epochs. ``unusual``: the targets that are not
+    simply up, in any order, so that what looks for them need not go through thousands.
+    """
 
     def __init__(self, map_: ClusterMap) -> None:
         self.cluster_id = map_.cluster_id
@@ -157,7 +160,10 @@ class MapIndex:
 
     @cached_property
     def _rosters(self) -> dict[str, Roster]:
-        """By class, as far as they were needed. They are of these targets, whatever their groups are."""
+        """The rosters by class of media, as far as they were needed.
+
+        They are of these targets, whatever their groups are.
+        """
         return {}
 
     def coming_count(self, pool: Pool) -> int:
@@ -283,7 +289,7 @@ class Rosters:
 
 
 def _stamp(group: PlacementGroup) -> int:
-    """Its epoch and its number, which sort in this order."""
+    """Return a number that sorts groups by their epoch, and then by their own number."""
     return group.epoch << _GROUP_BITS | group.id
 
 

@@ -30,7 +30,7 @@ def load_map(txn: ReadTxn) -> ClusterMap:
 
 
 def check_size(map_: ClusterMap) -> None:
-    """Raises ENOSPC if the map is too large for a command that changes all groups of a pool."""
+    """Raise ENOSPC if the map is too large for a command that changes all groups of a pool."""
     if len(msgspec.msgpack.encode(map_)) > MAP_BYTES_MAX:
         raise PosixError(
             errno.ENOSPC, "the pool has too many groups to change them all: create another pool and move the files"

@@ -92,7 +92,7 @@ class _Dealer:
                 return
 
     def _load(self, target: Target) -> tuple[int, TargetId]:
-        """With one more group."""
+        """Return the target's groups for each byte of its capacity, if it got one more."""
         return (self._memberships.get(target.id, 0) + 1 << 64) // max(1, target.capacity_bytes), target.id
 
     def _first(self) -> Target:
@@ -104,8 +104,11 @@ class _Dealer:
             heapq.heapreplace(self._lightest, self._load(target))
 
     def _next(self, number: PgId, members: Sequence[Target]) -> Target:
-        """Of the drawn targets the one that shares least with the members, and then has the least load. If a target
-        that was not drawn shares less, all are looked at."""
+        """Choose a group's next member: of some drawn targets the one that shares least with the members, then the
+        least used.
+
+        If a target that was not drawn shares less, all are looked at.
+        """
         self._steps += DRAWN_TARGETS
         taken = {member.id for member in members}
         places = (xxh3_64_intdigest(bytes((len(members), draw)), number) for draw in range(DRAWN_TARGETS))

@@ -111,7 +111,7 @@ class Roster:
         return None
 
     def fuller_than_most(self, used_bytes: Callable[[TargetId], int]) -> set[TargetId]:
-        """Those whose fill is _IMBALANCE_PERCENT above the mean, or nearer to full than to the mean."""
+        """Return the targets whose fill is _IMBALANCE_PERCENT above the mean, or nearer to full than to the mean."""
         used = [(target, used_bytes(target.id)) for target in chain.from_iterable(self._places.values())]
         all_bytes = sum([size_bytes for _, size_bytes in used])
         most_bytes = min(all_bytes * (100 + _IMBALANCE_PERCENT) // 100, (all_bytes + self._capacity) // 2)
@@ -150,7 +150,7 @@ class Roster:
 
 
 def coming(targets: Iterable[Target]) -> list[Target]:
-    """Those that get new groups: they take new data, now or when they are back."""
+    """Return the targets that get new groups: they take new data, now or when they are back."""
     return [t for t in targets if t.state in TAKES_NEW_DATA or (t.state is TargetState.DOWN and not t.draining)]
 
 
@@ -264,7 +264,7 @@ def _worth_least(members: Sequence[Target]) -> Target:
 
 
 def check_targets(map_: ClusterMap, pool: Pool) -> None:
-    """Raises ENOSPC unless the targets that take new data are enough for a group of the pool."""
+    """Raise ENOSPC unless the targets that take new data are enough for a group of the pool."""
     usable = sum(target.state in TAKES_NEW_DATA and pool.uses(target) for target in map_.targets)
     if usable < pool.replicas:
         kind = f"targets of class {pool.media}" if pool.media else "targets"
@@ -310,7 +310,7 @@ def _names(members: Sequence[Target]) -> tuple[set[str], set[str]]:
 
 
 def ranked(number: PgId, targets: Iterable[Target]) -> list[Target]:
-    """These targets for this group, best first."""
+    """Rank these targets for this group, best first."""
 
     def rank(target: Target) -> tuple[int, int, int]:
         return *_score(xxh3_64_intdigest(target.uuid, number), target), target.id

@@ -37,7 +37,7 @@ def flaw(pool: Pool) -> str | None:
 
 
 def check(others: Iterable[Pool], pool: Pool) -> None:
-    """Raises EINVAL if the pool is invalid, EEXIST if one of the others has its name."""
+    """Raise EINVAL if the pool is invalid, EEXIST if one of the others has its name."""
     wrong = flaw(pool)
     if wrong is not None:
         raise PosixError(errno.EINVAL, wrong)

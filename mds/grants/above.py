@@ -67,7 +67,10 @@ def _blank(directory: m.Inode) -> m.Inode:
 
 
 def _child(reach: Reach, above: set[InodeId], directory: m.Inode, name: bytes) -> m.Inode:
-    """Raises EACCES for every other name, whether it exists or not."""
+    """Look up a name that leads to a granted directory.
+
+    Raises EACCES for every other name, whether it exists or not.
+    """
     dentry.check_name(name)
     if name in dentry.DOTS:
         child = directory if name == b"." else reach.find(directory.parent)

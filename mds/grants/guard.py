@@ -94,8 +94,11 @@ class Guard:
         return finish(request.reply if isinstance(request, Answered) else await handler(call, request, payload))
 
     async def _settle(self, call: Call, session: SessionId, subject: InodeId) -> None:
-        """Only a writer that could have changed the decision is recalled. The wait does not depend on the name that is
-        asked for, or it would show which names exist. Raises NotLeader."""
+        """Recall a writer whose uncommitted changes could alter the decision on a request.
+
+        Only a writer that could have changed the decision is recalled. The wait does not depend on the name that is
+        asked for, or it would show which names exist. Raises NotLeader.
+        """
         coherence = self._state.coherence
         assert coherence is not None, "this node leads"
         if not coherence.must_settle(session, subject, None):

@@ -130,7 +130,10 @@ def _outcome(
 
 
 def _of_step(reach: Reach, outcome: m.Outcome) -> m.Outcome:
-    """Only that of a new file has a body. Its lease comes with the request's ``directories``."""
+    """Map the ids in the outcome of a step.
+
+    Only that of a new file has a body. Its lease comes with the request's ``directories``.
+    """
     if outcome.code or len(outcome.body) == 1:
         return outcome
     return m.Outcome(0, "", msgspec.Raw(_encode(_shown(reach, _created(outcome.body), []))))

@@ -173,7 +173,10 @@ def _get_extents(reach: Reach, request: m.GetExtents) -> Any:
 
 
 def _lease_write(reach: Reach, request: m.LeaseWrite) -> Any:
-    """With a directory's lease a mount creates files by itself, and so decides on permissions and owners."""
+    """Check a request for a write lease.
+
+    With a directory's lease a mount creates files by itself, and so decides on permissions and owners.
+    """
     reach.require(request.ino)
     if not inodes.load(reach.txn, request.ino).is_file and not (reach.may_step and reach.may_write(request.ino)):
         return Answered(m.WriteLeased(granted=False))
@@ -245,7 +248,7 @@ def _statfs(reach: Reach, request: m.StatFs) -> m.StatFs:
 
 
 def _get_usage(reach: Reach, request: m.GetUsage) -> Any:
-    """That of a user or a group is of the whole filesystem."""
+    """Check a request for usage. Only a directory's is allowed: that of a user or group is of the whole filesystem."""
     if request.account.kind is not m.AccountKind.DIRECTORY:
         raise reach.refusal()
     return _as_caller(reach, InodeId(request.account.id), request)
@@ -268,7 +271,10 @@ def _read_change_log(reach: Reach, request: ReadChangeLog | ReadArrivals) -> Any
 
 
 def _list_own_trash(reach: Reach, request: m.ListOwnTrash) -> Any:
-    """Only what could be restored under the directory's grant is listed. The client filters by user, in its own ids."""
+    """Check a request to list the trash.
+
+    Only what could be restored under the directory's grant is listed. The client filters by user, in its own ids.
+    """
     root = reach.require(request.ino, writes=True).root
     grants = (root, *(reach.restricted.by_root.keys() - {root}))
     return _as_caller(reach, request.ino, replace(request, query=replace(request.query, uid=None), grants=grants))

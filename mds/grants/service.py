@@ -151,7 +151,7 @@ class GrantService:
         return sum(max(known, 0) < changes for one, known in self._known_by.items() if one in self._service.accepted)
 
     def _check(self, txn: ReadTxn, request: ChangeGrants) -> None:
-        """Raises PosixError for a change that would not hold, or would lock a server or an operator out."""
+        """Raise PosixError for a change that would not hold, or would lock a server or an operator out."""
         _check_networks(txn, request.cleartext_networks or ())
         connections = [one for one in self._service.accepted if certificate.is_proof(one.proved)]
         if request.enforce and (lacking := {certificate.name_of(one.proved) for one in connections if one.lacks_role}):
@@ -235,7 +235,10 @@ class GrantService:
 
 
 def _check_networks(txn: ReadTxn, networks: ip_networks.Networks) -> None:
-    """Raises PosixError. The operation does not parse them, because releases of Python differ in what they accept."""
+    """Raise PosixError unless the cluster can take these networks.
+
+    The operation does not parse them, because releases of Python differ in what they accept.
+    """
     if networks and not CLEARTEXT.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version):
         raise PosixError(errno.EOPNOTSUPP, "the cluster is too old for it: run `shoal cluster upgrade finish` first")
     try:

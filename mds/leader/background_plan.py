@@ -166,7 +166,7 @@ class BackgroundPlan:
             self._share_at_ms = now_ms + self._state.sessions.count
 
     def look_at_map(self) -> Steps:
-        """While a pool waits for its groups, there is no rest."""
+        """Note lost targets and change the map, with rests in a large cluster unless a pool waits for its groups."""
         now_ms = self._clock.now_ms()
         if now_ms < self._map_at_ms:
             return
@@ -253,7 +253,10 @@ class BackgroundPlan:
             yield Proposal(op, [change.request for change in same], "\n".join(change.text for change in same))
 
     def _still_due(self, changes: list[Change], planned: MapIndex) -> list[Change]:
-        """Without those of targets that have changed during a pause. Changes of groups name their epoch."""
+        """Return the changes without those of targets that have changed during a pause.
+
+        Changes of groups name their epoch.
+        """
         if not changes:
             return changes
         with self._store.read() as txn:
@@ -272,7 +275,7 @@ class BackgroundPlan:
             yield Proposal(m.Op.PURGE_TRASH, _purges(due))
 
     def yield_trash(self) -> Steps:
-        """Without free space, purge the trash before its time (:mod:`shoalfs.mds.redundancy.trash_reclaim`)."""
+        """Purge the trash before its time if space is short (:mod:`shoalfs.mds.redundancy.trash_reclaim`)."""
         now_ms, state = self._clock.now_ms(), self._state
         with self._store.read() as txn:
             index = state.map_index(txn)

@@ -56,7 +56,7 @@ class CacheEviction:
         self._tended: set[InodeId] = set()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run a task for each cache directory, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await self.changed.wait()
@@ -83,7 +83,7 @@ class CacheEviction:
         self._tended.discard(cache)
 
     async def _keep_bounded(self, cache: InodeId) -> None:
-        """Returns when the directory is no cache any more, or this node does not lead."""
+        """Evict from one cache as needed, until it is no cache any more, or this node does not lead."""
         scan, is_evicting = CacheScan(cache, spares=self._spares), False
         while (coherence := self._state.coherence) is not None and not coherence.is_over:
             with self._store.read() as txn:
@@ -106,8 +106,11 @@ class CacheEviction:
                 await trio.sleep(_RETRY_S)
 
     def _spares(self, inode: m.Inode) -> bool:
-        """Without its lock file, the next program would create and lock another. Most are empty, and free no space:
-        these stay even between an open and the lock."""
+        """Whether a file is never evicted: it is locked, or empty like most lock files.
+
+        Without its lock file, the next program would create and lock another. Empty files free no space, and so they
+        stay even between an open and the lock.
+        """
         return (inode.is_file and not inode.size_bytes) or self._state.locks.is_locked(inode.ino)
 
     def _choose(self, txn: ReadTxn, scan: CacheScan, surplus_bytes: int) -> list[m.Command]:

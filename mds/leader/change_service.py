@@ -54,7 +54,7 @@ def due(txn: ReadTxn, now_ns: int, *, is_full: bool) -> c.TendChangeLog | None:
 
 
 def _keys(txn: ReadTxn, first: bytes, end: bytes) -> Iterator[bytes]:
-    """Also those of damaged rows, which must be dropped like others."""
+    """Yield the keys of a range, also those of damaged rows, which must be dropped like others."""
     damaged: list[DamagedRecord] = []
     for key, _ in readable_rows(txn, first, end, damaged.append):
         while damaged:
@@ -108,7 +108,7 @@ class ChangeService:
             return load_state(txn)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Maintain the change log, and ask sessions about the files that they write, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await next_period(PASS_S)
@@ -136,7 +136,10 @@ class ChangeService:
             await self._propose(m.Op.TEND_CHANGE_LOG, request)
 
     def _ask_writers(self, nursery: trio.Nursery) -> None:
-        """Only writes before the last pass count: a file is not open yet while the reply to its create travels."""
+        """Ask sessions which of the files that they have written are still open.
+
+        Only writes before the last pass count: a file is not open yet while the reply to its create travels.
+        """
         with self._store.read() as txn:
             found = list(islice(_keys(txn, self._next_key, keys.all_of(b"w")[1]), m.INODES_LISTED_MAX))
             until_ns, self._passed_ns = self._passed_ns, load_applied(txn).now_ns

@@ -37,7 +37,10 @@ def _answer(view: LmdbView, part: InventoryPart) -> Difference | str:
 
 
 def _serve(path: str) -> None:
-    """Raises StorageFailed, and BrokenPipeError if the service has ended."""
+    """Compare the inventories that come on standard input, and write the answers.
+
+    Raises StorageFailed, and BrokenPipeError if the service has ended.
+    """
     with open_beside(path) as store, open(sys.stdout.fileno(), "wb", closefd=False) as answers:
         while length := int.from_bytes(sys.stdin.buffer.read(LENGTH_BYTES), "big"):
             request = sys.stdin.buffer.read(length)

@@ -75,7 +75,7 @@ class Comparers:
         return True
 
     async def run(self) -> None:
-        """Until cancelled, which ends all processes."""
+        """Keep the processes working until cancelled, which ends them all."""
         async with trio.open_nursery() as nursery:
             for _ in range(self._processes):
                 nursery.start_soon(self._keep_process)
@@ -97,7 +97,7 @@ class Comparers:
                     self._give_up(self._waiting.popleft())
 
     async def _one_process(self) -> None:
-        """Until it has been idle for long. Raises if it fails."""
+        """Run one process until it has been idle for long. Raises if it fails."""
         # In a session of its own, because an interrupt from the terminal is for the service.
         process = await trio.lowlevel.open_process(
             self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True

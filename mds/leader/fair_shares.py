@@ -80,7 +80,7 @@ class _Waiting:
 
 
 def _items_in(result: Any) -> int:
-    """Of the reply to a bulk read. Its longest field has an element for each."""
+    """Count the items in the reply to a bulk read. Its longest field has an element for each."""
     reply = result[0] if isinstance(result, tuple) else result
     if isinstance(reply, StoredListings):
         return sum([1 + len(listing.entries) for listing in reply.items if listing])

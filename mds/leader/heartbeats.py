@@ -57,7 +57,7 @@ class Heartbeats:
         self._comparing: set[TargetId] = set()  # with a part that is being compared beside this thread
 
     def heartbeat(self, txn: BulkTxn, request: m.Heartbeat) -> m.HeartbeatReply:
-        """Raises BadMessage and DamagedRecord."""
+        """Record a chunkserver's report, and return the orders for its targets. Raises BadMessage and DamagedRecord."""
         state, now_ms = self._state, self._now_ms()
         index, upkeep = state.map_index(txn), state.setting(txn, map_store.load_upkeep)
         known = {r.target: r for r in request.targets if (t := index.targets.get(r.target)) and t.epoch == r.epoch}

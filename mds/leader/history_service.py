@@ -79,7 +79,7 @@ class HistoryService:
         service.add(m.TAKE_SNAPSHOT, self._take_one)
 
     async def run(self) -> None:
-        """Until cancelled. A long sweep delays no schedule."""
+        """Follow the schedules, and sweep removed snapshots, until cancelled. A long sweep delays no schedule."""
         async with trio.open_nursery() as nursery:
             for task in (self._follow_schedules, self._sweep):
                 nursery.start_soon(self._repeat, task)
@@ -224,7 +224,10 @@ class HistoryService:
         await self._expire()
 
     async def _expire(self) -> None:
-        """Only a newer snapshot displaces an old one, so a schedule that fails keeps what it has."""
+        """Remove the snapshots beyond the number that their schedule keeps.
+
+        Only a newer snapshot displaces an old one, so a schedule that fails keeps what it has.
+        """
         with self._store.read() as txn:
             planned = history.schedules(txn, 0, {}).schedules
         taken = history.by_schedule(self._state.history().living)

@@ -19,7 +19,7 @@ _SLOTS_MIN: Final = 10  # in a period; a slot would change a shorter one too muc
 
 
 def heartbeat_period_ms(servers: int) -> int:
-    """On average, of a server that has nothing to do."""
+    """Return the mean time between the heartbeats of a server that has nothing to do."""
     return min(max(HEARTBEAT_MS, HEARTBEAT_MS * servers // FEW_PEERS_MAX), HEARTBEAT_MS_MAX - SLOT_MS)
 
 
@@ -34,14 +34,19 @@ def pressed_pause_ms(servers: int) -> int:
 
 
 def renewal_period_ms(sessions: int, ttl_ms: int) -> int:
-    """At most half of the time for which a mount may use its leases: the other half is how long it can do without the
-    leader, and has room for a renewal that is lost."""
+    """Return the time between a session's renewals, which grows with the number of sessions.
+
+    It is at most half of the time for which a mount may use its leases: the other half is how long it can do without
+    the leader, and has room for a renewal that is lost.
+    """
     usual_ms, longest_ms = ttl_ms // SESSION_RENEWALS_PER_TTL, round(ttl_ms * LEASE_TTLS / 2)
     return min(max(usual_ms, 1000 * sessions // RENEWALS_PER_S), longest_ms)
 
 
 def renewal_slack_ms(sessions: int, ttl_ms: int) -> int:
-    """By how much sessions that renew less often than usual outlast their TTL, so that they survive the same cuts."""
+    """Return by how much sessions that renew less often than usual outlast their TTL, so that they survive the same
+    cuts.
+    """
     return renewal_period_ms(sessions, ttl_ms) - ttl_ms // SESSION_RENEWALS_PER_TTL
 
 

@@ -131,7 +131,7 @@ class QuotaLeases:
     # --- granting ----------------------------------------------------------------------------------------------------
 
     def refused(self, txn: ReadTxn, session: SessionId, inos: Iterable[InodeId]) -> set[InodeId]:
-        """Those of the inodes that are directories, and whose write lease the session must not get."""
+        """Return those of the inodes that are directories, and whose write lease the session must not get."""
         if not usage.has_quotas(txn):
             return set()
         directories = _directories(txn, inos)
@@ -151,7 +151,10 @@ class QuotaLeases:
         return self._state.setting(txn, _takes_large_credits)
 
     def account_credits(self, txn: ReadTxn, request: m.GetCredits) -> m.AccountCredits:
-        """Raises EINVAL. With a damaged record there are none: the change waits for the leader, which reports it."""
+        """Return how much a session may add to a user, a group and a directory without asking. Raises EINVAL.
+
+        With a damaged record there are no credits: the change waits for the leader, which reports it.
+        """
         if not all(map(is_id, request.owner or ())):
             raise PosixError(errno.EINVAL, "that is no id of a user or group")
         room, sessions = _Room(txn), self._state.sessions.count
@@ -197,9 +200,12 @@ class QuotaLeases:
     # --- recalling ---------------------------------------------------------------------------------------------------
 
     def applied(self, request: m.Mutate, outcomes: Sequence[m.Outcome], leased: tuple[bool, ...]) -> tuple[bool, ...]:
-        """If the commands have made something for a tight account, recall the session's leases under which it could
-        make more. Returns ``leased`` of the reply, but False for files that were created in a full account: the mount
-        then asks for the write lease before it writes."""
+        """Recall the leases under which a session could create more for a tight account, after it has created
+        something.
+
+        Returns ``leased`` of the reply, but False for files that were created in a full account: the mount then asks
+        for the write lease before it writes.
+        """
         txn, commands, full = self._txn, request.commands, set()
         if _MAY_MAKE.isdisjoint(map(_op_of, commands)) or not may_have_quotas(txn):
             return leased
@@ -224,7 +230,10 @@ class QuotaLeases:
                     self._coherence.recall_write(session, directory)
 
     def _written_directories(self, txn: ReadTxn, session: SessionId) -> set[InodeId]:
-        """Also those whose names are not leased yet: one lookup would let the session create files there."""
+        """Return the directories whose write leases the session has.
+
+        That includes those whose names are not leased yet: one lookup would let the session create files there.
+        """
         return _directories(txn, self._coherence.table.written(session))
 
     async def quotas_set(self, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
@@ -276,7 +285,7 @@ def _takes_large_credits(txn: ReadTxn) -> bool:
 
 
 def _rooms(txn: ReadTxn, file: m.Inode) -> tuple[int | None, int | None]:
-    """By how much the file's accounts let it grow: now, and after any grace period. None: none has a limit."""
+    """Return by how much the file's accounts let it grow: now, and after any grace period. None: none has a limit."""
     if not usage.has_quotas(txn):
         return None, None
     grown, present, lasting = msgspec.structs.replace(file, used_bytes=file.used_bytes + 1), [], []

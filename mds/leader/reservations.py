@@ -61,7 +61,7 @@ class Reservations:
         return len(self._sharers) + (not renewal.reserves)
 
     def full_pools(self, index: MapIndex, targets: TargetTable, now_ms: int) -> tuple[PoolId, ...]:
-        """Those in which each group has a full target, at most a heartbeat ago."""
+        """Return the pools in which each group has a full target, at most a heartbeat ago."""
         if now_ms >= self._full_until_ms:
             self._full_until_ms, self._full_pools = now_ms + HEARTBEAT_MS, ()
             if full := {target for target in index.targets if _is_full(targets, index.targets[target])}:

@@ -71,8 +71,11 @@ class TierService:
         return Nothing()
 
     async def _find_written(self, call: Call, request: m.InodeList, payload: memoryview) -> m.InodeList:
-        """Those of the files that are open for writing, or may be. A client opens what it has leased without a
-        request, so the sessions are asked that have one of the files open or leased."""
+        """Return those of the files that are open for writing, or may be.
+
+        A client opens what it has leased without a request, so the sessions are asked that have one of the files open
+        or leased.
+        """
         await self._lead()
         _check_count(request.inos)
         sessions, coherence = self._state.sessions, self._state.coherence

@@ -78,7 +78,7 @@ class Upgrades:
         return Versions(self.machine.cluster_version, found.features, found.processes)
 
     async def _survey(self) -> Versions:
-        """Raises NotLeader."""
+        """Find out the versions of all nodes, chunkservers and clients. Raises NotLeader."""
         await self.leading()
         hellos: dict[int, Hello] = {}
         async with trio.open_nursery() as nursery:
@@ -100,7 +100,10 @@ class Upgrades:
             log.info("node %d did not report its version: %s", member.node, error)
 
     def _chunkservers(self) -> list[Process]:
-        """Those that have a target in service. Of several connections with one name the oldest program counts."""
+        """Return the chunkservers that have a target in service.
+
+        Of several connections with one name the oldest program counts.
+        """
         peers = [one.peer for one in self.service.accepted if one.peer.role == m.CHUNKSERVER]
         hellos = {peer.name: peer for peer in sorted(peers, key=lambda peer: -peer.newest)}
         with self.store.read() as txn:

@@ -42,7 +42,7 @@ _RECALLS_MAX: Final = 3  # for one range; then others take it all the time, and 
 
 
 def takes_shared_writes(txn: ReadTxn) -> bool:
-    """Not before all metadata nodes know them: an older one would not restore them when it becomes the leader."""
+    """Whether the cluster allows claims and ranges. An older node would not restore them when it becomes the leader."""
     return SHARED_WRITES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 

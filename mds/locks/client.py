@@ -251,7 +251,10 @@ class LockClient:
         return self._is_pending(ino) or (self._delegated.get(ino, False) and self._is_leased(ino))
 
     def delegate(self, ino: InodeId) -> None:
-        """No other session has a lock on the file, and the leader recalls its write lease before one gets any."""
+        """Decide a file's locks here from now on, if this session has its write lease.
+
+        No other session has a lock on the file, and the leader recalls its write lease before one gets any.
+        """
         if self._is_leased(ino):
             self._delegated[ino] = True
 
@@ -290,7 +293,10 @@ class LockClient:
                 self._unpublished.discard(ino)
 
     async def _publish(self, lock: Lock) -> bool:
-        """Returns whether the leader has taken the lock. One that was inherited may have been released already."""
+        """Report a lock that was granted here to the leader. Returns whether the leader has taken it.
+
+        One that was inherited may have been released already.
+        """
         session = self._client.session
         try:
             answer = await self._ask(SET_LOCK, lambda: SetLock(session, self._term, lock))
@@ -320,7 +326,7 @@ class LockClient:
                     scope.cancel()
 
     async def _reclaim(self, term: int) -> LocksReclaimed:
-        """In parts. Returns the last reply."""
+        """Report this session's locks to a new leader, in parts. Returns the last reply."""
         session, rest = self._client.session, tuple(self._table.locks_of(_ME))
         while True:
             locks, rest = rest[:RECLAIMED_LOCKS_MAX], rest[RECLAIMED_LOCKS_MAX:]

@@ -48,7 +48,7 @@ class _Needs(Protocol):
 
 
 class Sessions(Protocol):
-    """Of :class:`~shoalfs.mds.leases.session_table.SessionTable`."""
+    """What this module needs of :class:`~shoalfs.mds.leases.session_table.SessionTable`."""
 
     @property
     def needs(self) -> _Needs: ...
@@ -64,7 +64,7 @@ class Sessions(Protocol):
 class Files(Protocol):
     @property
     def find(self) -> Find:
-        """Returns an inode as it is stored."""
+        """A function that returns an inode as it is stored."""
 
     def writer(self, ino: InodeId) -> SessionId | None:
         """The session with its write lease, which may decide the locks itself."""

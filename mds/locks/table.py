@@ -45,7 +45,10 @@ class Refusal(enum.Enum):
 
 
 class LockTable:
-    """After a change, :meth:`granted` returns the requests that no longer wait."""
+    """All locks, and the requests that wait for one.
+
+    After a change, :meth:`granted` returns the requests that no longer wait.
+    """
 
     def __init__(self) -> None:
         # Each list is sorted, and no two of its locks overlap. Invariant of these three: nothing in them is empty.

@@ -27,7 +27,7 @@ _RWX: Final = 0o7
 
 
 class Tag(enum.IntEnum):
-    """In the order of a list's entries."""
+    """The kinds of entries, in the order in which a list has them."""
 
     USER_OBJ = 0x01  # the owner
     USER = 0x02
@@ -68,8 +68,9 @@ def decode(data: bytes) -> Acl:
 
 
 def _check(acl: Acl) -> None:
-    """Raises EINVAL unless the entries are in order, each required one is there once, and there is a mask if users or
-    groups are named."""
+    """Raise EINVAL unless the entries are in order, each required one is there once, and there is a mask if users or
+    groups are named.
+    """
     tags = [entry.tag for entry in acl]
     once = [tag for tag in tags if tag not in _NAMED]
     if tags != sorted(tags) or len(once) != len(set(once)) or not {Tag.USER_OBJ, Tag.GROUP_OBJ, Tag.OTHER} <= set(once):

@@ -26,7 +26,7 @@ def encoded_ids(chunks: Sequence[ChunkId]) -> msgspec.Raw:
 
 
 def decoded_ids(encoded: msgspec.Raw) -> tuple[ChunkId, ...]:
-    """Raises BadMessage."""
+    """Decode the chunk numbers of an inventory. Raises BadMessage."""
     try:
         chunks: tuple[ChunkId, ...] = _decode(encoded)
     except msgspec.DecodeError as error:
@@ -35,7 +35,7 @@ def decoded_ids(encoded: msgspec.Raw) -> tuple[ChunkId, ...]:
 
 
 def id_count(encoded: msgspec.Raw) -> int:
-    """Without decoding them. Raises BadMessage."""
+    """Count the chunk numbers of an inventory without decoding them. Raises BadMessage."""
     head = memoryview(encoded)
     if head[0] in _SHORT_ARRAYS:
         return head[0] - _SHORT_ARRAYS.start

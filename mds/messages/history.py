@@ -153,7 +153,7 @@ class ListSnapshots(Message, frozen=True):
 
 
 class SnapshotListing(Message, frozen=True):
-    """Those that are ready, the oldest first."""
+    """One page of the snapshots that are ready, the oldest first."""
 
     snapshots: tuple[Snapshot, ...]
     eof: bool

@@ -78,7 +78,7 @@ class Contended(Message, frozen=True):
 
 
 class GetContention(Message, frozen=True):
-    """Of these inodes, in the last ``within_ms``; at most in the last HOLDUPS_KEPT_MS."""
+    """Request the contention at these inodes in the last ``within_ms``; at most in the last HOLDUPS_KEPT_MS."""
 
     inos: tuple[InodeId, ...]
     within_ms: int

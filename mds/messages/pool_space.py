@@ -21,7 +21,7 @@ class Reported(Protocol):
 
 
 class Space(NamedTuple):
-    """In bytes of files. ``available_bytes``: the part of the unused ones that writes can fill."""
+    """The space of a pool, in bytes of files. ``available_bytes``: the part of the unused ones that writes can fill."""
 
     capacity_bytes: int
     unused_bytes: int

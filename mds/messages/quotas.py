@@ -100,7 +100,7 @@ class SetQuota(Message, frozen=True):
 
 
 class RemoveQuota(Message, frozen=True):
-    """It need not have one."""
+    """Remove an account's quota, if it has one."""
 
     account: Account
 

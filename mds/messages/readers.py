@@ -17,7 +17,7 @@ LEASED_TOGETHER_MAX: Final = 256
 
 
 class LeaseDirectories(Message, frozen=True):
-    """It waits for nothing, and recalls nothing. Only the first LEASED_TOGETHER_MAX count."""
+    """Request directory leases. It waits for nothing, and recalls nothing. Only the first LEASED_TOGETHER_MAX count."""
 
     session: SessionId
     inos: tuple[InodeId, ...]
@@ -35,8 +35,11 @@ class DirectoriesLeased(Message, frozen=True):
 
 
 class ReaderLookup(Message, frozen=True):
-    """In the reply, ``inode`` None means that the name does not exist, and ``leased`` that the file's whole content has
-    come, as from FETCH_FILES. Never for "." and ".."."""
+    """Request a name from a reader.
+
+    In the reply, ``inode`` None means that the name does not exist, and ``leased`` that the file's whole content has
+    come, as from FETCH_FILES. Never for "." and "..".
+    """
 
     index: int
     parent: InodeId

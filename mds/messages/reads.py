@@ -81,7 +81,7 @@ class Found(Message, frozen=True):
 
 
 class FoundMany(Message, frozen=True):
-    """May be shorter than the request, to limit the size of the reply: request the rest again."""
+    """The reply to LookupMany. It may be shorter than the request, to limit its size: then request the rest again."""
 
     items: tuple[Found, ...]
     is_settled: bool = True  # clients up to 0.4.0 use no reply without it
@@ -112,7 +112,7 @@ class Fetched(Message, frozen=True):
 
 
 class FetchedMany(Message, frozen=True):
-    """May be shorter than the request, to limit the size of the reply."""
+    """The reply to FetchFiles. It may be shorter than the request, to limit its size."""
 
     items: tuple[Fetched, ...]
     # Mounts of 0.5.0 would read a further field.
@@ -222,7 +222,7 @@ class Listings(Message, frozen=True):
 
 
 class Access(Message, frozen=True):
-    """Raises EACCES unless ``who`` has all permissions of ``mask`` (4 read, 2 write, 1 execute or search)."""
+    """Check permissions: fails with EACCES unless ``who`` has all of ``mask`` (4 read, 2 write, 1 execute)."""
 
     who: Credentials
     ino: InodeId
@@ -299,7 +299,7 @@ class XattrFound(Message, frozen=True):
 
 
 class XattrValues(Message, frozen=True):
-    """May be shorter than the request, to limit the size of the reply: request the rest again."""
+    """The values of many attributes. There may be fewer than requested: then request the rest again."""
 
     items: tuple[XattrFound, ...]
 

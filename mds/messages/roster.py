@@ -34,8 +34,11 @@ class Token(Message, frozen=True):
 
 
 class Machine(Message, frozen=True):
-    """Its id is that of its token, so that the one step which creates this record also uses the token up. Without a
-    token, as for the founder, it is ``key_id``."""
+    """The record of a machine that has joined.
+
+    Its id is that of its token, so that the one step which creates this record also uses the token up. Without a token,
+    as for the founder, it is ``key_id``.
+    """
 
     name: str
     key_id: str
@@ -45,7 +48,10 @@ class Machine(Message, frozen=True):
 
 
 class Revocation(Message, frozen=True):
-    """Its id is that of the key. It is a record of its own, so that a renewal at the same time cannot undo it."""
+    """The record of a revoked key.
+
+    Its id is that of the key. It is a record of its own, so that a renewal at the same time cannot undo it.
+    """
 
     name: str
 
@@ -89,7 +95,7 @@ class Roster(Message, frozen=True):
 
     @property
     def members(self) -> dict[str, Machine]:
-        """Those of :attr:`current` that are not revoked."""
+        """The machines of :attr:`current` that are not revoked."""
         return {ident: one for ident, one in self.current.items() if one.key_id not in self.revocations}
 
     @property

@@ -32,7 +32,7 @@ def search(txn: ReadTxn, who: Credentials, parent: InodeId) -> Inode:
 
 
 def check_name(name: bytes) -> None:
-    """Raises ENAMETOOLONG, or EINVAL for an invalid name. "." and ".." are valid here."""
+    """Raise ENAMETOOLONG, or EINVAL for an invalid name. "." and ".." are valid here."""
     if len(name) > NAME_BYTES_MAX:
         raise PosixError(errno.ENAMETOOLONG)
     if not name or _SLASH in name or 0 in name:
@@ -52,7 +52,7 @@ def require(txn: ReadTxn, parent: Inode, name: bytes) -> Dentry:
 
 
 def check_insert(who: Credentials, parent: Inode, *, subdirectory: bool) -> None:
-    """Raises ENOENT, EACCES or EMLINK unless ``who`` may add an entry to ``parent``."""
+    """Raise ENOENT, EACCES or EMLINK unless ``who`` may add an entry to ``parent``."""
     if parent.nlink == 0:
         raise PosixError(errno.ENOENT, "the directory was removed")
     permission.check(who, parent, permission.WRITE | permission.EXECUTE)
@@ -61,8 +61,10 @@ def check_insert(who: Credentials, parent: Inode, *, subdirectory: bool) -> None
 
 
 def check_remove(who: Credentials, parent: Inode, child: Inode, *, directory: bool) -> None:
-    """Raises EACCES, EPERM, ENOTDIR or EISDIR unless ``who`` may remove ``child`` from ``parent``. ``directory``: the
-    call is for directories."""
+    """Raise EACCES, EPERM, ENOTDIR or EISDIR unless ``who`` may remove ``child`` from ``parent``.
+
+    ``directory``: the call is for directories.
+    """
     permission.check(who, parent, permission.WRITE | permission.EXECUTE)
     permission.check_sticky(who, parent, child)
     if directory and not child.is_dir:

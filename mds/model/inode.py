@@ -88,7 +88,7 @@ def store_counters(txn: Txn, counters: records.Counters) -> None:
 
 
 def check_credentials(who: Credentials) -> None:
-    """Raises BadMessage if an id is out of range. Called where ids are about to be stored."""
+    """Raise BadMessage if an id is out of range. Called where ids are about to be stored."""
     if not (0 <= who.uid <= _ID_MAX and 0 <= who.gid <= _ID_MAX):
         raise BadMessage("a user or group id is out of range")
 

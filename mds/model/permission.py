@@ -54,7 +54,7 @@ def permits(who: Credentials, inode: Inode, mask: int) -> bool:
 
 
 def check(who: Credentials, inode: Inode, mask: int) -> None:
-    """Raises EACCES unless ``who`` has all permissions of ``mask``."""
+    """Raise EACCES unless ``who`` has all permissions of ``mask``."""
     if not permits(who, inode, mask):
         raise PosixError(errno.EACCES)
 
@@ -65,7 +65,7 @@ def check_owner(who: Credentials, inode: Inode) -> None:
 
 
 def check_sticky(who: Credentials, parent: Inode, child: Inode) -> None:
-    """Raises EPERM if ``parent`` is sticky and ``who`` owns neither it nor ``child``."""
+    """Raise EPERM if ``parent`` is sticky and ``who`` owns neither it nor ``child``."""
     if parent.mode & stat.S_ISVTX and not is_owner(who, parent) and who.uid != child.uid:
         raise PosixError(errno.EPERM)
 

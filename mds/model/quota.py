@@ -61,7 +61,7 @@ def applies(txn: ReadTxn, context: Context) -> bool:
 
 
 def check(txn: Txn, context: Context, *pairs: Pair, is_promised: bool = False) -> None:
-    """Raises EDQUOT unless all these changes together fit."""
+    """Raise EDQUOT unless all these changes together fit."""
     if not applies(txn, context):
         return
     parts = [usage.limited_shifts(txn, *pair) for pair in pairs]
@@ -114,7 +114,7 @@ def _has_overdraft(quota: Quota) -> bool:
 
 
 def _overdraft(before: int, more: int, left: int | None) -> int:
-    """It is reset whenever the account is back within its limit."""
+    """Return an account's overdraft after a change. It is reset whenever the account is back within its limit."""
     if left is None:
         return 0
     return max(0, more - left) if left >= 0 else before + max(0, more)
@@ -133,7 +133,7 @@ def new_file(parent: Inode, uid: int, gid: int) -> Inode:
 def check_bytes(
     txn: Txn, context: Context, inode: Inode, written_bytes: int, replaced_bytes: Callable[[], int]
 ) -> Inode:
-    """Raises EDQUOT unless this many bytes may be written to the file. ``replaced_bytes`` says how many of its current
+    """Raise EDQUOT unless this many bytes may be written to the file. ``replaced_bytes`` says how many of its current
     bytes are replaced; it is called only if that matters. Returns the inode to continue with.
 
     A file without a name is held from its first write on. One in the trash is not, because it would count long after
@@ -159,7 +159,7 @@ def _may_be_closed(txn: ReadTxn, context: Context, inode: Inode) -> bool:
 
 
 def check_counted(directory: InodeId) -> None:
-    """Raises EOPNOTSUPP for a directory whose usage would seem to be nothing."""
+    """Raise EOPNOTSUPP for a directory whose usage would seem to be nothing."""
     if is_shown(directory):
         raise PosixError(errno.EOPNOTSUPP, "directories in snapshots have no usage and no quota")
 

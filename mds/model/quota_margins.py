@@ -60,10 +60,10 @@ class Margins:
 
 
 def _up(used: int, soft: int | None, room: int | None) -> float:
-    """Before a limit is exceeded, or a grace period begins."""
+    """Return how far usage may rise before a limit is exceeded, or a grace period begins."""
     return min(math.inf if room is None else room, math.inf if soft is None or used > soft else soft - used)
 
 
 def _down(used: int, soft: int | None) -> float:
-    """Before a grace period ends."""
+    """Return how far usage may sink before a grace period ends."""
     return math.inf if soft is None or used <= soft else used - soft - 1

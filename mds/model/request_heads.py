@@ -12,7 +12,7 @@ from shoalfs.mds.messages import Extent
 
 
 class CommitHead(Message, frozen=True, gc=False):
-    """Of a CommitExtents."""
+    """The first fields of a CommitExtents."""
 
     ino: InodeId
     extents: tuple[Extent, ...]
@@ -21,7 +21,7 @@ class CommitHead(Message, frozen=True, gc=False):
 
 
 class CreateHead(Message, frozen=True, gc=False):
-    """Of a Create."""
+    """The first fields of a Create."""
 
     who: Raw
     parent: InodeId

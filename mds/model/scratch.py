@@ -29,5 +29,8 @@ def cache_bytes(txn: ReadTxn, directory: InodeId) -> int:
 
 
 def used_ns(inode: Inode, now_ns: int) -> int:
-    """When the file was last read, written or renamed. An access time in the future cannot keep it in a cache."""
+    """Return when the file was last read, written or renamed.
+
+    An access time in the future cannot keep it in a cache.
+    """
     return inode.atime_ns if inode.ctime_ns < inode.atime_ns <= now_ns else inode.ctime_ns

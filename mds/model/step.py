@@ -36,7 +36,7 @@ _named: Final = msgspec.msgpack.Decoder(_Named).decode
 
 
 def names_in(step: m.Step) -> Sequence[tuple[InodeId, bytes]]:
-    """Those that it changes, unless it is refused. May raise BadMessage."""
+    """Return the names that a step changes, unless it is refused. May raise BadMessage."""
     if step.op in _OF_NO_NAME and step.ino > 0:
         return ()
     if step.op not in _OF_ONE_NAME or step.ino <= 0:
@@ -49,7 +49,7 @@ def names_in(step: m.Step) -> Sequence[tuple[InodeId, bytes]]:
 
 
 def request_of(step: m.Step, cluster_version: int = NEWEST_VERSION) -> Any:
-    """Raises BadMessage."""
+    """Decode the request in a step. Raises BadMessage."""
     decoder = _DECODERS.get(step.op)
     is_too_new = step.op in _FEATURES and not _FEATURES[step.op].is_in(cluster_version)
     if decoder is None or step.ino <= 0 or is_too_new:
@@ -65,7 +65,7 @@ class _First(Message, frozen=True):
 
 
 class _Beginning(Message, frozen=True):
-    """Of :class:`Steps`."""
+    """The first field of :class:`Steps`."""
 
     steps: _First
 

@@ -97,7 +97,7 @@ def _root(pool: Pool, layout: Layout, created_ns: int) -> Inode:
 
 
 def check_format(txn: ReadTxn) -> None:
-    """Raises StorageFailed if the store is not formatted, or has a format that this program does not know."""
+    """Raise StorageFailed if the store is not formatted, or has a format that this program does not know."""
     made = records.FORMAT.load(txn, keys.FORMAT)
     if made is None:
         raise StorageFailed("the metadata store is empty: it was never formatted")

@@ -23,7 +23,7 @@ CAPABILITY = b"security.capability"
 
 
 def check_name(name: bytes) -> None:
-    """Raises ERANGE, EOPNOTSUPP or EINVAL for an invalid name of an attribute."""
+    """Raise ERANGE, EOPNOTSUPP or EINVAL for an invalid name of an attribute."""
     if not 0 < len(name) <= XATTR_NAME_BYTES_MAX:
         raise PosixError(errno.ERANGE)
     if name in ACL_NAMES:
@@ -35,7 +35,7 @@ def check_name(name: bytes) -> None:
 
 
 def check_read(who: Credentials, inode: Inode, name: bytes) -> None:
-    """Raises ENODATA or EACCES unless ``who`` may read the attribute."""
+    """Raise ENODATA or EACCES unless ``who`` may read the attribute."""
     if name.startswith(TRUSTED) and not permission.may_all(who):
         raise PosixError(errno.ENODATA)
     if name.startswith(USER):
@@ -45,7 +45,7 @@ def check_read(who: Credentials, inode: Inode, name: bytes) -> None:
 
 
 def check_write(who: Credentials, inode: Inode, name: bytes) -> None:
-    """Raises EPERM or EACCES unless ``who`` may set or remove the attribute."""
+    """Raise EPERM or EACCES unless ``who`` may set or remove the attribute."""
     if not name.startswith(USER):
         if not permission.may_all(who):
             raise PosixError(errno.EPERM)

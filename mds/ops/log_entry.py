@@ -94,8 +94,11 @@ def encode_entry(
 
 
 def decode_entry(data: bytes) -> LogEntry:
-    """Raises StorageFailed if the entry cannot be decoded: a newer program wrote it, or the log is damaged. A node that
-    skipped a committed entry would differ from the others forever."""
+    """Decode an entry of the log.
+
+    Raises StorageFailed if the entry cannot be decoded: a newer program wrote it, or the log is damaged. A node that
+    skipped a committed entry would differ from the others forever.
+    """
     if bytes(data[:1]) not in _KNOWN_VERSIONS:
         raise StorageFailed(
             f"a log entry has format {data[:1].hex() or 'nothing'}; this program reads {max(_KNOWN_VERSIONS).hex()}"

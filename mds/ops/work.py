@@ -33,7 +33,7 @@ _PLAIN_ROWS_PER_ITEM: Final = 4  # rows that are deleted without being decoded
 
 
 def items_of(txn: ReadTxn, bounds: Bounds, command: m.Command | m.Step) -> int:
-    """At least 1. A command that will be refused may count as that."""
+    """Estimate the work of a command, as at least 1 item. A command that will be refused may count as 1."""
     if command.op not in _COUNTED:
         return 1
     decode, count = _COUNTED[command.op]
@@ -52,7 +52,7 @@ def _rows(txn: ReadTxn, first: bytes, end: bytes, count_max: int) -> int:
 
 
 def _extents_in(txn: ReadTxn, file: m.Inode | None, first_bytes: int, length_bytes: int, count_max: int) -> int:
-    """Those that a change of this range removes: also all that a truncation has cut off before its end."""
+    """Count the extents that a change of this range removes: also all that a truncation has cut off before its end."""
     if file is None or first_bytes < 0 or length_bytes <= 0:
         return 0
     if file.extents <= _FEW_EXTENTS:
@@ -122,7 +122,7 @@ def _end_session(txn: ReadTxn, bounds: Bounds, request: m.EndSession) -> int:
 
 
 def _restore_own(txn: ReadTxn, bounds: Bounds, request: m.RestoreOwn) -> int:
-    """It reads two rows for each removed directory above the file."""
+    """Estimate the work of a RESTORE_OWN, which reads two rows for each removed directory above the file."""
     row = trash.row_of(txn, request.ino)
     return 1 if row is None or trash.row_of(txn, row.parent) is None else 2 * TRASH_DEPTH_MAX // _PLAIN_ROWS_PER_ITEM
 

@@ -85,7 +85,7 @@ def by_footprint(txn: ReadTxn, request: Message, found: WriteSet) -> None:
 
 
 def steps(_: ReadTxn, request: m.Steps, found: WriteSet) -> None:
-    """They name their inodes themselves: one that finds another is refused."""
+    """Add what steps change. Each names its inode itself, and is refused if it finds another."""
     for step in request.steps[: m.STEPS_TOGETHER_MAX]:
         try:
             names = names_in(step)

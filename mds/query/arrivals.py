@@ -44,7 +44,7 @@ _Step = tuple[c.Mark, c.ArrivedFile | None]
 
 
 def read_arrivals(txn: ReadTxn, request: c.ReadArrivals) -> c.ArrivalPage:
-    """Raises PosixError, DamagedRecord."""
+    """Return the page of arrivals after the request's mark. Raises PosixError, DamagedRecord."""
     state, mark = load_state(txn), request.mark
     if mark.after == c.OLDEST or mark.top not in (0, request.ino):
         mark = c.Mark(state.last, part=c.Part.WHOLE_TREE)
@@ -149,7 +149,9 @@ class _Tree:
         return change.kind not in (c.Kind.REMOVE, c.Kind.NO_NEW_READER)
 
     def _visible(self, place: Place) -> Place:
-        """Its part from the requested directory down; empty if it is elsewhere, or its permissions hide its names."""
+        """Return a path's part from the requested directory down; empty if it is elsewhere, or its permissions hide its
+        names.
+        """
         if (found := self._seen.get(place)) is None:
             found = next((place[at:] for at, one in enumerate(place) if one.ino == self._top), ())
             found = self._seen[place] = found if all(map(self._may_list, found[1:])) else ()

@@ -65,7 +65,8 @@ class CacheScan:
         return bool(self._path)
 
     def settle_for_sample(self) -> None:
-        """Without candidates, and without time to finish the pass: take the oldest tenth of what it has found."""
+        """Take the oldest tenth of the files found so far, if there are no candidates and no time to finish the
+        pass."""
         if not self._ready:
             self._found.sort()  # which is still a heap
             kept = len(self._found) * 9 // 10

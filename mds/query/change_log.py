@@ -34,7 +34,10 @@ def position_of(state: c.LogState, asked: int) -> int:
 
 
 def listed_directory(txn: ReadTxn, who: Credentials, ino: InodeId) -> tuple[Inode, Place]:
-    """Raises PosixError unless it is a directory with a path, which the user may list."""
+    """Return a directory with its path.
+
+    Raises PosixError unless it is a directory with a path, which the user may list.
+    """
     inode = inodes.load(txn, ino)
     if not inode.is_dir:
         raise PosixError(errno.ENOTDIR)
@@ -45,7 +48,7 @@ def listed_directory(txn: ReadTxn, who: Credentials, ino: InodeId) -> tuple[Inod
 
 
 def read_page(txn: ReadTxn, request: c.ReadChangeLog) -> c.ChangePage:
-    """Raises PosixError, DamagedRecord."""
+    """Return the page of changes after the request's position. Raises PosixError, DamagedRecord."""
     state = load_state(txn)
     page = c.ChangePage(records.FORMAT.require(txn, keys.FORMAT).cluster_id, state.phase, state.kept_after)
     after = position_of(state, request.after)
@@ -100,7 +103,7 @@ class _View:
                 position += 1
 
     def _level_in(self, place: Place) -> int | None:
-        """Of the requested directory, which may have had another path then."""
+        """Return the depth of the requested directory in a path, or None. It may have had another path then."""
         return next((level for level, one in enumerate(place) if one.ino == self._request.ino), None)
 
     def _prefix(self, place: Place) -> bytes | None:

@@ -24,7 +24,7 @@ _LATE_S_MAX: Final = 300  # a snapshot counts as missed after so long, or after 
 
 
 def list_snapshots(txn: ReadTxn, request: m.ListSnapshots) -> m.SnapshotListing:
-    """Raises BadMessage."""
+    """Return a page of the snapshots that are ready. Raises BadMessage."""
     if not 0 <= request.after < keys.U64_MAX:
         raise BadMessage(f"{request.after} is no generation of a snapshot")
     ready = (one for one in all_snapshots(txn, request.after) if one.state is m.SnapshotState.READY)
@@ -33,7 +33,7 @@ def list_snapshots(txn: ReadTxn, request: m.ListSnapshots) -> m.SnapshotListing:
 
 
 def by_schedule(snapshots: Iterable[m.Snapshot]) -> Mapping[tuple[str, InodeId], list[m.Snapshot]]:
-    """Those that are ready, by the name and the root of their schedule, the oldest first."""
+    """Return the snapshots that are ready, by the name and the root of their schedule, the oldest first."""
     found = defaultdict(list)
     for one in filter(is_listed, snapshots):
         found[one.schedule, one.root].append(one)

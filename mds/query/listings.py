@@ -37,7 +37,7 @@ class _Page(NamedTuple):
 
 
 def with_attributes(txn: BulkTxn, directory: m.Inode, request: m.ReadDir) -> StoredListing:
-    """Raises ESTALE, DamagedRecord."""
+    """Return a page of a listing, with the inodes. Raises ESTALE, DamagedRecord."""
     page = _by_cookie(txn, request, READDIR_ENTRIES_MAX)
     found = txn.get_many(keys.inodes(page.inos))
     stored, damaged = cast("Sequence[bytes]", found), [False] * len(found)
@@ -55,7 +55,7 @@ def size_bytes(listing: StoredListing) -> int:
 
 
 def names_only(txn: BulkTxn, directory: m.Inode, request: m.ReadDir) -> tuple[StoredListing, bytes]:
-    """Raises DamagedRecord."""
+    """Return a page of a listing without inodes; the names are in the payload. Raises DamagedRecord."""
     page = _by_cookie(txn, request, READDIR_NAMES_MAX)
     count = _fitting(list(map(len, page.names)))
     names = msgspec.msgpack.encode(tuple(zip(page.cookies[:count], page.names, page.inos, strict=False)))

@@ -64,7 +64,7 @@ _WHERE: Final = b"system.shoal.where"  # for all users to read; not listed, so t
 
 
 def lookup(txn: ReadTxn, request: m.Lookup) -> m.Entry:
-    """Raises ESTALE, ENOTDIR, EACCES, ENAMETOOLONG, EINVAL, ENOENT."""
+    """Return the inode of a name. Raises ESTALE, ENOTDIR, EACCES, ENAMETOOLONG, EINVAL, ENOENT."""
     return m.Entry(_find(txn, request.who, request.parent, request.name))
 
 
@@ -157,7 +157,7 @@ def resolve(txn: ReadTxn, request: m.ResolvePath) -> m.Entry:
 
 
 def readdir(txn: BulkTxn, request: m.ReadDir) -> StoredListing:
-    """With attributes. Raises ESTALE, ENOTDIR, EACCES."""
+    """Return a page of a listing, with attributes. Raises ESTALE, ENOTDIR, EACCES."""
     return listings.with_attributes(txn, _listable(txn, request), request)
 
 
@@ -178,7 +178,7 @@ def readdir_many(
 
 
 def read_names(txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, bytes]:
-    """Without attributes. Raises as :func:`readdir`."""
+    """Return a page of a listing, without attributes. Raises as :func:`readdir`."""
     return listings.names_only(txn, _listable(txn, request), request)
 
 
@@ -200,7 +200,7 @@ def getattr_(txn: ReadTxn, request: m.GetAttr) -> m.Entry:
 
 
 def readlink(txn: ReadTxn, request: m.ReadLink) -> m.LinkTarget:
-    """Raises EINVAL if the inode is not a symlink."""
+    """Return the target of a symlink. Raises EINVAL if the inode is not a symlink."""
     inode = inodes.load(txn, request.ino)
     if not inode.is_symlink:
         raise PosixError(errno.EINVAL)
@@ -281,7 +281,7 @@ def content_of(txn: ReadTxn, inode: m.Inode) -> m.Content | None:
 
 
 def get_extents(txn: ReadTxn, request: m.GetExtents) -> tuple[m.ExtentMap, bytes]:
-    """Raises ESTALE, EINVAL."""
+    """Return a page of the extents in a range of a file. Raises ESTALE, EINVAL."""
     inode = inodes.load(txn, request.ino)
     if not inode.is_file or request.offset_bytes < 0 or request.length_bytes < 0:
         raise PosixError(errno.EINVAL)
@@ -310,7 +310,10 @@ def _inline_bytes(txn: ReadTxn, inode: m.Inode) -> bytes:
 
 
 def getxattr(txn: ReadTxn, request: m.GetXattr) -> m.XattrValue:
-    """Raises ESTALE, ENODATA, EACCES, EOPNOTSUPP, ERANGE."""
+    """Return the value of an extended attribute, stored or derived.
+
+    Raises ESTALE, ENODATA, EACCES, EOPNOTSUPP, ERANGE.
+    """
     if request.name == _WHERE:
         return m.XattrValue(_where(txn, inodes.load(txn, request.ino)).encode())
     if request.name == m.USAGE_XATTR:

@@ -50,7 +50,10 @@ def orphans(txn: BulkTxn, count: int, after: int = 0) -> list[InodeId]:
 
 
 def not_held(txn: ReadTxn, inos: Iterable[InodeId]) -> Iterator[InodeId]:
-    """Those of the inodes that are regular files, and are not held. Leaves out damaged ones, which fsck reports."""
+    """Yield those of the inodes that are regular files, and are not held.
+
+    Leaves out damaged ones, which fsck reports.
+    """
     for ino in inos:
         with suppress(DamagedRecord):
             inode = records.INODE.load(txn, keys.inode(ino))
@@ -108,7 +111,7 @@ def removed_garbage(
 
 
 def strays(txn: ReadTxn, chunks: Iterable[ChunkId]) -> list[ChunkId]:
-    """Those of the chunks that are unreferenced and not garbage yet."""
+    """Return those of the chunks that are unreferenced and not garbage yet."""
     return [chunk for chunk, kind in _classified(txn, chunks) if kind is m.ChunkClass.UNKNOWN]
 
 

@@ -166,7 +166,7 @@ class _View:
         return inode, None if inode is None or inode.nlink else trash.row_of(self._txn, ino)
 
     def _place(self, directory: InodeId) -> _Place | None:
-        """Raises BudgetSpentError."""
+        """Find where a directory is or was, also through removed directories above it. Raises BudgetSpentError."""
         chain: list[tuple[Inode, records.TrashRow | None]] = []
         at = directory
         while at not in self._places:

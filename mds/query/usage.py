@@ -23,7 +23,7 @@ INODES_MAX = 1 << 48  # of one shard
 
 
 def get_usage(txn: ReadTxn, request: m.GetUsage) -> m.AccountStatus:
-    """Raises EACCES, and as :func:`~shoalfs.mds.model.quota.key_of`."""
+    """Return an account's usage and quota. Raises EACCES, and as :func:`~shoalfs.mds.model.quota.key_of`."""
     who, account = request.who, request.account
     key = quota.key_of(txn, account, takes_default=True)
     if account.kind is m.AccountKind.DIRECTORY:
@@ -46,12 +46,15 @@ def as_xattr(txn: ReadTxn, who: m.Credentials, inode: m.Inode) -> bytes:
 
 
 def _check_readable(who: m.Credentials, directory: m.Inode) -> None:
-    """Also for a call that a mount's kernel has allowed: Linux checks no permission for attributes in ``system.``."""
+    """Check that the user may read the directory, even if the mount's kernel has allowed the call.
+
+    Linux checks no permission for attributes in ``system.``.
+    """
     permission.check(msgspec.structs.replace(who, is_checked=False), directory, permission.READ)
 
 
 def list_usage(txn: ReadTxn, request: ListUsage) -> UsageListing:
-    """Raises ESTALE, ENOTDIR, EINVAL."""
+    """Return a page of a directory's entries with their usage. Raises ESTALE, ENOTDIR, EINVAL."""
     directory = inodes.load(txn, request.ino)
     if not directory.is_dir:
         raise PosixError(errno.ENOTDIR)

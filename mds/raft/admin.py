@@ -61,7 +61,7 @@ class GroupService:
         service.add(WHO_LEADS, self._who_leads)
 
     async def _join(self, call: Call, request: Join, payload: memoryview, *, is_reader: bool = False) -> Joined:
-        """Raises as RaftNode.change_members, and NotAllowed."""
+        """Add a node to the group, as a learner or a reader. Raises as RaftNode.change_members, and NotAllowed."""
         addresses = (request.peer_address, request.client_address)
         if len(request.log_id) != LOG_ID_BYTES or any(not 0 < len(a) <= ADDRESS_BYTES_MAX for a in addresses):
             raise BadMessage("a node that joins names its log and its addresses")
@@ -83,7 +83,10 @@ class GroupService:
         return Joined(node, self._cluster_id, members)
 
     async def _leave(self, call: Call, request: Leave, payload: memoryview) -> Nothing:
-        """Raises as RaftNode.change_members, and NotAllowed if the remaining voters would have no quorum."""
+        """Remove a node from the group.
+
+        Raises as RaftNode.change_members, and NotAllowed if the remaining voters would have no quorum.
+        """
 
         def checked(members: Members) -> Members:
             rest = without(members, request.node)
@@ -101,7 +104,7 @@ class GroupService:
         return Nothing()
 
     async def _move(self, call: Call, request: MoveMember, payload: memoryview) -> Nothing:
-        """Raises as RaftNode.change_members, and NotAllowed."""
+        """Give a member another address. Raises as RaftNode.change_members, and NotAllowed."""
         if not request.new.startswith("tcp:") or len(request.new) > ADDRESS_BYTES_MAX:
             raise BadMessage("a node moves to a tcp: address")
         change = partial(moved, old=request.old, new=request.new)
@@ -115,7 +118,7 @@ class GroupService:
         return Nothing()
 
     async def _transfer_leader(self, call: Call, request: TransferLeader, payload: memoryview) -> Nothing:
-        """Raises as RaftNode.hand_over, and NotAllowed."""
+        """Hand leadership to another voter. Raises as RaftNode.hand_over, and NotAllowed."""
         await self._raft.read_barrier()
         if request.node == self._raft.node:
             return Nothing()

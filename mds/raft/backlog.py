@@ -35,7 +35,7 @@ class EntryRun(NamedTuple):
 
 
 class Backlog:
-    """With the journal, the whole log that a leader can send."""
+    """The entries before the journal's first. With the journal, they are the whole log that a leader can send."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal

@@ -70,7 +70,7 @@ class BacklogFiles:
 
     # --- for a worker thread --------------------------------------------------------------------------------
     def write(self, before_term: int, entries: Sequence[Entry]) -> list[EntryRun]:
-        """Raises OSError."""
+        """Write entries to files, and return the pieces. Raises OSError."""
         self._directory.mkdir(mode=0o700, exist_ok=True)
         pieces = []
         for some in _cut(entries):
@@ -82,11 +82,11 @@ class BacklogFiles:
         return pieces
 
     def read(self, piece: EntryRun) -> list[Entry]:
-        """Raises OSError and DamagedRecord."""
+        """Read the entries of a piece. Raises OSError and DamagedRecord."""
         return _decode(unseal(self._path(piece).name.encode(), self._path(piece).read_bytes()))
 
     def remove(self, pieces: Sequence[EntryRun]) -> None:
-        """Raises OSError."""
+        """Delete the files of these pieces. Raises OSError."""
         for piece in pieces:
             self._path(piece).unlink()
 

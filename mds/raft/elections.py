@@ -54,7 +54,7 @@ class Elections:
 
     # --- candidacy ------------------------------------------------------------------------------------------
     def consider_standing(self, core: Core, members: Members, now: float) -> None:
-        """If no message has come from the leader for a long time, request pre-votes, which change no term."""
+        """Request pre-votes, which change no term, if no message has come from the leader for a long time."""
         if core.is_leader or core.election_deadline >= now or core.election_deadline == NOW_OR_NEVER:
             return
         core.election_deadline = now + self.timeout()

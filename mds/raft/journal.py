@@ -123,7 +123,10 @@ class Journal:
         *,
         sync_file: Sync | None = None,
     ) -> None:
-        """Raises JournalRefused, and JournalFailed if its disk cannot be written."""
+        """Open the log in ``directory``, or create it.
+
+        Raises JournalRefused, and JournalFailed if its disk cannot be written.
+        """
         self._directory = directory
         self._cluster_id = cluster_id
         self._node = node
@@ -186,7 +189,7 @@ class Journal:
         return self.entries[offset][2] if 0 <= offset < len(self.entries) else None
 
     def check_holds(self, applied: int) -> None:
-        """Raises JournalRefused unless the log has the entries after the store's last one."""
+        """Raise JournalRefused unless the log has the entries after the store's last one."""
         if not self.base_index <= applied <= self.last_index:
             raise JournalRefused(
                 f"the store is at entry {applied}, but the log holds {self.base_index + 1} to {self.last_index}: "

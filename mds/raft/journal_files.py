@@ -43,7 +43,7 @@ class Appender(Protocol):
 
 @cache
 def appender_class() -> Callable[[Sync | None], Appender]:
-    """Its argument replaces fdatasync. Raises UserError."""
+    """Load the native class that appends to the log. Its argument replaces fdatasync. Raises UserError."""
     return cast("Callable[[Sync | None], Appender]", loading.load("shoalfs.mds.raft._appender", object).Appender)
 
 

@@ -87,7 +87,7 @@ def encode_header(header: SegmentHeader) -> bytes:
 
 
 def decode_header(data: bytes) -> SegmentHeader:
-    """Raises BadHeader."""
+    """Decode the header of a segment. Raises BadHeader."""
     if len(data) < SEGMENT_HEADER_BYTES or data[:8] != _SEGMENT_MAGIC:
         raise BadHeader("not a segment of a log")
     fields = _SEGMENT.unpack_from(data)

@@ -38,7 +38,10 @@ class LogWriter:
         self.syncs = Timing()
 
     async def run(self) -> None:
-        """Until cancelled. Raises JournalFailed, and what ``synced`` raises."""
+        """Write the journal's records as they come, until cancelled.
+
+        Raises JournalFailed, and what ``synced`` raises.
+        """
         self._appender, self._token = self._journal.new_appender(), trio.lowlevel.current_trio_token()
         trio.lowlevel.start_thread_soon(self._appender.serve, self._deliver, "log writer")
         try:

@@ -165,7 +165,7 @@ class RaftMember:
 
     @property
     def commit_index(self) -> int:
-        """Never beyond what is on this disk. (pysyncobj counts the leader itself as soon as it has appended.)"""
+        """The last committed entry that is on this disk. (pysyncobj counts the leader as soon as it has appended.)"""
         return min(self._core.commit_index, self._journal.durable_index)
 
     @property
@@ -209,7 +209,9 @@ class RaftMember:
         return now < self.serves_reads_until(now)
 
     def serves_reads_until(self, now: float) -> float:
-        """Until when reads may be answered from the store, unless something changes; in the past if they may not."""
+        """Return until when reads may be answered from the store, unless something changes; in the past if they may
+        not.
+        """
         if not self._has_begun_to_lead():
             return NOW_OR_NEVER
         return self.lease_until(now)
@@ -224,8 +226,10 @@ class RaftMember:
         return self._leading.confirmed_at(now)
 
     def lease_until(self, now: float) -> float:
-        """Until then no majority votes for another leader: each member ignores candidates for election_min after a
-        message of this one."""
+        """Return the time until which no majority votes for another leader.
+
+        Each member ignores candidates for election_min after a message of this one.
+        """
         assert self._leading is not None
         return self._leading.confirmed_at(now) + self._times.lease_share * self._times.election_min
 
@@ -438,7 +442,7 @@ class RaftMember:
 
     @property
     def everywhere_index(self) -> int:
-        """No other member needs the entries up to here, as far as is known."""
+        """The entry up to which no other member needs the log, as far as is known."""
         if self.members.nodes == (self.node,):
             return self._journal.last_index
         return self._leading.everywhere_index() if self.is_leader and self._leading else self._everywhere_index
@@ -572,7 +576,7 @@ class RaftMember:
         return self._now < (heard_at if self.is_leader else max(self._started_at, heard_at)) + self._times.election_min
 
     def led_at(self, now: float) -> float:
-        """When this node last heard a leader or, as the leader, a quorum."""
+        """Return when this node last heard a leader or, as the leader, a quorum."""
         return self._leading.confirmed_at(now) if self.is_leader and self._leading else self._leader_heard_at
 
     def term_changed(self) -> None:

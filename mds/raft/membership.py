@@ -123,7 +123,7 @@ def encode_members(members: Members) -> bytes:
 
 
 def decode_members(data: bytes) -> Members:
-    """Raises BadMessage."""
+    """Decode and check the members of the group. Raises BadMessage."""
     try:
         members = msgspec.msgpack.decode(data, type=Members)
     except msgspec.DecodeError as error:

@@ -26,7 +26,9 @@ SendNumber = NewType("SendNumber", int)
 
 
 class Append(Message, frozen=True, tag=1):
-    """From leader to follower: entries that follow (``prev_index``, ``prev_term``); none of them: a heartbeat."""
+    """The leader's message to a follower with the entries after (``prev_index``, ``prev_term``); without any, a
+    heartbeat.
+    """
 
     term: int
     sequence: SendNumber
@@ -52,8 +54,10 @@ class Appended(Message, frozen=True, tag=2):
 
 
 class AskVote(Message, frozen=True, tag=3):
-    """From candidate to member: request for a vote. ``trial``: for a pre-vote; ``term`` is the one in which it would be
-    a candidate."""
+    """A candidate's request for a member's vote.
+
+    ``trial``: for a pre-vote; ``term`` is the one in which it would be a candidate.
+    """
 
     term: int
     last_index: int

@@ -499,7 +499,7 @@ class RaftNode:
 
 
 def _beat(guard: RaftMember, send: Callable[[], None]) -> None:
-    """In the middle of a step. Messages would otherwise wait for the end of the round."""
+    """Send heartbeats in the middle of a step. They would otherwise wait for the end of the round."""
     if guard.has_peers:
         guard.send_heartbeats()
         send()

@@ -125,9 +125,12 @@ class LogView(Protocol):
 
 
 class Fit(msgspec.Struct, frozen=True):
-    """If ``matches``, cut the log off after ``keep`` and append ``new``: then it equals the leader's up to ``index``.
+    """How a leader's entries fit a follower's log.
+
+    If ``matches``, cut the log off after ``keep`` and append ``new``: then it equals the leader's up to ``index``.
     Entries that match already are never cut off (pysyncobj would do that). Otherwise the leader should try again from
-    ``index``."""
+    ``index``.
+    """
 
     matches: bool
     index: int

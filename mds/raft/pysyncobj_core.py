@@ -41,7 +41,7 @@ _PRIVATE_FIELDS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class RaftTimes:
-    """In seconds. The defaults are for one site."""
+    """The timeouts of Raft, in seconds. The defaults are for one site."""
 
     election_min: float = 0.4
     election_max: float = 0.8
@@ -115,7 +115,7 @@ class _JournalPort:
         return self._journal.voted_for or None
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
-        """At a start: what the store has was committed. The leader sends the rest."""
+        """Return the commit index at a start: what the store has was committed. The leader sends the rest."""
         return self._commit_index
 
     def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802
@@ -307,7 +307,7 @@ class Core(library.SyncObj):  # type: ignore[misc]
 
 
 def _check_library() -> None:
-    """Raises UserError."""
+    """Raise UserError unless pysyncobj is the release whose private names are used here."""
     if VERSION != _KNOWN_VERSION:
         raise UserError(f"pysyncobj {VERSION} is not supported: pip install pysyncobj=={_KNOWN_VERSION}")
     require("pysyncobj", library, "monotonicTime", "createJournal", "createPoller", "_RAFT_STATE")

@@ -58,7 +58,7 @@ class Reports:
             )
 
     def _report_clocks(self, now: float) -> None:
-        """Only the leader knows all clocks."""
+        """Log the nodes whose clocks are off, or correct again. Only the leader knows all clocks."""
         me, off = self._member.node, dict[NodeId, int]()
         if self._member.is_leader:
             off = self._clocks.off(me, self._member.members.voters - {me}, now)

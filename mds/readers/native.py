@@ -41,7 +41,7 @@ _REFRESH_S: Final = 1.0  # an old state keeps pages from being used again
 
 class Extension(Serving, Protocol):
     def start(self, data_fd: int, map_bytes: int, wait_ms: int, /) -> Started:
-        """Raises OSError."""
+        """Map the store's file for the native threads. Raises OSError."""
 
     def wanted_fd(self, server: ServerHandle, /) -> int:
         """An eventfd: a request cannot be served. One that waits signals it again after each of the next two calls."""
@@ -58,7 +58,7 @@ class Extension(Serving, Protocol):
 
 @cache
 def extension() -> Extension:
-    """Raises UserError."""
+    """Load the native extension. Raises UserError."""
     return cast("Extension", loading.load("shoalfs.mds.readers._store_reads", Extension))
 
 
@@ -71,7 +71,7 @@ class NativeReaders(ReadThreads):
     def __init__(
         self, store: LmdbStore, service: Service, applied: Callable[[], int], contact_s: Callable[[], float]
     ) -> None:
-        """Raises OSError. :meth:`run` must follow."""
+        """Prepare the native threads. Raises OSError. :meth:`run` must follow."""
         self._native = extension()
         with open(store.data_path, "rb", buffering=0) as file:
             started = self._native.start(file.fileno(), store.map_bytes, WAIT_MS)
@@ -103,7 +103,7 @@ class NativeReaders(ReadThreads):
         return False
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Until cancelled; close the store only afterwards. Raises StorageFailed."""
+        """Serve reads, and follow the store, until cancelled. Close the store only afterwards. Raises StorageFailed."""
         wanted_fd = self._native.wanted_fd(self._server)
         try:
             async with trio.open_nursery() as nursery:
@@ -121,7 +121,7 @@ class NativeReaders(ReadThreads):
                 image.release()
 
     async def _advise_maps(self) -> None:
-        """Until the store has grown large."""
+        """Adjust the kernel's readahead for the maps of the store, until the store has grown large."""
         advice = MapAdvice(self._store.data_path)
         advice.follow(self._store.room().used_bytes)
         while advice.is_small:

@@ -86,8 +86,11 @@ def _limit(stored: Amount, percent: int) -> Amount:
 
 
 def _stored(index: MapIndex, targets: TargetTable) -> Amount:
-    """From the copies that targets report, which do not say of which pool they are. The number assumes the mean number
-    of copies. The bytes assume the most redundant pool, so their limit is never too high."""
+    """Estimate the chunks and bytes in the cluster, from the copies that targets report without their pools.
+
+    The number assumes the mean number of copies. The bytes assume the most redundant pool, so their limit is never too
+    high.
+    """
     if not index.members:
         return _NOTHING
     usages = list(filter(None, map(targets.usage, index.targets)))

@@ -33,7 +33,7 @@ class FreedSpace:
         self._remembered = 0
 
     def of(self, txn: ReadTxn, index: MapIndex, history: History, inode: m.Inode, pools: Collection[PoolId]) -> Freed:
-        """Only chunks of these pools count."""
+        """Estimate what deleting a file would free in these pools."""
         sample = self._sample(txn, inode)
         is_whole = len(sample) >= inode.extents
         in_pools = [one for one in sample if not one.is_inline and _pool_of(index, one.chunk) in pools]

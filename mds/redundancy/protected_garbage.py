@@ -30,7 +30,7 @@ _UNKNOWN: Final = GarbageRow(0)
 
 
 class Kind(enum.IntEnum):
-    """In the order in which they yield."""
+    """The kinds of protected garbage, in the order in which they are given up."""
 
     REMOVED = 1
     REPLACED = 2
@@ -69,7 +69,7 @@ def kept_after(txn: ReadTxn, window: GarbageWindow, now_ns: int) -> dict[Kind, i
 def pass_over(
     txn: ReadTxn, window: GarbageWindow, kept: dict[Kind, int], due: Iterable[tuple[int, ChunkId]]
 ) -> list[ChunkId]:
-    """Those of ``due`` (time, chunk) that are not protected. The others are left to :func:`released`."""
+    """Return those of ``due`` (time, chunk) that are not protected. The others are left to :func:`released`."""
     if not kept:
         return [chunk for _, chunk in due]
     free = []

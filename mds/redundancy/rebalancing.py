@@ -106,8 +106,10 @@ def _next_move(
     bytes_of: Mapping[PgId, int],
     busy: Mapping[PgId, Change],
 ) -> Generator[int, None, _Move | None]:
-    """From the fullest target that can give a group to the emptiest that can take it. The fullest of all may have none
-    to give, for example in a rack with fewer targets than others."""
+    """Find a move from the fullest target that can give a group to the emptiest that can take it.
+
+    The fullest of all may have none to give, for example in a rack with fewer targets than others.
+    """
     fill = {target: held[target] / usable[target] for target in usable}
     rising = sorted(usable, key=lambda target: fill[target])
     yield 1 + len(rising) // 2

@@ -35,8 +35,10 @@ def known_target(txn: ReadTxn, command: m.Command) -> m.Target | None:
 def check_registrations(
     txn: ReadTxn, request: m.Mutate, heard: TargetTable, now_ms: int, who: str, revoked: frozenset[str]
 ) -> None:
-    """Raises NotAllowed if ``who``, the sender's proved identity, registers what another server serves. ``heard``: the
-    leader's memory. The ``revoked`` identities can send no more heartbeats."""
+    """Raise NotAllowed if ``who``, the sender's proved identity, registers what another server serves.
+
+    ``heard``: the leader's memory. The ``revoked`` identities can send no more heartbeats.
+    """
     for command in request.commands:
         target = known_target(txn, command)
         if target is None or target.owner in revoked or not holders_differ(target.owner, who):
@@ -51,8 +53,10 @@ def check_registrations(
 
 
 def check_reports(index: MapIndex, request: m.Heartbeat, who: str) -> None:
-    """Raises NotAllowed if ``who`` reports on what another server registered. Any server may report on an older
-    epoch."""
+    """Raise NotAllowed if ``who`` reports on what another server registered.
+
+    Any server may report on an older epoch.
+    """
     for report in request.targets:
         target = index.targets.get(report.target)
         if target is None or target.owner == who:

@@ -114,7 +114,10 @@ class TargetTable:
         return any(100 * usage.used_bytes >= percent * usage.capacity_bytes for usage in self._usage.values())
 
     def space(self, index: MapIndex, pool: Pool, now_ms: int) -> Space:
-        """At most a heartbeat old. Missing reports are expected only while the leadership is new."""
+        """Return a pool's space, at most a heartbeat old.
+
+        Missing reports are expected only while the leadership is new.
+        """
         known = self._spaces.get(pool.id)
         if known is not None and known[0] == index.epoch and now_ms < known[1]:
             return known[2]
@@ -163,7 +166,7 @@ class TargetTable:
 
 
 class Amount(msgspec.Struct, frozen=True):
-    """Of chunks, each counted once however many copies it has."""
+    """An amount of chunks, each counted once however many copies it has."""
 
     chunks: int = 0
     size_bytes: int = 0

@@ -91,7 +91,7 @@ class Search:
         return self._has_passed_over and not (self._snapshots <= living and all(map(self._is_open, self._opened)))
 
     def may_find(self, txn: ReadTxn, history: History, now_ms: int) -> bool:
-        """Also for the changes that :meth:`is_spent` does not notice."""
+        """Whether searching again may find something, also after changes that :meth:`is_spent` does not notice."""
         is_old = self._ended is not None and self._has_passed_over and now_ms >= self._ended[0] + _RETRY_MS
         return is_old or not self.is_spent(txn, history)
 
@@ -158,7 +158,7 @@ class Tally:
         self._due_ms = 0
 
     def bytes_in(self, pools: set[PoolId]) -> int:
-        """Of the files with chunks in any of these pools."""
+        """Return the size of the removed files with chunks in any of these pools."""
         return sum(size_bytes for there, size_bytes in self._totals.items() if there & pools)
 
     def look(self, txn: ReadTxn, index: MapIndex, now_ms: int, count: int, rest_ms: int) -> None:

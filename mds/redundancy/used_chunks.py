@@ -94,7 +94,10 @@ def memberships(index: MapIndex, target: TargetId, after: int, through: int) -> 
 
 
 def compare(txn: BulkTxn, part: InventoryPart) -> Difference:
-    """Raises DamagedRecord, and BadMessage if the part lists what is no chunk."""
+    """Find the chunks that a target lacks, and those that it has without need.
+
+    Raises DamagedRecord, and BadMessage if the part lists what is no chunk.
+    """
     inventory, through = _Inventory(part), part.through
     missing: list[Missing] = []
     used_bytes: dict[PgId, int] = {}
@@ -151,13 +154,13 @@ class _Inventory:
         return dict(zip(listed, _HASH.findall(hashes) if hashes else repeat(b""), strict=False))
 
     def unused(self, through: int) -> list[ChunkId]:
-        """Those up to this id that were in no run."""
+        """Return the listed chunks up to this id that were in no run."""
         rest = self._chunks[self._at : bisect_right(self._chunks, through, self._at)]
         return [*self._unused, *rest]
 
 
 def _runs(txn: BulkTxn, part: InventoryPart) -> Iterator[_Run]:
-    """Those within the range of the part, in rising order."""
+    """Yield the runs of used chunks within the range of the part, in rising order."""
     for group, data, place in part.groups:
         first = max(group << CHUNK_SEQUENCE_BITS, part.after + 1)
         last = min((group + 1 << CHUNK_SEQUENCE_BITS) - 1, part.through)

@@ -30,7 +30,7 @@ _STEPS_PER_TURN: Final = 4
 
 
 class WriteShares:
-    """Its only state is what it has computed from the schedules of one epoch."""
+    """Plans moves that even out the shares of new data. It keeps only what it has computed for one epoch."""
 
     def __init__(self) -> None:
         self._epoch = 0
@@ -59,7 +59,7 @@ class WriteShares:
 def _excess(
     index: MapIndex, pool: Pool, capacities: Mapping[TargetId, int]
 ) -> Generator[int, None, dict[TargetId, float]]:
-    """By what part of its share each target gets too much. Empty if all are within the tolerance."""
+    """Return by what part of its share each target gets too much. Empty if all are within the tolerance."""
     numbers = sorted({number for target in capacities for number in index.member_of(target)})
     groups = [group for number in numbers if (group := index.groups[number]).pool == pool.id]
     yield len(groups)
@@ -125,7 +125,7 @@ class _Mover:
         return False
 
     def _smallest(self, giver: TargetId, taker: TargetId) -> PlacementGroup | None:
-        """Of the groups that may move, the one with the least to copy."""
+        """Return the group with the least to copy among those that may move from ``giver`` to ``taker``."""
         gives, takes, targets = self._capacities[giver], self._capacities[taker], self._index.targets
         most_bytes = max(0, (self._held_bytes(giver) * takes - self._held_bytes(taker) * gives) // (gives + takes))
         for number in sorted(self._index.member_of(giver), key=self._bytes_of.__getitem__):

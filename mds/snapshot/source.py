@@ -61,7 +61,10 @@ class SnapshotSource:
         return min((kept.offer.index for kept in self._kept.values()), default=None)
 
     async def handle_open(self, call: Call, request: OpenSnapshot, payload: memoryview) -> SnapshotOffer:
-        """Raises NotAllowed, and Overloaded if there are too many, or the store cannot be read."""
+        """Pin the store's present state for a member, and offer it.
+
+        Raises NotAllowed, and Overloaded if there are too many, or the store cannot be read.
+        """
         node = _asker(call, request.node)
         if sum(kept.image is not None for member, kept in self._kept.items() if member != node) >= SNAPSHOTS_KEPT_MAX:
             raise Overloaded(f"this node keeps {SNAPSHOTS_KEPT_MAX} snapshots already")
@@ -79,8 +82,11 @@ class SnapshotSource:
         return offer
 
     async def handle_read(self, call: Call, request: ReadSnapshot, payload: memoryview) -> tuple[SnapshotPiece, bytes]:
-        """Raises NotAllowed, Overloaded if the store cannot be read, and BadMessage for a snapshot that does not exist
-        (any more)."""
+        """Return a piece of a snapshot.
+
+        Raises NotAllowed, Overloaded if the store cannot be read, and BadMessage for a snapshot that does not exist
+        (any more).
+        """
         kept = self._kept.get(_asker(call, request.node))
         gone = BadMessage(f"there is no snapshot {request.number} here: open a new one")
         if kept is None or kept.image is None or kept.offer.number != request.number:
@@ -100,7 +106,7 @@ class SnapshotSource:
         return SnapshotPiece(xxh3_128_digest(data)), data
 
     async def run(self) -> None:
-        """Until cancelled, end snapshots whose lease has expired, and all if the store needs their pages."""
+        """End snapshots whose lease has expired, and all if the store needs their pages, until cancelled."""
         try:
             while True:
                 await next_period(_SWEEP_SECONDS)

@@ -132,8 +132,11 @@ class Census:
         return None if group is None else self._index.pools[group.pool]
 
     def usage(self, now_ms: int, *, is_current: bool) -> tuple[PoolUsage, ...]:
-        """With the targets' last reports. Unless the metadata are unchanged (``is_current``), what the targets have
-        gained since the census began counts as files."""
+        """Return what uses the space of each pool, with the targets' last reports.
+
+        Unless the metadata are unchanged (``is_current``), what the targets have gained since the census began counts
+        as files.
+        """
         used, stored, garbage = Counter[PoolId](), Counter[PoolId](), Counter[PoolId]()
         for number, target in self._index.targets.items():
             if (report := self._targets.usage(number)) is None:
@@ -163,6 +166,6 @@ class Census:
 
 
 def _piece_bytes(pool: m.Pool, use: records.ChunkUse) -> int:
-    """On each of its targets."""
+    """Return the space that a chunk takes on each of its targets."""
     size_bytes = fragment_bytes(use.chunk_bytes, pool.data) if pool.data > 1 else use.chunk_bytes
     return size_bytes if pool.media == m.OBJECT_STORE else taken_bytes(size_bytes)

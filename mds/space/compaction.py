@@ -65,7 +65,7 @@ def _may_pack(txn: ReadTxn) -> bool:
 
 
 class Compaction:
-    """Of one leadership."""
+    """The compaction of files during one leadership."""
 
     def __init__(self, store: LmdbStore, state: LeaderState, clock: Clock, reclaim: Reclaim) -> None:
         self._store = store
@@ -259,7 +259,10 @@ class Compaction:
             yield [msgspec.structs.replace(one, may_use_reserves=need > Need.NONE) for one in orders], False
 
     def _orders_for_readers(self, file: Candidate, inode: m.Inode, layout: FileLayout) -> Iterator[list[Compact]]:
-        """Of a file that is being written only the dense windows are rewritten; its writer merges inline extents."""
+        """Yield orders that make a file quicker to read.
+
+        Of a file that is being written only the dense windows are rewritten; its writer merges inline extents.
+        """
         with self._store.read() as txn:
             is_resting, may_pack = file.was_resting and not self._is_limited(txn), _may_pack(txn)
         is_crowded = inode.extents >= CROWDED_EXTENTS and file.traffic.written_bytes > 0
@@ -293,7 +296,7 @@ class Compaction:
         return Planner(txn, self._state.map_index(txn), self._state.history(), inode, layout)
 
     async def _carry_out(self, file: Candidate, order: Compact, *, yields: bool) -> int:
-        """Returns how many bytes were rewritten. Raises ShoalError."""
+        """Have a client carry out one order, and return how many bytes were rewritten. Raises ShoalError."""
         pressure, began_s = self._state.pressure, trio.current_time()
         pressure.compacting[order.pool] += (is_promising := not file.failures)
         try:

@@ -106,7 +106,10 @@ class Planner:
         ], rest
 
     def _pools_of(self, found: Sequence[m.Extent]) -> dict[ChunkId, PoolId | None]:
-        """These extents are current, so a chunk that has no others is the file's own, whatever the layout says."""
+        """Return the pool of each chunk of these extents that may be rewritten.
+
+        These extents are current, so a chunk that has no others is the file's own, whatever the layout says.
+        """
         rows, parts = Counter(one.chunk for one in found), self.layout.parts
         offsets = {one.chunk: one.offset_bytes for one in found if not one.is_inline}
         return {

@@ -57,7 +57,7 @@ class EarlyDeletion:
         self._passed_over: set[TargetId] = set()  # have kept garbage because they were spared
 
     def spare(self, targets: set[TargetId]) -> None:
-        """From now on, garbage that only these targets have keeps its grace period."""
+        """Let garbage that only these targets have keep its grace period, from now on."""
         self._spared = targets
         if not self._passed_over <= targets:
             self._through, self._passed_over = (0, 0), set()
@@ -74,7 +74,7 @@ class EarlyDeletion:
         return Batch(chunks, rows[-1] if rows else self._through, is_last=not count or len(again) + len(rows) < count)
 
     def _unprotected(self, txn: ReadTxn, rows: Sequence[tuple[int, ChunkId]]) -> list[ChunkId]:
-        """Those that a target has missed count, too."""
+        """Return the chunks of these rows that are not protected, and those that a target has missed."""
         kept = protected_garbage.kept_after(txn, self._window, self._now_ns()) | {Kind.REMOVED: 0}
         return [
             chunk

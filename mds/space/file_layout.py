@@ -77,7 +77,7 @@ class FileLayout:
         self._breaks, self._end_bytes = 0, -1
 
     def add(self, extent: Extent) -> None:
-        """In the order of their offsets."""
+        """Count one more extent. They must come in the order of their offsets."""
         is_break, window = extent.offset_bytes == self._end_bytes, extent.offset_bytes // WINDOW_BYTES
         self._breaks += is_break
         self._excess[window] += is_break * self._piece_bytes - min(extent.length_bytes, WINDOW_BYTES)

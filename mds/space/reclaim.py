@@ -53,7 +53,7 @@ class _Lack:
 
 
 class Reclaim:
-    """Of one leadership."""
+    """Frees space in the pools that are nearly full, during one leadership."""
 
     def __init__(self, state: LeaderState, clock: Clock) -> None:
         self._state = state
@@ -70,7 +70,7 @@ class Reclaim:
         return not deletion_guard.is_held(txn) and deletion_guard.all_heard(state.map_index(txn), state.targets)
 
     def targets_with_room(self, txn: ReadTxn) -> set[TargetId]:
-        """Those whose pools neither fill up nor have writers that wait."""
+        """Return the targets whose pools neither fill up nor have writers that wait."""
         state, index = self._state, self._state.map_index(txn)
         pools = pool_overlap.pools_on(index, set(deletion_guard.short_targets(index, state.targets)))
         return index.targets.keys() - pool_overlap.targets_of(index, pools | self._pressed_pools())
@@ -197,8 +197,10 @@ class Reclaim:
         return False
 
     def _give_up(self, txn: BulkTxn, pool: m.Pool, removed: removed_files.RemovedFiles, size_bytes: int) -> int:
-        """So much of the first kind that is left. Returns how much more of it the next step has to find. The next kind
-        waits for new reports."""
+        """Give up ``size_bytes`` of the first kind of data that is left.
+
+        Returns how much more of it the next step has to find. The next kind waits for new reports.
+        """
         state, index, targets = self._state, self._state.map_index(txn), self._targets(txn, pool)
         if removed.of_others:
             self._abandon(removed.of_others.items(), size_bytes)
@@ -255,7 +257,7 @@ class Reclaim:
         return removed_files.survey(txn, self._state, self._sharing(txn, pool), self._now_ms())
 
     def _targets(self, txn: ReadTxn, pool: m.Pool) -> set[TargetId]:
-        """Those that take orders."""
+        """Return the pool's targets that take orders."""
         index, now_ms = self._state.map_index(txn), self._now_ms()
         serving = (
             t for t in pool_overlap.targets_of(index, [pool.id]) if index.targets[t].state is not m.TargetState.OUT

@@ -68,8 +68,11 @@ def survey(txn: BulkTxn, state: LeaderState, pools: set[PoolId], now_ms: int) ->
 
 
 def _late_sessions(txn: BulkTxn, state: LeaderState, now_ms: int) -> set[SessionId]:
-    """Those that are silent, or have missed a renewal. None before the upgrade is finished: until then a
-    client that returns to a file that is partly removed would read zeros."""
+    """Return the sessions that are silent, or have missed a renewal.
+
+    There are none before the upgrade is finished: until then a client that returns to a file that is partly removed
+    would read zeros.
+    """
     if not ABANDONED_FILES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version):
         return set()
     sessions = state.sessions

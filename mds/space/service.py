@@ -107,7 +107,7 @@ class SpaceService:
             return PossibleRoom(self._now().reclaim.possible_bytes(txn, request.pool))
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run early deletion, compaction and the census whenever this node leads, until cancelled."""
         while True:
             await next_period(_REST_S)
             if not 0 < self._state.term == self._term():
@@ -171,8 +171,11 @@ class SpaceService:
         await trio.sleep_until(began_s + max(_REST_S, rows / CENSUS_ROWS_PER_S))
 
     async def _paced(self, work: Rows) -> int:
-        """Returns the number of rows. It hurries at first, so that the figures of a small store are of one moment; and
-        while a write depends on finding waste."""
+        """Run a scan at a bounded rate, and return its number of rows.
+
+        It hurries at first, so that the figures of a small store are of one moment; and while a write depends on
+        finding waste.
+        """
         rows = rested = 0
         for count in work:
             rows += count
@@ -200,11 +203,12 @@ class SpaceService:
         return needed is not None and not batch.is_last
 
     async def _needed(self, chunks: Sequence[ChunkId], *, spares_older: bool) -> set[ChunkId] | None:
-        """Those that clients still need. None: a session has not answered. Silent ones and clients of an older release
-        cannot answer, and count only with ``spares_older``.
+        """Return the chunks that clients still need. None: a session has not answered. Silent ones and clients of an
+        older release cannot answer, and count only with ``spares_older``.
 
         Otherwise a client that has died is waited for until it is silent. Sessions that begin meanwhile have never seen
-        these chunks, so clients that die one after the other do not prolong that."""
+        these chunks, so clients that die one after the other do not prolong that.
+        """
         sessions = self._state.sessions
         concerned = sessions.mappers()
         if spares_older:

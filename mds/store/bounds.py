@@ -52,5 +52,5 @@ UNBOUNDED: Final = Bounds(_ANY, _ANY, _ANY)
 
 
 def bounds_in(cluster_version: int) -> Bounds:
-    """Those of the entries that a leader writes."""
+    """Return the bounds of the entries that a leader writes at this cluster version."""
     return BOUNDS if cluster_version >= ENTRY_ROWS.version else WIDE_BOUNDS

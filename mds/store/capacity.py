@@ -24,7 +24,7 @@ def map_bytes(bytes_max: int, file_bytes: int) -> int:
 
 
 def slack_bytes(bytes_max: int) -> int:
-    """By how much the file may exceed the limit."""
+    """Return by how much the file may exceed the limit."""
     return max(bytes_max // 4, STORE_SLACK_BYTES)
 
 

@@ -50,7 +50,7 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     late_ns: int = 0  # of a step: the log's time, from which the trash counts, is so much after ``now_ns``
 
     def written_ns(self, asked_ns: int | None) -> int | None:
-        """When a program wrote what is committed, as the request says; None: now. Raises BadMessage."""
+        """Return when a program wrote what is committed, as the request says; None: now. Raises BadMessage."""
         if asked_ns is None or not self.has_v6_rules:
             return None
         if not TIME_NS_MIN <= asked_ns <= TIME_NS_MAX:

@@ -147,7 +147,7 @@ def off_site(path: bytes) -> bytes:
 
 
 def kept(key: bytes, label: int) -> bytes:
-    """These sort as their keys do, and then by label."""
+    """Return the key of a kept row. Such keys sort as the original keys do, and then by label."""
     return b"b" + key + _U64.pack(b"\0", label)
 
 
@@ -167,7 +167,7 @@ def kept_key(key: bytes) -> bytes:
 
 
 def label_of(key: bytes) -> int:
-    """Of a row ``b``."""
+    """Return the label in the key of a ``b`` row."""
     return int.from_bytes(key[-8:], "big")
 
 
@@ -179,7 +179,10 @@ def kept_by_label(label: int, key: bytes) -> bytes:
 
 
 def changes(last: int, size_bytes: int) -> bytes:
-    """With the size in its key, a row can be dropped without being read."""
+    """Return the key of a row of the change log.
+
+    It has the row's size, so the row can be dropped without being read.
+    """
     return _U64_U64.pack(b"c", last, size_bytes)
 
 

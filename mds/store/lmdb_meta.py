@@ -30,7 +30,7 @@ class MetaPage:
 
 
 def parse(page: bytes) -> MetaPage:
-    """Raises StorageFailed, with the reason, if this is not a meta page."""
+    """Decode a meta page. Raises StorageFailed, with the reason, if this is not a meta page."""
     if len(page) < _HEADER.size + _META.size:
         raise StorageFailed("the metadata file is too short to be one")
     _, _, flags, _ = _HEADER.unpack_from(page)

@@ -70,8 +70,10 @@ class ChunkUse(Message, frozen=True, gc=False):
 
 
 class TrashRow(Message, frozen=True):
-    """When an inode in the trash lost its last name, and what that name was. ``remover``: the user who removed it, from
-    cluster version 15 on."""
+    """The row of an inode in the trash: when it lost its last name, and what that name was.
+
+    ``remover`` is the user who removed it, from cluster version 15 on.
+    """
 
     deleted_ns: int
     parent: InodeId
@@ -203,7 +205,7 @@ class Codec(Generic[T]):
         return values[: self._earlier] if values[self._earlier :] == self._later_unset else values
 
     def decode(self, key: bytes, value: bytes) -> T:
-        """Raises DamagedRecord if ``value`` is not such a record."""
+        """Decode a record. Raises DamagedRecord if ``value`` is not such a record."""
         try:
             return self._decode(value)
         except msgspec.DecodeError as error:

@@ -178,8 +178,10 @@ def write_out(path: str) -> None:
 
 
 def end_checkpoint(path: str, directory: int, saved: SavedMeta) -> None:
-    """Once ``data.mdb`` is synced: make ``saved`` the checkpoint that counts, durably. Raises OSError and SyncFailed;
-    then the previous one counts."""
+    """Make ``saved`` the checkpoint that counts, durably, once ``data.mdb`` is synced.
+
+    Raises OSError and SyncFailed; then the previous one counts.
+    """
     aside = os.path.join(path, UNDER_WAY)
     with open(aside, "wb") as file:
         file.write(_MAGIC + seal(_MAGIC, msgspec.msgpack.encode(saved)))

@@ -146,7 +146,7 @@ def unshown(grant: Grant, who: m.Credentials, inode: m.Inode) -> tuple[m.Inode, 
 
 
 def named_entries(inode: m.Inode) -> list[acl.AclEntry]:
-    """Those of its access control list that name a user or a group."""
+    """Return the entries of an inode's access control list that name a user or a group."""
     return [one for one in acl.decode(inode.acl) if one.tag in (acl.Tag.USER, acl.Tag.GROUP)] if inode.acl else []
 
 

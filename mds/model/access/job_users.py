@@ -33,7 +33,8 @@ def stored_report(ranges: ids.Ranges, report: ReportLoad) -> ReportLoad:
 
 def shown_shares(ranges: ids.Ranges, shares: Shares) -> Shares:
     def local(stored: int) -> list[int]:
-        """At most one, so that a client has no more limits than the cluster."""
+        """Return the machine's id for a stored one: at most one, so that a client has no more limits than the
+        cluster."""
         possible = (*(one.first + stored - one.stored for one in ranges), stored)
         return [uid for uid in possible if _stored(ranges, uid) == stored][:1]
 

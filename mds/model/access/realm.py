@@ -28,7 +28,7 @@ def within(directory: Inode, inode: Inode) -> InodeId:
 
 
 def check_same(one: Inode, other: Inode) -> None:
-    """Raises EXDEV, for which programs copy instead, as between two filesystems."""
+    """Raise EXDEV if two inodes are in different realms. Programs then copy, as between two filesystems."""
     if one.realm != other.realm:
         raise PosixError(errno.EXDEV, "a name cannot enter or leave a directory that was granted")
 

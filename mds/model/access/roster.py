@@ -22,19 +22,19 @@ def room_bytes(name: bytes) -> int | None:
 
 
 def size_bytes(txn: ReadTxn) -> int:
-    """Its share of the root's ``xattr_bytes``."""
+    """Return the roster's share of the root's ``xattr_bytes``."""
     first = keys.xattr(ROOT_INODE, ROSTER_PREFIX)
     behind = first[:-1] + bytes([first[-1] + 1])
     return sum(len(keys.name_of(key)) + len(value) for key, value in txn.range(first, behind))
 
 
 def load(txn: ReadTxn, now_s: int) -> Roster:
-    """Raises DamagedRecord."""
+    """Load the whole roster. Raises DamagedRecord."""
     return Roster(now_s, records_of(txn, Token), records_of(txn, Machine), records_of(txn, Revocation))
 
 
 def records_of(txn: ReadTxn, kind: Any) -> dict[str, Any]:
-    """By their ids. Raises DamagedRecord."""
+    """Load the records of one kind, by their ids. Raises DamagedRecord."""
     first = keys.xattr(ROOT_INODE, ROSTER_PREFIX + KINDS[kind])
     found = {}
     for key, value in txn.range(first, first + b"\xff"):

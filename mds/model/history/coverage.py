@@ -34,8 +34,10 @@ Bounds = tuple[tuple[int, int], ...]
 
 
 def bound(inode: Inode) -> int:
-    """No entry of a directory has a cookie from this number on, and no extent of a file such an offset. A snapshot
-    ignores later rows, so nothing is kept when a file is created in a directory, or appended to."""
+    """Return the number from which on a directory has no cookie, or a file no extent.
+
+    A snapshot ignores later rows, so nothing is kept when a file is created in a directory, or appended to.
+    """
     if inode.is_dir:
         return 0 if inode.is_scratch or not inode.size_bytes else inode.next_cookie
     return inode.size_bytes if inode.cut_off_bytes == NOT_CUT_OFF else min(inode.size_bytes, inode.cut_off_bytes)
@@ -49,15 +51,17 @@ def gains_place(before: Inode | None, after: Inode | None) -> bool:
 
 
 def all_snapshots(txn: ReadTxn, after: int = 0) -> Iterator[Snapshot]:
-    """Also those that are pending or removed, the oldest first."""
+    """Yield all snapshots, also those that are pending or removed, the oldest first."""
     for key, value in txn.range(keys.snapshot(after + 1), keys.all_of(b"Y")[1]):
         yield records.SNAPSHOT.decode(key, value)
 
 
 class History:
-    """Of one set of snapshots: another set needs another History. ``living``: pending or ready, the oldest first.
-    ``shown``: those that are ready, by view. Methods take any transaction in which these snapshots exist, and raise
-    DamagedRecord."""
+    """One set of snapshots, and which rows each of them needs.
+
+    Another set needs another History. ``living``: pending or ready, the oldest first. ``shown``: those that are ready,
+    by view. Methods take any transaction in which these snapshots exist, and raise DamagedRecord.
+    """
 
     def __init__(self, snapshots: Iterable[Snapshot]) -> None:
         self.living = [one for one in snapshots if one.state is not SnapshotState.REMOVED]

@@ -75,7 +75,10 @@ class Recorder:
 
 
 def recorder_of(txn: Txn) -> Recorder:
-    """Without snapshots a batch has none, so that its writes pay nothing."""
+    """Return the batch's recorder, or an empty one.
+
+    Without snapshots a batch has none, so that its writes pay nothing.
+    """
     assert isinstance(txn, WriteBatch), "the state machine applies all commands in one"
     return txn.watcher if isinstance(txn.watcher, Recorder) else Recorder(NO_HISTORY)
 

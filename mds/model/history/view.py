@@ -99,7 +99,7 @@ class WithSnapshots:
         self._below.read_ahead([_original(key) if key[:2] in _STARTS else key for key in keys_])
 
     def snapshot_of(self, ino: InodeId) -> Snapshot | None:
-        """With the view of the way by which the file was reached."""
+        """Return the snapshot of an inode, with the view of the way by which it was reached; None for a live one."""
         return self._history.by_way(numbers.parts(ino)[0]) if numbers.is_shown(ino) else None
 
     def _get_intact(self, key: bytes) -> bytes | None:
@@ -138,8 +138,11 @@ class WithSnapshots:
     def _until_gap(
         self, snapshot: Snapshot, prefix: bytes, low: bytes, high: bytes, reverse: bool
     ) -> Generator[tuple[bytes, bytes], None, tuple[bytes, bytes] | None]:
-        """Returns what is left of the range behind a known *gap*: many keys in a row that the snapshot does not have,
-        as when other snapshots keep a million removed names. A gap never changes, so it is remembered."""
+        """Yield a snapshot's rows in a range, up to a gap.
+
+        Returns what is left of the range behind a known *gap*: many keys in a row that the snapshot does not have, as
+        when other snapshots keep a million removed names. A gap never changes, so it is remembered.
+        """
         gaps, skipped = self._history.gaps, 0
         start = (snapshot.generation, high if reverse else low, reverse)
         if start in gaps:
@@ -235,7 +238,10 @@ class WithSnapshots:
             yield keys.listing(numbers.shown(0, directory), FIRST_COOKIE + one.generation), records.LISTING.encode(row)
 
     def _list_inode(self, directory: InodeId) -> bytes | None:
-        """Only root may enter the list of all snapshots, because it bypasses the directories above their roots."""
+        """Return the inode of a list of snapshots.
+
+        Only root may enter the list of all snapshots, because it bypasses the directories above their roots.
+        """
         live = records.INODE.load(self._below, keys.inode(directory or ROOT_INODE))
         if live is None or not live.is_dir:
             return None

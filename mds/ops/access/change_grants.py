@@ -29,7 +29,10 @@ _NAME_BYTES_MAX: Final = 255
 
 
 def change_grants(txn: Txn, context: Context, request: ChangeGrants) -> Nothing:
-    """Raises BadMessage; ESTALE, EINVAL and ENOSPC for a grant that cannot be given."""
+    """Apply a change of one name's grants, or of the policy.
+
+    Raises BadMessage; ESTALE, EINVAL and ENOSPC for a grant that cannot be given.
+    """
     if len(request.key) != PERMIT_KEY_BYTES or (request.allow and request.withdraw):
         raise BadMessage("a change of grants has a key, and gives or withdraws")
     policy = grants.load_policy(txn)

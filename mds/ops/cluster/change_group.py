@@ -20,8 +20,11 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 
 
 def change_group(txn: Txn, context: Context, request: ChangeGroup) -> MapChanged:
-    """Raises ENOENT, EAGAIN (the group has changed since), BadMessage, and EINVAL for a new member that takes no new
-    data. In an erasure-coded pool, a target with fragments of the group keeps its index."""
+    """Give a group new members; the outgoing ones stay until it is settled.
+
+    Raises ENOENT, EAGAIN (the group has changed since), BadMessage, and EINVAL for a new member that takes no new data.
+    In an erasure-coded pool, a target with fragments of the group keeps its index.
+    """
     group = _as_expected(txn, request.group, request.epoch)
     members = request.targets
     pool = records.POOL.require(txn, keys.pool(group.pool))
@@ -47,7 +50,10 @@ def change_group(txn: Txn, context: Context, request: ChangeGroup) -> MapChanged
 
 
 def settle_group(txn: Txn, context: Context, request: SettleGroup) -> MapChanged:
-    """Raises ENOENT, EAGAIN. If no outgoing member can be removed, nothing changes."""
+    """Remove the outgoing members of a group, except those that are ``kept``.
+
+    Raises ENOENT, EAGAIN. If no outgoing member can be removed, nothing changes.
+    """
     group = _as_expected(txn, request.group, request.epoch)
     epoch = map_store.load_epoch(txn)
     kept = tuple(target for target in group.leaving if target in request.kept)

@@ -17,7 +17,7 @@ POOLS_MAX: Final = 16
 
 
 def create_pool(txn: Txn, context: Context, request: CreatePool) -> PoolChanged:
-    """Raises EINVAL, EEXIST, and ENOSPC if there are too few targets or too many pools."""
+    """Add a pool, with its groups. Raises EINVAL, EEXIST, and ENOSPC if there are too few targets or too many pools."""
     index = index_in(txn)
     map_ = index.map
     pool = Pool(

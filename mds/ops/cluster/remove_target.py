@@ -17,7 +17,10 @@ from shoalfs.mds.store.txn import Txn
 
 
 def remove_target(txn: Txn, context: Context, request: RemoveTarget) -> MapChanged:
-    """Raises ENOENT; EBUSY while it is in service or a group names it: it may have the last copy of a chunk."""
+    """Remove a target from the map.
+
+    Raises ENOENT; EBUSY while it is in service or a group names it: it may have the last copy of a chunk.
+    """
     known = 0 < request.target <= TARGET_ID_MAX
     target = records.TARGET.load(txn, keys.target(request.target)) if known else None
     if target is None:

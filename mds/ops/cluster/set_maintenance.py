@@ -18,7 +18,7 @@ _REASON_CHARACTERS_MAX: Final = 200
 
 
 def set_upkeep(txn: Txn, context: Context, request: Upkeep) -> Upkeep:
-    """Returns the settings after the change. Raises BadMessage."""
+    """Change the given maintenance settings, and return all as they are afterwards. Raises BadMessage."""
     if request.brake_percent is not None and not 1 <= request.brake_percent <= 100:
         raise BadMessage("deletion can be held at 1 to 100 percent")
     if request.trash_retention_ms is not None and not 0 <= request.trash_retention_ms <= TRASH_RETENTION_MS_MAX:

@@ -30,8 +30,11 @@ _WAITING: Final = "still to be deleted: try again when `shoal gc status` shows t
 
 
 def set_pool(txn: Txn, context: Context, request: SetPool) -> PoolChanged:
-    """Raises ENOENT, EINVAL, EEXIST, and ENOSPC if there are too few targets for more replicas. If nothing changes, the
-    map keeps its epoch."""
+    """Change a pool's settings.
+
+    Raises ENOENT, EINVAL, EEXIST, and ENOSPC if there are too few targets for more replicas. If nothing changes, the
+    map keeps its epoch.
+    """
     pool = named(txn, request.name)
     epoch = map_store.load_epoch(txn)
     if request.adds_groups and context.has_large_pools:
@@ -72,7 +75,7 @@ def set_pool(txn: Txn, context: Context, request: SetPool) -> PoolChanged:
 
 
 def _check_min_ack(pool: Pool, members_min: int) -> None:
-    """No chunk could be written to a group with fewer members than have to acknowledge it."""
+    """Raise EINVAL if a group has fewer members than must acknowledge a chunk: nothing could be written to it."""
     if members_min < pool.min_ack:
         raise PosixError(
             errno.EINVAL,
@@ -82,7 +85,7 @@ def _check_min_ack(pool: Pool, members_min: int) -> None:
 
 
 def _add_groups(txn: Txn, epoch: int) -> int:
-    """Returns the map's epoch afterwards."""
+    """Add the groups that are due, and return the map's epoch afterwards."""
     groups = new_groups.due(index_in(txn))
     if not groups:
         return epoch
@@ -116,7 +119,10 @@ def _resize(txn: Txn, map_: ClusterMap, pool: Pool, epoch: int) -> None:
 
 
 def remove_pool(txn: Txn, context: Context, request: RemovePool) -> MapChanged:
-    """Raises ENOENT; EAGAIN unless the pool is closing since this epoch; EBUSY while one of its groups has a chunk."""
+    """Remove a pool and its groups.
+
+    Raises ENOENT; EAGAIN unless the pool is closing since this epoch; EBUSY while one of its groups has a chunk.
+    """
     pool = named(txn, request.name)
     if not pool.closing_epoch or pool.closing_epoch != request.closing_epoch:
         raise PosixError(errno.EAGAIN, f"pool {pool.name} was opened again while its use was checked: try again")

@@ -15,8 +15,11 @@ from shoalfs.mds.store.txn import Txn
 
 
 def set_target(txn: Txn, context: Context, request: SetTarget) -> MapChanged:
-    """Raises ENOENT for an unknown target and EINVAL for an unknown class. Groups of pools that do not use this class
-    are moved to other targets."""
+    """Set a target's class of media.
+
+    Raises ENOENT for an unknown target and EINVAL for an unknown class. Groups of pools that do not use this class are
+    moved to other targets.
+    """
     known = 0 < request.target <= TARGET_ID_MAX
     target = records.TARGET.load(txn, keys.target(request.target)) if known else None
     if target is None:

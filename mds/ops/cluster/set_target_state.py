@@ -27,8 +27,11 @@ declared down again. Draining a target that is down, and ending that, leaves it 
 
 
 def set_target_state(txn: Txn, context: Context, request: SetTargetState) -> MapChanged:
-    """Raises ENOENT for an unknown target and EINVAL for a change that is not allowed. Its present state is no change.
-    Declaring a target down begins a new epoch, which makes its receipts invalid."""
+    """Change a target's state.
+
+    Raises ENOENT for an unknown target and EINVAL for a change that is not allowed. Its present state is no change.
+    Declaring a target down begins a new epoch, which makes its receipts invalid.
+    """
     known = 0 < request.target <= TARGET_ID_MAX
     target = records.TARGET.load(txn, keys.target(request.target)) if known else None
     if target is None:
@@ -43,7 +46,7 @@ def set_target_state(txn: Txn, context: Context, request: SetTargetState) -> Map
 
 
 def _changed(target: Target, state: TargetState, now_ns: int) -> Target:
-    """Raises EINVAL for a change that is not allowed."""
+    """Return the target in its new state. Raises EINVAL for a change that is not allowed."""
     if state is target.state:
         return target
     if target.state is _DOWN and (state is _DRAINING or (state is _SYNCING and target.draining)):

@@ -17,7 +17,10 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 
 
 def add_garbage(txn: Txn, context: Context, request: ChunkList) -> Nothing:
-    """They count as removed: after a restore of the metadata, they may be all that is left of newer files."""
+    """Record as garbage those of the chunks that nothing refers to.
+
+    They count as removed: after a restore of the metadata, they may be all that is left of newer files.
+    """
     check_list(request)
     stray = [chunk for chunk in dict.fromkeys(request.chunks) if is_stray(txn, chunk)]
     extents.add_garbage(txn, stray, context.now_ns, removed=True)

@@ -28,7 +28,10 @@ class ChunkChecks:
         self._map = txn.known_map() if isinstance(txn, WriteBatch) else KnownMap()
 
     def check(self, extents: Sequence[Extent], receipts: Sequence[Receipt], *, durable: bool) -> None:
-        """Raises BadMessage, ChunkNotReserved and StaleReceipt."""
+        """Check that the session may link these chunks, and that they have enough receipts.
+
+        Raises BadMessage, ChunkNotReserved and StaleReceipt.
+        """
         of_chunk: dict[ChunkId, list[Receipt]] = defaultdict(list)
         for receipt in receipts:
             of_chunk[receipt.chunk].append(receipt)
@@ -43,7 +46,7 @@ class ChunkChecks:
                 raise BadMessage(f"chunk {chunk} has two lengths or two hashes")
 
     def group_of(self, chunk: ChunkId) -> tuple[tuple[TargetId, ...], Pool]:
-        """Its members and its pool. Raises StaleReceipt."""
+        """Return the members and the pool of a chunk's group. Raises StaleReceipt."""
         if (found := self._map.groups.get(chunk >> CHUNK_SEQUENCE_BITS)) is None:
             if (group := records.GROUP.load(self._txn, keys.group(chunk_pg(chunk)))) is None:
                 raise StaleReceipt(f"chunk {chunk} is of an unknown placement group")
@@ -68,7 +71,9 @@ class ChunkChecks:
         return None
 
     def _check_receipts(self, extent: Extent, receipts: list[Receipt], *, durable: bool) -> None:
-        """Raises StaleReceipt unless ``min_ack`` of them count; BadMessage if the extent does not fit the pool.
+        """Check the receipts of one chunk.
+
+        Raises StaleReceipt unless ``min_ack`` of them count; BadMessage if the extent does not fit the pool.
 
         Chunks that are not durable yet are synced later, on the targets that gave receipts. So a receipt of a target
         that is not a member (any more) is refused: no client reads from there, and the copy will be deleted. A present

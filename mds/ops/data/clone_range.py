@@ -111,7 +111,7 @@ def _pieces(txn: ReadTxn, request: CloneRange, source: Inode, length: int, count
 def _check_chunks(
     txn: ReadTxn, request: CloneRange, source: Inode, target: Inode, pieces: list[Extent], length: int
 ) -> None:
-    """Raises LayoutConflict unless the target can take extents."""
+    """Raise LayoutConflict unless the target can take extents."""
     if source.pool != target.pool:
         raise LayoutConflict("the files are in different pools")
     if target.storage is Storage.INLINE and pieces:

@@ -37,7 +37,7 @@ def set_schedule(txn: Txn, context: Context, request: m.Schedule) -> Nothing:
 
 
 def note_backup(txn: Txn, context: Context, request: m.OffSiteBackup) -> Nothing:
-    """Raises EINVAL, EMLINK."""
+    """Record the last off-site backup of a directory, or forget it if there is no time. Raises EINVAL, EMLINK."""
     if not request.path or not 0 <= request.snapshot_ns <= context.now_ns or request.max_age_s < 0:
         raise PosixError(errno.EINVAL, "a backup has a directory, and a time that is not in the future")
     key = keys.off_site(m.recorded_path(request.path))

@@ -32,7 +32,10 @@ _TURNS: Final = numbers.VIEWS_MAX - m.SNAPSHOTS_MAX
 
 
 def create_snapshot(txn: Txn, context: Context, request: m.CreateSnapshot) -> m.Snapshot:
-    """Raises EINVAL, EEXIST, ESTALE, ENOTDIR, ENOSPC, EMLINK. A pending snapshot of the same request is given up."""
+    """Create a pending snapshot.
+
+    Raises EINVAL, EEXIST, ESTALE, ENOTDIR, ENOSPC, EMLINK. A pending snapshot of the same request is given up.
+    """
     check_name(request.name, m.SNAPSHOT_NAME_BYTES_MAX)
     if len(request.token) > _TOKEN_BYTES_MAX or len(request.schedule) > m.SNAPSHOT_NAME_BYTES_MAX:
         raise BadMessage("the token or the schedule of a snapshot is too long")
@@ -65,7 +68,7 @@ def create_snapshot(txn: Txn, context: Context, request: m.CreateSnapshot) -> m.
 
 
 def confirm_snapshot(txn: Txn, context: Context, request: m.ConfirmSnapshot) -> m.Snapshot:
-    """Raises ENOENT."""
+    """Mark a pending snapshot as ready. Raises ENOENT."""
     snapshot = _load(txn, request.generation)
     if snapshot is None or snapshot.state is m.SnapshotState.REMOVED:
         raise PosixError(errno.ENOENT, "the snapshot was removed before it was on disk: create it again")
@@ -73,7 +76,7 @@ def confirm_snapshot(txn: Txn, context: Context, request: m.ConfirmSnapshot) -> 
 
 
 def remove_snapshot(txn: Txn, context: Context, request: m.RemoveSnapshot) -> Nothing:
-    """May be repeated, and is never refused for lack of space."""
+    """Mark a snapshot as removed. This may be repeated, and is never refused for lack of space."""
     snapshot = _load(txn, request.generation)
     if snapshot is not None and snapshot.state is not m.SnapshotState.REMOVED:
         _store(txn, replace(snapshot, state=m.SnapshotState.REMOVED))
@@ -105,7 +108,7 @@ def check_name(name: str, bytes_max: int) -> None:
 
 
 def check_root(txn: ReadTxn, ino: InodeId) -> None:
-    """Raises ESTALE, ENOTDIR and EINVAL unless the directory can have snapshots."""
+    """Raise ESTALE, ENOTDIR and EINVAL unless the directory can have snapshots."""
     if numbers.is_shown(ino):
         raise PosixError(errno.EINVAL, "the directory is in a snapshot: name one outside of .snapshots")
     root = records.INODE.load(txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX else None

@@ -64,7 +64,10 @@ _LOST_MODE: Final = 0o040700
 
 
 def apply_repair(txn: Txn, context: Context, request: ApplyRepair) -> Nothing:
-    """Raises BadMessage, and EAGAIN if anything has changed since the repair was planned."""
+    """Change the rows of one repair.
+
+    Raises BadMessage, and EAGAIN if anything has changed since the repair was planned.
+    """
     _check_form(request, context.bounds.repaired_max)
     _check_snapshot_rows(request, context)
     if "removed_bytes" in dict(request.counters) and not REMOVED_BYTES.is_in(context.cluster_version):
@@ -102,7 +105,7 @@ def apply_repair(txn: Txn, context: Context, request: ApplyRepair) -> Nothing:
 
 
 def _correction(txn: Txn, account: Account, more: Usage) -> usage.Shifts:
-    """It concerns the account, and the directories above it."""
+    """Return the change of usage for the account and, for a directory, for those above it."""
     above = usage.upwards(txn, InodeId(account.id)) if account.kind is AccountKind.DIRECTORY else []
     rows = above or [keys.usage(account.kind, account.id)]
     return dict.fromkeys(rows, (more.size_bytes, more.files, more.directories))
@@ -194,7 +197,10 @@ def _name(inode: Inode) -> bytes:
 
 
 def _give_name(txn: Txn, lost: Inode, ino: InodeId, now_ns: int) -> Inode:
-    """Returns /lost+found changed. The inode counts at least 1 link; the next check corrects the number."""
+    """Link an inode into /lost+found, and return that directory as it is afterwards.
+
+    The inode counts at least 1 link; the next check corrects the number.
+    """
     inode = inodes.load(txn, ino)
     fields: dict[str, object] = {"nlink": max(inode.nlink, 2) if inode.is_dir else max(inode.nlink, 1)}
     inode = inodes.store_changed(txn, inode, now_ns, parent=lost.ino, is_held=False, **fields)

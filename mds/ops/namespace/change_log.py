@@ -23,7 +23,7 @@ from shoalfs.mds.store.txn import Txn
 
 
 def set_change_log(txn: Txn, context: Context, request: SetChangeLog) -> Nothing:
-    """May be repeated."""
+    """Turn the change log on or off, or change how much it keeps. This may be repeated."""
     state = replace(load_state(txn), keep_s=request.keep_s, keep_bytes=request.keep_bytes)
     if request == SetChangeLog():
         state = replace(state, phase=Phase.OFF)

@@ -10,7 +10,7 @@ from shoalfs.mds.store.txn import Txn
 
 
 def date_directory(txn: Txn, context: Context, request: DateDirectory) -> Nothing:
-    """Raises ESTALE. Changes nothing but a directory that has a name."""
+    """Give a directory the present time. Raises ESTALE. Changes nothing but a directory that has a name."""
     inode = inodes.load(txn, request.ino)
     if inode.is_dir and inode.nlink:
         mtime_ns = inode.mtime_ns if CHANGE_TIMES.is_in(context.cluster_version) else context.now_ns

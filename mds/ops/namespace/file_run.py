@@ -66,7 +66,7 @@ class FileRun:
         self._inline_files = self._inline_bytes = self._orphans = 0
 
     def _directory(self, request: m.Create | m.Unlink) -> _Directory | None:
-        """That of the request, if the run may change the name there. Raises ShoalError."""
+        """Return the request's directory, if the run may change the name there. Raises ShoalError."""
         directory = self._directories.get(request.parent)
         if directory is None:
             inode = inodes.load(self._txn, request.parent)
@@ -115,7 +115,7 @@ class FileRun:
         return file
 
     def _is_ordinary(self, request: m.Create, parent: m.Inode, pool: PoolId) -> bool:
-        """Raises ShoalError."""
+        """Whether the run can create this file, or has to leave it to CREATE. Raises ShoalError."""
         txn, size_bytes = self._txn, len(request.data)
         if request.mode & _SET_ID or (request.attributes or NO_ATTRIBUTES).size_bytes:
             return False

@@ -42,7 +42,7 @@ def reserved_around(txn: ReadTxn, context: Context, ino: int) -> range:
 
 
 def check_number(txn: ReadTxn, context: Context, ino: int) -> None:
-    """Raises unless a number that the session has chosen (0: none) is reserved for it, and free."""
+    """Raise unless a number that the session has chosen (0: none) is reserved for it, and free."""
     if not ino:
         return
     if not is_reserved(txn, context, ino):

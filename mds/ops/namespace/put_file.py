@@ -57,7 +57,7 @@ def put_file(txn: Txn, context: Context, request: PutFile) -> Renamed:
 
 
 def _check_xattrs(xattrs: dict[bytes, bytes]) -> int:
-    """Returns their size."""
+    """Check the extended attributes of a new file, and return their size."""
     for name in xattrs:
         xattr.check_name(name)
         if not name.startswith(xattr.USER):

@@ -49,7 +49,7 @@ def reap(txn: Txn, context: Context, request: Reap) -> Reaped:
 
 
 def _remove_xattrs(txn: Txn, inode: Inode, count_max: int) -> tuple[bool, int]:
-    """Returns whether these were all, and the bytes of the others."""
+    """Remove up to ``count_max`` extended attributes. Returns whether these were all, and the bytes of the others."""
     found, left_bytes = list(islice(txn.range(*keys.under(b"A", inode.ino)), count_max + 1)), inode.xattr_bytes
     for key, value in found[:count_max]:
         txn.delete(key)

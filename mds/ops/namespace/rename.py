@@ -47,7 +47,10 @@ class _Side:
 
 
 def rename(txn: Txn, context: Context, request: Rename) -> Renamed:
-    """If both names lead to one inode, nothing changes, as POSIX says; ``other`` is that inode then."""
+    """Move or exchange names.
+
+    If both names lead to one inode, nothing changes, as POSIX says; ``other`` is that inode then.
+    """
     flags = _check_flags(request.flags)
     if flags & RenameFlags.WHITEOUT:
         if not context.has_v6_rules:
@@ -83,7 +86,7 @@ def rename(txn: Txn, context: Context, request: Rename) -> Renamed:
 
 
 def _check_flags(flags: int) -> RenameFlags:
-    """Raises EINVAL for flags that are unknown or contradict each other."""
+    """Raise EINVAL for flags that are unknown or contradict each other."""
     try:
         known = _KNOWN_FLAGS[flags]
     except KeyError:
@@ -101,7 +104,7 @@ def _side(txn: ReadTxn, who: Credentials, parent: InodeId, name: bytes, dots_err
 
 
 def _check_ancestors(txn: ReadTxn, old: _Side, new: _Side, *, exchange: bool) -> None:
-    """Raises if an inode would move below itself, or if a directory would be replaced by something inside it."""
+    """Raise if an inode would move below itself, or if a directory would be replaced by something inside it."""
     if old.parent.ino == new.parent.ino:
         return
     if old.inode is not None and old.inode.is_dir and dentry.is_below(txn, new.parent, old.inode.ino):
@@ -131,7 +134,7 @@ def _check_permissions(who: Credentials, old: _Side, new: _Side, *, exchange: bo
 
 
 def _check_quotas(txn: Txn, context: Context, old: _Side, new: _Side, *, exchange: bool) -> None:
-    """Raises EDQUOT unless what is moved fits, in the place of what it replaces."""
+    """Raise EDQUOT unless what is moved fits, in the place of what it replaces."""
     if old.parent.ino == new.parent.ino or not quota.applies(txn, context):
         return
     pairs = [_moved(txn, old, new)]

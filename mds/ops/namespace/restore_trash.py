@@ -21,8 +21,11 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 
 
 def restore_trash(txn: Txn, context: Context, request: RestoreTrash) -> Entry:
-    """Raises ENOENT if the inode is not in the trash or its directory no longer exists, and what mkdir(2) raises for
-    the name, and EDQUOT."""
+    """Give an inode in the trash a name again.
+
+    Raises ENOENT if the inode is not in the trash or its directory no longer exists, and what mkdir(2) raises for the
+    name, and EDQUOT.
+    """
     row = trash.row_of(txn, request.ino)
     if row is None:
         raise PosixError(errno.ENOENT, f"inode {request.ino} is not in the trash")

@@ -74,8 +74,11 @@ def _check_owners(request: SetAttr, inode: Inode) -> None:
 
 
 def _check_mode(request: SetAttr, inode: Inode) -> None:
-    """Only the owner may set a mode. But writing to a file clears its set-id bits, which Linux requests as a change of
-    mode on behalf of the writer (fs/fuse/dir.c, fuse_setattr)."""
+    """Check that the caller may set the mode.
+
+    Only the owner may set a mode. But writing to a file clears its set-id bits, which Linux requests as a change of
+    mode on behalf of the writer (fs/fuse/dir.c, fuse_setattr).
+    """
     if request.mode is None:
         return
     gone = (inode.mode ^ request.mode) & PERMISSION_BITS
@@ -87,8 +90,11 @@ def _check_mode(request: SetAttr, inode: Inode) -> None:
 
 
 def _check_times(request: SetAttr, inode: Inode) -> None:
-    """Only the owner may set a chosen time; the present time needs write permission. A truncation also sets the present
-    time, and has its own check."""
+    """Check that the caller may set the times.
+
+    Only the owner may set a chosen time; the present time needs write permission. A truncation also sets the present
+    time, and has its own check.
+    """
     times = [t for t in (request.atime_ns, request.mtime_ns) if t is not None]
     if any(t != NOW and not TIME_NS_MIN <= t <= TIME_NS_MAX for t in times):
         raise PosixError(errno.EINVAL)

@@ -58,7 +58,7 @@ def setxattr(txn: Txn, context: Context, request: SetXattr) -> Entry:
 
 
 def _seal(txn: Txn, context: Context, request: SetXattr) -> Entry:
-    """Only before the first name: then no other client has the file open for writing."""
+    """Seal a file. That is allowed only before its first name: then no other client has it open for writing."""
     inode = inodes.load(txn, request.ino)
     permission.check_owner(request.who, inode)
     if request.value or not (inode.linkable or inode.is_sealed):

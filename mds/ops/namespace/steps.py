@@ -62,7 +62,10 @@ class _Progress(msgspec.Struct):
 
 
 def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
-    """Raises BadMessage if there are too many. The refusal of a step is an outcome in the reply."""
+    """Apply steps in their order.
+
+    Raises BadMessage if there are too many. The refusal of a step is an outcome in the reply.
+    """
     if len(request.steps) > m.STEPS_TOGETHER_MAX:
         raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps travel together")
     if (
@@ -164,8 +167,10 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, progress: _Prog
 
 
 def _newer_directories(txn: ReadTxn, context: Context, request: Any, at_ns: int) -> list[m.Inode]:
-    """Those of the request that other clients have changed since, while its mount was stuck. They keep their times.
-    A CREATE has that rule itself."""
+    """Return the request's directories that other clients have changed since the step, while its mount was stuck.
+
+    They keep their times. A CREATE has that rule itself.
+    """
     if type(request) is m.Create or not CHANGE_TIMES.is_in(context.cluster_version):
         return []
     return [one for ino, _ in m.names_of(request) if at_ns < (one := load(txn, ino)).ctime_ns <= context.now_ns]
@@ -176,7 +181,7 @@ def _created(file: m.Inode) -> m.Outcome:
 
 
 def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.Inode, ...]:
-    """Returns the inodes that it has made or changed, besides the directories of its names."""
+    """Apply one step. Returns the inodes that it has made or changed, besides the directories of its names."""
     if isinstance(request, m.Mkdir):
         return (mkdir(txn, context, request, step.ino).inode,)
     if isinstance(request, m.Symlink):

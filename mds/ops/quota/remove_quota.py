@@ -9,7 +9,7 @@ from shoalfs.mds.store.txn import Txn
 
 
 def remove_quota(txn: Txn, context: Context, request: RemoveQuota) -> Nothing:
-    """Raises EINVAL, ESTALE, ENOTDIR, ENOENT."""
+    """Remove an account's quota; its default applies again. Raises EINVAL, ESTALE, ENOTDIR, ENOENT."""
     has_defaults = DEFAULT_QUOTAS.is_in(context.cluster_version)
     key = quota.key_of(txn, request.account, takes_default=has_defaults)
     if has_defaults:

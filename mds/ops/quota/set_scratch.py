@@ -19,7 +19,10 @@ from shoalfs.mds.store.txn import Txn
 
 
 def set_scratch(txn: Txn, context: Context, request: SetScratch) -> Nothing:
-    """Raises EINVAL, ESTALE, ENOTDIR, ENOENT, and ENOTEMPTY, so that a mistyped path evicts no files."""
+    """Mark or unmark a directory as scratch, or as a cache.
+
+    Raises EINVAL, ESTALE, ENOTDIR, ENOENT, and ENOTEMPTY, so that a mistyped path evicts no files.
+    """
     key, size_bytes = quotas.key_of(txn, Account(AccountKind.DIRECTORY, request.ino)), request.evict_above_bytes
     directory = inodes.load(txn, request.ino)
     quota = usage.quota_of(txn, key) or Quota(Limits())
