@@ -11,7 +11,7 @@ CGROUPS: Final = "/sys/fs/cgroup"
 
 
 def directories(controller: str, proc: str, cgroups: str) -> Iterator[str]:
-    """Those of the process's cgroup and of all above it: the limits of each apply."""
+    """Yield the directories of the process's cgroup and of all above it: the limits of each apply."""
     for line in lines(f"{proc}/self/cgroup"):
         _, controllers, group = " ".join(line).split(":", 2)
         if not controllers or controller in controllers.split(","):
@@ -26,7 +26,7 @@ def own_job() -> str:
 
 
 def numbers(directory: str, *files: str) -> list[int]:
-    """Those in these files. "max" and -1, which mean no limit, are none."""
+    """Return the numbers in these files."""
     return [int(word) for name in files for words in lines(f"{directory}/{name}") for word in words if word.isdigit()]
 
 

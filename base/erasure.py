@@ -164,7 +164,7 @@ def _expanded(rows: bytes, data: int) -> bytes:
 
 @lru_cache(maxsize=1)
 def _library() -> ctypes.CDLL:
-    """Raises PosixError(EOPNOTSUPP) if ISA-L is not installed."""
+    """Load ISA-L. Raises PosixError(EOPNOTSUPP) if ISA-L is not installed."""
     try:
         library = ctypes.CDLL(str(_BUNDLED) if _BUNDLED.exists() else _LIBRARY)
     except OSError as error:

@@ -41,7 +41,7 @@ def buffer(size_bytes: int, at_bytes: int) -> memoryview:
 
 
 def keep_at_most(size_bytes: int) -> None:
-    """From now on keep less than KEPT_BYTES_MAX."""
+    """Lower the limit on the unused buffers that are kept, below KEPT_BYTES_MAX."""
     _kept_bytes_max[0] = min(size_bytes, KEPT_BYTES_MAX)
 
 

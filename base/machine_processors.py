@@ -7,15 +7,18 @@ from shoalfs.base.cgroups import CGROUPS, PROC, directories, numbers
 
 
 def processors() -> int:
-    """Those that it may run on, but no more than its cgroup's quota pays for. A container with a limit of two CPUs
-    sees all of its machine's, and is stopped for most of each period if it uses them."""
+    """Count the processors that this process may run on, but no more than its cgroup's quota pays for.
+
+    A container with a limit of two CPUs sees all of its machine's, and is stopped for most of each period if it uses
+    them.
+    """
     usable = len(os.sched_getaffinity(0))
     return min(usable, quota() or usable)
 
 
 @cache
 def quota(proc: str = PROC, cgroups: str = CGROUPS) -> int | None:
-    """In processors, rounded up."""
+    """Return the cgroup's quota in processors, rounded up; None if it has none."""
     found = [
         numbers(one, "cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us") for one in directories("cpu", proc, cgroups)
     ]

@@ -6,7 +6,7 @@ from shoalfs.base.errors import UserError
 
 
 def require(library: str, owner: object, *names: str) -> None:
-    """Raises UserError unless ``owner`` has all these attributes, whose names may have dots."""
+    """Raise UserError unless ``owner`` has all these attributes, whose names may have dots."""
     missing = []
     for name in names:
         try:

@@ -58,7 +58,7 @@ class RangeMap(Generic[V]):
             self._replace(start, end, [])
 
     def retain(self, start: int, end: int, is_kept: Callable[[V], bool]) -> None:
-        """Of the pieces that reach into [start, end), remove all others whole."""
+        """Remove the whole pieces that reach into [start, end), except those whose values are to be kept."""
         among = slice(bisect_right(self._ends, start), bisect_left(self._starts, end))
         kept = [*map(is_kept, self._values[among])]
         self._starts[among] = compress(self._starts[among], kept)

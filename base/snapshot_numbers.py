@@ -52,7 +52,7 @@ def original(ino: int) -> InodeId:
 
 
 def check_name(snapshot: str) -> None:
-    """Raises UserError if it would lead a path somewhere else."""
+    """Raise UserError if a snapshot's name would lead a path somewhere else."""
     if not snapshot or "/" in snapshot or snapshot.startswith("."):
         raise UserError(f"snapshot '{snapshot}': not the name of one: see `shoal snapshot list`")
 

@@ -53,7 +53,7 @@ def reported_factor(work: Work, rate: float) -> int:
 
 @dataclass(slots=True)
 class Gauge:
-    """Of a server, a disk or a path. ``since_s``: when it last answered, or began to owe."""
+    """Measures the speed of one server, disk or path. ``since_s``: when it last answered, or began to owe."""
 
     owed: list[int] = field(default_factory=list)  # the sizes of its requests
     since_s: float = 0.0
@@ -76,7 +76,7 @@ class Gauge:
         self.since_s, self.is_proven = now_s, is_stored
 
     def at_best(self, now_s: float) -> Work:
-        """Its recent work if it answered now."""
+        """Return its recent work as it would be if it answered now."""
         return self._with(max(self.owed), now_s) if self.owed else self.recent
 
     def _with(self, size_bytes: int, now_s: float) -> Work:
@@ -94,5 +94,5 @@ class Gauge:
 
     @property
     def rests_until_s(self) -> float:
-        """When a slow one that gets no requests is to be measured again."""
+        """The time at which a slow one that gets no requests is to be measured again."""
         return self.since_s + min(_REST_FACTOR * self.recent.seconds, _REST_S_MAX)

@@ -23,7 +23,7 @@ class Counting(Struct):
 
 
 class Tally(dict[K, int]):
-    """It has no zero entries, so ``in`` says whether any call concerns a key."""
+    """Counts by key. It has no zero entries, so ``in`` says whether any call concerns a key."""
 
     def during(self, keys: Collection[K]) -> Counting:
         """Counts them for the length of a ``with`` block."""

@@ -151,7 +151,7 @@ def past_time(text: str, now: datetime) -> datetime:
 
 
 class _UnclearError(Exception):
-    """Its text is the cause for the user."""
+    """A value could be read in two ways. The text is the cause for the user."""
 
 
 def _time(text: str, now: datetime) -> datetime:

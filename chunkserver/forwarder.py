@@ -39,7 +39,7 @@ class Addresses:
         self._fetching = trio.Lock()
 
     async def of(self, target: TargetId) -> str:
-        """Raises PeerUnreachable if the cluster map does not have the target."""
+        """Return a target's address. Raises PeerUnreachable if the cluster map does not have the target."""
         if target not in self._known or target in self._doubted:
             await self._fetch(target)
         if target not in self._known:

@@ -382,7 +382,7 @@ async def _target_status(target: Target) -> TargetStatus | None:
 
 
 def _check_ids(*numbers: int) -> None:
-    """Raises BadMessage for a number that does not fit the store's 64 bits."""
+    """Raise BadMessage for a number that does not fit the store's 64 bits."""
     for number in numbers:
         if not 0 <= number < _ID_MAX:
             raise BadMessage(f"{number} is no id")

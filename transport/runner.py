@@ -49,7 +49,7 @@ _OF_CORE: Final = (
 
 
 def check_trio() -> None:
-    """Raises UserError."""
+    """Raise UserError unless trio has the private names that are used here."""
     require(f"trio {trio.__version__}", trio, *(f"_core._run.{name}" for name in _OF_CORE))
 
 
@@ -253,7 +253,7 @@ class SharedTimer:
 
 
 class _Timers:
-    """Those of one trio run. They share a cancel scope, which rests during :meth:`IdleTrio.keeping_time`."""
+    """The timers of one trio run. They share a cancel scope, which rests during :meth:`IdleTrio.keeping_time`."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Timer]] = []
@@ -317,7 +317,7 @@ class IdleTrio(trio.abc.Instrument):
 
     @contextmanager
     def keeping_time(self) -> Iterator[None]:
-        """In this block the task rings the timers, at least once in each turn of trio."""
+        """Leave the timers to the task within this block. It has to ring them at least once in each turn of trio."""
         self._timers.watch(True)
         try:
             yield

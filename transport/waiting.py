@@ -13,8 +13,11 @@ from shoalfs.transport.runner import Parked, call_last, park, wake
 
 
 async def wait_for(event: trio.Event, deadline: float = inf) -> bool:
-    """Returns whether the event is set. A caller that was cancelled after it was woken does not go on: a request whose
-    connection was replaced must not."""
+    """Wait for an event until the deadline.
+
+    Returns whether the event is set. A caller that was cancelled after it was woken does not go on: a request whose
+    connection was replaced must not.
+    """
     if not event.is_set():
         with trio.move_on_at(deadline):
             await event.wait()
@@ -42,7 +45,7 @@ class Bell:
             wake(self._parked)
 
     async def wait(self, deadline: float = inf) -> bool:
-        """Returns whether it has rung since the last return."""
+        """Wait for the bell until the deadline. Returns whether it has rung since the last return."""
         if not self._has_rung:
             await park(self._parked, deadline)
         has_rung, self._has_rung = self._has_rung, False

@@ -34,7 +34,10 @@ def _distinct(places: Sequence[str], where: str) -> tuple[str, ...]:
 
 
 def _peers(path: str) -> Iterator[str]:
-    """Raises OSError, and UserError, which quotes no line that may be a part of the key."""
+    """Yield the addresses in a group's file.
+
+    Raises OSError, and UserError, which quotes no line that may be a part of the key.
+    """
     try:
         lines = read_text(path).split("\n")
     except ValueError as error:
@@ -65,8 +68,10 @@ def new_group(places: Sequence[str]) -> bytes:
 
 
 class Group:
-    """Also the TLS settings between its members. ``machine`` None: the cluster has no certificates. Raises UserError
-    and OSError."""
+    """The members of a group of caches, and the TLS settings between them.
+
+    ``machine`` None: the cluster has no certificates. Raises UserError and OSError.
+    """
 
     def __init__(self, path: str, machine: TlsPaths | None = None) -> None:
         self.addresses = _distinct(list(_peers(path)), path)

@@ -31,7 +31,7 @@ class PeerRights:
         self._is_failing = False
 
     async def require(self, call: Call, request: GetChunk) -> None:
-        """Raises ChunkMissing unless the caller may read the chunk. It then asks the chunkserver, which says why."""
+        """Raise ChunkMissing unless the caller may read the chunk. It then asks the chunkserver, which says why."""
         if trio.current_time() >= self._valid_until:
             self._allowed, self._valid_until = set(), trio.current_time() + _VALID_S
         peer, allowed = call.connection, self._allowed  # a late answer does not enter a newer set

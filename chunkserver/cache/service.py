@@ -191,7 +191,10 @@ class CacheService:
     # --- filling -----------------------------------------------------------------------------------------------------
 
     async def _get(self, request: GetChunk, peers: list[str]) -> Blocks:
-        """Raises TargetFull if asking for other chunks is of no use either, else ChunkMissing."""
+        """Return blocks of a chunk from the disk, or else fetch the chunk into the cache.
+
+        Raises TargetFull if asking for other chunks is of no use either, else ChunkMissing.
+        """
         part, start, stop = blocks_around(request)
         fill = self._fills.get(part)
         if fill is None:
@@ -237,7 +240,10 @@ class CacheService:
         fill.ended.set()
 
     async def _get_claimed(self, request: GetChunk) -> Blocks:
-        """It begins no fill. Raises ChunkMissing."""
+        """Return blocks of a chunk that this cache has or has claimed, without beginning a fill.
+
+        Raises ChunkMissing.
+        """
         part, start, stop = blocks_around(request)
         if (fill := self._fills.get(part)) is not None and fill.has_claimed:
             await fill.ended.wait()
@@ -293,7 +299,7 @@ class CacheService:
     # --- fetching ----------------------------------------------------------------------------------------------------
 
     def _peers_for(self, request: GetChunk) -> list[str]:
-        """Those that rank before this cache. The parts of a chunk are spread as chunks are."""
+        """Return the peers that rank before this cache. The parts of a chunk are spread as chunks are."""
         key = request.chunk ^ blocks_around(request)[0].start
         before = takewhile(lambda peer: peer != self._own, ranked(key, self._seeds))
         return list(islice(filterfalse(self._is_avoided, before), _PEERS_TRIED))

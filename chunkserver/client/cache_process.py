@@ -28,7 +28,7 @@ _RETRY_S_MAX: Final = 300.0
 
 @contextmanager
 def locked(path: str, *, shared: bool) -> Iterator[int]:
-    """Raises BlockingIOError if another process is in the way."""
+    """Lock a file for the length of the block. Raises BlockingIOError if another process is in the way."""
     with open(path, "a+b") as file:
         fcntl.fcntl(file, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_RDLCK if shared else fcntl.F_WRLCK, 0, 0, 0, 0))
         yield file.fileno()

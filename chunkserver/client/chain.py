@@ -70,7 +70,10 @@ def worth_a_direct_try(link: ChainLink, asked: frozenset[TargetId]) -> bool:
 
 
 def checked(request: PutChain, links: Sequence[ChainLink]) -> Sequence[ChainLink]:
-    """Raises ProtocolViolation unless each target has one answer, and receipts are for this chunk."""
+    """Check the answers of a chain, and return them.
+
+    Raises ProtocolViolation unless each target has one answer, and receipts are for this chunk.
+    """
     if [link.target for link in links] != list(request.targets):
         raise ProtocolViolation("an answer about other targets than the chunk was for")
     for link in links:

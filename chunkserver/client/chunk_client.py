@@ -406,8 +406,9 @@ def _check_receipt(target: Target, put: PutChunk, receipt: Receipt) -> None:
 
 
 def _check_receipts(target: Target, chunks: Sequence[ChunkId], receipts: Sequence[Receipt], *, durable: bool) -> None:
-    """Raises ProtocolViolation unless there is one receipt for each chunk, from this target, and as durable as
-    requested."""
+    """Raise ProtocolViolation unless there is one receipt for each chunk, from this target, and as durable as
+    requested.
+    """
     stated = [(receipt.chunk, receipt.target) for receipt in receipts]
     if stated != [(chunk, target.id) for chunk in chunks] or not all(
         receipt.durable >= durable for receipt in receipts

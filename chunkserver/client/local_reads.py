@@ -61,7 +61,7 @@ class _Segment(NamedTuple):
 
     @property
     def key(self) -> int:
-        """If two segments have the same, reads of one of them find wrong hashes."""
+        """The segment's key in the engine. If two segments have the same, reads of one of them find wrong hashes."""
         return hash(self) % (1 << 63)
 
 
@@ -98,7 +98,10 @@ class LocalReads:
         return True
 
     async def _open(self, target: Target, segment: _Segment) -> None:
-        """Raises NotAllowed if the server refuses."""
+        """Get a descriptor of a segment from its server, and give it to the engine.
+
+        Raises NotAllowed if the server refuses.
+        """
         if segment in self._descriptors or len(self._descriptors) >= SEGMENTS_OPEN_MAX:
             return
         with suppress(ChunkMissing), Taker() as taker:  # its chunks may have been moved or deleted
@@ -131,7 +134,7 @@ class LocalReads:
                 _close_all(descriptors)
 
     def close_inherited(self) -> None:
-        """In a forked process, which would keep the files open for as long as it runs."""
+        """Close the descriptors in a forked process, which would keep the files open for as long as it runs."""
         _close_all(self._descriptors.values())
         self._descriptors = {}
 

@@ -52,7 +52,7 @@ class Part(NamedTuple):
 
 
 def part_bytes(size_bytes: int, *, is_fragment: bool) -> int:
-    """Of a chunk or fragment of this size. fs/engine/node_cache.c has the same rule."""
+    """Return the size of the parts in which a chunk or fragment of this size is cached."""
     if is_fragment and size_bytes > CACHE_PART_BYTES // 2:
         return -(-block_count(size_bytes) // CACHE_FRAGMENT_PARTS) * BLOCK_BYTES
     return CACHE_PART_BYTES

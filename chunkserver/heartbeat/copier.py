@@ -63,7 +63,7 @@ class Copier:
             await self._changed.wait()
 
     def _next_target(self) -> bytes | None:
-        """Of those that may begin a batch, the one with the least under way."""
+        """Return the target with the least under way among those that may begin a batch."""
         ready = [
             uuid
             for uuid, target in self._targets.items()

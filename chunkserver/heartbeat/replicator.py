@@ -74,7 +74,7 @@ class _Batch:
         self.failures += [CopyFailed(chunk, _OURSELVES, ChunkMissing.code) for chunk in unexplained]
 
     async def _present(self) -> list[ChunkId]:
-        """Those that the target has already, once they are on disk."""
+        """Return the ordered chunks that the target has already, once they are on disk."""
         if len(self._missing) > 1:
             receipts = await self._target.sync(tuple(self._missing), skips_missing=True)
             return [one.chunk for one in receipts if one.chunk_hash == self._missing[one.chunk].chunk_hash]

@@ -165,7 +165,7 @@ class ReportState:
 
     @property
     def pause_ms(self) -> int:
-        """From the beginning of the last heartbeat to the next one, unless there are results before."""
+        """The time from the beginning of the last heartbeat to the next one, unless there are results before."""
         return HURRIED_BEAT_MS if self.is_hurried else self._pause_ms
 
     # --- heartbeats --------------------------------------------------------------------------------------------------
@@ -249,7 +249,7 @@ class ReportState:
         return chunks
 
     def end_deleting(self, uuid: bytes, deleted: Iterable[ChunkId]) -> None:
-        """These chunks are deleted for good; others that were begun wait for the next order."""
+        """Record that these chunks are deleted for good. Others that were begun wait for the next order."""
         member = self._members.get(uuid)
         if member is None:
             return

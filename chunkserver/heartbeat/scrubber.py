@@ -146,8 +146,11 @@ class Scrubber:
         _log.info("%s: verified %d chunks, %d damaged", self._target.path, state.chunks, state.damaged)
 
     async def _verify(self, chunk: ChunkId) -> int | None:
-        """Returns how many bytes were read; None if the chunk is damaged and cannot be reported yet. A chunk that was
-        deleted meanwhile is not damaged."""
+        """Read and verify one chunk, and report it if it is damaged.
+
+        Returns how many bytes were read; None if the chunk is damaged and cannot be reported yet. A chunk that was
+        deleted meanwhile is not damaged.
+        """
         state, read_bytes, damaged = self._state, 0, 0
         try:
             read_bytes = (await self._target.verify(chunk, deep=True)).chunk_bytes

@@ -26,7 +26,7 @@ class Extension(Serving, Protocol):
         """The rows of these joined keys have left the index."""
 
     def close_disk(self, disk: DiskHandle, /) -> None:
-        """May wait for the disk."""
+        """End the native threads' access to a disk. This may wait for the disk."""
 
     def set_target(self, disk: DiskHandle, target: int, /) -> None:
         """Serve the requests for this target from it; 0: none."""
@@ -35,7 +35,8 @@ class Extension(Serving, Protocol):
         """How long its oldest call has lasted; 0 if there is none."""
 
     def disk_report(self, disk: DiskHandle, /) -> tuple[int, bytes, bytes]:
-        """Since the last report: the chunks read, the timing of reads, and `struct range` for reads that failed."""
+        """Return what happened since the last report: chunks read, their timing, and a `struct range` for each
+        failure."""
 
     def set_access(
         self, connection: ConnectionHandle, unlimited: bool, key: bytes, name: str, serials: bytes, /
@@ -43,12 +44,12 @@ class Extension(Serving, Protocol):
         """Holds for each request that begins afterwards; at first it has none. See permits_new() in permits.h."""
 
     def start(self) -> Started:
-        """Raises OSError."""
+        """Make a native server. Raises OSError."""
 
     def set_disks(self, server: ServerHandle, disks: list[DiskHandle], /) -> None: ...
 
 
 @cache
 def extension() -> Extension:
-    """Raises UserError."""
+    """Load the native extension. Raises UserError."""
     return cast("Extension", loading.load("shoalfs.chunkserver.native._chunk_reads", Extension))

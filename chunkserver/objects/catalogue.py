@@ -50,7 +50,7 @@ class Catalogue:
     def __init__(
         self, bucket: Bucket, path: str, *, cluster_id: bytes, boot_id: str, watch: Watch, threads: ThreadPoolExecutor
     ) -> None:
-        """Raises OSError, IndexDamaged."""
+        """Open the index in ``path``. Raises OSError, IndexDamaged."""
         self._bucket = bucket
         self._path = path
         self._cluster_id = cluster_id
@@ -188,7 +188,7 @@ class Catalogue:
     # --- rows ---------------------------------------------------------------------------------------------------------
 
     def objects(self) -> dict[int, SegmentRow]:
-        """By number. ``watermark_bytes`` is the length of the object."""
+        """Return all objects by number. ``watermark_bytes`` is the length of the object."""
         return self.index.segments()
 
     def add(self, number: int, found: Collection[Head], live: Collection[Head] | None = None) -> None:

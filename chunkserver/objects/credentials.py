@@ -52,7 +52,7 @@ class _Answer(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 def aws_keys(environment: Mapping[str, str], credentials_file: str) -> Keys:
-    """Raises StoreAway if there are none, with where they were looked for."""
+    """Find the keys for S3. Raises StoreAway if there are none, with where they were looked for."""
     profile = environment.get("AWS_PROFILE") or "default"
     if credentials_file:
         found = _in_file(credentials_file, profile)
@@ -82,7 +82,7 @@ def _keys(key: str, secret: str, token: str | None, expires_at: datetime | None 
 
 
 def _in_file(path: str, profile: str) -> Keys | None:
-    """Raises StoreAway if the file cannot be read."""
+    """Return a profile's keys from a file, or None if it has none. Raises StoreAway if the file cannot be read."""
     section = ini_section(path, profile)
     key, secret = section.get("aws_access_key_id"), section.get("aws_secret_access_key")
     return _keys(key, secret, section.get("aws_session_token")) if key and secret else None
@@ -162,7 +162,7 @@ def _decoded(url: str, answer: bytes) -> Keys:
 
 
 def _ask(method: str, url: str, headers: dict[str, str]) -> bytes:
-    """Raises StoreAway."""
+    """Make one HTTP request, and return the body of its answer. Raises StoreAway."""
     parts = urlsplit(url)
     kind: Any = http.client.HTTPSConnection if parts.scheme == "https" else http.client.HTTPConnection
     try:

@@ -22,7 +22,7 @@ _SAVED_PERCENT_MIN: Final = 10  # less is not worth the processor time of every 
 
 
 def library() -> ModuleType:
-    """Raises StoreAway if it is not installed: no object is damaged by that."""
+    """Import zstandard. Raises StoreAway if it is not installed: no object is damaged by that."""
     try:
         import zstandard
     except ImportError:
@@ -48,7 +48,7 @@ def stored_range(borders: Sequence[int], start: int, length: int) -> tuple[int, 
 
 
 def plain_range(stored: Buffer, start: int, length: int) -> memoryview:
-    """That range, from the bytes of its :func:`stored_range`. Shorter, or wrong, if they are damaged."""
+    """Decompress a range from the bytes of its :func:`stored_range`. It is shorter, or wrong, if they are damaged."""
     skipped = start % FRAME_BYTES
     decompressor = library().ZstdDecompressor(max_window_size=FRAME_BYTES)
     try:

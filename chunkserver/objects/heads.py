@@ -61,7 +61,7 @@ def heads_name(number: int) -> str:
 
 
 def _place(number: int) -> str:
-    """In folders, so that large buckets can be listed in parallel."""
+    """Return an object's place in the bucket: in folders, so that large buckets can be listed in parallel."""
     return f"{number // _OBJECTS_PER_FOLDER:05x}/{number:08x}"
 
 
@@ -83,7 +83,10 @@ def encode(heads: Sequence[bytes], borders: Sequence[int] = ()) -> bytes:
 
 
 def decode(data: bytes, *, number: int, cluster_id: bytes) -> Mapping[int, Head]:
-    """By the position of the record. Raises ChunkCorrupt if it is anything but the heads of this object."""
+    """Decode an object's heads, by the position of their records.
+
+    Raises ChunkCorrupt if it is anything but the heads of this object.
+    """
     try:
         borders, rest = _unpacked(data)
     except (ValueError, struct.error, zlib.error) as error:

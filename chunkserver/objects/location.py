@@ -31,7 +31,7 @@ class ObjectLocation:
     compression: str = ""
 
     def __post_init__(self) -> None:
-        """Raises UserError."""
+        """Raise UserError if the location is invalid."""
         if not (_URL.fullmatch(self.url) or _FILE.fullmatch(self.url)) or "/../" in f"{self.url}/":
             raise UserError(
                 f"{_without_secrets(self.url)}: expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX "
@@ -60,7 +60,7 @@ class ObjectLocation:
 
     @property
     def prefix(self) -> str:
-        """Without a slash at either end; empty for all of the bucket."""
+        """The path within the bucket, without a slash at either end; empty for all of the bucket."""
         return "" if self.scheme == "file" else "/".join(self.url.split("/")[3:]).strip("/")
 
 

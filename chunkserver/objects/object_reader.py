@@ -136,7 +136,7 @@ class ObjectReader:
         return [self._damaged(chunk, row, "the store has no such object")]
 
     def _read_at(self, parts: Sequence[tuple[ChunkId, Row, int, int]]) -> list[Blocks | ShoalError]:
-        """Raises NoSuchObject, ShoalError."""
+        """Fetch and verify parts of chunks that lie in one object. Raises NoSuchObject, ShoalError."""
         known = [self._catalogue.head(chunk, row) for chunk, row, _, _ in parts]
         spans = [_blocks(*part) for part in parts]
         ranges = [

@@ -81,7 +81,7 @@ class ObstoreBucket:
         read_s: float = READ_S,
         write_s: float = WRITE_S,
     ) -> None:
-        """Raises UserError if obstore is not installed."""
+        """Prepare to use the bucket. Raises UserError if obstore is not installed."""
         try:
             import obstore
         except ImportError:
@@ -223,7 +223,7 @@ class ObstoreBucket:
             self._explain(error, kind)
 
     def _explain(self, error: Exception, kind: str) -> NoReturn:
-        """Raises what the error means. Nothing of its text is shown but the store's own name for it."""
+        """Raise what an error of obstore means. Nothing of its text is shown but the store's own name for it."""
         text, exceptions = str(error), self._api.exceptions
         status, code = (found[1] if (found := one.search(text)) else "" for one in (_STATUS, _CODE))
         if isinstance(error, FileNotFoundError) and code not in _OF_BUCKET:
@@ -295,7 +295,10 @@ class ObstoreBucket:
             return self._stores[kind]
 
     def _open(self, limit_s: float, *, is_patient: bool) -> "ObjectStore":
-        """Raises StoreAway if there are no credentials: obstore would ask the network for some."""
+        """Make obstore's client for the bucket.
+
+        Raises StoreAway if there are no credentials: obstore would ask the network for some.
+        """
         from obstore import store
 
         place = self._location

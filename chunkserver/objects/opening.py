@@ -42,7 +42,7 @@ class ObjectTarget:
         self._ownership = Ownership(self._bucket, node, clock_s)
 
     def check_free(self, path: str) -> None:
-        """Raises StoredElsewhere while another server has the target, and StoreAway. Changes nothing."""
+        """Raise StoredElsewhere while another server has the target, and StoreAway. Changes nothing."""
         self._ownership.check_free(_holder(path))
 
     def open(

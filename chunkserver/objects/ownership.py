@@ -95,7 +95,7 @@ class Ownership:
     # --- before -------------------------------------------------------------------------------------------------------
 
     def check_free(self, holder: str) -> None:
-        """Raises StoredElsewhere while another server serves the target, and StoreAway."""
+        """Raise StoredElsewhere while another server serves the target, and StoreAway."""
         self._newest = self._newest_term()
         if not self._newest:
             return
@@ -164,7 +164,7 @@ class Ownership:
         return before in beats and beats[before].serves and self._owner(before).holder == holder
 
     def _beats_since_service(self, before: int) -> dict[int, _Beat]:
-        """From the newest term down to the last one that got as far as serving the target."""
+        """Return the signs of life from the newest term down to the last one that got as far as serving the target."""
         found: dict[int, _Beat] = {}
         for term in range(before, 0, -1):
             found[term] = _decoded(self._read_beat(term))
@@ -229,7 +229,7 @@ class Ownership:
         self._beat = beat
 
     def check(self) -> None:
-        """Raises StoredElsewhere if another server has begun a term, and StoreAway if that is unknown."""
+        """Raise StoredElsewhere if another server has begun a term, and StoreAway if that is unknown."""
         began = self._clock_s()
         if not self.lost and self._exists(self._term + 1):
             self.lost = f"{self._bucket.url}: {self._owner(self._term + 1).node} has taken over"

@@ -85,7 +85,10 @@ class Uploader:
         return first.ino, first.file_offset_bytes
 
     def _make_heads(self, number: int, encoded: bytes) -> None:
-        """Only the server that created the data object creates them, so any that exist already are ours."""
+        """Store the list of an object's records.
+
+        Only the server that created the data object creates them, so any that exist already are ours.
+        """
         try:
             self._bucket.create(heads.heads_name(number), encoded)
         except ObjectExists:

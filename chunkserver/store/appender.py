@@ -100,7 +100,7 @@ class Appender:
         self.segments.finish(place)
 
     def _write(self, chunks: Sequence[NewChunk], place: RecordSlot) -> list[tuple[bytes, bytes]]:
-        """Returns their keys and values for the index."""
+        """Write the records of these chunks. Returns their keys and values for the index."""
         rows = []
         buffers: list[Buffer] = []
         segment, position_bytes, stored_ns, live = (

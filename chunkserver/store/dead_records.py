@@ -128,7 +128,10 @@ class DeadRecords:
                 self._looked_through.add(number)
 
     def _free_some(self, segment: segment_scan.Segment, position: int) -> int | None:
-        """Returns where to continue; None at the end of the segment."""
+        """Free the space of some dead records of a segment.
+
+        Returns where to continue; None at the end of the segment.
+        """
         dead: list[_Range] = []
         left = RECORDS_PER_STEP
         for item in segment_scan.walk(segment, position):

@@ -34,8 +34,11 @@ Headers = Iterator[tuple[record.Header, Fragment | None]]
 def lines(
     disk: Disk, path: str, *, deep: bool = False, others: Callable[[str, bytes], Headers] | None = None
 ) -> Iterator[bytes]:
-    """Raises UserError if it is no target directory or in use, OSError. ``others``: the headers of chunks that are not
-    in the directory itself, by its path and cluster."""
+    """Yield a line for the target, and one for each of its chunks.
+
+    Raises UserError if it is no target directory or in use, OSError. ``others``: the headers of chunks that are not in
+    the directory itself, by its path and cluster.
+    """
     try:
         made = read_target_file(disk, path)
     except FileNotFoundError as error:

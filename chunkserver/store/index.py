@@ -390,7 +390,7 @@ class Index:
         return Row._make(_ROW.unpack(value))
 
     def get_many(self, chunks: Sequence[ChunkId]) -> list[tuple[ChunkId, Row]]:
-        """Those that are in the index, in their order."""
+        """Return those of the chunks that are in the index, with their rows, in their order."""
         found = []
         for start in range(0, len(chunks), ROWS_PER_CALL):
             with self._read(), self._env.begin(self._chunks) as txn:
@@ -428,7 +428,7 @@ class Index:
         return found
 
     def segments(self) -> dict[int, SegmentRow]:
-        """By the segment's number."""
+        """Return the rows of all segments, by number."""
         with self._read(), self._env.begin(self._segments) as txn:
             return {
                 _SEGMENT_KEY.unpack(key)[0]: SegmentRow._make(_SEGMENT_ROW.unpack(value)) for key, value in txn.cursor()

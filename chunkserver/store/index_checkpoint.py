@@ -53,7 +53,7 @@ def encode_rows(table: int, rows: Sequence[tuple[bytes, bytes]]) -> bytes:
 
 
 def _last_values(log: bytes) -> dict[int, dict[bytes, bytes | None]]:
-    """By table and key. Neighbours of the same shape are unpacked together."""
+    """Return the last value in a log of each table and key. Neighbours of the same shape are unpacked together."""
     tables: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
     end = 0
     while end < len(log):

@@ -130,7 +130,10 @@ class Mover:
     def _withdraw_unless_needed(
         self, place: RecordSlot, chunk: ChunkId, segment: segment_scan.Segment, old: Row
     ) -> None:
-        """If the old record is dead, the new one is the only one: it stays in flight, and the next start finds it."""
+        """Take back the copy of a record whose move has failed.
+
+        If the old record is dead, the new one is the only one: it stays in flight, and the next start finds it.
+        """
         header = segment.header(old.position_bytes, segment.read(old.position_bytes, record.HEADER_BYTES))
         if header.state is record.State.LIVE:
             self._segments.withdraw(place)

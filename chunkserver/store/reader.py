@@ -154,7 +154,7 @@ class Reader:
         self._read_each(self._read_each(spans[1:], self._disk.preadv_nowait), self._read_all)
 
     def _read_each(self, spans: Sequence[tuple[Row, _Span]], read: _Read) -> list[tuple[Row, _Span]]:
-        """Returns those for which ``read`` would have to wait."""
+        """Read each span. Returns those for which ``read`` would have to wait."""
         left: list[tuple[Row, _Span]] = []
         for segment, those in groupby(spans, lambda one: one[0].segment):
             with suppress(OSError, EOFError), self._segments.use(segment) as fd:
@@ -233,7 +233,7 @@ class Reader:
 
 
 def _check_is_about_chunk(error: OSError | EOFError) -> None:
-    """Raises TargetDown if a read has failed for a reason that says nothing about the chunk."""
+    """Raise TargetDown if a read has failed for a reason that says nothing about the chunk."""
     if isinstance(error, FileNotFoundError | EOFError) or faults.meaning(error) is faults.Meaning.BROKEN:
         return
     raise TargetDown(f"cannot read now: {error}") from error

@@ -175,7 +175,7 @@ class _Recovery:
                 self._enter(changes, segment, header, check=True)
 
     def _enter_all(self, changes: Changes, segment: segment_scan.Segment, start: int, *, sealed: bool) -> int:
-        """Returns where the segment ends."""
+        """Enter a segment's records from ``start`` on in the index. Returns where the segment ends."""
         end = start
         for item in segment_scan.walk(segment, start):
             if isinstance(item, segment_scan.Damage):

@@ -57,7 +57,7 @@ class Segment:
     size_bytes: int
 
     def header(self, position: int, page: bytes | memoryview) -> record.Header:
-        """Raises ChunkCorrupt."""
+        """Decode the header of the record at this position. Raises ChunkCorrupt."""
         return record.decode(page, segment=self.number, position_bytes=position, cluster_id=self.cluster_id)
 
     def read(self, position: int, length: int) -> memoryview:

@@ -273,7 +273,7 @@ class Segments:
             return self._disk.size(fd)
 
     def watermarks(self) -> dict[int, int]:
-        """Of each unsealed segment: below this, no record is on its way into the index."""
+        """Return for each unsealed segment the offset below which no record is on its way into the index."""
         with self._lock:
             return {number: segment.watermark_bytes for number, segment in self._unsealed.items()}
 
@@ -478,7 +478,7 @@ class Segments:
             self._close(self._discard(self._fds.popitem(last=False)[1]))
 
     def _release(self, fd: int) -> int | None:
-        """Returns a descriptor that is to be closed."""
+        """End one use of a descriptor. Returns it if it is to be closed now."""
         self._users[fd] -= 1
         if self._users[fd]:
             return None
@@ -489,7 +489,7 @@ class Segments:
         return fd
 
     def _discard(self, fd: int) -> int | None:
-        """Returns the descriptor if it is to be closed now; else its last reader closes it."""
+        """Give up a descriptor. Returns the descriptor if it is to be closed now; else its last reader closes it."""
         if fd not in self._users:
             return fd
         self._discarded.add(fd)

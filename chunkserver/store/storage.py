@@ -31,10 +31,10 @@ class Reads(Protocol):
     """Every byte that is returned was verified."""
 
     def get_cached(self, chunk: ChunkId, offset_bytes: int, length_bytes: int) -> Blocks | None:
-        """Never waits. None: :meth:`get` waits, or says what is wrong."""
+        """Return blocks from memory, without waiting. After None, :meth:`get` waits, or says what is wrong."""
 
     def get(self, chunk: ChunkId, offset_bytes: int, length_bytes: int) -> Blocks:
-        """Raises ChunkMissing, ChunkCorrupt, BadMessage, TargetDown."""
+        """Return the verified blocks that cover a range. Raises ChunkMissing, ChunkCorrupt, BadMessage, TargetDown."""
 
     def get_many(self, chunks: Sequence[ChunkId], bytes_max: int, chunk_bytes_max: int) -> list[Blocks | ShoalError]:
         """Each chunk whole, or its error."""

@@ -224,7 +224,7 @@ class TargetDirectory:
 
 
 def check_owner(disk: Disk, path: str) -> None:
-    """Raises UserError if others than root and the user of this process can change what is in the directory."""
+    """Raise UserError if others than root and the user of this process can change what is in the directory."""
     if others := disk.others(path):
         raise UserError(
             f"{path}: {others}, and could have this server write elsewhere: use a directory that belongs to the "
@@ -248,7 +248,10 @@ def read_target_file(disk: Disk, path: str) -> TargetFile:
 
 
 def _read_file(disk: Disk, directory: str, name: str, kind: type[_S]) -> _S:
-    """Raises FileNotFoundError, and ValueError if the contents do not match their checksum or schema."""
+    """Read and decode one of the directory's small files.
+
+    Raises FileNotFoundError, and ValueError if the contents do not match their checksum or schema.
+    """
     return msgspec.json.decode(_read_line(disk, directory, name), type=kind)  # its errors are ValueErrors
 
 

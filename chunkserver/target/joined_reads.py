@@ -71,7 +71,10 @@ class JoinedReads:
         return result
 
     async def run(self) -> Never:
-        """When this is cancelled, all GETs are left to the target, which says why it is out of service."""
+        """Gather and serve GETs until cancelled.
+
+        When this is cancelled, all GETs are left to the target, which says why it is out of service.
+        """
         try:
             async with trio.open_nursery() as nursery:
                 while True:
@@ -116,7 +119,10 @@ class JoinedReads:
                 get.end(failure)
 
     def _stream(self, gets: Sequence[_Get], run: Sequence[BlockRange], mailbox: reactor.Mailbox) -> int:
-        """In a thread, whose end comes through the same mailbox, and so after all bytes. Returns how many they were."""
+        """Read a run in a thread, post each GET's blocks, and return how many bytes they were.
+
+        The thread's end comes through the same mailbox, and so after all bytes.
+        """
         coming, run_bytes = self._store.reader.stream(run), 0
         for at, (get, part) in enumerate(zip(gets, run, strict=True)):
             if all(one.ended.is_set() for one in gets[at:]) or (blocks := next(coming, None)) is None:

@@ -23,7 +23,10 @@ class ObjectTargets:
         self._asking = trio.CapacityLimiter(8)
 
     def at(self, path: str, location: ObjectLocation) -> ObjectTarget:
-        """Raises UserError if obstore is not installed, OSError if the directory cannot be made."""
+        """Return the target for a directory and a location, the same one at each attempt.
+
+        Raises UserError if obstore is not installed, OSError if the directory cannot be made.
+        """
         os.makedirs(path, mode=0o700, exist_ok=True)
         if path not in self._known or self._known[path][0] != location:  # an operator has corrected it
             target = ObjectTarget(ObstoreBucket(location), self._node, compresses=bool(location.compression))

@@ -105,7 +105,7 @@ class _Stream:
     since_s: float = 0.0
 
     def add(self, size_bytes: int) -> bool:
-        """Returns whether a sync should begin."""
+        """Count bytes that have arrived. Returns whether a sync should begin."""
         if (now_s := trio.current_time()) > self.since_s + SYNC_AHEAD_MS / 1000:
             self.size_bytes, self.since_s = 0, now_s
         self.size_bytes += size_bytes
@@ -166,7 +166,7 @@ class Target:
 
     @property
     def media(self) -> str:
-        """Its class, if the device does not say it."""
+        """The target's class of media, if the device does not say it."""
         return self._store.media
 
     @property
@@ -393,13 +393,19 @@ class Target:
         return usage
 
     def _receipt(self, chunk: ChunkId, chunk_hash: bytes, *, durable: bool) -> Receipt:
-        """Raises TargetDown if the disk has failed meanwhile: the chunk was stored too late."""
+        """Make the receipt for a stored chunk.
+
+        Raises TargetDown if the disk has failed meanwhile: the chunk was stored too late.
+        """
         self._check_changing()
         return Receipt(chunk, self.id, self.epoch, durable, chunk_hash)
 
     async def _in_thread(self, work: Callable[..., _T], *arguments: object, threads: Threads | None = None) -> _T:
-        """Raises what ``work`` raises, and TargetDown as soon as the disk hangs. After that, or a cancellation,
-        ``work`` goes on in its thread if it has begun."""
+        """Run ``work`` in one of the target's threads.
+
+        Raises what ``work`` raises, and TargetDown as soon as the disk hangs. After that, or a cancellation, ``work``
+        goes on in its thread if it has begun.
+        """
         if self._stopped:
             await trio.lowlevel.checkpoint()  # a task that is cancelled with the target gets no error
         self._check_in_service()

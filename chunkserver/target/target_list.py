@@ -42,7 +42,7 @@ class AddedTargets:
     """The file at ``path``, which may not exist yet. All methods block."""
 
     def __init__(self, disk: Disk, path: str) -> None:
-        """Raises UserError if the file has other contents, OSError if it cannot be read."""
+        """Read the list at ``path``. Raises UserError if the file has other contents, OSError if it cannot be read."""
         self._disk = disk
         self.path = path
         self.entries = self._read()

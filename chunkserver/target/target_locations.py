@@ -61,7 +61,10 @@ class TargetLocations:
     server's name, for messages. All methods block; they are thread-safe."""
 
     def __init__(self, disk: Disk, path: str | None, node: str) -> None:
-        """Raises UserError if the file has other contents, OSError if it cannot be read."""
+        """Read the file at ``path``, if there is one.
+
+        Raises UserError if the file has other contents, OSError if it cannot be read.
+        """
         self._disk = disk
         self._path = path
         self.node: Final = node
@@ -74,8 +77,10 @@ class TargetLocations:
         return None if place is None else bytes.fromhex(place.uuid)
 
     def check(self, path: str, *, on_request: bool = False) -> None:
-        """Raises TargetMissing if the directory has no target and must not become one. ``on_request``: an operator has
-        just asked for a new one."""
+        """Raise TargetMissing if the directory has no target and must not become one.
+
+        ``on_request``: an operator has just asked for a new one.
+        """
         if target_in(self._disk, path) is not None:
             return
         real, mounted = os.path.realpath(path), mount_tables.mounted()

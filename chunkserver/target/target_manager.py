@@ -195,7 +195,7 @@ class TargetManager:
             raise UserError(f"no target can be opened; the first: {path}: {reason}")
 
     async def _open_at_start(self, start: "_Start", done: "trio.MemorySendChannel[_Start]") -> None:
-        """Raises nothing: a failure is shown, or stored in ``start``."""
+        """Open a configured target. This raises nothing: a failure is shown, or stored in ``start``."""
         options = start.options
         try:
             await self._in_time(options.path, partial(self._check_disk, start))
@@ -246,8 +246,10 @@ class TargetManager:
             return look(os.path.abspath)
 
     def _check_disk(self, start: _Start) -> None:
-        """Raises TargetMissing unless the directory has the target that was added, or may become one. An empty
-        directory may be the mount point of an unmounted disk: a new target would be on the filesystem below."""
+        """Raise TargetMissing unless the directory has the target that was added, or may become one.
+
+        An empty directory may be the mount point of an unmounted disk: a new target would be on the filesystem below.
+        """
         if start.options.objects is not None:
             return
         self._places.check(start.options.path)

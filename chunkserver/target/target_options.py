@@ -18,7 +18,7 @@ class TargetOptions:
 
 
 def requested(request: AddTarget) -> TargetOptions:
-    """Raises UserError."""
+    """Return the options of the target that a request asks for. Raises UserError."""
     if not request.object:
         return TargetOptions(request.path, request.size_limit_bytes)
     where = ObjectLocation(

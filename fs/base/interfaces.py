@@ -106,7 +106,7 @@ class Metadata(Protocol):
         """Return when the leader knows of all removals and closes that have returned. Raises ShoalError."""
 
     def keep_times(self, inode: Inode) -> None:
-        """These times of a file that is empty or has uncommitted bytes must not change with its next commit."""
+        """Make the next commit of a file keep these times. The file is empty, or has uncommitted bytes."""
 
     def limit_buffers(self) -> None:
         """The reservation has shrunk, so the native extension must accept fewer bytes."""

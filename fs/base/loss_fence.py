@@ -14,7 +14,10 @@ CALL: Final[ContextVar[tuple[int, Any]]] = ContextVar("call")
 
 
 class LossFence:
-    """While it ``is_up``, each change has to pass :meth:`admit`, so the native extension may accept none."""
+    """Refuses the changes of programs that have lost earlier ones.
+
+    While it ``is_up``, each change has to pass :meth:`admit`, so the native extension may accept none.
+    """
 
     is_up = False
     losses = 0  # how often programs were fenced
@@ -26,14 +29,14 @@ class LossFence:
         """Changes of these users are lost, after their calls had returned."""
 
     async def admit(self, thread: int, uid: int) -> None:
-        """Before a change. Raises PosixError(EIO) if its caller is fenced."""
+        """Let a change pass, or raise PosixError(EIO) if its caller is fenced."""
 
     def is_overtaken(self) -> bool:
         """Whether the current call was admitted before a loss of its user. It must then change nothing."""
         return False
 
     def check_call(self) -> None:
-        """Raises PosixError(EIO) if it :meth:`is_overtaken`."""
+        """Raise PosixError(EIO) if it :meth:`is_overtaken`."""
 
     def names(self, uid: int | None = None) -> tuple[str, ...]:
         """The names of the fenced jobs and users: all, or those that concern this user."""

@@ -94,9 +94,12 @@ class LossRecords:
 
 
 class LossList:
-    """It has the newest LOSSES_OF_USER_MAX of each user. Beyond LOSSES_BYTES_MAX the user who takes most gives way.
+    """The lost changes that are not acknowledged yet.
+
+    It has the newest LOSSES_OF_USER_MAX of each user. Beyond LOSSES_BYTES_MAX the user who takes most gives way.
     ``left_out``: how many of each user did not fit. Unless it ``is_kept`` it stays empty, for a client that nobody
-    could ask."""
+    could ask.
+    """
 
     def __init__(
         self, now_ns: Callable[[], int] = int, records: LossRecords | None = None, *, is_kept: bool = True
@@ -152,7 +155,7 @@ class LossList:
         return named
 
     def remove(self, losses: Collection[Loss], users: Iterable[int]) -> None:
-        """These are acknowledged, and so are those of the ``users`` that were left out."""
+        """Remove acknowledged losses, and the counts of those of the ``users`` that were left out."""
         for loss in losses:
             self._forget(loss.number)
         for uid in {loss.uid for loss in losses}:

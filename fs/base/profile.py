@@ -184,5 +184,5 @@ class Recording:
                 self.read_inodes.intersection_update(self._files)
 
     def slowest(self, count: int) -> dict[int, Spent]:
-        """By inode, the slowest first."""
+        """Return the ``count`` files on which most time was spent, by inode, the slowest first."""
         return dict(heapq.nlargest(count, self._files.items(), key=lambda item: item[1].total_s))

@@ -70,7 +70,7 @@ async def fates_of(threads: Collection[int]) -> dict[int, Fate]:
 
 
 def _read(thread: int, name: str) -> bytes:
-    """Raises OSError, also if /proc is of another PID namespace."""
+    """Read a thread's file in /proc. Raises OSError, also if /proc is of another PID namespace."""
     if os.readlink("/proc/self") != str(os.getpid()):
         raise FileNotFoundError
     with open(f"/proc/{thread}/task/{thread}/{name}", "rb", buffering=0) as file:

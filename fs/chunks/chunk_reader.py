@@ -72,7 +72,7 @@ class _Flight:
 
 
 class ChunkReader:
-    """Returns verified bytes of extents, for all files of a mount."""
+    """Fetches and verifies the bytes of extents, for all files of a mount."""
 
     def __init__(
         self,

@@ -91,7 +91,9 @@ class DegradedReads:
         self._part_slots = trio.CapacityLimiter(REBUILDS_AT_ONCE_MAX)  # a small read does not queue behind readahead
 
     async def rebuild(self, extent: Extent, pool: Pool, wanted: Mapping[int, _Span], *, is_ahead: bool) -> _Found:
-        """These bytes of the fragments at these places. Waits if another task already rebuilds whole ones of the chunk.
+        """Compute the wanted ranges of fragments, by place, from the chunk's other fragments.
+
+        Waits if another task already rebuilds whole ones of the chunk.
 
         Raises a target's error if too few fragments are available: at once if the missing ones are lost or corrupt,
         after retries if their targets do not respond. Cancelling it loses nothing.
@@ -140,7 +142,10 @@ class DegradedReads:
             done.set()
 
     async def _rebuild(self, chunk: _Chunk, wanted: Collection[int], pauses: Backoff) -> _Found:
-        """It pauses without a slot and without the fragments, so that other chunks can be read meanwhile."""
+        """Compute whole fragments, trying again while targets do not respond.
+
+        It pauses without a slot and without the fragments, so that other chunks can be read meanwhile.
+        """
         extent, pool, _ = chunk
         while True:
             stripes: list[_Found] = []

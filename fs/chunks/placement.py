@@ -51,7 +51,7 @@ class Placement:
         return pool in self._pools
 
     def pool(self, pool: PoolId) -> Pool:
-        """Raises TargetDown if the map does not have the pool."""
+        """Return a pool by its number. Raises TargetDown if the map does not have the pool."""
         if pool not in self._pools:
             raise TargetDown(f"the cluster map has no pool {pool}")
         return self._pools[pool]

@@ -229,7 +229,7 @@ class ReadEngine:
         return Work(size_bytes, busy_us / 1e6)
 
     async def _follow_node_cache(self) -> None:
-        """While the cache server takes no misses, the engine passes none to it."""
+        """Tell the engine whenever the cache server pauses, so that it passes no misses on meanwhile."""
         while (cache := self._chunks.node_cache) is not None:
             pause_ms = round(1000 * await cache.next_pause_s())
             self.native.set_node_cache(os.fsencode(cache.chunks), self._has_page_cache, pause_ms)
@@ -244,7 +244,7 @@ class ReadEngine:
             await changed.wait()
 
     async def run(self) -> Never:
-        """Until cancelled. Afterwards Python reads everything."""
+        """Supply the engine and collect its results, until cancelled. Afterwards Python reads everything."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._local.run)
@@ -289,7 +289,10 @@ class ReadEngine:
                 log.warning("a local disk has not answered for %d ms: asking its chunkserver", DISK_SHED_MS)
 
     def _limit_extra(self) -> None:
-        """Only for a mount: a job has a client in each of its workers, and each would take its part of the room."""
+        """Limit how far the cache may grow for wide readahead.
+
+        Only for a mount: a job has a client in each of its workers, and each would take its part of the room.
+        """
         self.native.limit_extra(self._budget.extra_cache_bytes(room_bytes()) if self._has_page_cache else 0)
 
     async def _review_while_busy(self) -> Never:
@@ -349,5 +352,5 @@ def spans_of(extent: Extent, placement: Placement) -> Iterator[Span]:
 
 @cache
 def load_module() -> Module:
-    """Raises UserError."""
+    """Load the read engine's extension. Raises UserError."""
     return cast("Module", loading.load("shoalfs.fs.engine._read_engine", Module))

@@ -50,7 +50,10 @@ class RefusedChunks:
         return self._by_content.pop(_digest(payload), None) if self._by_content else None
 
     def clear(self) -> None:
-        """No commit needs them any more. The leader leaves out those that were committed after all."""
+        """Report all chunks for deletion, since no commit needs them any more.
+
+        The leader leaves out those that were committed after all.
+        """
         if self._chunks:
             self._release(self._chunks)
             self._chunks, self._by_content = set(), {}

@@ -111,7 +111,7 @@ class WriteLoad:
             self.changed.unpark_all()
 
     def slow(self, members: Iterable[Target]) -> set[TargetId]:
-        """Those of the pool's targets that should get no chunk now."""
+        """Return those of the pool's targets that should get no chunk now."""
         if (now_s := trio.current_time()) < self._looked_s + LOOK_S:
             return self._slow
         of_server: defaultdict[str, list[Target]] = defaultdict(list)

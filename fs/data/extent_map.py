@@ -13,7 +13,7 @@ from shoalfs.mds.messages import Extent
 
 
 class Hole(NamedTuple):
-    """No extent here: zeros, below the file's size."""
+    """A range without an extent, which reads as zeros below the file's size."""
 
     offset_bytes: int
     end_bytes: int

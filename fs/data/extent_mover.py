@@ -77,7 +77,7 @@ class Control:
         """Return when a chunk of this size may be copied."""
 
     async def spared(self, inos: Collection[InodeId]) -> Collection[InodeId]:
-        """Those of the files that must not move now. Asked before a batch is copied, and before it is linked."""
+        """Return those of the files that must not move now. Asked before a batch is copied, and before it is linked."""
         return ()
 
     def worked(self, took_s: float) -> None:
@@ -140,7 +140,7 @@ def packed(inode: Inode, extents: Iterable[Extent]) -> list[Run]:
 
 
 def _joined(inode: Inode, extents: Iterable[Extent]) -> list[Run]:
-    """In place of :func:`packed`, before the cluster has that feature."""
+    """Return runs of adjacent extents. This stands in for :func:`packed` until the cluster has that feature."""
     return [run for run in runs(inode, extents, lambda chunk: False) if len(run.pieces) > 1]
 
 
@@ -218,8 +218,11 @@ class ExtentMover:
         return [outcomes[inode.ino] for inode in inodes]
 
     async def compact(self, order: Compact, large_turn: trio.Lock) -> int:
-        """Returns how many bytes were rewritten. An extent is copied whole, so batches with a large one take turns,
-        to bound the memory. Raises ShoalError; some bytes may have been rewritten then."""
+        """Carry out the leader's order to compact a file, and return how many bytes were rewritten.
+
+        An extent is copied whole, so batches with a large one take turns, to bound the memory. Raises ShoalError; some
+        bytes may have been rewritten then.
+        """
         chunks, offset, moved_bytes = set(order.chunks), order.start_bytes, 0
         if order.with_inline:
             chunks.add(ChunkId(0))
@@ -292,7 +295,7 @@ class ExtentMover:
         return (await self._metadata.read(GET_EXTENTS, request)).body
 
     async def _move_batch(self, batch: Sequence[Run], control: Control) -> list[int | ShoalError]:
-        """Returns for each run its length, or why it is still where it was."""
+        """Move a batch of runs. Returns for each run its length, or why it is still where it was."""
         if not batch:
             return []
         with self._writer.discards.afterwards() as unused:
@@ -330,7 +333,10 @@ class ExtentMover:
     async def _store_all(
         self, batch: Sequence[Run], control: Control, spared: Collection[InodeId], unused: set[ChunkId]
     ) -> list[Stored | ShoalError]:
-        """Once the pool has refused a chunk, which takes long, the runs that have not begun fail with that error."""
+        """Read each run and store it as a new chunk.
+
+        Once the pool has refused a chunk, which takes long, the runs that have not begun fail with that error.
+        """
         refusals: list[ShoalError] = []
 
         async def store(at: int, run: Run) -> Stored:
@@ -364,7 +370,10 @@ class ExtentMover:
         return [memoryview(data)]
 
     async def _read_piece(self, ino: InodeId, piece: Extent) -> Sequence[memoryview]:
-        """Raises LayoutConflict if it cannot be read and was overwritten: a full pool deletes such chunks at once."""
+        """Read the bytes of one extent.
+
+        Raises LayoutConflict if it cannot be read and was overwritten: a full pool deletes such chunks at once.
+        """
         try:
             return await self._reader.read(piece)
         except OUTAGES:

@@ -92,7 +92,10 @@ class Services:
 
 
 def _watch_tail(services: Services, weak: "ref[FileData]") -> bool:
-    """With a strong reference, a file that is gone would stay in memory until the next full garbage collection."""
+    """Have a file's tail watched, if the file still exists.
+
+    With a strong reference, a file that is gone would stay in memory until the next full garbage collection.
+    """
     return (file := weak()) is not None and services.watch_tail(file)
 
 

@@ -122,7 +122,7 @@ class FileTable:
 
     @contextmanager
     def fetching_singly(self) -> Iterator[None]:
-        """While the block runs, readers wait for one another."""
+        """Fetch one range at a time while the block runs, so that readers wait for one another."""
         self._services.reader.limit_gets(1)
         try:
             yield

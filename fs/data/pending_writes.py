@@ -131,7 +131,7 @@ class ClosedBytes(Struct, frozen=True):
 
 
 def receipts_of(units: Iterable[Unit]) -> tuple[Receipt, ...]:
-    """Only durable receipts: the leader counts any receipt of a CREATE."""
+    """Return the durable receipts of the units, and only those: the leader counts any receipt of a CREATE."""
     return tuple([receipt for unit in units if unit.stored for receipt in unit.stored.receipts if receipt.durable])
 
 

@@ -76,7 +76,7 @@ class Reservation:
         return 0 if self._metadata.room.is_store_full else max(0, room_bytes)
 
     def limit_bytes(self, inode: m.Inode) -> int:
-        """With so many uncommitted bytes of all files, writes to this one wait for their commits."""
+        """Return the amount of uncommitted bytes, of all files, at which writes to this one wait for their commits."""
         credit_bytes = max(QUOTA_CREDIT_BYTES, self._large[inode.ino].size_bytes if inode.ino in self._large else 0)
         return min(self._share_bytes(inode.pool), credit_bytes if self._metadata.room.has_quotas else _ALL)
 

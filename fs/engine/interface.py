@@ -46,7 +46,10 @@ class Windows(Protocol):
 
 
 class Engine(Windows, Protocol):
-    """No method waits for a disk or a server. ``fragment`` is a fragment's place plus one, or 0 for a whole chunk."""
+    """The native read engine.
+
+    No method waits for a disk or a server. ``fragment`` is a fragment's place plus one, or 0 for a whole chunk.
+    """
 
     def submit(self, ticket: int, ranges: bytes, is_ahead: bool = False, /) -> Result | None:
         """Read ranges, packed as RANGE. None: the result comes from :meth:`finished`. ``is_ahead``: they are fetched
@@ -104,8 +107,11 @@ class Engine(Windows, Protocol):
         """The target because of which a recent read of this has failed, or 0; and whether it was merely slow."""
 
     def take_work(self) -> list[tuple[int, int, int, int, int]]:
-        """Since the last call: a target, its replies, their bytes, the microseconds until they began, and those in
-        which its server owed any. The last comes with one target of each server."""
+        """Return the work since the last call, for each target.
+
+        That is the target, its replies, their bytes, the microseconds until they began, and those in which its server
+        owed any. The last comes with one target of each server.
+        """
 
     def unlocated(self, target: int, /) -> list[tuple[int, int, int]]:
         """Target, number and size of chunks that may be on local disks, at most GET_MANY_CHUNKS_MAX. Unless ``target``

@@ -75,7 +75,7 @@ def _outlives(pid: int, holder_pid: int) -> bool:
 
 
 def main(pid: str, connection: str, holder: str) -> int:
-    """Returns an errno."""
+    """Wait for the end of the mount's process, and abort its connection unless a holder goes on. Returns an errno."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # a service manager signals all processes
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGRTMIN)  # sent when the parent thread ends, whatever other threads do
     try:

@@ -123,7 +123,10 @@ class JobFence(LossFence):
             log.error("%s lost changes, so further ones get EIO: %s", ", ".join(_names(new)), self._remedy)
 
     def _note_containers(self, jobs: set[Job]) -> set[Job]:
-        """These jobs have lost changes. Returns those of which further containers are fenced by that."""
+        """Record the containers of jobs that have lost changes.
+
+        Returns those of which further containers are fenced by that.
+        """
         whole, further = {job.name for job in self._fenced} - self._pods.keys(), set()
         for job, container in self._at_risk:
             if job not in jobs or job.name in whole:
@@ -181,7 +184,10 @@ class JobFence(LossFence):
         self._parts().core.session.renew_soon()
 
     async def run(self, changing_users: Callable[[], Collection[int]]) -> Never:
-        """Until cancelled. ``changing_users``: those with a change that has not been answered."""
+        """Track which jobs are at risk, and lift the fences of those that have ended, until cancelled.
+
+        ``changing_users``: those with a change that has not been answered.
+        """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._lift_ended)
             while True:

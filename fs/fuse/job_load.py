@@ -31,7 +31,7 @@ class JobLoad:
         self._caps = {meters.client: 0}  # the extension's numbers of the limits that concern this mount
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Count the load of jobs, and apply their limits, until cancelled."""
         try:
             self._native.count_load()
         except OSError as error:
@@ -53,7 +53,7 @@ class JobLoad:
                             self._native.release_thread(thread)
 
     async def limits_of(self, uid: int) -> list[OwnLimit]:
-        """Those of the user, of their jobs on this mount, and of this machine. Raises ShoalError."""
+        """Return the limits of the user, of their jobs on this mount, and of this machine. Raises ShoalError."""
         limits = await self.meters.ask_limits()
         self.exchange()
         own = {job_of(b"", uid), all_of_user(uid), self.meters.client}

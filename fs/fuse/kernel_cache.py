@@ -128,7 +128,10 @@ class KernelCache:
             log.warning("the kernel still waits for pages that are locked by reads")
 
     def is_recent(self) -> bool:
-        """No flag shows evict_ctr (fs/fuse/inode.c) or what a direct write drops, but epochs came after both."""
+        """Whether the kernel has the later fixes to its caches.
+
+        No flag shows evict_ctr (fs/fuse/inode.c) or what a direct write drops, but epochs came after both.
+        """
         return self.has_epochs or self.keeps_names
 
     def forget_names(self) -> None:
@@ -318,7 +321,7 @@ class KernelCache:
             self._spare(node, False)
 
     def _notify(self, code: int, *body: bytes | memoryview) -> None:
-        """Raises OSError."""
+        """Send a notification to the kernel. Raises OSError."""
         os.writev(self._fd, [_NOTIFY.pack(_NOTIFY.size + sum(map(len, body)), code, 0), *body])
 
 

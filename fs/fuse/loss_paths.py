@@ -46,7 +46,7 @@ class LossPaths:
         self._left_out = losses.left_out.total()
 
     async def run(self) -> None:
-        """Until cancelled, or :meth:`finish`."""
+        """Find and log the paths of new losses until cancelled, or until :meth:`finish`."""
         while True:
             async with self._searching:
                 with self._until_end:
@@ -66,7 +66,10 @@ class LossPaths:
             await self._name_all(may_ask=False)
 
     async def _name_all(self, *, may_ask: bool) -> None:
-        """Without ``may_ask`` only the cache is used, and nothing is waited for."""
+        """Find and log the paths of all unnamed losses.
+
+        Without ``may_ask`` only the cache is used, and nothing is waited for.
+        """
         if (last := self._losses.last) == self._named:
             return
         unnamed = [loss for loss in self._losses if not loss.is_named]
@@ -122,7 +125,7 @@ class _Search:
                 self._found |= {ino: Place((directory,), (names.get(ino, b"#%d" % ino),)) for ino in inos}
 
     def paths(self) -> dict[InodeId, Place]:
-        """Of all inodes whose directory was found."""
+        """Return the paths of all inodes whose directory was found."""
         paths = dict(self._found)
         for ino, place in paths.items():
             for _ in range(_DEPTH_MAX):  # directories that were moved meanwhile may seem to form a circle

@@ -625,7 +625,7 @@ def _fuse_descriptor() -> int:
 
 
 def _check_extension(mountpoint: str) -> None:
-    """Raises UserError unless the native extension has seen the kernel's INIT."""
+    """Raise UserError unless the native extension has seen the kernel's INIT."""
     if loader.shim.granted() is None:
         raise UserError(
             f"mount: {mountpoint}: pyfuse3 calls another libfuse than the native extension: "

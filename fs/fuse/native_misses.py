@@ -53,7 +53,10 @@ class NativeMisses:
                 self._native.allow_misses(root, -1)
 
     def _review(self, nursery: trio.Nursery) -> bool:
-        """Returns whether lookups wait."""
+        """Close the connections to readers that are silent or outdated, and open new ones.
+
+        Returns whether lookups wait.
+        """
         (waits, wants_more), named = self._native.review_readers(), self._readers.addresses
         for place, address in list(self._addresses.items()):
             wait_s = waits[place]

@@ -17,7 +17,7 @@ _REPEAT_S: Final = 60.0
 
 
 async def run(outages: Outages, mountpoint: str, session_file: str) -> Never:
-    """Until cancelled. ``session_file`` empty: there is only the log."""
+    """Report the mount's long waits until cancelled. ``session_file`` empty: there is only the log."""
     logged: dict[str, float] = {}  # when each wait was last logged
     noted_s = -inf
     try:

@@ -22,7 +22,10 @@ _PAUSE_S: Final = 0.02  # the pause after each connection and answer: any user m
 
 
 async def serve(profiler: Profiler, point: str) -> None:
-    """Until cancelled. The previous mount at this point may still have the name."""
+    """Answer requests for the profile on a socket, until cancelled.
+
+    The previous mount at this point may still have the name.
+    """
     async with trio.open_nursery() as nursery:
         while True:
             try:

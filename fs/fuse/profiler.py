@@ -244,7 +244,10 @@ class Profiler:
         return msgspec.json.encode(profile)
 
     async def _paths_for(self, inos: Iterable[int], *, is_owner: bool) -> dict[int, bytes]:
-        """Only the owner sees files with several names: the known one may be in a private directory."""
+        """Find the paths of inodes, as far as the caller may see them.
+
+        Only the owner sees files with several names: the known one may be in a private directory.
+        """
         places: dict[int, tuple[int, bytes]] = {}  # what to search for, and the name below that
         for ino in inos:
             if (loaded := loader.shim.loaded_name(ino)) is not None:

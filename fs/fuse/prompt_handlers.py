@@ -84,7 +84,7 @@ class PromptOps:
         return request is not first
 
     def _one(self, request: RawRequest) -> RawRequest | None:
-        """Returns the first request that is not answered, if it is known."""
+        """Answer a request if that needs no wait. Returns the first request that is not answered, if it is known."""
         opcode, began_s = request[0], perf_counter()
         try:
             reply = self._handlers[opcode](request) if opcode in self._handlers else None

@@ -107,7 +107,7 @@ class NativeOps:
 
     @property
     def handlers(self) -> dict[int, Handler]:
-        """By opcode. They may be replaced at any time."""
+        """The handlers by opcode. They may be replaced at any time."""
         return self._handlers
 
     @asynccontextmanager

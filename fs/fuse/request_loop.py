@@ -58,7 +58,7 @@ class RequestLoop:
         self._owed_turns = _TURNS_MAX
 
     async def run(self, nursery: trio.Nursery) -> None:
-        """Until the session ends. The workers run in ``nursery``."""
+        """Serve the kernel's requests until the session ends. The workers run in ``nursery``."""
         try:
             while not self.ended.is_set():
                 if self._shim.serve(0) == _UNABLE:
@@ -86,7 +86,7 @@ class RequestLoop:
                 return
 
     def _run_rounds(self, nursery: trio.Nursery, busy_batch: int) -> bool:
-        """Until trio needs a turn. Returns whether to go on after that."""
+        """Serve requests and sockets until trio needs a turn. Returns whether to go on after that."""
         shim, idle_trio = self._shim, self._trio
         for _ in range(_FAIRNESS):
             outcome = shim.serve(busy_batch if idle_trio.runnable else _FAIRNESS)

@@ -66,7 +66,10 @@ class UserReports:
                 yield loss
 
     def _left_out(self, uid: int, directory: InodeId) -> dict[int, int]:
-        """Their directories are not known, so they count for the whole mount."""
+        """Return how many losses of each user did not fit into the list, as far as the caller may know.
+
+        Their directories are not known, so they count for the whole mount.
+        """
         counts = self._losses.left_out if directory == self._top else {}
         return {user: count for user, count in counts.items() if user == uid or _is_admin(uid)}
 
@@ -105,7 +108,10 @@ class UserReports:
         return LostChange(loss.number, user, loss.call, loss.at_ns, tuple(map(path, loss.places)))
 
     def _acknowledge(self, uid: int, directory: InodeId, last: int) -> bool:
-        """Returns whether it did. It does nothing if the caller has yet to see a later loss."""
+        """Acknowledge the caller's losses up to number ``last``, and return whether that was done.
+
+        It does nothing if the caller has yet to see a later loss.
+        """
         if any(loss.number > last for loss in self._visible(uid, self._top)):
             return False
         # One whose path is still being searched stays, or the log would never name it.
@@ -120,8 +126,11 @@ class UserReports:
         return True
 
     def _lift(self, uid: int, directory: InodeId) -> tuple[str, ...]:
-        """Returns the names of the lifted fences. A loss does not name its job, so one that the caller cannot see from
-        this directory may be the reason for any of them."""
+        """Lift the caller's fences, and return their names.
+
+        A loss does not name its job, so one that the caller cannot see from this directory may be the reason for any of
+        them.
+        """
         sees_all = list(self._visible(uid, directory)) == list(self._visible(uid, self._top))
         return self._fence.acknowledge(uid) if sees_all else ()
 

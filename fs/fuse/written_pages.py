@@ -34,7 +34,10 @@ _AGAIN_S: Final = 10.0  # the pause before the process is started again
 
 
 class WrittenPages:
-    """Only on mounts of root: it takes a privilege to open a file by its number. :meth:`run` must be running."""
+    """Lets the kernel keep the written pages of closed files.
+
+    Only on mounts of root: it takes a privilege to open a file by its number. :meth:`run` must be running.
+    """
 
     def __init__(self, mountpoint: str, core: Core, handles: OpenHandles, attributes: Attributes) -> None:
         self.device = ""  # the device of the mount, major:minor, once it is mounted
@@ -92,7 +95,10 @@ class WrittenPages:
             self._is_ready = True
 
     async def _run_process(self) -> None:
-        """Returns if it lacks the privilege. Cancelled: it is not waited for, because it may wait for this mount."""
+        """Run the helper process, and give it files; return if it lacks the privilege.
+
+        Cancelled: it is not waited for, because it may wait for this mount.
+        """
         command = page_helper.command(self._mountpoint, self.device)
         pipe = subprocess.PIPE
         process = await trio.lowlevel.open_process(command, stdin=pipe, stdout=pipe, cwd="/", start_new_session=True)

@@ -123,8 +123,11 @@ class KeptFile(FileData):
         return await super().read(offset_bytes, size_bytes)
 
     async def write(self, offset_bytes: int, data: Buffer, *, is_kept: bool = True) -> int:
-        """Without ``is_kept`` the caller commits the bytes before it replies. They are recorded only if they may lie
-        over recorded ones."""
+        """Accept a write, and copy it into the journal.
+
+        Without ``is_kept`` the caller commits the bytes before it replies. They are recorded only if they may lie over
+        recorded ones.
+        """
         count = await super().write(offset_bytes, data, is_kept=is_kept)
         kept = self._kept
         if self.kept and not kept.journal.add(self.ino, offset_bytes, data, self._written_ns):

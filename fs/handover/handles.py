@@ -54,7 +54,10 @@ class OpenFile(NamedTuple):
 
 
 class OpenDirectory(NamedTuple):
-    """Its position needs no record: the kernel has the cookie, which is the metadata service's."""
+    """The record of an open directory.
+
+    Its position needs no record: the kernel has the cookie, which is the metadata service's.
+    """
 
     unique: int
     ino: InodeId

@@ -239,8 +239,11 @@ class Journal:
             self._mapped().madvise(mmap.MADV_REMOVE, JOURNAL_BYTES_MIN, JOURNAL_SLOTS_AT - JOURNAL_BYTES_MIN)
 
     def share(self, reclaim: Callable[[], None]) -> tuple[mmap.mmap, int, int, int]:
-        """Returns the memory, the size of its bytes, the least that an entry takes of them, and the first free
-        position. ``reclaim`` must call :meth:`gathered` and :meth:`returned`."""
+        """Let the extension write to the journal.
+
+        Returns the memory, the size of its bytes, the least that an entry takes of them, and the first free position.
+        ``reclaim`` must call :meth:`gathered` and :meth:`returned`.
+        """
         memory, position = self._mapped(), self._next_position()
         self._reclaim = reclaim
         return memory, self._limit_bytes, self._entry_bytes_min, position

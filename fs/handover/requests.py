@@ -196,7 +196,7 @@ class Requests:
         return body
 
     def forget_inherited(self) -> None:
-        """No more requests will come again: the predecessor had answered those whose outcomes are left."""
+        """Drop the predecessor's outcomes that are left: it had answered those requests, so none will come again."""
         for key in self._inherited:
             self._outcomes.remove(key)
         self._inherited.clear()

@@ -116,7 +116,7 @@ class KeptSteps(StepRecords):
             self._lost.remove(ino)
 
     def note_loss_of_all(self) -> Iterable[InodeId]:
-        """Returns all open inodes, because a successor does not know since when a handle is open."""
+        """Return all open inodes, because a successor does not know since when a handle is open."""
         return {*self._handles.open_inodes(), *(one.ino for one in self._handles.directories.read().values())}
 
     def applied(self, op: int, reply: Message) -> None:

@@ -250,8 +250,10 @@ class _Holder:
         return server.exit_code
 
     def _give_up(self, why: str) -> None:
-        """Raises ShoalError. A thread that waits for a page keeps the connection, so requests are refused until all
-        servers are gone."""
+        """End the mount for good, and raise ShoalError.
+
+        A thread that waits for a page keeps the connection, so requests are refused until all servers are gone.
+        """
         status.remove(status.path_of(self._session_file_path), os.getpid())
         give_up = time.monotonic() + _REFUSING_S
         while not all(server.is_reaped() for server in (self._server, *self._lingering)) and time.monotonic() < give_up:
@@ -316,7 +318,10 @@ class _Holder:
         self._publish_status()
 
     def _execute(self) -> None:
-        """Returns only if that fails. Signals wait until the new program heeds them."""
+        """Replace this process by the installed release; return only if that fails.
+
+        Signals wait until the new program heeds them.
+        """
         assert self._device is not None, "a server serves"
         file = None if self._previous is None else self._previous.fileno()
         channel, counters = self._server.channel.fileno(), (self._takeovers, self._handovers)
@@ -347,7 +352,10 @@ class _Holder:
 
 
 def _give_way(*_: object) -> None:
-    """In a server. The end of a process kills its other threads, and the kernel may fail a request that it copies."""
+    """End a server at once, after pausing its threads.
+
+    The end of a process kills its other threads, and the kernel may fail a request that it copies.
+    """
     loader.shim.pause_threads()
     os._exit(GAVE_WAY)
 

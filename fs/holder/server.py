@@ -49,8 +49,11 @@ class Server:
         return self.exit_code is not None
 
     def has_main_thread(self) -> bool:
-        """Only that thread answers requests and writes records. Another one may outlast it, even SIGKILL, while it
-        waits for a page whose READ has no answer: then the process can be reaped only after its successor serves."""
+        """Whether the server's main thread still runs.
+
+        Only that thread answers requests and writes records. Another one may outlast it, even SIGKILL, while it waits
+        for a page whose READ has no answer: then the process can be reaped only after its successor serves.
+        """
         return processes.is_running(self._identity)
 
     @property

@@ -128,7 +128,7 @@ class Records(Protocol):
         """A shared directory that is not offered yet (`fs/native/cache/shared.h`). No invalidation ends this."""
 
     def withdraw_shared(self, node: int, /) -> tuple[int, int] | None:
-        """Returns what has become of ``shown_ns`` and ``stats_left``; None: it was not there."""
+        """End the offer of a shared directory. Returns its last ``shown_ns`` and ``stats_left``, or None."""
 
     def offer_attributes(self, node: int, attributes: bytes, /) -> None:
         """Set the attributes of the inode, a struct fuse_attr."""
@@ -356,8 +356,11 @@ class Gathering(Protocol):
         when they have ``bytes_due``. This replaces its earlier permit. Beyond GATHERED_HANDLES_MAX it does nothing."""
 
     def take_writes(self, ends: bool, /) -> tuple[list[tuple[int, int, memoryview | bytearray, int, int]], int]:
-        """Returns the handle, offset, bytes, number of writes and time of each run, in order, and where they end in the
-        journal. Bytes that came in small writes are in a bytearray. ``ends``: all permits end."""
+        """Hand the gathered writes over to Python.
+
+        Returns the handle, offset, bytes, number of writes and time of each run, in order, and where they end in the
+        journal. Bytes that came in small writes are in a bytearray. ``ends``: all permits end.
+        """
 
 
 class Shim(Tables, Active, BufferedCopies, Reads, ReaderLinks, Gathering, Metering, Protocol):
@@ -408,7 +411,7 @@ class Shim(Tables, Active, BufferedCopies, Reads, ReaderLinks, Gathering, Meteri
         bypass it."""
 
     def pause_threads(self) -> None:
-        """Returns when no receiver reads or answers a request."""
+        """Return when no receiving thread reads or answers a request any more."""
 
     def use_threads(self, count: int, /) -> None:
         """After INIT: let so many threads receive requests while most are reads of leased files."""

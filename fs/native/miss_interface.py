@@ -26,14 +26,16 @@ class Known(NamedTuple):
 
 class Misses(Protocol):
     def share_known(self, known: Known, /) -> None:
-        """Until then the extension loads nothing from replies."""
+        """Tell the extension what Python knows. Until then it loads nothing from replies."""
 
     def expect_opens(self) -> None:
         """Python has opened a file for which it needed a request."""
 
     def missed_reply(self, directory: InodeId, name: bytes, /) -> tuple[object, bytes, bytes] | None:
-        """If the last miss was for this name: the lease under which a reader was asked, and the body and the payload
-        of its reply, unchecked."""
+        """Return the reader's reply to the last miss, if that was for this name.
+
+        That is the lease under which the reader was asked, and the body and the payload of its reply, unchecked.
+        """
 
 
 class ReaderLinks(Protocol):

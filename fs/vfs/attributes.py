@@ -96,7 +96,10 @@ class Attributes:
         return ino in self._changing.with_writers or ino in self._changing.extended
 
     async def poll_unleased(self) -> Never:
-        """No recall ends pages that were read without a lease, and a mapping uses them without any request."""
+        """Check regularly whether files whose pages were read without a lease have changed.
+
+        No recall ends pages that were read without a lease, and a mapping uses them without any request.
+        """
         while True:
             await self._changing.wait_for_unleased()
             await trio.sleep(_POLL_S)

@@ -35,7 +35,7 @@ class CacheCheck:
         self._failed = trio.Event()
 
     async def run(self) -> None:
-        """Raises AssertionError. In the handler of the recall, that would only become an error for the leader."""
+        """Wait for a difference, and raise AssertionError. The handler of a recall could only return an error."""
         await self._failed.wait()
         raise AssertionError(f"{SWITCH}: {self._difference}")
 

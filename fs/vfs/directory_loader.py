@@ -221,7 +221,7 @@ class DirectoryLoader:
     # --- trees -------------------------------------------------------------------------------------------------------
 
     def _pay_tree(self, directory: m.Inode, *, is_open: bool = False) -> bool:
-        """Returns whether a miss in this directory has paid for a tree."""
+        """Count a miss towards prefetching the directory's tree. Returns whether it was counted."""
         if self._native is None or len(self._core.cache) > _TREE_INODES_MAX * self._core.cache.share:
             return False
         tree = self._misses.tree(directory, trio.current_time())

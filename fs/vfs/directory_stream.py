@@ -112,7 +112,7 @@ class Listing:
         self._end_cookie = whole.end_cookie
 
     def ends_at(self, cookie: int) -> bool:
-        """After a rewind: whether no entry follows this cookie."""
+        """Whether no entry follows this cookie, after a rewind."""
         entries = self._page.entries
         return self._page.eof and (not entries or entries[-1].cookie == cookie)
 
@@ -189,7 +189,7 @@ class DirectoryStreams:
         )
 
     def open(self, who: m.Credentials, ino: InodeId) -> int:
-        """Returns the number of a new handle."""
+        """Begin a listing, and return the number of its handle."""
         self._last_number += 1
         self.adopt(self._last_number, who, ino)
         return self._last_number
@@ -212,12 +212,12 @@ class DirectoryStreams:
         return directory is not None and directory.size_bytes > READDIR_ENTRIES_MAX
 
     async def names(self, request: m.ReadDir) -> NamePage:
-        """Raises ShoalError."""
+        """Fetch a page of names without attributes. Raises ShoalError."""
         request = msgspec.structs.replace(request, session=self.metadata.session)
         return NamePage(*await self.metadata.read_in_session(m.READDIR, request), request.cookie)
 
     async def first_page(self, request: m.ReadDir) -> m.Listing:
-        """Raises ShoalError."""
+        """Return the first page of a listing, from memory or the leader. Raises ShoalError."""
         while (coming := self._coming.get(request.ino)) is not None:
             await coming.wait()
         if (found := self.from_memory(request.who, request.ino)) is not None:

@@ -42,6 +42,6 @@ async def until_stalled(
 
 
 async def commit_until_stalled(parts: Parts, progressed: Callable[[], None] = lambda: None) -> str:
-    """Returns the first loss; empty: everything is on disk."""
+    """Commit everything while that makes progress. Returns the first loss; empty if everything is on disk."""
     lost = await until_stalled(parts.commit_all, parts.backlog, progressed)
     return STALLED if lost is None else next(iter(lost), "")

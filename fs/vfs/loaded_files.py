@@ -206,7 +206,7 @@ class LoadedFiles:
             await self._load(asking, names, [one.ino for one in leased])
 
     async def load_page(self, ino: InodeId, directory: Directory) -> bool:
-        """Returns whether more pages follow. Raises ShoalError."""
+        """Load the next page of a directory's files. Returns whether more pages follow. Raises ShoalError."""
         if self._is_crowded(ino):
             return False
         metadata, node = self._core.metadata, self._core.handles.node_of(ino)

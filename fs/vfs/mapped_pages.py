@@ -49,8 +49,11 @@ class MappedPages:
         return False
 
     async def _wait_for_queue(self) -> None:
-        """Before Linux 6.16, a page is dropped while a copy of it still waits for its WRITE, behind those of all other
-        files. The kernel sends them without a pause, unless too many are unanswered."""
+        """Wait until the kernel has sent the WRITEs of all pages that it has dropped.
+
+        Before Linux 6.16, a page is dropped while a copy of it still waits for its WRITE, behind those of all other
+        files. The kernel sends them without a pause, unless too many are unanswered.
+        """
         quiet_looks, (begun, _) = 0, self._mappings.count_writes()
         while quiet_looks < _QUIET_LOOKS:
             await trio.sleep(_LOOK_S)

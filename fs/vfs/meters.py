@@ -149,8 +149,11 @@ class Meters:
             self.held_s[limit] = self.held_s.get(limit, 0) + held_s
 
     async def run(self, exchange: Callable[[], None] = lambda: None) -> None:
-        """Until cancelled. An idle client sends one empty report, and then none. ``exchange`` is called regularly and
-        when ``rates`` change, to apply them and to add what was counted elsewhere."""
+        """Report the load and fetch the shares, until cancelled.
+
+        An idle client sends one empty report, and then none. ``exchange`` is called regularly and when ``rates``
+        change, to apply them and to add what was counted elsewhere.
+        """
         was_busy = True
         while True:
             exchange()

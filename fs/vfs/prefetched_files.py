@@ -63,7 +63,7 @@ class PrefetchedFiles:
         return unread is not None
 
     async def make_room(self) -> bool:
-        """Returns whether another page probably fits."""
+        """Drop files that have stayed unread for long. Returns whether another page probably fits."""
         before_s = trio.current_time() - _OLD_S
         while self._unread and self._unread[ino := next(iter(self._unread))].since_s < before_s:
             self._core.fetched.drop(ino)
@@ -72,7 +72,7 @@ class PrefetchedFiles:
         return has_room and self._chunk_bytes <= self._chunk_bytes_max * 3 // 4
 
     async def load_page(self, ino: InodeId, directory: Directory) -> bool:
-        """Returns whether more pages follow. Raises ShoalError."""
+        """Prefetch the next page of a directory's files. Returns whether more pages follow. Raises ShoalError."""
         metadata, files = self._core.metadata, self._core.files
         page = await metadata.readdir(m.ReadDir(m.ROOT_CREDENTIALS, ino, directory.cookie, self.PAGE_FILES))
         listed = dict.fromkeys(entry.inode.ino for entry in page.entries if entry.inode.is_file and not entry.damaged)
@@ -91,7 +91,7 @@ class PrefetchedFiles:
         return bool(page.entries) and not page.eof
 
     def _add(self, ino: InodeId, file: FetchedFile) -> tuple[m.Extent, ...]:
-        """Returns the chunks to fetch."""
+        """Keep a prefetched file. Returns the chunks to fetch for it."""
         chunk_bytes = sum(extent.chunk_bytes for extent in file.extents)
         are_small = not any(one.fragments or one.chunk_bytes > GET_MANY_CHUNK_BYTES_MAX for one in file.extents)
         if not (are_small and self._chunks_credit and self._chunk_bytes + chunk_bytes <= self._chunk_bytes_max):

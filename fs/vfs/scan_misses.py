@@ -58,13 +58,14 @@ class Directory:
         return self.misses >= self.threshold and self.paid_files >= page_files
 
     def rewind(self) -> None:
-        """If misses go on, its files probably change all the time. So the threshold rises."""
+        """Begin the directory again, with a higher threshold: if misses go on, its files probably change all the
+        time."""
         self.threshold = min(2 * self.threshold, _THRESHOLD_MAX)
         self.paid_files = self.misses = self.cookie = 0
         self.lacks_data = False
 
     def name_missed(self, *, exists: bool) -> bool:
-        """Returns whether to list the directory.
+        """Count a lookup that needed a request. Returns whether to list the directory.
 
         Several names that do not exist mean that a program fills it: once it is listed, new names need no request. It
         may be too large for that, or change all the time, so the threshold rises.

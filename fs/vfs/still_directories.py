@@ -32,6 +32,6 @@ class StillDirectories:
             del self.opened[key]
 
     async def before_stat(self, ino: InodeId, thread: int) -> None:
-        """Before the awaited stat, ask the leader to end the sharing of the directory. Raises ShoalError."""
+        """Ask the leader to end the sharing of the directory, if this is the awaited stat. Raises ShoalError."""
         if self.opened.pop((ino, thread), None) is not None and self._metadata.known(ino) is None:
             await self._metadata.read_in_session(m.GETATTR, m.GetAttr(ino, self._metadata.session, ends_sharing=True))

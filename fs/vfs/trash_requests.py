@@ -116,7 +116,7 @@ def _is_name(name: bytes) -> bool:
 
 
 def _result(outcome: m.Outcome) -> Result:
-    """Raises NotAllowed if the cluster does not have the operation yet."""
+    """Return the errno and the text of an outcome. Raises NotAllowed if the cluster does not have the operation yet."""
     if not outcome.code:
         return 0, ""
     if isinstance(error := from_wire(outcome.code, outcome.text), NotAllowed):

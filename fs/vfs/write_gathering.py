@@ -43,7 +43,10 @@ class SecondCopy(Protocol):
     """The memory of a holder, in which the extension records each write before its reply."""
 
     def share(self, reclaim: Callable[[], None]) -> tuple[mmap.mmap, int, int, int]:
-        """Returns the arguments of ``record_writes``. ``reclaim`` ends the gathering."""
+        """Let the extension write to the copy.
+
+        Returns the arguments of ``record_writes``. ``reclaim`` ends the gathering.
+        """
 
     def expect(self, file: FileData) -> None:
         """The file gets a permit."""
@@ -160,7 +163,7 @@ class WriteGathering:
         return True
 
     def _take_over(self, number: int, offset_bytes: int, data: Buffer, writes: int, written_ns: int) -> int:
-        """Returns the end of the bytes."""
+        """Give a file one run of gathered writes. Returns the end of the bytes."""
         file, size_bytes = self._handles.file(number).file, len(data)
         if not file.is_lost:  # else its further calls fail, as after a write that came a moment before the loss
             with suppress(PosixError):  # it is logged, and the file is lost

@@ -118,8 +118,10 @@ class Planner:
         }
 
     def _pool_of(self, chunk: ChunkId, rows: int, offset_bytes: int) -> PoolId | None:
-        """The file has so many extents of the chunk, one of them at this offset. None: the chunk stays. So does one in
-        an object store, where reading it costs money."""
+        """Return the pool of a chunk of which the file has ``rows`` extents, one of them at this offset.
+
+        Returns None if the chunk has to stay. So does one in an object store, where reading it costs money.
+        """
         use = records.CHUNK_USE.load(self.txn, keys.chunk_use(chunk))
         group = self.index.groups.get(chunk_pg(chunk))
         if use is None or group is None or use.kept or use.extents > rows:

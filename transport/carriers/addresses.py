@@ -32,12 +32,12 @@ class Carriers:
         return cls(UnixCarrier(), TcpCarrier(tls, Choice(Transport(transport), fabric=fabric)))
 
     async def dial(self, address: str) -> Link:
-        """Raises PeerUnreachable, NotAllowed, or UserError if the address can never work."""
+        """Connect to an address. Raises PeerUnreachable, NotAllowed, or UserError if the address can never work."""
         carrier, place = self._find(address)
         return await carrier.dial(place)
 
     async def listen(self, address: str) -> Listener:
-        """Raises UserError if it cannot listen there."""
+        """Listen at an address. Raises UserError if it cannot listen there."""
         carrier, place = self._find(address)
         return await carrier.listen(place)
 

@@ -67,7 +67,7 @@ def tls_ends(link: Link) -> tuple[str, str] | None:
 
 
 def socket_of(link: Link) -> socket.socket | None:
-    """Also the one below verbs. None: it has none."""
+    """Return a link's socket, also the one beside verbs; None if it has none."""
     if isinstance(link, Dialled | Accepted):
         return link._sock
     parts = socket_parts(link)

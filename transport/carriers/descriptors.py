@@ -57,7 +57,10 @@ class Taker:
         return None
 
     def _has_secret(self, caller: socket.socket) -> bool:
-        """Only peeks: closing a stranger's file could wait for a filesystem that the stranger controls."""
+        """Whether the caller has sent the ticket's secret.
+
+        Only peeks: closing a stranger's file could wait for a filesystem that the stranger controls.
+        """
         try:
             return secrets.compare_digest(caller.recv(TICKET_BYTES, socket.MSG_PEEK), self.ticket[_NAME_BYTES:])
         except (BlockingIOError, ConnectionError):

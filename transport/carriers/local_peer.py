@@ -51,7 +51,7 @@ class End(NamedTuple):
 
     @classmethod
     def of(cls, name: tuple[str, int] | tuple[str, int, int, int]) -> "End":
-        """From the result of getsockname(2). An IPv4-mapped IPv6 address becomes the IPv4 address."""
+        """Convert the result of getsockname(2). An IPv4-mapped IPv6 address becomes the IPv4 address."""
         ip = ipaddress.ip_address(name[0].partition("%")[0])
         return cls(getattr(ip, "ipv4_mapped", None) or ip, name[1])
 
@@ -136,7 +136,10 @@ def encode_question(owner: End, other: End) -> bytes:
 
 
 def decode_answer(answer: bytes) -> Entry:
-    """Raises OSError with the kernel's error, or EPROTO for an unexpected answer."""
+    """Decode the kernel's answer about a socket.
+
+    Raises OSError with the kernel's error, or EPROTO for an unexpected answer.
+    """
     _, kind, *_ = _MESSAGE.unpack_from(answer)
     if kind == _NLMSG_ERROR:
         code = -struct.unpack_from("=i", answer, _MESSAGE.size)[0]

@@ -53,8 +53,10 @@ class _Entry(ctypes.Structure):
 
 
 def local_ports() -> Sequence[Port]:
-    """At most a second old. Empty if the kernel does not list them, as in a sandbox without netlink: its routes then
-    choose the port."""
+    """Return this machine's ports, as they were at most a second ago.
+
+    Empty if the kernel does not list them, as in a sandbox without netlink: its routes then choose the port.
+    """
     return _ports_at(int(time.monotonic()))
 
 

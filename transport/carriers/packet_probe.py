@@ -29,7 +29,10 @@ _CLIENT_HELLO: Final = bytes((1,)) + (1 << 17).to_bytes(3, "big")
 
 
 class PacketProbe:
-    """Its fields show how far it has come. ``losses_max``: it counts losses up to this number."""
+    """One probe of a path, whose fields show how far it has come.
+
+    ``losses_max``: it counts losses up to this number.
+    """
 
     def __init__(self, losses_max: int = 0) -> None:
         self.is_connected = self.passes_large = False
@@ -38,7 +41,7 @@ class PacketProbe:
 
     @property
     def cause(self) -> str:
-        """Of a probe that has had its time: what is wrong with a path that connects, or empty."""
+        """What is wrong with a path that connects, or empty. Valid once the probe has had its time."""
         if self.is_connected and not self.passes_large:
             return DROPS_LARGE
         return LOSES_PACKETS if self.losses and self.losses == self._losses_max else ""

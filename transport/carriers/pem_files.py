@@ -22,7 +22,10 @@ PEM_BYTES_MAX: Final = 4 * MIB
 
 
 def read_pem(path: str) -> str:
-    """Raises OSError, and ValueError for the mistakes that OpenSSL does not name, or answers with a prompt."""
+    """Return the text of a PEM file.
+
+    Raises OSError, and ValueError for the mistakes that OpenSSL does not name, or answers with a prompt.
+    """
     with open(path, "rb") as file:
         data = read_up_to(file, PEM_BYTES_MAX)
     if data.startswith(b"\x30") and data[1:2] >= b"\x77" and b"-----BEGIN" not in data:  # a long ASN.1 sequence
@@ -61,7 +64,7 @@ def _warn_once(path: str, mistake: str) -> None:
 
 
 def certificates_end(path: str) -> list[datetime]:
-    """When each certificate in a PEM file expires. Raises UserError if it has none that can be read."""
+    """Return when each certificate in a PEM file expires. Raises UserError if it has none that can be read."""
     try:
         found = re.findall(f"{ssl.PEM_HEADER}[^-]*{ssl.PEM_FOOTER}", read_pem(path))
         if not found:

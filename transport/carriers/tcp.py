@@ -52,7 +52,10 @@ class TcpCarrier:
         self._served_by: dict[str, int] = {}  # the user whose process answered first, by loopback address
 
     async def dial(self, place: str, path: Path | None = None) -> Link:
-        """With a ``path``, the host in ``place`` is only what the server's certificate must have."""
+        """Connect to a server.
+
+        With a ``path``, the host in ``place`` is only what the server's certificate must have.
+        """
         host, port = host_and_port(place)
         device = "" if path is None else device_to_bind(path.local, local_ports())
         if path is not None:
@@ -108,7 +111,9 @@ class TcpCarrier:
         return TcpListener(sock, self._tls, self._choice)
 
     def _meet_server(self, place: str, sock: socket.socket) -> str:
-        """Raises PeerUnreachable unless the server's process is of root or of this process's user.
+        """Check whose process a server of this machine is.
+
+        Raises PeerUnreachable unless the server's process is of root or of this process's user.
 
         Root may use the servers of all users, but an address must stay with the user who served it first, or root.
         """
@@ -147,8 +152,11 @@ class TcpListener:
         return self._address
 
     def on_own_device(self) -> "TcpListener | None":
-        """If the machine has several ports in this subnet: a second listener, which gets the connections that arrive at
-        the port with this address. Their replies leave there too, whatever the routes say. Raises UserError."""
+        """Return a second listener for this address's own port, if the machine has several ports in the subnet.
+
+        It gets the connections that arrive at that port. Their replies leave there too, whatever the routes say. Raises
+        UserError.
+        """
         address = self._sock.getsockname()
         if not (device := device_to_bind(address[0], local_ports())):
             return None
@@ -204,8 +212,10 @@ class NamedLink(TlsLink):
 
 
 def _meet_client(sock: socket.socket) -> str:
-    """Raises Stranger unless the client's process is of root or of this server's user, PeerUnreachable if it has
-    closed."""
+    """Check whose process a client of this machine is.
+
+    Raises Stranger unless the client's process is of root or of this server's user, PeerUnreachable if it has closed.
+    """
     uid, own = user_of_peer(sock), os.geteuid()
     if uid is None:
         raise PeerUnreachable("closed before it was known whose it is")
@@ -244,7 +254,7 @@ def _leave_descriptors(sock: socket.socket) -> None:
 
 
 async def ip_of(host: str) -> str:
-    """Raises PeerUnreachable."""
+    """Resolve a host's name. Raises PeerUnreachable."""
     return (await _resolve(host, 0))[0][1][0]
 
 

@@ -118,8 +118,11 @@ def _stamps(paths: TlsPaths) -> list[tuple[int, int, int] | None]:
 
 
 def own_certificate_ends(paths: TlsPaths) -> datetime:
-    """When this process's own certificate expires. Raises UserError if a file is missing or wrong, or if peers would
-    refuse the certificate: it has expired, or another authority has signed it."""
+    """Return when this process's own certificate expires.
+
+    Raises UserError if a file is missing or wrong, or if peers would refuse the certificate: it has expired, or another
+    authority has signed it.
+    """
     ours = _from_files(paths, Settings(is_server=False, verifies_peer=False)).session("localhost")
     theirs = _from_files(paths, Settings(is_server=True)).session(None)  # only the acceptor's check counts here
     ends = certificates_end(paths.cert)[0]
@@ -140,7 +143,7 @@ def own_certificate_ends(paths: TlsPaths) -> datetime:
 
 
 def _from_files(paths: TlsPaths, settings: Settings) -> Context:
-    """Raises UserError."""
+    """Make a TLS context from these files. Raises UserError."""
     for what, path in (("authority", paths.ca), ("certificate", paths.cert), ("key", paths.key)):
         try:
             read_pem(path)

@@ -47,7 +47,7 @@ class Terms(NamedTuple):
 
 
 def terms_of(der: bytes) -> Terms:
-    """Until when and for what a certificate is valid. Raises ValueError if it is malformed."""
+    """Return until when and for what a certificate is valid. Raises ValueError if it is malformed."""
     ends, may_serve = extension().certificate_terms(der)
     return Terms(datetime(*ends, tzinfo=UTC), may_serve)
 
@@ -89,7 +89,10 @@ class Session:
         return step
 
     def peer(self) -> PeerCertificate | None:
-        """After the handshake. None: no certificate was verified. Raises ValueError if a name is malformed."""
+        """Return the peer's certificate after the handshake; None if none was verified.
+
+        Raises ValueError if a name is malformed.
+        """
         if (found := self._extension.peer(self.native)) is None:
             return None
         der, subject, others = found
@@ -97,7 +100,7 @@ class Session:
         return PeerCertificate(der, {"subject": _grouped(subject), "subjectAltName": names})
 
     def encrypt(self, plain: memoryview) -> bytes:
-        """Raises ConnectionError."""
+        """Return the TLS records for these bytes. Raises ConnectionError."""
         return self._extension.encrypt(self.native, plain)
 
     def decrypt(self, cipher: Buffer, plain: memoryview) -> tuple[int, int, bool]:

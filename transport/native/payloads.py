@@ -79,7 +79,7 @@ class Extension(Protocol):
     def decrypt(self, session: object, cipher: Buffer, plain: memoryview, /) -> tuple[int, int, bool]: ...
 
     def encrypt(self, session: object, plain: Buffer, /) -> bytes:
-        """Raises ConnectionError."""
+        """Return the TLS records for these bytes. Raises ConnectionError."""
 
     def start(self, kind: int, buffers: tuple[Buffer, ...], channel: object, wake: int, /) -> object:
         """Start a job, which writes to the eventfd ``wake`` at its end. That must stay open until :meth:`finish`.
@@ -91,7 +91,7 @@ class Extension(Protocol):
 
 @cache
 def extension() -> Extension:
-    """Raises UserError."""
+    """Load the native extension. Raises UserError."""
     return cast("Extension", loading.load("shoalfs.transport.carriers._payloads", Extension))
 
 

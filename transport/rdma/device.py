@@ -121,7 +121,7 @@ class Device:
             self.retire(str(error))
 
     def retire(self, why: str) -> None:
-        """It must have a pair."""
+        """Make new connections open the device again. It must have a queue pair."""
         if not self.is_retired:
             log.warning("%s: %s: new connections open the device again", self.context.name, why)
         self.is_retired = True
@@ -206,7 +206,7 @@ class SharedReceives:
         self._spare += RDMA_CREDITS
 
     def post(self, number: int) -> None:
-        """Raises PyverbsError."""
+        """Give a receive buffer back to the queue. Raises PyverbsError."""
         try:
             self.queue.post_recv(self._requests[number])
         except PyverbsError as error:

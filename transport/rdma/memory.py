@@ -54,7 +54,9 @@ def blocks_of_machine() -> int:
 
 
 class Pool:
-    """At most ``blocks_max`` blocks; by default those of the machine. ``huge``: whether the last slab has huge pages.
+    """A pool of at most ``blocks_max`` blocks; by default as many as suit the machine.
+
+    ``huge``: whether the last slab has huge pages.
 
     Invariant: a block is either taken or in ``_free``, once.
     """

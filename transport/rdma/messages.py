@@ -97,7 +97,7 @@ def setup_length(prefix: bytes) -> int:
 
 
 def decode_setup(kind: type[_T], body: bytes) -> _T:
-    """Raises ProtocolViolation."""
+    """Decode and check a message of the set-up. Raises ProtocolViolation."""
     try:
         message = msgspec.msgpack.decode(body, type=kind)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

@@ -64,16 +64,22 @@ class Extension(Protocol):
     """``pair`` is the address of a `struct ibv_qp`."""
 
     def channel(self, pair: int, number: int, socket: int, layout: bytes, destroy: Callable[[], None], /) -> object:
-        """If a stream adopts the channel, ``destroy`` is called when the last reference to the channel goes. For the
-        functions here it is closed from then on, as None is. Raises OSError."""
+        """Make a channel for a connected queue pair.
+
+        If a stream adopts the channel, ``destroy`` is called when the last reference to the channel goes. For the
+        functions here it is closed from then on, as None is. Raises OSError.
+        """
 
     def descriptors(self, channel: object, /) -> tuple[int, int]:
-        """By direction: what becomes readable after :meth:`expect` has returned False."""
+        """Return for each direction the descriptor that becomes readable after :meth:`expect` has returned False."""
 
     def expect(self, channel: object, direction: Direction, was_woken: bool, /) -> bool: ...
 
     def move(self, channel: object, direction: Direction, buffers: tuple[Buffer, ...], /) -> int:
-        """Returns how many bytes. Raises OSError; with EBADMSG if the peer has broken the protocol."""
+        """Move as many bytes as possible without waiting, and return their number.
+
+        Raises OSError; with EBADMSG if the peer has broken the protocol.
+        """
 
     def flush(self, channel: object, is_end: bool, /) -> None: ...
 
@@ -88,7 +94,7 @@ class Extension(Protocol):
 
 @cache
 def extension() -> Extension:
-    """Raises NoVerbs: it is built only where the headers of libibverbs are."""
+    """Load the RDMA extension. Raises NoVerbs: it is built only where the headers of libibverbs are."""
     try:
         return cast("Extension", loading.load("shoalfs.transport.rdma._verbs_channel", Extension))
     except UserError as error:

@@ -251,7 +251,7 @@ class Dialled(_Switch):
 
     @contextmanager
     def _watched(self) -> Iterator[None]:
-        """If verbs break while the peer is alive, use TCP for this place for a while."""
+        """Use TCP for this place for a while, if verbs break in the block while the peer is alive."""
         try:
             yield
         except PeerUnreachable as error:

@@ -123,7 +123,10 @@ class Verbs:
 
 
 def _has_descriptors_for(pairs: int) -> bool:
-    """Raises the soft limit if that is needed: a program that uses the Python client often has one of 1,024."""
+    """Whether there are descriptors enough for so many queue pairs, after raising the soft limit if needed.
+
+    A program that uses the Python client often has a limit of 1,024.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = pairs * _DESCRIPTORS_EACH * _DESCRIPTORS_SHARE
     if soft < needed <= hard:
@@ -154,7 +157,7 @@ os.register_at_fork(after_in_child=_forget_in_child)
 
 
 def attributes_of(port: Port) -> Any:
-    """Those of a queue pair that depend on its port alone."""
+    """Return the attributes of a queue pair that depend on its port alone."""
     attributes = QPAttr(port_num=port.number)
     attributes.pkey_index = port.partition_index
     return attributes

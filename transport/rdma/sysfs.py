@@ -82,8 +82,11 @@ def interface_of(ip: str) -> str:
 
 
 def _ipoib(interface: Path) -> Ipoib | None:
-    """Its hardware address ends with the port's GID, and its broadcast address has the partition key (RFC 4391). A bond
-    has both of its active member."""
+    """Describe an interface, or return None if it is not IP over InfiniBand.
+
+    Its hardware address ends with the port's GID, and its broadcast address has the partition key (RFC 4391). A bond
+    has both of its active member.
+    """
     if _text(interface / "type") != _ARPHRD_INFINIBAND:
         return None
     address, broadcast = (bytes.fromhex(_text(interface / name).replace(":", "")) for name in ("address", "broadcast"))
@@ -95,7 +98,7 @@ def _place(classes: Path, port: DevicePort | Port) -> Path:
 
 
 def _rate(port: Path) -> float:
-    """From a text such as "400 Gb/sec (4X NDR)"."""
+    """Return a port's rate, from a text such as "400 Gb/sec (4X NDR)"."""
     return float(_text(port / "rate").partition(" ")[0] or 0)
 
 

@@ -317,7 +317,7 @@ class Network:
         return True
 
     def heard_at(self, address: str) -> float:
-        """When anything was last received from this address, on trio's clock; -inf if there is no connection."""
+        """Return when anything was last received from this address, on trio's clock; -inf if there is no connection."""
         peer = self._peers.get(address)
         return -inf if peer is None or peer.connection is None else peer.connection.heard_at
 

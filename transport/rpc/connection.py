@@ -296,7 +296,7 @@ class Connection:
         return cleartext.watch(self, agrees)
 
     async def _hear_hello(self) -> bytes:
-        """Returns the answer that an acceptor has to send."""
+        """Wait for the peer's hello. Returns the answer that an acceptor has to send."""
         event = await self._first_event()
         if isinstance(event, Refused):
             raise event.reason
@@ -355,8 +355,11 @@ class Connection:
             self._driver.close()
 
     def hand_over(self, take: Callable[[Bare], Callable[[], None]]) -> bool:
-        """In place of :meth:`run`: ``take`` gives the parts of the link to native code, and returns what :meth:`close`
-        has to call. If it raises, or this returns False, the connection is unchanged."""
+        """Hand the connection to native code, in place of :meth:`run`.
+
+        ``take`` gets the parts of the link, and returns what :meth:`close` has to call. If it raises, or this returns
+        False, the connection is unchanged.
+        """
         if self.ended or self._wire.inside_frame or (parts := bare(self._link)) is None:
             return False
         self._interrupt = take(parts)

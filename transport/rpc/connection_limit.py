@@ -26,7 +26,7 @@ class ServerFull(PeerUnreachable):
 
 
 def affordable_connections() -> int:
-    """Of one kind."""
+    """Return how many connections of one kind the process's descriptors and memory allow."""
     return min(resource.getrlimit(resource.RLIMIT_NOFILE)[0], total_bytes() // _CONNECTION_BYTES) // _SHARE
 
 
@@ -37,7 +37,10 @@ def connections_max() -> int:
 
 
 class ConnectionLimit:
-    """Only clients are refused at the limit, so that servers and operators still get through."""
+    """Counts a server's connections against their limit.
+
+    Only clients are refused at the limit, so that servers and operators still get through.
+    """
 
     def __init__(self, counters: Counter[str]) -> None:
         self.most = inf
@@ -48,11 +51,11 @@ class ConnectionLimit:
 
     @property
     def refused(self) -> int:
-        """Since the last time of REPORTED_S without a refusal."""
+        """The number of refused connections since the last time of REPORTED_S without a refusal."""
         return self._refused if trio.current_time() < self._refused_at + REPORTED_S else 0
 
     def admit_client(self) -> None:
-        """Raises ServerFull."""
+        """Raise ServerFull if there is no room for another client."""
         if self.open >= self.most:
             self.note_refused(f"{self.open} are open")
             raise ServerFull(f"{NO_ROOM}: see `shoal status`")

@@ -16,8 +16,11 @@ OVERTAKEN_MAX: Final = 16 * READERS_PER_TURN
 
 
 class CrowdGate:
-    """Once ``is_overdue``, the readers of connections pass in the order of their arrival, a few in each turn, until
-    few wait. Those of peers with ``urgent_role`` never wait."""
+    """Limits how many connections are read in one turn of the loop.
+
+    Once ``is_overdue``, the readers of connections pass in the order of their arrival, a few in each turn, until few
+    wait. Those of peers with ``urgent_role`` never wait.
+    """
 
     def __init__(self, is_overdue: Callable[[], bool], urgent_role: str) -> None:
         self._is_overdue = is_overdue

@@ -60,7 +60,7 @@ class Driver(ABC):
 
     @abstractmethod
     def send_last(self, head: bytes) -> None:
-        """Before :meth:`close`: send this frame if that is possible without waiting."""
+        """Send a last frame before :meth:`close`, if that is possible without waiting."""
 
     @abstractmethod
     async def receive(self, on_input: Callable[[], bool]) -> bool:

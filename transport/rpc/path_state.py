@@ -114,7 +114,10 @@ class PathState:
         self._seen, self._seen_read, self._looked_at = seen, read, now_s
 
     def may_lose_packets(self, others: Sequence["PathState"]) -> bool:
-        """Only the sender knows of losses. Those of replies show as a low speed."""
+        """Whether this path seems to lose more packets than the others.
+
+        Only the sender knows of losses. Those of replies show as a low speed.
+        """
         if self._lost < _LOSSES_MIN:
             return self.is_slow
         least = min(one._lost / max(1, one._sent) for one in others)

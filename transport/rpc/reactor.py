@@ -37,7 +37,7 @@ class Mailbox:
         weakref.finalize(self, os.close, self.fd).atexit = False
 
     def post(self, callback: Callable[..., None], *arguments: object) -> None:
-        """From any thread. ``callback`` must not raise."""
+        """Have the loop call ``callback``, which must not raise. Any thread may call this."""
         self._posted.append((callback, arguments))
         os.eventfd_write(self.fd, 1)
 
@@ -64,7 +64,7 @@ class Reactor:
 
     @cached_property
     def mailbox(self) -> Mailbox:
-        """Raises OSError."""
+        """Make a mailbox by which threads reach this loop. Raises OSError."""
         self.poller.watch((mailbox := Mailbox()).fd, True)
         self.callbacks[mailbox.fd] = mailbox.deliver
         return mailbox
@@ -75,12 +75,17 @@ class Reactor:
         return self.poller.fd
 
     def linger(self) -> None:
-        """From now on wait for the next round without returning to trio, until that has something to do. This needs
-        the real clock."""
+        """Wait for each next round without returning to trio, until that has something to do.
+
+        This needs the real clock.
+        """
         self._idle = IdleTrio.current()
 
     def run_round(self) -> bool:
-        """Never waits. Callbacks must not call it. Returns whether there were any."""
+        """Run the callbacks of all sockets with news, without waiting. Returns whether there were any.
+
+        Callbacks must not call this.
+        """
         poller = self.poller
         try:
             if all_news := poller.begin_round():
@@ -123,7 +128,7 @@ _current: Final = trio.lowlevel.RunVar[Reactor]("reactor")
 
 
 def current() -> Reactor:
-    """That of this trio run."""
+    """Return the reactor of this trio run."""
     try:
         return _current.get()
     except LookupError:
@@ -179,7 +184,7 @@ class Trigger:
             wake(self._owner)
 
     async def run(self) -> Never:
-        """Raises what the callback raises."""
+        """Call the callback whenever the trigger has fired. Raises what the callback raises."""
         reactor = current()
         if self._fd >= 0:
             reactor.poller.watch(self._fd, True)

@@ -195,8 +195,11 @@ class ServerPaths:
         self.report()  # before the repeated calls, which need the memory that the server holds for the lost ones
 
     async def probe(self, state: PathState | None, probe: PacketProbe) -> None:
-        """After a change of addresses or routes a new connection may leave from another address, and then says nothing
-        about those that the path has."""
+        """Probe a path over a new connection.
+
+        After a change of addresses or routes a new connection may leave from another address, and then says nothing
+        about those that the path has.
+        """
         with (
             trio.move_on_after(RETRY_S) as scope,
             suppress(ShoalError, UserError),

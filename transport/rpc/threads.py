@@ -37,11 +37,14 @@ class Threads:
 
     @property
     def is_busy(self) -> bool:
-        """Also with a call that no caller waits for any more."""
+        """Whether a call is running, even one that no caller waits for any more."""
         return bool(self._running)
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Returns or raises what ``work`` does. Cancelled: it goes on if it has begun, and else never begins."""
+        """Run ``work`` in a thread.
+
+        Returns or raises what ``work`` does. Cancelled: it goes on if it has begun, and else never begins.
+        """
         if is_cancelled():
             await trio.lowlevel.checkpoint()
         job = _Job(work)

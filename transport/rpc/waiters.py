@@ -57,7 +57,7 @@ class Waiters:
             self._timer.set(deadline)
 
     def abandon(self, request_id: int) -> None:
-        """It will get no result."""
+        """Forget a call, which will get no result."""
         self._session.abandon(request_id)
         del self._waiting[request_id]
 
@@ -78,7 +78,7 @@ class Waiters:
                 waiter.on_answer(outcome)
 
     def end(self, reason: str) -> None:
-        """No answer will come."""
+        """Fail all waiting calls, because no answer will come."""
         self._timer.set(inf)
         while self._waiting:
             self._fail(next(iter(self._waiting)), PeerUnreachable(reason))

@@ -34,7 +34,9 @@ class State(enum.IntEnum):
 
 
 class Wire(Protocol):
-    """It does no I/O. The methods that encode return the bytes that precede the payload. To receive::
+    """Encodes and decodes the frames of one connection, without any I/O.
+
+    The methods that encode return the bytes that precede the payload. To receive::
 
         wire.received(receive_into(wire.writable()))
         while (frame := wire.next_frame(now, wants_payload)) is not None: ...
@@ -82,7 +84,7 @@ class Wire(Protocol):
         reply_payload_bytes_max: int,
         /,
     ) -> tuple[int, bytes]:
-        """Also returns its id."""
+        """Encode a request. Returns its id, too."""
 
     def answer(self, request_id: int, error_code: int, control: bytes, payload_bytes: int, /) -> bytes:
         """A REPLY if ``error_code`` is 0."""
@@ -92,8 +94,10 @@ class Wire(Protocol):
     def abandon(self, request_id: int, /) -> None: ...
 
     def overdue(self, now: float, moved_at: float, /) -> tuple[list[int], float]:
-        """Of the requests that are not abandoned: those whose timeout has passed, both since they were sent and since
-        ``moved_at``; and the next deadline of the others."""
+        """Return the requests whose timeout has passed, and the next deadline of the others.
+
+        A timeout has to pass both since the request was sent and since ``moved_at``. Abandoned requests do not count.
+        """
 
 
 def allocate_body(wire: Wire) -> None:

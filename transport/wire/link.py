@@ -81,7 +81,8 @@ class Link(Protocol):
         ...
 
     def allow_pauses(self, allowed: bool) -> None:
-        """While ``allowed``, the carrier keeps the link although the peer takes no bytes: it is known to be alive."""
+        """Say whether the carrier should keep the link while the peer takes no bytes, because it is known to be
+        alive."""
         ...
 
     def close(self) -> None:
@@ -112,7 +113,7 @@ class Carrier(Protocol):
     def scheme(self) -> str: ...
 
     async def dial(self, place: str) -> Link:
-        """Raises PeerUnreachable, or UserError if the address can never work."""
+        """Connect to a place. Raises PeerUnreachable, or UserError if the address can never work."""
         ...
 
     async def listen(self, place: str) -> Listener:
