@@ -48,7 +48,7 @@ class MountRequest:
 
 
 def parse_arguments(arguments: Sequence[str]) -> MountRequest:
-    """Raises UserError."""
+    """Parse the arguments that mount(8) passes to its helper. Raises UserError."""
     try:
         flags, places = getopt.gnu_getopt(list(arguments), "sfnvo:t:N:")
     except getopt.GetoptError as error:
@@ -161,7 +161,7 @@ def remount_flags(request: MountRequest) -> list[str]:
 
 
 def _remount(request: MountRequest) -> int:
-    """Raises UserError."""
+    """Change the flags of an existing mount. Raises UserError."""
     flags = ",".join(["remount", "bind", *remount_flags(request)])
     # With a source, mount(8) adds no options from fstab; with -i it does not run this program again.
     words = ["mount", "-i", *(["-f"] if request.fake else []), "-o", flags, "--", "none", request.target]

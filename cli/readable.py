@@ -34,7 +34,7 @@ def user(uid: int) -> str:
 
 
 def limit_name(name: str) -> str:
-    """With the name of its user, as it may be typed: all:alice for all:1000."""
+    """Return a limit's name with the name of its user, as it may be typed: all:alice for all:1000."""
     kind, _, number = name.partition(":")
     is_of_user = kind in ("user", "all") and number.isdecimal() and len(number) <= 10 and int(number) < 1 << 32
     return f"{kind}:{user(int(number))}" if is_of_user else name

@@ -23,7 +23,7 @@ _USAGE: Final = "umount.fuse.shoalfs: expected TARGET [-nlfvr]: see umount(8)"
 
 
 def umount(arguments: Sequence[str]) -> int:
-    """Returns the exit code."""
+    """Unmount as the arguments of umount(8) say. Returns the exit code."""
     try:
         flags, (target,) = getopt.gnu_getopt(list(arguments), "nlfvrt:N:")
     except (getopt.GetoptError, ValueError):

@@ -237,7 +237,7 @@ class Arrivals(_Reader[Arrival]):
 
 
 def _stripped(text: str) -> str:
-    """Without what a file adds to it."""
+    """Return a cursor without the white space and the byte order mark that a file adds."""
     return text.removeprefix("\ufeff").strip()
 
 
@@ -247,7 +247,7 @@ def is_like_cursor(text: str) -> bool:
 
 
 def read_cursor(text: str) -> tuple[str, Mark]:
-    """Its cluster and its place. Raises ValueError."""
+    """Return the cluster and the place that a cursor names. Raises ValueError."""
     if (found := _CURSOR.fullmatch(_stripped(text))) is None:
         if is_like_cursor(text):
             raise ValueError("this cursor is cut off, or has other text around it: give it as it was printed")

@@ -45,7 +45,7 @@ class Manifest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class IncompleteCheckpoint(OSError):
-    """Its errno is ENODATA: programs take FileNotFoundError for a run without checkpoints."""
+    """A checkpoint lacks files. The errno is ENODATA: programs take FileNotFoundError for a run without checkpoints."""
 
 
 def incomplete(path: str, problem: str) -> IncompleteCheckpoint:
@@ -95,7 +95,7 @@ async def read_manifest(client: AsyncClient, top: str) -> Manifest | None:
 
 
 async def check_complete(client: AsyncClient, top: str) -> None:
-    """Raises IncompleteCheckpoint unless all that the manifest lists is there. Further files are allowed."""
+    """Raise IncompleteCheckpoint unless all that the manifest lists is there. Further files are allowed."""
     manifest = await read_manifest(client, top)
     if manifest is None:
         raise incomplete(top, f"the checkpoint's {MANIFEST} is missing or damaged")

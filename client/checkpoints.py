@@ -69,7 +69,7 @@ def staging_name() -> str:
 
 
 def check_arguments(name: str, keep: int | None) -> None:
-    """Raises ValueError."""
+    """Raise ValueError for a name that a checkpoint cannot have, or a ``keep`` below 1."""
     if keep is not None and keep < 1:
         raise ValueError(f"keep is {keep}: keep at least one checkpoint")
     if name in ("", ".", "..", _LATEST) or name.startswith(_OWN_PREFIX):
@@ -192,7 +192,7 @@ class Checkpoints:
                 raise OSError(errno.EEXIST, "this name is needed for a symlink: rename it", self._path(_LATEST))
 
     async def _sync_tree(self, top: str, wait_s: float) -> tuple[dict[bytes, ListedFile], list[bytes]]:
-        """Returns the regular files, and the symlinks."""
+        """Sync everything below a directory. Returns its regular files, and its symlinks."""
         if not (await self._client.stat(top, follow_symlinks=False)).is_dir:
             raise OSError(errno.ENOTDIR, "only a directory can be published", top)
         sync = partial(self._sync_file, deadline=trio.current_time() + wait_s)
@@ -219,7 +219,7 @@ class Checkpoints:
         return [entry.name for entry in await self._client.scandir(self._directory) if entry.status.is_dir]
 
     async def _marks(self) -> dict[str, _Mark]:
-        """If a directory vanishes meanwhile, there may be a newer checkpoint."""
+        """Return the marks of all checkpoints. If one vanishes meanwhile, list again: there may be a newer one."""
         for _ in range(_LISTINGS_MAX):
             with suppress(FileNotFoundError):
                 return await self._listed_marks()

@@ -89,7 +89,7 @@ class AsyncFile:
 
     @metered()
     async def read_at(self, offset_bytes: int, size_bytes: int) -> Buffer:
-        """At most ``size_bytes`` from this offset, fewer only at the end of the file."""
+        """Read at most ``size_bytes`` from this offset, fewer only at the end of the file."""
         self._check_open()
         with os_errors(self.path):
             data = await self._shared.vfs.files.read(self._number, offset_bytes, size_bytes)
@@ -190,7 +190,7 @@ class AsyncFile:
 
     @metered()
     async def get_xattr(self, name: str) -> bytes:
-        """Raises OSError(ENODATA) if there is no such attribute."""
+        """Return the value of an extended attribute. Raises OSError(ENODATA) if there is no such attribute."""
         with os_errors(self.path):
             return await self._shared.vfs.xattrs.get(self._who, self.ino, os.fsencode(name))
 
@@ -238,7 +238,7 @@ class AsyncFile:
             self._shared.background.start_soon(_release, self._shared, unlock)
 
     def _check_locks(self) -> None:
-        """Raises PosixError(EIO) if a lost lock has fenced this open file."""
+        """Raise PosixError(EIO) if a lost lock has fenced this open file."""
         if self._is_open:
             self._shared.vfs.files.check_locks(self._number)
 
@@ -304,7 +304,7 @@ class AsyncFile:
 
 
 def writable_bytes(buffer: "WriteableBuffer") -> memoryview:
-    """Raises TypeError."""
+    """Return a writable, contiguous buffer as a view of bytes. Raises TypeError."""
     view = memoryview(buffer)
     if view.readonly or not view.c_contiguous:
         raise TypeError(f"cannot read into this {type(buffer).__name__}: pass a writable, contiguous buffer")
@@ -312,7 +312,7 @@ def writable_bytes(buffer: "WriteableBuffer") -> memoryview:
 
 
 def as_bytes(view: memoryview) -> bytes:
-    """Without a copy if the view is all of a bytes object."""
+    """Return a view's bytes; without a copy if the view is all of a bytes object."""
     return view.obj if isinstance(view.obj, bytes) and len(view.obj) == len(view) else bytes(view)
 
 

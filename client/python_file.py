@@ -92,7 +92,7 @@ class PythonFile(io.RawIOBase):
         return await self._file.read_at(position, size_bytes)
 
     async def _write_at(self, position: int, data: memoryview) -> int:
-        """Returns the position afterwards."""
+        """Write at a position, and return the position afterwards."""
         await self._file.write_at(position, data)
         return await self._size() if self._at_end else position + len(data)
 

@@ -54,7 +54,10 @@ class Report:
         self.on_removed(count)
 
     def refused(self, path: bytes, error: OSError | PosixError, unlisted: OSError | PosixError | None = None) -> bool:
-        """Returns whether the name stays. ``unlisted``: why a directory could not be listed, and so is not empty."""
+        """Report a name that could not be removed, and return whether it stays.
+
+        ``unlisted``: why a directory could not be listed, and so is not empty.
+        """
         if error.errno in (errno.ENOENT, errno.ESTALE):  # another program has removed it
             return False
         cause = unlisted if unlisted is not None and error.errno == errno.ENOTEMPTY else error
@@ -92,7 +95,7 @@ async def remove(client: AsyncClient, path: str, report: Report, ino: int | None
 
 
 def refuse_mounts(resolved: str) -> None:
-    """Raises OSError if a filesystem is mounted at or below this local path."""
+    """Raise OSError if a filesystem is mounted at or below this local path."""
     mounts = mountinfo.mounts()
     for mount in (mountinfo.mount_of(resolved, mounts), *mountinfo.mounts_below(resolved, mounts)):
         if mount is not None and len(mount.point) >= len(resolved):
@@ -162,7 +165,10 @@ class _Removal:
         await self._finish(directory)
 
     async def _unlink_together(self, directory: _Directory, files: Sequence[m.DirEntry]) -> Sequence[m.DirEntry]:
-        """Returns those that are left. Steps would enlarge a full store for what snapshots keep."""
+        """Remove files in batches of steps, and return those that are left.
+
+        Steps would enlarge a full store for what snapshots keep.
+        """
         session, parent = self._shared.session, directory.inode.ino
         with suppress(PosixError):
             while files and session.takes_steps and session.room.takes_tree_steps and not session.room.is_store_full:
@@ -209,7 +215,8 @@ class _Removal:
 
 
 def _step(request: m.Unlink, ino: InodeId) -> m.Step:
-    """It has no time, by which the leader knows that it has no leases either (`mds/model/step.py`)."""
+    """Return an unlink as a step without a time, by which the leader knows that it has no leases
+    (`mds/model/step.py`)."""
     return m.Step(m.Op.UNLINK, msgspec.Raw(msgspec.msgpack.encode(request)), ino)
 
 
@@ -237,8 +244,11 @@ class _SystemCalls:
         self._opened: list[_Opened] = []  # from the parent of the tree down
 
     def run(self, top: str, ino: int) -> None:
-        """In a thread of trio. ``ino``: what the client has found. The kernel may find another file, because it follows
-        an absolute symlink on the way from the root of this machine."""
+        """Remove a tree by system calls, in a thread of trio.
+
+        ``ino``: what the client has found. The kernel may find another file, because it follows an absolute symlink on
+        the way from the root of this machine.
+        """
         above, name = os.path.split(top)
         refuse_mounts(real := os.path.join(os.path.realpath(above), name))
         with closed_after(os.open(above, os.O_PATH | os.O_DIRECTORY)) as parent:
@@ -296,7 +306,7 @@ class _SystemCalls:
 
 
 def _check_removal(parent: int, name: bytes, *, is_empty: bool) -> None:
-    """Raises the OSError that a removal would."""
+    """Raise the OSError that a removal would."""
     above, user = os.fstat(parent), os.geteuid()
     if not os.access(".", os.W_OK | os.X_OK, dir_fd=parent, effective_ids=True):
         code = errno.EACCES

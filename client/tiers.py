@@ -28,7 +28,7 @@ class Tiers:
         self._who = who
 
     def pool(self, name: str) -> Pool:
-        """Raises FileNotFoundError if there is no such pool."""
+        """Return the pool with this name. Raises FileNotFoundError if there is no such pool."""
         for pool in self._shared.metadata.map.pools:
             if pool.name == name:
                 return pool

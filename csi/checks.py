@@ -88,8 +88,11 @@ def use_of(capability: m.VolumeCapability | None, unsupported: Code = Code.INVAL
 
 
 def use_on_node(capability: m.VolumeCapability | None, publish_context: Mapping[str, str]) -> Use:
-    """Of a volume's access modes the kubelet passes on the first, while the attacher goes by the widest. So a volume
-    with [ReadOnlyMany, ReadWriteMany] is known to be writable only from its attachment."""
+    """Return how a node is to use a volume.
+
+    Of a volume's access modes the kubelet passes on the first, while the attacher goes by the widest. So a volume with
+    [ReadOnlyMany, ReadWriteMany] is known to be writable only from its attachment.
+    """
     use = use_of(capability, Code.FAILED_PRECONDITION)
     if use.mode is m.Mode.MULTI_NODE_READER_ONLY and m.MANY_WRITERS in publish_context:
         return Use(m.Mode.MULTI_NODE_MULTI_WRITER, use.options, mount_options(use.options)[1].read_only)

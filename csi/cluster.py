@@ -31,11 +31,11 @@ class Cluster:
     state: str | None
 
     def reach(self) -> connection.Reach:
-        """Raises UserError."""
+        """Return how to reach the cluster as an operator. Raises UserError."""
         return connection.locate(list(self.mds), self.config, self.state)
 
     def files(self, root: str = "") -> AbstractAsyncContextManager[AsyncClient]:
-        """Raises OSError."""
+        """Connect a client whose paths begin at ``root``. Raises OSError."""
         return connect_direct(self.mds or None, root=root, config=self.config, state=self.state, label="csi")
 
     def operator(self) -> AbstractAsyncContextManager[connection.Operator]:

@@ -25,7 +25,10 @@ class Directory:
         return await self.files.stat("/")
 
     async def child(self, name: str, *, create_mode: int | None = None) -> "Directory":
-        """Raises NotADirectoryError also for a symlink. With ``create_mode`` a missing directory is created."""
+        """Return a subdirectory.
+
+        Raises NotADirectoryError also for a symlink. With ``create_mode`` a missing directory is created.
+        """
         if create_mode is not None:
             with suppress(FileExistsError):
                 await self.files.mkdir(f"/{name}", create_mode)
@@ -45,7 +48,7 @@ class Directory:
         return [entry.name async for entry in self.files.scan() if entry.status.is_dir]
 
     async def move(self, name: str, to: "Directory", new_name: str) -> None:
-        """Raises FileExistsError if ``new_name`` is taken."""
+        """Rename an entry into another directory. Raises FileExistsError if ``new_name`` is taken."""
         shared = self.files.shared
         old, new = (shared.walker.root, os.fsencode(name)), (to.files.shared.walker.root, os.fsencode(new_name))
         with os_errors(name, new_name):

@@ -29,7 +29,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(data: bytes, kind: type[M]) -> M:
-    """Raises ValueError."""
+    """Decode a message. Raises ValueError."""
     try:
         return msgspec.convert(_values(_class_of(kind).FromString(data)), kind)
     except DecodeError as error:

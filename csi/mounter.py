@@ -143,7 +143,7 @@ class Mounter:
         return m.Empty()
 
     def _report_loss(self, point: str) -> None:
-        """Fails once, so that the kubelet records the loss. Its next call succeeds."""
+        """Report a volume's loss by failing once, so that the kubelet records it. Its next call succeeds."""
         if loss := unmounting.take_loss(self._state.session_file(point)):
             log.error("%s: unmounted, but %s", point, loss)
             raise Refusal(Code.INTERNAL, f"{point}: unmounted, but {loss}: read the mounter's log")
@@ -171,7 +171,7 @@ class Mounter:
                     processes.send(process, signal.SIGTERM)
 
     def _remove_log(self, point: str) -> None:
-        """Its errors are copied to this process's log first: they report lost writes."""
+        """Remove a mount's log, after copying its errors to this process's log: they report lost writes."""
         path = self._state.mount_log(point)
         with suppress(FileNotFoundError), open(path, encoding="utf-8", errors="replace") as lines:
             for line in deque(filter(_ERROR_LINE.search, lines), _ERRORS_KEPT):

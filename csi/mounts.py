@@ -27,7 +27,9 @@ def of_volume(volume_id: str, point: str) -> mountinfo.Mount | None:
 
 
 def statistics(point: str) -> os.statvfs_result:
-    """Raises OSError: TimeoutError after ANSWER_S, FileNotFoundError if the volume's directory was removed.
+    """Return statvfs(2) of a mount.
+
+    Raises OSError: TimeoutError after ANSWER_S, FileNotFoundError if the volume's directory was removed.
 
     A system call that waits cannot be cancelled. It is left in its thread, and later callers wait for the same one.
     """

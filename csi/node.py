@@ -212,7 +212,7 @@ def _targets(volume_id: str, record: NodeRecord) -> list[str]:
 
 
 def _check_shared(volume_id: str, wanted: Published, record: NodeRecord) -> None:
-    """Raises Refusal unless one more pod may have the volume: by its own access mode, and by those of the others."""
+    """Raise Refusal unless one more pod may have the volume: by its own access mode, and by those of the others."""
     if record.staged is not None and checks.is_for_readers(record.staged.mode) and not wanted.read_only:
         raise Refusal(Code.FAILED_PRECONDITION, f"{volume_id} is staged for readers only: publish it read-only")
     for target in _targets(volume_id, record):

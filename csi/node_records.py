@@ -57,7 +57,7 @@ class NodeRecords:
             return NodeRecord()
 
     def write(self, volume_id: str, record: NodeRecord) -> None:
-        """Not synced: a power failure takes the mounts, too."""
+        """Store a volume's record, without a sync: a power failure takes the mounts, too."""
         path = self._path(volume_id)
         if record == NodeRecord():
             path.unlink(missing_ok=True)

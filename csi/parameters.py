@@ -28,7 +28,7 @@ _KNOWN: Final = [field.encode_name for field in msgspec.structs.fields(Parameter
 
 
 def parse(given: Mapping[str, str]) -> Parameters:
-    """Raises Refusal."""
+    """Parse and check the parameters of a StorageClass. Raises Refusal."""
     ours = {key: value for key, value in given.items() if not key.startswith(_OF_KUBERNETES)}
     if unknown := sorted(ours.keys() - _KNOWN):
         raise invalid(f"parameter {unknown[0][:50]!r}: unknown: expected one of {', '.join(_KNOWN)}")

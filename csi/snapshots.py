@@ -32,7 +32,7 @@ def _id_of(name: str) -> str:
 
 
 def _described(snapshot: Snapshot) -> m.OneSnapshot:
-    """Without a size, which is not counted."""
+    """Describe a snapshot for CSI, without a size, which is not counted."""
     taken = m.Timestamp(*divmod(snapshot.created_ns, 10**9))
     return m.OneSnapshot(m.Snapshot(snapshot.name, snapshot.path.decode(errors="replace"), taken, ready_to_use=True))
 
@@ -46,7 +46,7 @@ async def _listed(snapshots: SnapshotClient) -> list[Snapshot]:
 
 
 class Snapshots:
-    """Its handlers run in threads, as those of the controller do."""
+    """Creates, deletes and lists snapshots. Its handlers run in threads, as those of the controller do."""
 
     def __init__(self, where: cluster.Cluster) -> None:
         self._cluster = where

@@ -19,7 +19,7 @@ _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 
 
 def check_name(name: str) -> None:
-    """Of a volume or a snapshot. Raises Refusal."""
+    """Raise Refusal for an invalid name of a volume or a snapshot."""
     if not name or len(name.encode()) > TEXT_BYTES_MAX or _CONTROL.search(name):
         raise invalid(f"name: expected 1 to {TEXT_BYTES_MAX} bytes without control characters")
 
@@ -48,7 +48,7 @@ def is_id(text: str) -> bool:
 
 
 def checked(text: str) -> str:
-    """Raises Refusal for a text that no volume can have as its id."""
+    """Return a volume's id. Raises Refusal for a text that no volume can have as its id."""
     if not is_id(text):
         raise no_volume(text)
     return text

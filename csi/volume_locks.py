@@ -17,7 +17,7 @@ class VolumeLocks:
 
     @contextmanager
     def hold(self, volume_id: str) -> Iterator[None]:
-        """Raises Refusal if the lock is not free within _WAIT_S."""
+        """Hold a volume's lock for the length of the block. Raises Refusal if the lock is not free within _WAIT_S."""
         with self._changed:
             if not self._changed.wait_for(lambda: volume_id not in self._busy, _WAIT_S):
                 raise Refusal(Code.ABORTED, f"{volume_id}: another call for this volume is in progress: try again")

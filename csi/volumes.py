@@ -154,7 +154,7 @@ class Volumes:
         await files.set_xattr("/", _RECORD, msgspec.json.encode(wanted))
 
     async def _fill(self, path: str, snapshot_id: str) -> None:
-        """Its root gets the owner and the mode that the snapshot's has."""
+        """Fill a volume from a snapshot. Its root gets the owner and the mode that the snapshot's has."""
         if await snapshots.find(SnapshotClient(self.operator.leader), snapshot_id) is None:
             raise Refusal(
                 Code.NOT_FOUND, f"snapshot {snapshot_id[:200]!r}: no such snapshot: see `shoal snapshot list`"

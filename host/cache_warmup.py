@@ -33,7 +33,10 @@ class CacheWarmup:
         self._devices = {os.makedev(*map(int, mount.device.split(":"))) for mount in own}
 
     def run(self, paths: Iterable[str], advance: Callable[[int], None]) -> None:
-        """Raises OSError, and UserError for a path that is not of a cluster, or whose mount has no cache."""
+        """Bring the files at and below these paths into the node's cache.
+
+        Raises OSError, and UserError for a path that is not of a cluster, or whose mount has no cache.
+        """
         files = (file for path in paths for file in self._files(path))
         pieces = ((path, start) for path, size_bytes in files for start in range(0, size_bytes, WARM_BYTES))
         with ThreadPoolExecutor(_THREADS) as threads:

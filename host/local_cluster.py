@@ -61,7 +61,7 @@ def _metrics(cluster: ClusterRecord, earlier: int) -> dict[str, object]:
 
 
 def check(cluster: ClusterRecord) -> None:
-    """Raises UserError unless such a cluster can be made."""
+    """Raise UserError unless such a cluster can be made."""
     if cluster.mds not in MDS_CHOICES:
         raise UserError(f"--mds {cluster.mds}: expected 1, or 3 to survive the failure of one")
     if not 1 <= cluster.nodes <= NODES_MAX:

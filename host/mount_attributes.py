@@ -122,7 +122,10 @@ def quota_of(account: Account) -> bytes:
 
 
 def read(path: str, name: bytes, kind: type[T], *, follow: bool = True) -> T:
-    """Raises OSError, and UserError if the mount does not have the attribute."""
+    """Read and decode one of a mount's attributes.
+
+    Raises OSError, and UserError if the mount does not have the attribute.
+    """
     try:
         return msgspec.json.decode(os.getxattr(path, name, follow_symlinks=follow), type=kind)
     except OSError as error:

@@ -46,7 +46,7 @@ class Mount:
 
     @property
     def dataset(self) -> tuple[str, str] | None:
-        """Of a mounted version of a data set: its directory in the cluster, and its digest."""
+        """The directory in the cluster and the digest, if this is a mounted version of a data set."""
         directory, _, digest = self.source.removeprefix(SOURCE_PREFIX).rpartition("@")
         return (directory, digest) if self.fstype == "erofs" and self.source.startswith(SOURCE_PREFIX) else None
 

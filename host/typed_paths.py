@@ -81,7 +81,10 @@ def read_mounted(text: str) -> tuple[mountinfo.Mount, str]:
 
 @contextmanager
 def naming_both_readings(*paths: TypedPath) -> Iterator[None]:
-    """If a bare path leads to no cluster or no file, the cause may be that a mount is missing. Raises UserError."""
+    """Explain an error of the block by both readings of a bare path.
+
+    If a bare path leads to no cluster or no file, the cause may be that a mount is missing. Raises UserError.
+    """
     try:
         yield
     except Exception as error:

@@ -41,9 +41,11 @@ class _ProcessHangs(ShoalError):
 
 
 def unmount(mounted: mountinfo.Mount, state: StateDir, *, force: bool = False, force_by: str = "add --force") -> str:
-    """Returns a line about what was lost; empty: nothing. ``state``: the state directory that the mount was started
-    with. ``force``: detach a mount that cannot commit; ``force_by`` says how the user asks for that. Raises ShoalError
-    if it stays mounted, or if its process does not end."""
+    """Unmount, and return a line about what was lost; empty if nothing was.
+
+    ``state``: the state directory that the mount was started with. ``force``: detach a mount that cannot commit;
+    ``force_by`` says how the user asks for that. Raises ShoalError if it stays mounted, or if its process does not end.
+    """
     point = mounted.point
     if why := commit_check.obstacle(mounted, _FORCED_S if force else commit_check.TIMEOUT_S):
         if not force:

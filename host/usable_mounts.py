@@ -78,7 +78,7 @@ def is_foreign(mount: mountinfo.Mount) -> bool:
 
 
 def check_own(command: str, point: str) -> None:
-    """Raises UserError if the mount at this point :func:`is_foreign`."""
+    """Raise UserError if the mount at this point :func:`is_foreign`."""
     if (mount := mountinfo.mounted_at(point, mountinfo.mounts())) is not None and is_foreign(mount):
         raise UserError(f"{command}: {point}: only root and the user who mounted it may do this: {ASK_OPERATOR}")
 

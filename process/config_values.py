@@ -20,7 +20,7 @@ class ByteSize(int):
 
     @classmethod
     def parse(cls, value: object) -> "ByteSize":
-        """Raises ValueError, which says what is expected, unless ``value`` is a size."""
+        """Parse a size. Raises ValueError, which says what is expected, unless ``value`` is a size."""
         return cls(values.size_bytes(value if isinstance(value, str) else repr(value)))
 
 
@@ -29,7 +29,7 @@ class Address(str):
 
     @classmethod
     def parse(cls, value: object) -> "Address":
-        """Raises ValueError, which says what is expected, unless ``value`` is an address."""
+        """Parse an address. Raises ValueError, which says what is expected, unless ``value`` is an address."""
         text = value if isinstance(value, str) else ""
         if text.startswith("unix:/"):
             length = len(text.removeprefix("unix:").encode())
@@ -50,7 +50,7 @@ class HostPort(str):
 
     @classmethod
     def parse(cls, value: object) -> "HostPort":
-        """Raises ValueError, which says what is expected, unless ``value`` is one."""
+        """Parse "host:port". Raises ValueError, which says what is expected."""
         match = _TCP.fullmatch(f"tcp:{value}") if isinstance(value, str) else None
         if value != "" and (match is None or int(match[2]) > 65_535):
             raise ValueError(f'expected "host:port" such as "127.0.0.1:9740", got {value!r}')

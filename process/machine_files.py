@@ -39,7 +39,7 @@ class MachineFiles:
         self.revoked = self.directory / "revoked"
 
     def read(self, path: Path) -> bytes:
-        """Raises UserError."""
+        """Read one of the files. Raises UserError."""
         try:
             with open(path, "rb", opener=self._open) as file:
                 return read_up_to(file, TEXT_BYTES_MAX)
@@ -56,13 +56,17 @@ class MachineFiles:
         return os.open(path, flags | (os.O_NOFOLLOW | os.O_NONBLOCK if is_foreign else 0))
 
     def read_lines(self, path: Path) -> tuple[str, ...]:
-        """Only ``nodes`` must exist. Raises UserError."""
+        """Read the lines of one of the files, of which only ``nodes`` must exist. Raises UserError."""
         if path != self.nodes and not path.exists():
             return ()
         return tuple(line for _, line in self.numbered_lines(path))
 
     def numbered_lines(self, path: Path) -> list[tuple[int, str]]:
-        """Without empty ones, and without the comments of ``nodes``, which operators edit. Raises UserError."""
+        """Return a file's lines with their numbers: not empty ones, nor the comments of ``nodes``, which operators
+        edit.
+
+        Raises UserError.
+        """
         lines = enumerate(map(str.strip, self.read(path).decode("utf-8-sig", "replace").splitlines()), 1)
         return [(number, line) for number, line in lines if line and not (path == self.nodes and line[0] == "#")]
 
@@ -79,18 +83,18 @@ class MachineFiles:
         self.write(path, "".join(f"{line}\n" for line in lines).encode())
 
     def write_nodes(self, nodes: Sequence[str]) -> None:
-        """Raises OSError, UserError."""
+        """Store the addresses of the metadata nodes, and remember those that are gone. Raises OSError, UserError."""
         if gone := set(self.read_lines(self.nodes) if self.nodes.is_file() else ()) - set(nodes):
             self.write_lines(self.former_nodes, sorted(gone.union(self.read_lines(self.former_nodes))))
         self.write_lines(self.nodes, nodes)
 
     def known_hosts(self) -> KnownHosts:
-        """Raises UserError."""
+        """Read the further addresses of the metadata nodes. Raises UserError."""
         lines = map(str.split, self.read_lines(self.node_hosts))
         return KnownHosts({first: tuple(hosts) for first, *hosts in lines if hosts}, self.note_hosts)
 
     def note_hosts(self, changed: Mapping[str, Hosts]) -> None:
-        """Raises OSError, UserError."""
+        """Store changed addresses of metadata nodes. Raises OSError, UserError."""
         before = self.known_hosts().by_first
         after = {first: hosts for first, hosts in {**before, **changed}.items() if hosts != (first,)}
         if after != before:

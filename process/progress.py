@@ -61,7 +61,7 @@ class Meter:
             self._bars.stop()
 
     def advance(self, count: int) -> None:
-        """So much more is done. Cheap enough for each row or chunk; 0 shows that the work stands."""
+        """Count ``count`` more as done. Cheap enough for each row or chunk; 0 shows that the work stands."""
         self.done += count
         now_s = self._clock_s()
         if now_s - self._samples[-1][0] < 1:

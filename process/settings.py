@@ -76,7 +76,7 @@ class Settings:
         log.info("reloaded: %s", ", ".join(f"{key} = {wanted[key]}" for key in taken) or "no new value")
 
     def _read(self) -> Config:
-        """Raises UserError, also for TLS files with which the process could not start."""
+        """Read the configuration again. Raises UserError, also for TLS files with which the process could not start."""
         from shoalfs.transport.carriers.tls import TlsContexts  # imports trio, which `shoal --help` does not need
 
         if self._path is not None and not os.path.isfile(self._path):  # a pipe has already been read, or would block

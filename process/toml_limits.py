@@ -30,7 +30,7 @@ _TOKEN: Final = re.compile(
 
 
 def check(text: str) -> None:
-    """Raises ValueError, with the line."""
+    """Raise ValueError, with the line, if the text exceeds a limit."""
     parts, depth = 1, 0
     for count, token in enumerate(_TOKEN.finditer(text)):
         kind = token.lastgroup

@@ -31,7 +31,10 @@ def needed(tools: Toolchain, program: Path) -> list[str]:
 
 
 def look_in(tools: Toolchain, program: Path, libraries: Path) -> None:
-    """By RPATH, which unlike RUNPATH comes before the LD_LIBRARY_PATH of a training environment."""
+    """Make a program find its libraries in this directory.
+
+    By RPATH, which unlike RUNPATH comes before the LD_LIBRARY_PATH of a training environment.
+    """
     relative = os.path.relpath(libraries, program.parent)
     tools.run("patchelf", "--force-rpath", "--set-rpath", f"$ORIGIN/{relative}", program)
 
@@ -43,7 +46,7 @@ def too_new(shown: str) -> list[str]:
 
 
 def check(tools: Toolchain, tree: Path) -> None:
-    """Raises Failed unless all programs run with the libraries of the oldest system and those in the tree."""
+    """Raise Failed unless all programs run with the libraries of the oldest system and those in the tree."""
     found = list(programs(tree))
     bundled = {path.name for path in found}
     for program in found:

@@ -56,7 +56,10 @@ def build(built: Path, processor: Processor, dist: Path) -> Path:
 
 
 def _root(built: Path, processor: Processor, stage: Path) -> Path:
-    """No script of a package runs, so any machine can build it. Scanners find the packages in status.d."""
+    """Build the image's root directory.
+
+    No script of a package runs, so any machine can build it. Scanners find the packages in status.d.
+    """
     root = stage / "root"
     status = emptied(root / "var/lib/dpkg/status.d")
     for name in ("bin", "sbin", "lib", "lib64"):

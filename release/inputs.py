@@ -21,7 +21,7 @@ DEBIAN_MIRROR: Final = os.environ.get("DEBIAN_MIRROR", "http://deb.debian.org/de
 
 
 class Processor(NamedTuple):
-    """Its names: that of uname(1) and rpm, of Debian and OCI, and of conda."""
+    """A processor's names: that of uname(1) and rpm, of Debian and OCI, and of conda."""
 
     name: str
     debian: str
@@ -42,7 +42,7 @@ def pinned(name: str) -> list[tuple[str, str]]:
 
 
 def micromamba(*arguments: str | Path) -> str:
-    """With a cache of the build's own, in which the packages' licences are found."""
+    """Run micromamba with a cache of the build's own, in which the packages' licences are found."""
     return run("micromamba", *arguments, env={"CONDA_PKGS_DIRS": str(WORK / "downloads/conda")})
 
 

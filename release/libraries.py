@@ -80,7 +80,7 @@ def xxhash(tools: Toolchain) -> Path:
 
 
 def isal(tools: Toolchain) -> Path:
-    """Only its erasure codes."""
+    """Build ISA-L; only its erasure codes."""
 
     def make(source: Path, place: Path) -> None:
         target = (f"CC={tools.gcc}", f"host_cpu={tools.processor.name}", "LDFLAGS=-s", "DEBUG=", "DEBUG_nasm=")
@@ -91,7 +91,7 @@ def isal(tools: Toolchain) -> Path:
 
 
 def fuse(tools: Toolchain) -> Path:
-    """It runs the machine's fusermount3, which has to be setuid."""
+    """Build libfuse. It runs the machine's fusermount3, which has to be setuid."""
 
     def make(source: Path, place: Path) -> None:
         name = tools.processor.name
@@ -112,7 +112,7 @@ def fuse(tools: Toolchain) -> Path:
 
 
 def pyfuse3(tools: Toolchain) -> Path:
-    """From the C that its source package has. Its own build cannot compile for another processor."""
+    """Build pyfuse3 from the C that its source package has. Its own build cannot compile for another processor."""
     libfuse, headers = fuse(tools), inputs.python_headers(tools.processor, PYTHON)
 
     def make(source: Path, place: Path) -> None:
@@ -164,7 +164,7 @@ def _cython(tools: Toolchain, source: Path, *options: str) -> Path:
 
 
 def _pyverbs_code(tools: Toolchain) -> Path:
-    """Its C, which is the same for all processors."""
+    """Generate the C of pyverbs, which is the same for all processors."""
     archive = inputs.source("rdma-core")
 
     def make(place: Path) -> None:

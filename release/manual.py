@@ -42,7 +42,7 @@ def files() -> Path:
 
 
 def page(markdown: str) -> str:
-    """In the macros of man(7). Knows the Markdown that `docs/references.py` writes."""
+    """Convert the reference to the macros of man(7). Knows the Markdown that `docs/references.py` writes."""
     _, _, body = markdown.split("\n\n", 2)  # the title, and who has written it
     return _HEAD + "".join(f"{line}\n" for line in _lines(body))
 

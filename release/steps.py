@@ -28,7 +28,7 @@ class Failed(Exception):
 
 
 def run(*command: str | Path, cwd: Path | None = None, env: Mapping[str, str] | None = None) -> str:
-    """Returns its standard output. ``env`` is added to this process's. Raises Failed."""
+    """Run a program, and return its standard output. ``env`` is added to this process's. Raises Failed."""
     environment = {**os.environ, **(env or {})}
     done = subprocess.run(
         command, cwd=cwd, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False

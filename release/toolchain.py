@@ -43,7 +43,7 @@ class Toolchain:
 
 
 def unpack(archive: Path, place: Path) -> Path:
-    """Returns its one directory. Only for archives whose hash is pinned."""
+    """Unpack an archive, and return its one directory. Only for archives whose hash is pinned."""
     with tarfile.open(archive) as file:
         (top,) = {name.split("/")[0] for name in file.getnames()}
     run("tar", "--extract", "--no-same-owner", "--file", archive, "--directory", place)

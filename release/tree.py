@@ -29,7 +29,7 @@ _SYSTEM: Final = f"#!{HOME}/python\n"
 
 
 def build(tools: Toolchain) -> Path:
-    """Its files are hard links: replace one, never change it."""
+    """Put the tree together. Its files are hard links: replace one, never change it."""
     tree = emptied(WORK / tools.processor.name / "tree")
     base = _base(tools)
     with shown(f"{tools.processor.name}/tree"):
@@ -53,7 +53,10 @@ def _add_product(tools: Toolchain, base: Path, tree: Path) -> None:
 
 
 def copy(tree: Path, place: Path, *, is_system: bool) -> None:
-    """With the commands. ``is_system``: it will be the directory `package` of HOME; otherwise it may be anywhere."""
+    """Copy the tree to ``place``, and add the commands.
+
+    ``is_system``: it will be the directory `package` of HOME; otherwise it may be anywhere.
+    """
     place.parent.mkdir(parents=True, exist_ok=True)
     run("cp", "-al", tree, place)
     (place / "bin").mkdir()

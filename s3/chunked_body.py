@@ -93,7 +93,7 @@ class ChunkedDecoder:
         return events
 
     def finish(self) -> list[Event]:
-        """No more will come. Raises S3Error if the body is not complete."""
+        """End the body, and return its last events. Raises S3Error if the body is not complete."""
         if self._state is _State.END:
             return []
         if self._state is _State.TRAILER and not self._line:  # some clients leave the last, empty line out

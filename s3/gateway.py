@@ -181,7 +181,7 @@ class Gateway:
 
 
 def _check(caller: Caller, operation: Operation, bucket: str, headers: Mapping[str, str]) -> None:
-    """Raises S3Error unless the caller's key permits this operation, also on the source of a copy."""
+    """Raise S3Error unless the caller's key permits this operation, also on the source of a copy."""
     if caller.read_only and operation.writes:
         raise S3Error(Code.AccessDenied, "This access key may only read." if not caller.is_anonymous else "")
     if not caller.bucket or not bucket:

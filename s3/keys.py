@@ -141,7 +141,10 @@ async def allows_anonymous(files: AsyncClient, bucket: str) -> bool:
 
 
 async def allow_anonymous(files: AsyncClient, bucket: str, *, allow: bool) -> None:
-    """Raises OSError if there is no such bucket, and UserError if a user's symlink leads to the one to be opened."""
+    """Open a bucket to anonymous readers, or close it.
+
+    Raises OSError if there is no such bucket, and UserError if a user's symlink leads to the one to be opened.
+    """
     root = files.as_user(0, 0)
     if allow:
         await rooted(root, await _resolve(root, bucket)).set_xattr("/", _ANONYMOUS, b"on")

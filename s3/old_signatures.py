@@ -74,7 +74,7 @@ def verify(
     headers: Mapping[str, str],
     now: float,
 ) -> None:
-    """Raises S3Error unless the request was signed with ``secret`` and has not expired at ``now``.
+    """Raise S3Error unless the request was signed with ``secret`` and has not expired at ``now``.
 
     ``resource``, which is ``/BUCKET/KEY``, and ``query`` are as they were sent. Headers of the query count as headers.
     """

@@ -117,7 +117,7 @@ class Digests:
             raise S3Error(Code.InvalidRequest, "The trailer has a checksum that x-amz-trailer did not announce.")
 
     def verify(self) -> None:
-        """At the end of the body."""
+        """Check the digests at the end of the body."""
         if self._sha256 is not None and not signatures.same(self._sha256.hexdigest(), self._payload):
             details = {
                 "ClientComputedContentSHA256": self._payload,
@@ -180,7 +180,7 @@ class RequestBody:
 
     @cached_property
     def _digests(self) -> Digests:
-        """Raises S3Error if the headers contradict each other."""
+        """Make the digests that the headers ask for. Raises S3Error if the headers contradict each other."""
         return Digests(self._headers, self._payload, self._chain)
 
     @property

@@ -141,7 +141,10 @@ def credential(text: str, error: Callable[[str], S3Error]) -> tuple[str, str]:
 
 
 def _timestamp(headers: Mapping[str, str]) -> str:
-    """When the request was signed. Date counts only if there is no x-amz-date, and may be in the form of HTTP."""
+    """Return when the request was signed.
+
+    Date counts only if there is no x-amz-date, and may be in the form of HTTP.
+    """
     text = headers.get("x-amz-date", headers.get("date"))
     if text is None:
         raise S3Error(Code.AccessDenied, "A signed request needs the header x-amz-date or date.")
@@ -154,7 +157,7 @@ def _timestamp(headers: Mapping[str, str]) -> str:
 
 
 def verify(claimed: Claim, secret: str, request: Signable, now: float) -> None:
-    """Raises S3Error unless ``request`` was signed with ``secret`` and is valid at ``now``, in seconds since 1970."""
+    """Raise S3Error unless ``request`` was signed with ``secret`` and is valid at ``now``, in seconds since 1970."""
     _verify_time(claimed, now)
     if "host" not in claimed.signed_headers:
         raise S3Error(Code.AccessDenied, "The header host must be signed.")
@@ -259,7 +262,7 @@ class ChunkSignatures:
         self._last = claimed.signature
 
     def verify_chunk(self, digest: str, signature: str) -> None:
-        """Raises S3Error unless ``signature`` is that of the next chunk, whose data has the SHA-256 ``digest``."""
+        """Raise S3Error unless ``signature`` is that of the next chunk, whose data has the SHA-256 ``digest``."""
         self._verify(f"{ALGORITHM}-PAYLOAD", f"{_EMPTY_SHA256}\n{digest}", signature)
 
     def verify_trailer(self, trailer: bytes, signature: str) -> None:

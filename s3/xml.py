@@ -192,7 +192,10 @@ def _number(text: str) -> int:
 
 
 def _checksum(part: Element) -> Checksum | None:
-    """Its element is called as the header, but in another way: ChecksumCRC32."""
+    """Return a part's checksum, if it has one.
+
+    Its element is called as the header, but in another way: ChecksumCRC32.
+    """
     names = [child.name for child in part.children if child.name.startswith("Checksum")]
     part.only("PartNumber", "ETag", "Size", "LastModified", *names)  # some clients pass on all that ListParts said
     return checksums.sent({checksums.header(name.removeprefix("Checksum")): part.needed(name) for name in names})
@@ -208,7 +211,7 @@ def tags(text: bytes, tags_max: int) -> dict[str, str]:
 
 
 def checked_tags(found: Sequence[tuple[str, str]], tags_max: int) -> dict[str, str]:
-    """Raises S3Error if S3 does not allow these tags."""
+    """Return tags as a dictionary. Raises S3Error if S3 does not allow these tags."""
     if len(found) > tags_max:
         raise S3Error(Code.InvalidTag, f"At most {tags_max} tags are allowed.")
     known = dict(found)

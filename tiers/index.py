@@ -91,7 +91,7 @@ class Index:
     # --- keeping it current ------------------------------------------------------------------------------------------
 
     def set_rules(self, rules: Rules, now_s: float) -> None:
-        """Only directories whose policy has changed are listed again."""
+        """Adopt new policies and pins. Only directories whose policy has changed are listed again."""
         before, self.rules = self.rules, rules
         both = before.policies | rules.policies
         changed = {ino for ino in both if before.policies.get(ino) != rules.policies.get(ino)}
@@ -164,13 +164,13 @@ class Index:
         return [Candidate(at_s, _decode_known(known).file) for at_s, known in rows]
 
     def not_due(self, inos: Collection[int], policy: Policy, place: str, now_s: float) -> set[int]:
-        """Those of the files that :meth:`due` would not return any more."""
+        """Return those of the files that :meth:`due` would not return any more."""
         condition, values = _due(policy, place, now_s)
         query = f"SELECT 1 FROM files WHERE ino = ? AND {condition}"  # noqa: S608 - of constants
         return {ino for ino in inos if self._run(query, (ino, *values)).fetchone() is None}
 
     def files(self, inos: Iterable[int]) -> list[ChunkedFile]:
-        """Those of the files that are known."""
+        """Return those of the files that are known."""
         return [known.file for known in filter(None, map(self._known, inos))]
 
     def paths(self, inos: Iterable[int]) -> dict[int, bytes]:
@@ -263,7 +263,10 @@ class Index:
         self._run("REPLACE INTO files VALUES (?, ?, ?, ?, ?)", (file.ino, _encode(known), used_s, out_by, back_by))
 
     def _policy(self, file: ChunkedFile, names: Sequence[tuple[bytes, int]]) -> Policy | None:
-        """Of a file with several names, any pin counts, and the policy that waits longest."""
+        """Return the policy that applies to a file, if any.
+
+        Of a file with several names, any pin counts, and the policy that waits longest.
+        """
         if file.ino in self.rules.pins or any(rule == _PINNED for _, rule in names):
             return None
         policies = ((name, self.rules.policies.get(rule)) for name, rule in names)
@@ -271,7 +274,7 @@ class Index:
         return max(wanting, key=lambda policy: (policy.after_s, policy.ino), default=None)
 
     def _names(self, ino: int) -> list[tuple[bytes, int]]:
-        """Its names, each with the rule of its directory."""
+        """Return a file's names, each with the rule of its directory."""
         query = "SELECT name, rule FROM names JOIN directories ON directories.ino = parent WHERE names.ino = ?"
         return self._run(query, (ino,)).fetchall()
 

@@ -74,7 +74,10 @@ class Movement:
                 yield paths[ino], outcome
 
     async def move(self, control: Control, retry_s: float, waiting: Callable[[OSError], None]) -> MoveResult:
-        """While servers are unreachable this calls ``waiting`` and retries, for at most ``retry_s``."""
+        """Move the files, and return what was done.
+
+        While servers are unreachable this calls ``waiting`` and retries, for at most ``retry_s``.
+        """
         done = MoveResult()
 
         async def move_group(pool: Pool, left: dict[InodeId, tuple[bytes, Inode]]) -> bool:

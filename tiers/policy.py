@@ -58,7 +58,7 @@ def percent(text: str) -> int:
 
 
 def promotion_reads(text: str) -> int:
-    """After how many reads a file comes back, by a text such as "after 3 reads"; 0: never. Raises UserError."""
+    """Return after how many reads a file comes back, by a text such as "after 3 reads"; 0: never. Raises UserError."""
     if text in ("never", "on-read"):
         return int(text == "on-read")
     found = re.fullmatch(r"(?:after[ -])?([1-9][0-9]{0,5})(?:[ -]reads?)?", text)

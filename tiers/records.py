@@ -18,7 +18,7 @@ _PAUSED: Final = "trusted.tier.paused"
 
 
 class Pin(msgspec.Struct, frozen=True):
-    """No policy moves this file, or anything in this directory."""
+    """A pin: no policy moves this file, or anything in this directory."""
 
     ino: int
     path: str

@@ -214,7 +214,10 @@ class Runner:
             self._bring_back_at = trio.current_time() + RETRY_S
 
     async def _move_group(self, move: _Move, files: Sequence[ChunkedFile], done: MoveResult) -> int | None:
-        """Returns the bytes that have moved; None: stop for now, because a pool is unreachable or full."""
+        """Move a group of files.
+
+        Returns the bytes that have moved; None: stop for now, because a pool is unreachable or full.
+        """
         paths = await in_index(self._index.paths, [file.ino for file in files])
         outcomes = await self._tiers.move(paths, move.pool, move)
         for ino, outcome in outcomes.items():

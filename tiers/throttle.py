@@ -28,7 +28,7 @@ class Rates(NamedTuple):
 
     @classmethod
     def giving_way(cls, bytes_per_s: int) -> "Rates":
-        """So that programs lose less than a tenth of their reads. No limit stays none."""
+        """Return rates at which programs lose less than a tenth of their reads. No limit stays none."""
         return cls(bytes_per_s, -(-bytes_per_s // 8), 7) if bytes_per_s else cls()
 
 

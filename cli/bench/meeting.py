@@ -65,7 +65,10 @@ class Meeting:
         self.data = f"{path}/data"
 
     def enter(self) -> None:
-        """Raises OSError, and UserError if the directory is not the user's."""
+        """Join the meeting, and become its chair if there is none.
+
+        Raises OSError, and UserError if the directory is not the user's.
+        """
         with suppress(FileExistsError):
             os.mkdir(self._path, 0o700)
         foreign = UserError(f"bench: {self._path}: this is no directory of yours: choose another --name")
@@ -130,7 +133,7 @@ class Meeting:
         return True
 
     def _dismiss(self, members: Iterable[str]) -> None:
-        """They are taken for dead, and must not keep the directory."""
+        """Remove members that are taken for dead, so that they do not keep the directory."""
         for member in members:
             with suppress(FileNotFoundError):
                 os.unlink(f"{self._path}/present/{member}")
@@ -168,7 +171,7 @@ class Meeting:
                     os.rename(f"{self._path}/present/{self.me}", f"{self._path}/news/{_FAILED}")
 
     def leave(self) -> None:
-        """Raises OSError."""
+        """Leave the meeting; the last member removes its directory. Raises OSError."""
         self._dismiss([self.me])
         if not self.members:
             with suppress(FileNotFoundError):

@@ -146,7 +146,7 @@ def _cells(row: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _show_servers(rows: Sequence[Mapping[str, Any]]) -> None:
-    """Of many, those with the largest and the smallest shares."""
+    """Print each server's share; of many servers, only the largest and the smallest shares."""
     shares = [{one["name"]: one["stored_percent"] for one in row["servers"]} for row in rows]
     names = sorted({name for share in shares for name in share})
     if not names:

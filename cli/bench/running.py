@@ -27,7 +27,7 @@ _UNLIMITED_S: Final = 1e9
 
 
 class _Bar:
-    """At a terminal a bar, and else a line for each measured step. Only the chair shows either."""
+    """Shows progress: a bar at a terminal, and else a line for each measured step. Only the chair shows either."""
 
     def __init__(self, *, is_shown: bool) -> None:
         self._is_shown = is_shown

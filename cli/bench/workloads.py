@@ -44,7 +44,7 @@ class Rank(NamedTuple):
     seconds: float
 
     def within(self, items: Iterable[T]) -> Iterator[T]:
-        """At least the first."""
+        """Yield items until the time is over, but at least the first."""
         end_s = time.monotonic() + self.seconds
         for item in items:
             yield item
@@ -89,7 +89,10 @@ def sync_directory(path: str) -> None:
 
 
 def _sync_filesystem() -> None:
-    """On a local filesystem the sync of a directory leaves the bytes of its files in memory."""
+    """Sync the whole filesystem.
+
+    On a local filesystem the sync of a directory leaves the bytes of its files in memory.
+    """
     descriptor = os.open(".", os.O_RDONLY)
     try:
         if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):

@@ -46,7 +46,7 @@ def choose(given: str | None, node: str | None) -> str:
 
 
 def check_free(host: str, port: int) -> None:
-    """Raises UserError unless a server of this machine can listen there."""
+    """Raise UserError unless a server of this machine can listen there."""
     try:
         family, kind, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         if host not in (place[0], "localhost") and ipaddress.ip_address(place[0]).is_loopback:

@@ -28,7 +28,7 @@ from shoalfs.transport.carriers import signing
 
 
 def create(local: Installation, options: MachineOptions, replicas: int, life_s: int) -> None:
-    """Raises UserError, ShoalError, OSError."""
+    """Found a cluster on this machine. Raises UserError, ShoalError, OSError."""
     host = addresses.choose(options.address, None)
     cluster_id = _created_id(local) or secrets.token_hex(16)
     tables = local.common_tables(cluster_id) | {"mds": local.mds_table(options, host) | {"replicas": replicas}}

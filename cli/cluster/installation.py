@@ -64,7 +64,7 @@ class Installation:
 
     @classmethod
     def existing(cls, config: str | None, state: StateDir) -> "Installation":
-        """Raises UserError."""
+        """Return the installation of a cluster that this machine has joined. Raises UserError."""
         config = config or joined.only_config(state)
         if config is None:
             raise UserError("this machine has joined no cluster: run `shoal cluster init` or `shoal cluster join`")
@@ -127,8 +127,11 @@ class Installation:
         }
 
     def check(self, wanted: Tables, more: Sequence[str] = (), *, takes_over: bool = False) -> None:
-        """Raises UserError unless this machine can have the ``wanted`` tables. Changes nothing. ``takes_over``: it
-        keeps the data of the cluster that `shoal up` made. ``more``: its addresses after the first."""
+        """Raise UserError unless this machine can have the ``wanted`` tables.
+
+        Changes nothing. ``takes_over``: it keeps the data of the cluster that `shoal up` made. ``more``: its addresses
+        after the first.
+        """
         written = self.written()
         if more and self.kinds() and tuple(more) != self.load().net.more_addresses:
             raise UserError("--address: this machine already has other addresses: use `shoal cluster address`")
@@ -166,7 +169,7 @@ class Installation:
             )
 
     def _directories(self, tables: Tables) -> list[str]:
-        """Those that the servers write to."""
+        """Return the directories that the servers write to."""
         targets = [target["path"] for target in tables.get("chunkserver", {}).get("targets", ())]
         data_dirs = [tables["mds"]["data_dir"]] if "data_dir" in tables.get("mds", {}) else []
         return [str(self.files.directory), self.state.path, *data_dirs, *targets]
@@ -224,7 +227,7 @@ class Installation:
 
 
 def check_ports(kind: str, hosts: Sequence[str], port: int) -> None:
-    """Raises UserError unless a server of this kind can listen there."""
+    """Raise UserError unless a server of this kind can listen there."""
     for host in hosts:
         for offset in (0, ENROL_PORT_OFFSET) if kind == "mds" else (0,):
             addresses.check_free(host, port + offset)

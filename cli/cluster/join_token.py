@@ -51,7 +51,7 @@ class JoinToken(Message, frozen=True):
 
 
 def parse(text: str) -> JoinToken:
-    """Raises UserError, which never repeats the text: it may be most of a secret."""
+    """Decode a token. Raises UserError, which never repeats the text: it may be most of a secret."""
     if len(text) > TEXT_CHARS_MAX:
         raise UserError(f"token: it has more than {TEXT_CHARS_MAX:,} characters: give only the token")
     text = _PASTED.sub("", text)

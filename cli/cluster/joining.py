@@ -38,7 +38,10 @@ _POLL_S: Final = 0.1
 
 
 def join(token: JoinToken, options: MachineOptions, state: StateDir) -> Installation:
-    """Raises UserError if nothing was changed; ShoalError, OSError."""
+    """Make this machine a member of the token's cluster.
+
+    Raises UserError if nothing was changed; ShoalError, OSError.
+    """
     _check_options(token.role, options)
     known = KnownHosts(dict(token.hosts))
     try:
@@ -79,7 +82,7 @@ def join(token: JoinToken, options: MachineOptions, state: StateDir) -> Installa
 
 
 def check_cluster_name(name: str) -> str:
-    """It names files, and is the source of mounts. Raises UserError."""
+    """Check a cluster's name, which names files and is the source of mounts, and return it. Raises UserError."""
     try:
         check_name(name)
     except ValueError as error:

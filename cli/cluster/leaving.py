@@ -74,7 +74,10 @@ def _depart(local: Installation, *, is_trial: bool) -> None:
 
 
 def _unmount_all(local: Installation, *, force: bool) -> list[str]:
-    """Returns those that have lost something. Raises ShoalError if one is in use, or cannot commit."""
+    """Unmount the cluster's mounts, and return those that have lost something.
+
+    Raises ShoalError if one is in use, or cannot commit.
+    """
     ours = [one for one in mountinfo.mounts() if one.is_shoal and joined.config_with(one.mds) == local.config]
     return unmounting.unmount_all(ours, local.state, force=force)
 
@@ -104,7 +107,10 @@ def _delete(local: Installation, directory: str) -> None:
 
 
 def _report_fstab_lines(local: Installation) -> None:
-    """Only the operator edits fstab. Until then mount(8) needs the helper to refuse them clearly."""
+    """Tell the operator of the cluster's lines in fstab.
+
+    Only the operator edits fstab. Until then mount(8) needs the helper to refuse them clearly.
+    """
     lines: list[list[str]] = []
     with suppress(FileNotFoundError), open(_FSTAB, errors="replace") as file:
         lines = [words for line in file if (words := line.split())[2:3] == ["shoal"] and not words[0].startswith("#")]

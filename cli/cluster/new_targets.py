@@ -68,7 +68,7 @@ async def replace(number: int, directory: str, operator: Operator) -> None:
 
 
 def address_of(map_: ClusterMap, node: str) -> str:
-    """Raises UserError if the cluster has no such chunkserver."""
+    """Return the address of a chunkserver. Raises UserError if the cluster has no such chunkserver."""
     targets = [target for target in map_.targets if target.node == node]
     if not targets:
         raise UserError(f"node {node}: not in the cluster map: see `shoal target list`")
@@ -84,7 +84,7 @@ def _placed(request: AddTarget, node: str, local: StateDir | None) -> AddTarget:
 
 
 async def _ask(operator: Operator, node: str, address: str, request: AddTarget) -> TargetAdded:
-    """Raises UserError with the reason if it cannot be a target."""
+    """Ask a chunkserver to add a target. Raises UserError with the reason if it cannot be a target."""
     try:
         return (await operator.network.call(address, ADD_TARGET, request, timeout_ms=_ADD_MS)).body
     except PeerUnreachable as error:

@@ -41,7 +41,7 @@ async def _roster(local: Installation, nodes: Sequence[str] = ()) -> AsyncIterat
 
 
 async def roster_and_status(local: Installation) -> tuple[Roster, m.MdsStatus]:
-    """Raises ShoalError."""
+    """Fetch the roster and the cluster's status. Raises ShoalError."""
     async with _operator(local) as operator:
         return (await operator.leader.call(GET_ROSTER, Nothing())).body, await ask_status(operator)
 
@@ -50,7 +50,7 @@ async def roster_and_status(local: Installation) -> tuple[Roster, m.MdsStatus]:
 
 
 async def create_tokens(local: Installation, role: str, life_s: int, count: int = 1, name: str = "") -> list[JoinToken]:
-    """Raises ShoalError."""
+    """Create join tokens for a role. Raises ShoalError."""
     _, status = await roster_and_status(local)
     nodes = tuple(dict.fromkeys((status.raft.leader_address, *(address for _, address in status.raft.members))))
     known = local.files.known_hosts().by_first
@@ -93,7 +93,7 @@ def token_rows(roster: Roster) -> list[dict[str, Any]]:
 
 
 async def revoke_token(local: Installation, ident: str) -> None:
-    """Raises UserError, ShoalError."""
+    """Remove a token that is not used yet. Raises UserError, ShoalError."""
     async with _roster(local) as client:
         was_there = ident in (await client.read()).tokens
         if was_there:
@@ -129,7 +129,7 @@ def certificate_rows(roster: Roster) -> list[dict[str, Any]]:
 
 
 async def revoke_certificate(local: Installation, name: str) -> None:
-    """Raises UserError, ShoalError."""
+    """Revoke a machine's certificate. Raises UserError, ShoalError."""
     roster, status = await roster_and_status(local)
     machine = _named(roster, name)
     if _node_of(machine, roster, status) is not None:
@@ -185,7 +185,7 @@ async def remove(local: Installation, name: str, *, keeps_targets: bool = False)
 
 
 def _check_enough_targets(name: str, map_: m.ClusterMap) -> None:
-    """Raises UserError if a pool would have too few targets."""
+    """Raise UserError if a pool would have too few targets."""
     leaving = {target.id for target in map_.targets if target.node == name}
     staying = sum(
         target.id not in leaving and target.state in (m.TargetState.UP, m.TargetState.SYNCING)

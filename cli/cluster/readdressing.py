@@ -34,7 +34,7 @@ _TOO_OLD: Final = "a metadata node has a release that cannot move machines: upgr
 
 
 def current(local: Installation) -> tuple[str, ...]:
-    """Raises UserError."""
+    """Return this machine's addresses in the cluster. Raises UserError."""
     return next(iter(_places(local).values()))[0], *local.load().net.more_addresses
 
 
@@ -50,7 +50,7 @@ def _places(local: Installation) -> dict[str, tuple[str, int]]:
 
 
 def change(local: Installation, given: Sequence[str]) -> None:
-    """Raises UserError, ShoalError, OSError."""
+    """Give this machine other addresses. Raises UserError, ShoalError, OSError."""
     before, files = current(local), local.files
     first, *more = _checked(local, given, before)
     old, *begun = files.read_lines(files.moving) or before[:1]

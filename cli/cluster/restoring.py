@@ -29,7 +29,7 @@ _FORMER: Final = "before-restore-"
 
 
 def from_dump(local: Installation, dump: BinaryIO) -> None:
-    """Raises UserError, ShoalError, StorageFailed, OSError."""
+    """Replace this machine's metadata by a dump. Raises UserError, ShoalError, StorageFailed, OSError."""
     if running := _other_nodes(local):
         raise UserError(f"a metadata node runs at {', '.join(running)}: first run `shoal cluster stop` there")
     options, directory = server_options(local.load()), _prepare(local)
@@ -53,7 +53,7 @@ def from_dump(local: Installation, dump: BinaryIO) -> None:
 
 
 def rejoin(local: Installation) -> None:
-    """Raises as :func:`from_dump`."""
+    """Let this metadata node join the restored one again. Raises as :func:`from_dump`."""
     running, own = _other_nodes(local), local.load().mds.listen
     if not running:
         raise UserError("no other metadata node runs: first run `shoal cluster restore FILE` on one of them")
@@ -71,8 +71,9 @@ def rejoin(local: Installation) -> None:
 
 
 def check_has_metadata(local: Installation) -> None:
-    """Raises UserError if this machine's node would begin an empty filesystem: it has no metadata, and knows of no node
-    to copy them from."""
+    """Raise UserError if this machine's node would begin an empty filesystem: it has no metadata, and knows of no node
+    to copy them from.
+    """
     config = local.load()
     is_alone = "mds" in local.kinds() and set(config.mount.mds) <= {config.mds.listen}
     if is_alone and not os.path.exists(os.path.join(config.mds.data_dir, STORE)):
@@ -80,7 +81,7 @@ def check_has_metadata(local: Installation) -> None:
 
 
 def _other_nodes(local: Installation) -> dict[str, GroupStatus]:
-    """Those that answer, by address. Raises UserError if this is no metadata machine."""
+    """Return the other metadata nodes that answer, by address. Raises UserError if this is no metadata machine."""
     if "mds" not in local.kinds():
         raise UserError(f"{local.config} has no metadata node: run this on a metadata machine")
     reach, found = locate(None, local.config, None), {}

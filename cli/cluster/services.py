@@ -47,7 +47,7 @@ class Services(Protocol):
         """Within the block this process has the servers' rights, and no more."""
 
     def start(self, kinds: Sequence[str]) -> None:
-        """Returns when they serve."""
+        """Start the servers of these kinds, and return when they serve."""
 
     def stop(self, kinds: Sequence[str]) -> None: ...
 

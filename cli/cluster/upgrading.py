@@ -15,7 +15,10 @@ _OBSTACLES_SHOWN_MAX: Final = 20
 
 
 async def ask(operator: Operator, *, finish: bool) -> Versions:
-    """Raises UserError if the leader refuses, ShoalError."""
+    """Fetch the cluster's versions, after finishing the upgrade if ``finish``.
+
+    Raises UserError if the leader refuses, ShoalError.
+    """
     try:
         return (await operator.leader.call(FINISH_UPGRADE if finish else GET_VERSIONS, Nothing())).body
     except NotAllowed as error:

@@ -82,7 +82,7 @@ def _row(point: str, change: LostChange) -> dict[str, Any]:
 
 
 def _print(point: str, seen: LossPage) -> None:
-    """Not as a table, which would break long paths into lines."""
+    """Print the lost changes; not as a table, which would break long paths into lines."""
     rows = [_row(point, change) for change in seen.changes]
     user_chars = max((len(row["user"] or "?") for row in rows), default=0)
     for row in rows:

@@ -94,7 +94,10 @@ def run(
 
 
 def check_settings(table: MountTable) -> None:
-    """Raises UserError for a mistake, and OSError for a missing group. A disk that fails does not prevent a mount."""
+    """Check a mount's settings for the cache.
+
+    Raises UserError for a mistake, and OSError for a missing group. A disk that fails does not prevent a mount.
+    """
     if table.cache_group:
         Group(table.cache_group)
     try:
@@ -104,7 +107,7 @@ def check_settings(table: MountTable) -> None:
 
 
 def start_for_mount(table: MountTable, options: list[str]) -> None:
-    """From now on a server runs as long as this process. ``options``: -o, --config and --state of the mount."""
+    """Keep a cache server running as long as this process does. ``options``: -o, --config and --state of the mount."""
     paths, tried = CachePaths(table.cache), threading.Event()
     arguments = ["cache", "run", "--for-mounts", *(f"--mds={node}" for node in table.mds), *options]
 

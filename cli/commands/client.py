@@ -198,7 +198,10 @@ def _change(
 
 
 def _from_root(path: str) -> bytes:
-    """Never by this machine's mounts: with the cluster mounted at /data, a grant of /data would be one of all files."""
+    """Read a path as one from the cluster's root.
+
+    Never by this machine's mounts: with the cluster mounted at /data, a grant of /data would be one of all files.
+    """
     return os.fsencode(path.removeprefix(SCHEME) or "/" * bool(path))
 
 

@@ -53,7 +53,7 @@ def stop_all(directory: StateDir, *, force: bool = False) -> None:
 
 
 def _stop(directory: StateDir, *, force: bool) -> list[str]:
-    """Returns the mounts that have lost something."""
+    """Unmount and stop the cluster. Returns the mounts that have lost something."""
     sockets, mounts = f"unix:{directory.at('sock')}/", [one for one in mountinfo.mounts() if one.is_shoal]
     ours = [one for one in mounts if any(address.startswith(sockets) for address in one.mds)]
     lossy = _check_detached(directory, mounts, force=force)
@@ -67,8 +67,11 @@ def _stop(directory: StateDir, *, force: bool) -> list[str]:
 
 
 def _check_detached(directory: StateDir, mounts: list[mountinfo.Mount], *, force: bool) -> list[str]:
-    """After `umount -l` or `fusermount3 -u`, a process may still need the servers, and only its note shows that.
-    Returns the names of those that have lost something, or will. Raises ShoalError."""
+    """Check the mounts that were detached and may still run.
+
+    After `umount -l` or `fusermount3 -u`, a process may still need the servers, and only its note shows that. Returns
+    the names of those that have lost something, or will. Raises ShoalError.
+    """
     visible = {directory.session_file(one.point) for one in mounts}
     paths = set(map(str, Path(directory.at("run")).glob("*.session"))) - visible
     lossy = []

@@ -98,7 +98,10 @@ def _kept_for_dump(count: int) -> str:
 
 
 async def _clear_bucket(target: Target, operator: Operator) -> str:
-    """Returns the outcome. An unreachable store is no error: its chunkserver removes the orphans later."""
+    """Have a target remove the orphans in its bucket, and return the outcome.
+
+    An unreachable store is no error: its chunkserver removes the orphans later.
+    """
     request = SurveyBucket(target.id, clears=True)
     try:
         reply = await operator.network.call(target.address, SURVEY_BUCKET, request, timeout_ms=REQUEST_TIMEOUT_MS_MAX)

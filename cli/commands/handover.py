@@ -46,5 +46,8 @@ def handover(
 
 
 def _status(paths: list[str]) -> status.Status | None:
-    """Of the holder that runs. The new release may write it to another of these places than the old one did."""
+    """Return the status of the holder that runs.
+
+    The new release may write it to another of these places than the old one did.
+    """
     return next((found for found in map(status.read, paths) if found and processes.is_running(found.identity)), None)

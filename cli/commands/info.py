@@ -78,7 +78,10 @@ def info(
 
 
 async def ask(operator: Operator, path: bytes) -> StoredFile:
-    """Raises PosixError(ENOENT) if there is no such path, and transport errors."""
+    """Fetch what the cluster stores for a path.
+
+    Raises PosixError(ENOENT) if there is no such path, and transport errors.
+    """
     try:
         inode = (await operator.leader.call(RESOLVE, ResolvePath(path))).body.inode
     except PosixError as error:

@@ -27,8 +27,10 @@ _OVER: Final = {
 
 
 def show(mounts: Sequence[mountinfo.Mount], path: str | None, output: Format) -> None:
-    """With the quotas of ``path``, or else of the working and the home directory. Exits with 1 if a mount has a
-    problem."""
+    """Show the user's mounts, with the quotas of ``path``, or else of the working and the home directory.
+
+    Exits with 1 if a mount has a problem.
+    """
     directories = [path or os.path.expanduser("~")]
     with suppress(FileNotFoundError):  # the working directory was removed
         directories += [] if path else [os.getcwd()]

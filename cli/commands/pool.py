@@ -141,7 +141,7 @@ def change(
 
 
 async def _apply(operator: Operator, *, op: Op, request: CreatePool | SetPool, name: str) -> str:
-    """Returns a warning about the pool that has this name afterwards, if there is one."""
+    """Apply a change of a pool. Returns a warning about the pool that has this name afterwards, if there is one."""
     await mutate(operator, op, request)
     map_ = (await ask_status(operator)).map
     return next((stopped_writes(map_, pool) for pool in map_.pools if pool.name == name), "")

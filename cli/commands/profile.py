@@ -74,7 +74,7 @@ def profile(
 
 
 def _watched(path: str | None, mounts: list[mountinfo.Mount]) -> list[mountinfo.Mount]:
-    """Without a path: the mounts and data sets that this user can enter."""
+    """Return the mounts to profile. Without a path, these are the mounts and data sets that this user can enter."""
     if path is None:
         shared = [one for one in mounts if one.owner in (None, os.geteuid()) or "allow_other" in one.options]
         return [one for one in shared if one.is_shoal or one.dataset]

@@ -134,7 +134,7 @@ async def _plans(operator: Operator, findings: Sequence[Finding]) -> list[tuple[
 
 
 async def _plans_of(operator: Operator, rows: tuple[Row, ...]) -> tuple[Plan, ...]:
-    """Raises ESTALE if another metadata node is the leader now."""
+    """Have the leader plan the repairs of these findings. Raises ESTALE if another metadata node is the leader now."""
     number = (await operator.leader.call(PLAN_REPAIR, PlanRepair(rows), ATTEMPT_MS)).body.number
     page, found = 0, RepairPlans((), False)
     while not found.done:

@@ -119,7 +119,7 @@ class _Run:
         self.report = Report(self.meter.advance, self._say_failed, is_dry)
 
     def by_mount(self, paths: Sequence[TypedPath]) -> dict[str, list[_Tree]]:
-        """Those that may be removed, by mount point; it is empty for the cluster of the options."""
+        """Return the trees that may be removed, by mount point; it is empty for the cluster of the options."""
         found: dict[str, list[_Tree]] = {}
         for path in paths:
             self._text, ino = path.text, None

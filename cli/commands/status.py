@@ -56,7 +56,7 @@ class Health:
     reasons: tuple[str, ...]
 
     def with_reasons(self, more: Sequence[str]) -> "Health":
-        """With more reasons, the health is at best degraded."""
+        """Return the health with more reasons; with any, it is at best degraded."""
         if not more:
             return self
         return Health("degraded" if self.word == "healthy" else self.word, (*self.reasons, *more))

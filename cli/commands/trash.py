@@ -238,7 +238,7 @@ def _way(mds: list[str] | None, config: str | None, state: str | None, typed: Ty
 
 
 def _check_cluster(reach: Reach, typed: TypedPath) -> None:
-    """Raises UserError for a path in a mount of another cluster: in this one, it would be that of other files."""
+    """Raise UserError for a path in a mount of another cluster: in this one, it would be that of other files."""
     if typed.mount is not None and {*typed.mount.mds, *locate(None, None, None, typed.mount).mds}.isdisjoint(reach.mds):
         raise UserError(
             f"trash: {typed.text}: it is in a mount of another cluster than that at {reach.mds[0]}: "
@@ -253,7 +253,9 @@ def _is_stranger(reach: Reach, mount: mountinfo.Mount) -> bool:
 
 
 def _mount_for(typed: TypedPath | None) -> mountinfo.Mount | None:
-    """That of the working directory, or else one of the only cluster; if possible one that shows the path."""
+    """Return a mount to ask: that of the working directory, or else one of the only cluster; if possible one that shows
+    the path.
+    """
     here = mountinfo.mount_of(os.path.realpath("/proc/self/cwd"), mountinfo.mounts())
     mounts = [here] if here is not None and here.is_shoal else usable_mounts.of_only_cluster()
 

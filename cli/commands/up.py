@@ -171,7 +171,7 @@ def _with_mode(directory: StateDir, cluster: ClusterRecord, key: str, value: str
 
 @contextmanager
 def _stopping_what_it_started(directory: StateDir) -> Iterator[None]:
-    """If the block fails, stop what it started. Processes that ran before continue."""
+    """Stop what the block has started, if the block fails. Processes that ran before continue."""
     ran = [record.name for record in directory.records() if processes.is_running(record.process)]
     try:
         yield

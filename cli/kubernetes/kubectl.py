@@ -55,7 +55,7 @@ class _List(_Fields, frozen=True):
 
 
 def run(*arguments: str, stdin: str = "") -> str:
-    """Its output. Raises UserError if it is not installed, ShoalError if it fails."""
+    """Run kubectl, and return its output. Raises UserError if it is not installed, ShoalError if it fails."""
     command, shown = ["kubectl", *arguments], " ".join(("kubectl", *arguments)).partition(" -- ")[0]
     try:
         done = subprocess.run(
@@ -72,7 +72,7 @@ def run(*arguments: str, stdin: str = "") -> str:
 
 
 def get(kind: str, *options: str) -> list[Object]:
-    """Raises as :func:`run`."""
+    """Return the objects of a kind. Raises as :func:`run`."""
     try:
         return msgspec.json.decode(run("get", kind, *options, "--output=json"), type=_List).items
     except msgspec.DecodeError as error:
@@ -80,7 +80,7 @@ def get(kind: str, *options: str) -> list[Object]:
 
 
 def named(kind: str, name: str, *options: str) -> Object | None:
-    """Raises as :func:`run`."""
+    """Return the object with this name, if there is one. Raises as :func:`run`."""
     return next(iter(get(kind, f"--field-selector=metadata.name={name}", *options)), None)
 
 

@@ -89,7 +89,10 @@ def _add(local: Installation, pod: kubectl.Object, name: str, *, is_member: bool
         return False
 
     async def restrict(operator: Operator) -> None:
-        """Without a record of grants a client reaches all files. A reinstalled node keeps its attachments."""
+        """Give the node an empty record of grants, unless it has one.
+
+        Without a record of grants a client reaches all files. A reinstalled node keeps its attachments.
+        """
         if await grants.grants_of(operator.leader, name) is None:
             await grants.revoke(operator.leader, name)
 

@@ -15,7 +15,7 @@ _CLAIMS_SHOWN: Final = 5
 
 
 def uninstall(driver: str, storage_class: str) -> None:
-    """Raises UserError if a volume is in use, and has changed nothing then; ShoalError."""
+    """Delete the driver's objects. Raises UserError if a volume is in use, and has changed nothing then; ShoalError."""
     namespace = kubectl.namespace_of(driver)
     _check_unused(driver)
     found = kubectl.named("storageclasses", storage_class)

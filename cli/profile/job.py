@@ -56,7 +56,7 @@ class _Mounts:
                 nursery.start_soon(self._read_in_time, mount, suffix)
 
     async def follow(self, mount: Mount) -> None:
-        """Without a time limit, so that a mount which hangs holds one thread."""
+        """Poll a mount's profile. There is no time limit, so a mount that hangs holds only one thread."""
         while True:
             await trio.sleep(_POLL_S)
             await self._read(mount, b"")
@@ -133,7 +133,7 @@ async def _run(command: Sequence[str], mounts: Sequence[Mount], watched: _Mounts
 
 
 def _start(command: Sequence[str]) -> "subprocess.Popen[bytes]":
-    """With the user's umask and descriptors."""
+    """Start the job, with the user's umask and descriptors."""
     try:
         with umask.for_others():
             return subprocess.Popen(command, close_fds=False)

@@ -68,7 +68,7 @@ class _Disks:
         self._before = await self._ask()
 
     async def spent(self) -> dict[str, Spent]:
-        """By the name of the server, without those that were started again meanwhile."""
+        """Return the time of each server's disks since the start, by its name; not of servers that were restarted."""
         spent, answers = {}, await self._ask()
         passed_s = trio.current_time() - self._began_s
         for address, now in answers.items():

@@ -56,7 +56,10 @@ class Witness:
 
 
 def _start_witness() -> "subprocess.Popen[bytes] | None":
-    """It reads a pipe, so it also ends if this process is killed."""
+    """Start a process that shows whether a signal went to the whole process group.
+
+    It reads a pipe, so it also ends if this process is killed.
+    """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _PASSED_ON)
     try:
         return subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, cwd="/")

@@ -82,8 +82,11 @@ _UNKNOWN: Final = Verdict("unknown", "Storage was the limit, but its mount gave 
 
 
 def of_mount(mount: Mount, profile: Profile) -> dict[str, Any]:
-    """Without a view of the programs, the time of their requests stands for their waits. Quick requests spend most
-    of theirs in the kernel's queue, which only the load of the mount shows."""
+    """Return the verdict on a mount as a whole.
+
+    Without a view of the programs, the time of their requests stands for their waits. Quick requests spend most of
+    theirs in the kernel's queue, which only the load of the mount shows.
+    """
     total_s = _total_s(msgspec.structs.replace(profile, polled_s=0))
     threads = min(profile.reads.threads, total_s / profile.passed_s) if profile.passed_s > 0 else 0
     busy_s = max(total_s, profile.user_s + profile.system_s + profile.delayed_s)

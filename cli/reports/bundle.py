@@ -69,7 +69,10 @@ def redacted(text: str) -> str:
 
 
 def parts(mds: Sequence[str], config: str | None, state: str | None) -> dict[str, Collector]:
-    """By their names in the bundle. The arguments are the options that name the cluster."""
+    """Return the functions that collect the parts, by their names in the bundle.
+
+    The arguments are the options that name the cluster.
+    """
     directory = StateDir(state)
     with_config = [] if config is None else [f"--config={config}"]
     where = [*(f"--mds={address}" for address in mds), *with_config, f"--state={directory.path}"]
@@ -146,7 +149,7 @@ def _listing(directory: str) -> str:
 
 
 def _output(*command: str) -> str:
-    """Also with an exit code of 1, which `shoal status` has for a cluster that is degraded."""
+    """Return a command's output, also after exit code 1, which `shoal status` has for a degraded cluster."""
     done = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=_COMMAND_S, check=False
     )

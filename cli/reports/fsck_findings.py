@@ -244,8 +244,10 @@ def judge(
 
 
 def _awaited(missing: list[TargetId], sources: list[TargetId], group: Fragments | None) -> list[TargetId]:
-    """Those members without a chunk for which an outgoing member among ``sources`` still has it. The map does not say
-    which members are new, so if more copies are missing than are moving, none counts as moving."""
+    """Return the members without a chunk for which an outgoing member among ``sources`` still has it.
+
+    The map does not say which members are new, so if more copies are missing than are moving, none counts as moving.
+    """
     if group is None:
         return missing if len(missing) <= len(sources) else []
     return [target for target in missing if group.places[target] in map(group.places.get, sources)]

@@ -125,8 +125,10 @@ class Machine(Protocol):
         Raises NoVerbs."""
 
     def tls(self, config: Config) -> datetime | None:
-        """When the certificate of [tls] ends. Raises UserError if a file is missing or invalid, or if peers reject the
-        certificate."""
+        """Return when the certificate of [tls] ends.
+
+        Raises UserError if a file is missing or invalid, or if peers reject the certificate.
+        """
 
     def membership(self, config: Config) -> str:
         """Whether the cluster that this machine has joined answers, has the same time, and accepts its certificate."""

@@ -23,7 +23,7 @@ CAUSES: Final = {  # what a path does, and the remedy
 
 
 async def ask(operator: Operator, found: MdsStatus, members: Mapping[int, bool]) -> dict[Server, Ports]:
-    """Without servers that do not answer, which other lines report, and those of older releases."""
+    """Ask all servers about their ports. Those that do not answer, or are of an older release, are left out."""
     asked = [server for server in servers(found, members) if server.address.startswith("tcp:")]
     replies: dict[Server, Ports] = {}
 

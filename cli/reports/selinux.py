@@ -53,7 +53,7 @@ def _programs(unit: Path) -> list[str]:
 
 
 def _type(program: str) -> str:
-    """Of a label such as `system_u:object_r:bin_t:s0`."""
+    """Return the type in a program's label, such as bin_t in `system_u:object_r:bin_t:s0`."""
     try:
         label = os.getxattr(program, "security.selinux").decode(errors="replace").rstrip("\0")
     except OSError as error:

@@ -236,6 +236,6 @@ def _way_out(family: int, place: tuple[object, ...]) -> str:
 
 
 def require_fuse() -> None:
-    """Raises UserError, with the remedy, if this machine cannot mount."""
+    """Raise UserError, with the remedy, if this machine cannot mount."""
     if trouble := cannot_mount(ThisMachine()):
         raise UserError(trouble)

@@ -99,7 +99,7 @@ async def servers_of(operator: Operator, status: MdsStatus, before: Sample | Non
 
 
 def show(view: Mapping[str, Any], rows_max: int) -> None:
-    """If there are more than ``rows_max`` servers and mounts, show those in trouble and the busiest."""
+    """Print the load. Of more than ``rows_max`` servers and mounts, show those in trouble and the busiest."""
     servers, mounts = [row | {"name": _label(row)} for row in view["servers"]], view["mounts"]
     print_line(
         f"{time.strftime('%H:%M:%S')}  servers: {len(servers)}  mounts: {len(mounts)}  {view['trouble']}".strip()

@@ -43,7 +43,7 @@ class Browsing:
         self._allowance = Allowance()
 
     async def directory(self, path: bytes) -> Row:
-        """Its largest entries, and theirs. Its sums are complete also if not all entries were read."""
+        """Return a directory's largest entries, and theirs. Its sums are complete also if not all entries were read."""
         inode = (await self._call(m.RESOLVE, m.ResolvePath(path))).inode
         self._allowance.spend(ENTRY_S * path.count(b"/"))
         itself, entries, is_complete = await self._list(inode.ino, PAGES_MAX)

@@ -93,7 +93,7 @@ def _saved(path: str | None) -> tuple[int, str]:
 
 
 def _announce(address: str, path: str | None) -> None:
-    """With a file, the secret stays out of the output, which is then a log."""
+    """Print the page's address, or write it to a file: then the secret stays out of the output, which is a log."""
     if path is None:
         print_line(address)
         return

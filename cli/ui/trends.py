@@ -65,7 +65,7 @@ class History:
         return {name: [point[at] for point, _ in self._points] for at, name in enumerate(Point._fields)}
 
     def forecast(self, pool: int, free_bytes: int) -> dict[str, int | None]:
-        """By a straight line through the last hour."""
+        """Predict a pool's growth, and when it is full, by a straight line through the last hour."""
         known = {point.at_s: used[pool] for point, used in self._points if pool in used}
         if not known or max(known) - min(known) < FORECAST_AFTER_S:
             return {"growth_bytes_per_s": None, "full_in_s": None}

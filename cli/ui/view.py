@@ -73,7 +73,7 @@ def clients(status: MdsStatus, mounts: Sequence[Row]) -> list[Row]:
 
 
 def holdups(status: MdsStatus, found: Sequence[Holdup]) -> list[Row]:
-    """Those in progress first, then the longest."""
+    """Return the rows of who holds whom up: those in progress first, then the longest."""
     names = {0: "an operator"} | {int(session.session): session.client for session in status.sessions}
 
     def name(session: int) -> str:

@@ -151,8 +151,11 @@ class ShoalFileSystem(AbstractFileSystem):
     def walk(
         self, path: str, maxdepth: int | None = None, topdown: bool = True, on_error: Any = None, **kwargs: Any
     ) -> Iterator[Any]:
-        """By default only missing directories are left out, and with a warning symlinks to directories.
-        ``find``, ``glob`` and ``du`` use this."""
+        """Walk a tree, as fsspec does.
+
+        By default only missing directories are left out, and with a warning symlinks to directories. ``find``, ``glob``
+        and ``du`` use this.
+        """
         self._connect()  # a missing root is an error, too
         # fsspec passes other arguments on to subdirectories, but not on_error.
         on_error = kwargs.setdefault("on_error_below", on_error or _raise_unless_missing)

@@ -18,8 +18,11 @@ def groups_for(paths: object, window_bytes: int, *, shuffle: bool) -> Groups | N
 
 
 class FrozenBatches:
-    """With each file its whole run of ``run_files`` is fetched, because the order of the epoch gives it to this
-    worker within one window. A file is dropped when it is read. Safe to use from several threads."""
+    """Fetches and holds the files of one worker's coming batches.
+
+    With each file its whole run of ``run_files`` is fetched, because the order of the epoch gives it to this worker
+    within one window. A file is dropped when it is read. Safe to use from several threads.
+    """
 
     def __init__(self, files: Files, run_files: int) -> None:
         self._files = files
@@ -29,7 +32,7 @@ class FrozenBatches:
         self._fetching = threading.Lock()
 
     def fetch(self, indices: Sequence[int]) -> int:
-        """Returns the size of these files. One that fails is left to :meth:`read`."""
+        """Fetch these files, and return their size. One that fails is left to :meth:`read`."""
         if self._run_files == 1:
             self._hold(indices)
         elif not all(index in self._held for index in indices):

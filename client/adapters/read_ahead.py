@@ -43,8 +43,10 @@ class ReadAhead:
         self._threads = ThreadPoolExecutor(_AT_ONCE, "shoalfs-ahead")
 
     def expect(self, batches: Sequence[Sequence[int]]) -> None:
-        """These will be read, after all that were expected before. Call this after each batch that was read: it begins
-        the next fetches, which would delay the reading."""
+        """Announce batches that will be read, after all that were announced before.
+
+        Call this after each batch that was read: it begins the next fetches, which would delay the reading.
+        """
         with self._lock:
             self._coming.extend(batches)
             self._batches_max += 1

@@ -49,7 +49,10 @@ class PublishingWriter(FileSystemWriter):
         super().__init__(self._aim_at(path), sync_files=True, **options)
 
     def _aim_at(self, path: Path) -> str:
-        """Returns a path for the base class, which :meth:`_staging` replaces before anything is written."""
+        """Set the checkpoint's final name.
+
+        Returns a path for the base class, which :meth:`_staging` replaces before anything is written.
+        """
         self._directory, self._name = os.path.split(os.path.abspath(os.fsdecode(path)))
         check_arguments(self._name, self._keep)
         return os.path.join(self._directory, staging_name())
@@ -72,7 +75,7 @@ class PublishingWriter(FileSystemWriter):
         return super().prepare_global_plan(plans)
 
     def write_data(self, plan: Any, planner: Any) -> Any:
-        """With ``thread_count`` above 1, PyTorch only prints the errors of its threads."""
+        """Write this rank's part, and check that it is whole: PyTorch only prints the errors of its own threads."""
         with self._staging() as staged:
             written = super().write_data(plan, planner)
             if len(results := written.wait()) != len(plan.items):

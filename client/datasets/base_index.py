@@ -40,8 +40,10 @@ class BaseIndex:
         return number if number in self.manifest.numbers and self.manifest.key(number) == key else 0
 
     def find_siblings(self, keys: list[bytes]) -> Sequence[Sequence[int]]:
-        """Their numbers, modes and stamps, which are 0 for a new key. They are of one directory, so unless that is
-        huge, they lie close together."""
+        """Return the numbers, modes and stamps of these keys, which are 0 for a new key.
+
+        They are of one directory, so unless that is huge, they lie close together.
+        """
         manifest, between = self.manifest, range(self.position(min(keys)), self.position(max(keys) + b"\0"))
         if not 0 < len(between) <= _SPREAD_MAX * len(keys):
             return list(zip(*map(self._described, keys), strict=True))

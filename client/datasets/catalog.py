@@ -40,7 +40,7 @@ class Reference(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises ValueError."""
+        """Parse the name of a version. Raises ValueError."""
         found = _REFERENCE.fullmatch(text)
         if found is None or (found[2] or "").endswith(SUFFIX):
             raise ValueError(
@@ -55,7 +55,7 @@ class Reference(NamedTuple):
 
     @property
     def image_path(self) -> str:
-        """Of a reference with a whole digest."""
+        """The path of the version's image. The reference must have a whole digest."""
         return f"{self.directory}/{self.digest}{SUFFIX}"
 
     def at(self, digest: str) -> "Reference":
@@ -161,7 +161,7 @@ async def inode_of(image: AsyncFile) -> Inode:
 
 
 def sealed_inode(described: bytes) -> Inode:
-    """From the attribute INODE of an image. Raises BadImage."""
+    """Return an image's inode from its attribute INODE. Raises BadImage unless it is sealed."""
     inode = msgspec.json.decode(described, type=Described).inode
     if not inode.is_sealed:
         raise NotSealed("the image is not sealed, as after a plain copy: run `shoal dataset seal`")
@@ -169,7 +169,7 @@ def sealed_inode(described: bytes) -> Inode:
 
 
 async def _header(client: AsyncClient, version: Reference) -> Header | str:
-    """Or why this image has none that can be read."""
+    """Return an image's header, or why it has none that can be read."""
     try:
         first = await client.read(version.image_path, 0, BLOCK)
         return Header.decode(first, sealed_inode(await client.get_xattr(version.image_path, INODE.decode())).size_bytes)

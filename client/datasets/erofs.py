@@ -53,7 +53,7 @@ def kernel_parts(manifest: Manifest) -> Iterator[tuple[int, bytes]]:
 
 
 class InodeTable:
-    """Of an image whose index was checked."""
+    """The inodes of an image whose index was checked."""
 
     def __init__(self, image: IO[bytes]) -> None:
         image.seek(_SUPERBLOCK_AT)

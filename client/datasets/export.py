@@ -56,8 +56,10 @@ async def _members(
 
 
 async def to_tar(image: Image, out: BinaryIO, advance: Callable[[int], None]) -> None:
-    """In the order of names: readers of WebDataset shards need the files of a sample together. Writes are made in a
-    thread: a pipe may block for longer than the session lasts."""
+    """Write a version as a tar archive, in the order of names: WebDataset needs the files of a sample together.
+
+    Writes are made in a thread: a pipe may block for longer than the session lasts.
+    """
     buffer = bytearray()
     async with aclosing(_members(image, by_name=True)) as members:
         async for member, pieces in members:

@@ -42,7 +42,10 @@ def named(version: Reference) -> Iterator[None]:
 
 
 async def load_manifest(file: AsyncFile, version: Reference, *, needs_seal: bool = True) -> Manifest:
-    """It lies in an unnamed local file, so the kernel decides how much is in memory, and forked workers share it."""
+    """Load and check an image's manifest.
+
+    It lies in an unnamed local file, so the kernel decides how much is in memory, and forked workers share it.
+    """
     with named(version):
         inode = catalog.sealed_inode(await file.get_xattr(INODE.decode())) if needs_seal else await file.status()
         header = Header.decode(bytes(await file.read_at(0, BLOCK)), inode.size_bytes)
@@ -105,7 +108,7 @@ class Image:
     manifest: Manifest
 
     async def check_index(self) -> None:
-        """Raises BadImage unless all that the kernel would parse is what the writer makes of this manifest."""
+        """Raise BadImage unless all that the kernel would parse is what the writer makes of this manifest."""
         with named(self.version):
             parts = kernel_parts(self.manifest)
             while part := await in_thread(partial(next, parts, None)):

@@ -63,7 +63,7 @@ def path_of(key: bytes) -> bytes:
 
 
 def names_in(keys: Sequence[bytes]) -> list[bytes]:
-    """Of the keys of one directory."""
+    """Return the names in the keys of one directory."""
     return list(map(bytes.removeprefix, keys, repeat(keys[0].partition(b"\0")[0] + b"\0"))) if keys else []
 
 
@@ -138,7 +138,7 @@ class Row(NamedTuple):
 
 
 class Columns(NamedTuple):
-    """Of the rows of a page."""
+    """The modes, sizes and blocks in the rows of one page."""
 
     modes: Sequence[int]
     sizes_bytes: Sequence[int]
@@ -146,7 +146,7 @@ class Columns(NamedTuple):
 
     @classmethod
     def at(cls, data: bytes | mmap.mmap, places_at: int, page: range) -> Self:
-        """Not checked."""
+        """Unpack the columns of a page, without checking them."""
         contents = _fields(data, 0, "8xHQ32x", page)
         return cls(contents[::2], contents[1::2], _fields(data, places_at, "I8x", page))
 
@@ -262,7 +262,7 @@ class Manifest:
         return range(first, bisect_left(self.numbers, path + b"\1", first, key=self.key))
 
     def check(self) -> "array[int]":
-        """Raises BadImage unless the entries are a tree. Returns the number of each entry's directory."""
+        """Raise BadImage unless the entries are a tree. Returns the number of each entry's directory."""
         if self.key(0) or self.row(0).mode != DIRECTORY:
             raise BadImage("the image has no root")
         parents, before = array("I", [0]), b""

@@ -139,8 +139,11 @@ def load_neighbours(image: int, point: str) -> None:
 
 
 def _mount(descriptor: int, name: str, point: str, flags: int, options: bytes) -> int:
-    """Returns the errno. The kernel opens the source of a mount as a path, and shows it as it was given. So ``name``
-    is made a relative path to the file, in a thread that has a working directory of its own."""
+    """Call mount(2), and return its errno.
+
+    The kernel opens the source of a mount as a path, and shows it as it was given. So ``name`` is made a relative path
+    to the file, in a thread that has a working directory of its own.
+    """
 
     def call(directory: str) -> int:
         if _libc.unshare(_CLONE_FS):

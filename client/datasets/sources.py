@@ -220,7 +220,7 @@ class LiveTree:
             await do_each(ask, [name for name, one in found.items() if not (isinstance(one, Inode) or one.is_symlink)])
 
     def _keep_unchanged(self, directory: bytes, found: dict[bytes, Status]) -> list[tuple[bytes, Status]]:
-        """Returns the others, with all directories: the base has no stamps for those."""
+        """Take unchanged files over from the base. Returns the others, with all directories, which have no stamps."""
         paths, statuses = [directory + name for name in found], list(found.values())
         modes = [status.mode for status in statuses]
         admitted = {mode: _admit(self._writer, paths[modes.index(mode)], mode) for mode in set(modes)}

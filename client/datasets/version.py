@@ -128,7 +128,7 @@ class Version:
         return Files(self, names, numbers)
 
     def select(self, paths: Iterable[Path]) -> "Files":
-        """These files, in this order."""
+        """Return these files, in this order."""
         names, numbers = array("I"), array("I")
         for path in paths:
             names.append(self._number(path, follow=False))

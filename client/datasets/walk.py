@@ -30,7 +30,7 @@ class Walk:
         self._left.append(directory)
 
     async def next_page(self) -> tuple[bytes, Page] | None:
-        """With its directory. None: all were listed. Raises OSError."""
+        """Return the next page with its directory, or None when all were listed. Raises OSError."""
         while self._left or self._begun:
             while self._left and len(self._begun) < _AHEAD:
                 sender, receiver = trio.open_memory_channel[Page | OSError | None](1)

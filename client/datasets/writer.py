@@ -85,7 +85,8 @@ def quota_explained(dataset: Reference) -> Iterator[None]:
 
 
 async def _is_worth_sharing(base: Image) -> bool:
-    """Not if most of its bytes, or half of all block numbers, belong to files that it no longer has."""
+    """Whether to share the base's chunks: not if most of its bytes, or half of all block numbers, are of removed
+    files."""
     header, status = base.manifest.header, await base.file.status()
     data_bytes = status.used_bytes - (status.size_bytes - header.manifest_block * BLOCK)
     is_dense = data_bytes <= 2 * header.live_blocks * BLOCK + GROUP_BYTES

@@ -32,7 +32,7 @@ _SETTINGS: Final = (b"trusted.shoal", b"trusted.csi.", b"trusted.s3.", b"trusted
 
 
 class Change(enum.Enum):
-    """Of a name that both trees have."""
+    """How an entry differs that both trees have."""
 
     NONE = enum.auto()
     ATTRIBUTES = enum.auto()  # of a directory, its time does not count
@@ -63,7 +63,7 @@ class Side(NamedTuple):
 
 
 async def side_of(client: AsyncClient, path: str) -> Side:
-    """Its last name is not followed, and need not exist. Raises OSError."""
+    """Open a path as one side of a comparison. Its last name is not followed, and need not exist. Raises OSError."""
     above, name = os.path.split(path)
     tree: Filesystem
     if isinstance(client, MountClient):
@@ -155,7 +155,10 @@ class Comparison:
         return Change.NONE if is_same else Change.ATTRIBUTES
 
     async def _has_same_bytes(self, pair: tuple[Entry, Entry]) -> bool:
-        """With another mtime the file has changed anyway, and is not worth reading."""
+        """Whether two files have the same bytes.
+
+        With another mtime the file has changed anyway, and is not worth reading.
+        """
         old, new = pair
         if old.size_bytes > INLINE_BYTES_DEFAULT:
             content = await _content(self._old.tree, old)

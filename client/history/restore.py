@@ -128,7 +128,7 @@ class _Run:
         self._failed_in_a_row = 0
 
     def _agrees(self, old: Entry, new: Entry) -> bool:
-        """Also if the user has restored it as well as a user can."""
+        """Whether an entry has its old rights, or has them as far as this user can restore them."""
         if has_rights(old, new) or not self._user.uid or not _is_own(new, self._user):
             return has_rights(old, new)
         wanted = [_allowed(old, self._user, present) for present in (new, None)]
@@ -161,7 +161,7 @@ class _Run:
             self._report.on_bytes(0)
 
     async def _plan_directory(self, directory: Pair) -> list[Pair]:
-        """Returns the directories in it."""
+        """Plan the restore of one directory. Returns the directories in it."""
         old, new = directory
         if old is None and new is not None and (await self._target.inode(new)).is_scratch:
             self._stays(new, _LEFT_OUT)
@@ -189,7 +189,10 @@ class _Run:
         return below
 
     async def _plan_names(self, pairs: Sequence[Pair]) -> tuple[list[Pair], bool]:
-        """Returns the directories among them, and whether a name will be made or removed."""
+        """Plan the restore of a directory's names.
+
+        Returns the directories among them, and whether a name will be made or removed.
+        """
         below, has_changes = [], False
         for (old, new), change in zip(pairs, await self._comparison.changes(pairs), strict=True):
             if old is not None and self._deletes:
@@ -214,7 +217,10 @@ class _Run:
         return below, has_changes
 
     def _plan_file(self, old: Entry, new: Entry | None, change: Change) -> bool:
-        """Returns whether it gets a new inode. A file of another owner does: that user may have it open."""
+        """Plan the restore of a file, and return whether it gets a new inode.
+
+        A file of another owner does: that user may have it open.
+        """
         if new is not None and change is Change.NONE:
             self._report.note("unchanged", new)
             return False
@@ -241,7 +247,7 @@ class _Run:
         return True
 
     def _stays(self, entry: Entry, warning: str = "") -> None:
-        """It is not removed, nor are the directories above it."""
+        """Keep an entry, and the directories above it, from being removed."""
         self._ledger.mark("kept", [entry.path, *ancestors(entry.path)])
         if warning:
             self._report.gather(warning, self._shown(entry))
@@ -285,7 +291,7 @@ class _Run:
             self._stays(entry) if entry.problem else self._ledger.take("opened directory", entry.path)
 
     async def _plan_links(self) -> None:
-        """Of a file with several names, one is copied unless it is still there."""
+        """Plan the files with several names: one name is copied, unless it is still there."""
         for page in self._ledger.postponed("link"):
             for entry in page:
                 if self._comparison.kept_name(entry) is None:
@@ -332,7 +338,10 @@ class _Run:
         entry.warning = warning
 
     async def _close_directories(self) -> None:
-        """Those that were opened up and have no other attributes to get come between the others of their depth."""
+        """Give the directories their final attributes.
+
+        Those that were opened up and have no other attributes to get come between the others of their depth.
+        """
         for page in self._ledger.postponed("opened directory"):
             for entry in page:
                 self._ledger.postpone("directory", self._ledger.take("directory", entry.path) or replace(entry, ino=0))

@@ -82,7 +82,7 @@ def read_all(descriptor: int, offset_bytes: int, size_bytes: int) -> bytes:
 
 
 def fill(descriptor: int, offset_bytes: int, view: memoryview) -> int:
-    """Returns how many bytes it has read: fewer than fit only at the end of the file."""
+    """Read into ``view``, and return the number of bytes: fewer than fit only at the end of the file."""
     done = 0
     while done < len(view) and (count := os.preadv(descriptor, [view[done:]], offset_bytes + done)):
         done += count

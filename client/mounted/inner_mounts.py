@@ -21,7 +21,7 @@ class InnerMounts:
         self._inner = [one for top in tops for one in mountinfo.mounts_below(top, mounts) if one.parent_id in own]
 
     def check(self) -> None:
-        """Raises OSError unless all are still there."""
+        """Raise OSError unless all are still there."""
         if gone := set(self._inner).difference(mountinfo.mounts()):
             remedy = "mount shoalfs with -o entry-timeout-ms=250, mount this again, and repeat the command"
             raise OSError(errno.ESTALE, f"unmounted during the copy: {remedy}", min(mount.point for mount in gone))

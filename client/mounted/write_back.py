@@ -38,8 +38,11 @@ def write_back(path: str, mount: mountinfo.Mount) -> None:
 
 
 def _wait_for_writes(path: str) -> None:
-    """Before Linux 6.16, syncfs(2) only queues the WRITEs of FUSE. The kernel sends some hundred at a time, so its
-    queue is empty once those have ended and no other has followed."""
+    """Wait until the mount has received the pages that the kernel is writing back.
+
+    Before Linux 6.16, syncfs(2) only queues the WRITEs of FUSE. The kernel sends some hundred at a time, so its queue
+    is empty once those have ended and no other has followed.
+    """
     deadline = time.monotonic() + _WAIT_S
     begun, seen = _count_writes(path)
     for _ in range(_ROUNDS_MAX):

@@ -54,7 +54,7 @@ _DIRECTORY_TYPES: Final = ("application/x-directory", "application/directory")
 
 class BucketTree(Target):
     def __init__(self, url: str, *, endpoint: str = "", region: str = "", credentials_file: str = "") -> None:
-        """Raises UserError."""
+        """Open the objects below a URL. Raises UserError."""
         parts = url.split("/", 3)
         location = ObjectLocation("/".join(parts[:3]), endpoint, region, credentials_file)
         self._bucket = ObstoreBucket(location, read_s=_REQUEST_S, write_s=_REQUEST_S)
@@ -89,7 +89,7 @@ class BucketTree(Target):
         return await self._fetch_directory(b"")
 
     async def _fetch_directory(self, path: bytes) -> Entry | None:
-        """By GET, because an error of HEAD does not name its cause."""
+        """Fetch a directory's record; by GET, because an error of HEAD does not name its cause."""
         key = self._key(entry := Entry(os.path.join(path, _RECORD), stat.S_IFREG))
         try:
             answer = await self._call(lambda store: store.get(key))

@@ -271,7 +271,7 @@ class ClusterTree(Filesystem):
 
     @asynccontextmanager
     async def _new_file(self, entry: Entry) -> AsyncIterator[AsyncFile]:
-        """It gets the entry's attributes and name when the block has filled it."""
+        """Yield a new file, which gets the entry's attributes and name when the block has filled it."""
         async with await (await self._below(entry)).open_unnamed("/", 0o600) as file:
             yield file
             await file.sync()

@@ -55,7 +55,10 @@ class Copier:
         self._paid_until = 0.0
 
     async def run(self, batch: Sequence[Pair]) -> dict[Action, list[Entry]]:
-        """Returns the entries by what was done, or tried if they have a problem."""
+        """Copy or update the files of a batch that differ.
+
+        Returns the entries by what was done, or tried if they have a problem.
+        """
         same, first = await self._find_same(batch), batch[0][0]
         if self._source.is_stream and first.size_bytes > SMALL_BYTES and self._action(first, same) != "copied":
             try:

@@ -31,8 +31,11 @@ Wanted = Callable[[bytes], bool]
 
 
 class Entry(msgspec.Struct, array_like=True, gc=False):
-    """Unless there is a ``problem``, ``path`` is relative, and has no empty component, "." or "..". It may still lead
-    through a symlink that an earlier entry has made."""
+    """One name of a tree, with its attributes.
+
+    Unless there is a ``problem``, ``path`` is relative, and has no empty component, "." or "..". It may still lead
+    through a symlink that an earlier entry has made.
+    """
 
     path: bytes
     mode: int  # as st_mode
@@ -138,7 +141,7 @@ class Target(Source, Protocol):
     async def put_large(self, entry: Entry, pieces: AsyncIterable[Buffer]) -> None: ...
 
     async def make_directory(self, entry: Entry) -> None:
-        """With the entry's mode; it may exist."""
+        """Create a directory with the entry's mode; it may exist."""
 
     async def set_attributes(self, entry: Entry) -> None:
         """A bucket does it for directories only."""

@@ -79,7 +79,8 @@ class Ledger:
         return None if row is None else _decode(row[0])
 
     def postponed(self, kind: Postponed, *, from_top: bool = False) -> Iterator[list[Entry]]:
-        """In the order of :meth:`unclaimed`, or with the deepest last."""
+        """Yield pages of the postponed entries of a kind, in the order of :meth:`unclaimed`, or with the deepest
+        last."""
         return self._pages("postponed WHERE kind = ?", kind, order="ASC" if from_top else "DESC")
 
     def note(self, key: bytes, value: bytes) -> None:

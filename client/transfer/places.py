@@ -102,7 +102,7 @@ async def opened(
 
 
 async def _create(place: Place) -> bool:
-    """Returns whether it has made a directory."""
+    """Create the target's directory if it is missing. Returns whether it was."""
     if not place.path:
         return False
     existed = await place.client.exists(place.path) if place.client else await trio.Path(place.path).exists()

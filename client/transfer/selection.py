@@ -134,7 +134,7 @@ class PatternCheck:
                 self._warn(f"{one.label} {what}{'' if is_final else ' so far'}: check its spelling")
 
     def check_deletion(self, entries: Iterable[Entry]) -> None:
-        """Raises OSError if an --exclude was probably meant to protect one of them."""
+        """Raise OSError if an --exclude was probably meant to protect one of them."""
         guesses = [(one, meant, f"write '{meant.text}'") for one, meant in self._shortened if one in self._unmatched]
         guesses += [(one, self._deeper[one], _say_where(one)) for one in self._selection.exclude if one in self._deeper]
         for entry in entries if guesses else ():

@@ -145,7 +145,10 @@ class _Run:
             raise OSError(errno.ENOENT, "the source is empty, so nothing was changed: check its path")
 
     async def _skip(self, entry: Entry) -> None:
-        """No --include matches it. A directory still gets its attributes if something in it is copied."""
+        """Pass over an entry that no --include matches.
+
+        A directory still gets its attributes if something in it is copied.
+        """
         if entry.is_symlink:
             self._ledger.postpone("symlink", entry)
         elif entry.is_dir and self._ledger.find(entry.path)[1]:
@@ -352,7 +355,7 @@ class _Run:
             self._ledger.mark("changed", [one.path for one in closed])
 
     async def _change(self, call: Callable[[Entry], Awaitable[None]], entries: Sequence[Entry]) -> None:
-        """Only failures are reported."""
+        """Apply ``call`` to each entry, unless this is a dry run. Only failures are reported."""
         if not self._options.is_dry:
             await for_each(call, entries)
             self._note("updated", [entry for entry in entries if entry.problem])

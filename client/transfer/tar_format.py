@@ -58,8 +58,11 @@ class Member:
 
 
 class TrailingBytes(Damaged):
-    """After the end of an archive there is neither padding nor another archive. The format allows any bytes in the
-    rest of the last record, but a damaged archive with two blocks of zeros in it looks the same."""
+    """An archive is followed by bytes that mean nothing.
+
+    After the end of an archive there is neither padding nor another archive. The format allows any bytes in the rest of
+    the last record, but a damaged archive with two blocks of zeros in it looks the same.
+    """
 
 
 class TarReader:
@@ -126,7 +129,7 @@ class TarReader:
         return self._read(size_bytes + -size_bytes % _BLOCK)[:size_bytes]
 
     def _first_header(self) -> bytes:
-        """Of the next member; empty if the last archive has ended."""
+        """Read the first header of the next member; empty if the last archive has ended."""
         zero_blocks = 0
         while (block := self._read_some(_BLOCK)) == _ZERO_BLOCK:
             zero_blocks += 1
@@ -231,7 +234,7 @@ class TarReader:
 
 
 def _is_header(block: bytes) -> bool:
-    """By its checksum, for which some old programs added signed bytes."""
+    """Whether a block is a header, by its checksum, for which some old programs added signed bytes."""
     if len(block) < _BLOCK or not (stated := _OCTAL.match(checksum := block[148:156])):
         return False
     excess = sum(block) - sum(checksum) + 8 * ord(" ") - int(stated[1] or b"0", 8)

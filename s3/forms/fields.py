@@ -36,7 +36,10 @@ def completed(fields: Mapping[str, str], bucket: str, filename: str) -> dict[str
 
 
 def as_headers(fields: Mapping[str, str]) -> dict[str, str]:
-    """Raises S3Error, also if the answer that the form asks for cannot be given."""
+    """Return a form's fields as the headers of the same upload.
+
+    Raises S3Error, also if the answer that the form asks for cannot be given.
+    """
     headers = {name: value for name, value in fields.items() if name.startswith(_HEADERS) and name not in _OF_SIGNATURE}
     if "acl" in fields:
         headers["x-amz-acl"] = fields["acl"]

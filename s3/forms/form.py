@@ -24,7 +24,10 @@ _Event = MultipartSegment | bytes | bytearray | None  # a field begins; some of 
 
 
 class Form:
-    """After :meth:`read_fields` it is the :class:`BodySource` of the file. All methods raise S3Error."""
+    """Reads one form.
+
+    After :meth:`read_fields` it is the :class:`BodySource` of the file. All methods raise S3Error.
+    """
 
     def __init__(self, body: BodySource, content_type: str) -> None:
         kind, options = parse_options_header(content_type)  # type: ignore[no-untyped-call]  # not annotated

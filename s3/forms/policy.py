@@ -43,7 +43,7 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def claim(fields: Mapping[str, str]) -> FormClaim:
-    """Raises S3Error if the form is not signed."""
+    """Return who claims to have signed a form. Raises S3Error if the form is not signed."""
     if "policy" not in fields:
         raise S3Error(Code.AccessDenied, "The form has no policy: there are no uploads without a key.")
     if "x-amz-signature" not in fields:
@@ -67,7 +67,10 @@ def _bad_field(what: str) -> S3Error:
 
 
 def verify(claimed: FormClaim, secret: str, fields: Mapping[str, str], now: float) -> Sizes:
-    """Raises S3Error unless the policy was signed with ``secret``, is valid at ``now``, and allows these fields."""
+    """Verify a form, and return the sizes that it allows.
+
+    Raises S3Error unless the policy was signed with ``secret``, is valid at ``now``, and allows these fields.
+    """
     signed = fields["policy"].encode()
     if claimed.scope:
         wanted = hmac.digest(signatures.signing_key(secret, claimed.scope), signed, "sha256").hex()
@@ -109,7 +112,7 @@ def _size(value: str | int) -> int:
 
 
 def _check_field(kind: str, variable: str, wanted: str, fields: Mapping[str, str]) -> str:
-    """Returns the name of the field. One that is missing counts as empty."""
+    """Check one condition of a policy, and return the name of its field. One that is missing counts as empty."""
     if kind not in ("eq", "starts-with") or not variable.startswith("$"):
         raise S3Error(Code.InvalidPolicyDocument, f"The policy has an unknown condition: {kind} {variable}.")
     name = variable[1:]

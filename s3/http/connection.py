@@ -34,7 +34,7 @@ class Handler(Protocol):
     """Answers requests. ``request_id`` is in the headers of the answer."""
 
     async def answer(self, request: Head, body: Incoming, request_id: str) -> Response:
-        """May raise anything."""
+        """Answer one request. This may raise anything."""
 
     def refuse(self, error: Exception, path: str, request_id: str) -> Response:
         """The answer for an error: of ``answer``, of a body, or of the parser."""

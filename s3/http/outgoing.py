@@ -108,8 +108,10 @@ class Output:
             await self._send(body)
 
     def _send_now(self, data: bytes) -> bytes:
-        """Returns what the kernel does not take at once. A small answer so saves a turn of the event loop; others get
-        theirs when the next request is awaited."""
+        """Write without waiting, and return what the kernel does not take.
+
+        A small answer so saves a turn of the event loop; others get theirs when the next request is awaited.
+        """
         if self._plain is None:
             return data
         try:

@@ -27,7 +27,10 @@ class TlsStream(trio.abc.HalfCloseableStream):
         self._is_ended = False  # the client sends nothing more
 
     async def handshake(self) -> None:
-        """Raises BrokenResourceError if the client speaks no TLS, or refuses the certificate."""
+        """Carry out the TLS handshake.
+
+        Raises BrokenResourceError if the client speaks no TLS, or refuses the certificate.
+        """
         while True:
             try:
                 self._tls.do_handshake()

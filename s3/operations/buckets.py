@@ -86,7 +86,7 @@ class Buckets:
         return Response(204)
 
     async def _remove_directories(self, files: AsyncClient, path: bytes) -> None:
-        """Raises S3Error if there is anything but directories, before any is removed."""
+        """Remove a tree of directories. Raises S3Error if there is anything but directories, before any is removed."""
         directories: list[bytes] = []
         async with aclosing(files.walk(path)) as walk:
             async for directory, entries in walk:

@@ -39,7 +39,10 @@ def quoted(etag: str) -> str:
 
 
 def check_read(headers: Mapping[str, str], found: StoredObject) -> None:
-    """Raises S3Error: PreconditionFailed, or NotModified if the client has this object already."""
+    """Check the conditions of a read.
+
+    Raises S3Error: PreconditionFailed, or NotModified if the client has this object already.
+    """
     if not _holds(headers, found, ""):
         raise _failed("If-Match" if "if-match" in headers else "If-Unmodified-Since")
     if _is_known(headers, found, ""):
@@ -82,7 +85,7 @@ def check_delete(asked: ObjectToDelete, present: StoredObject) -> None:
 
 
 def check_time(condition: str, date: str | None, time_ns: int) -> None:
-    """Raises S3Error unless ``date``, the value of this condition, is None or the second of ``time_ns``."""
+    """Raise S3Error unless ``date``, the value of this condition, is None or the second of ``time_ns``."""
     if date is None:
         return
     seconds = _seconds(date)
@@ -154,7 +157,7 @@ def unsatisfiable(asked: str, size_bytes: int) -> S3Error:
 
 
 def _is_same(condition: str | None, found: StoredObject) -> bool:
-    """If-Range: the range counts only if the object is still this one."""
+    """Whether the object is still the one that If-Range names; only then does the range count."""
     if condition is None:
         return True
     since = _seconds(condition)

@@ -121,8 +121,10 @@ _HEADERS_IN_URL: Final = ("x-", "content-md5", "content-type", "response-")  # a
 
 
 def check(request: Request, operation: str, marker: str, *, writes: bool) -> None:
-    """Raises S3Error if the request has an option that ``operation`` does not carry out. ``marker`` is the parameter
-    that selects the operation."""
+    """Raise S3Error if the request has an option that ``operation`` does not carry out.
+
+    ``marker`` is the parameter that selects the operation.
+    """
     if "x-amz-copy-source" in request.headers:
         operation = _AS_COPY.get(operation, operation)
     checked = _CHECKED_OF_WRITES if writes else _CHECKED_OF_READS
@@ -137,7 +139,7 @@ def check(request: Request, operation: str, marker: str, *, writes: bool) -> Non
 
 
 def check_form(headers: Mapping[str, str]) -> None:
-    """Raises S3Error if the request that brings a form has options in its own headers, which no policy covers."""
+    """Raise S3Error if the request that brings a form has options in its own headers, which no policy covers."""
     for name in headers:
         if name.startswith(_CHECKED_OF_WRITES) and name not in _OF_SENDER:
             raise S3Error(Code.NotImplemented, f"A form cannot have the header {name}: send it as a field.")

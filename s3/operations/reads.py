@@ -125,7 +125,7 @@ def _parts(request: Request, found: StoredObject) -> xml.Content:
 
 
 def check_version(request: Request) -> None:
-    """Without versions every object has one, which is called "null"."""
+    """Raise S3Error for any version but "null", which is the only one of every object."""
     version = request.query.get("versionId")
     if version not in (None, "null"):
         raise S3Error(Code.NoSuchVersion, details={"VersionId": version or ""})

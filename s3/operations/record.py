@@ -38,7 +38,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def checksums_of_parts(self) -> list[str]:
-        """In their order; none if they are not known."""
+        """The checksums of the parts, in their order; none if they are not known."""
         return self.part_checksums.split(",") if self.part_checksums and self.checksum[0] else []
 
 
@@ -105,7 +105,7 @@ class StoredObject:
 
     @property
     def etag(self) -> str:
-        """Without quotes. A derived one ends in -1, so that no client takes it for an MD5."""
+        """The object's ETag, without quotes. A derived one ends in -1, so that no client takes it for an MD5."""
         return self.record.etag or f"{self.status.ino:016x}{self.status.data_version:016x}-1"
 
     @property

@@ -182,7 +182,7 @@ class PartQuotas:
         self._coming: Counter[int] = Counter()  # by user: the bytes of parts that are being admitted
 
     async def check(self, files: AsyncClient, upload: Upload, number: int, size_bytes: int) -> None:
-        """Raises S3Error if such a part would not fit now."""
+        """Raise S3Error if such a part would not fit now."""
         async with self.admit(files, upload, number, size_bytes):
             pass
 
@@ -206,7 +206,9 @@ class PartQuotas:
             self._coming[uid] -= size_bytes
 
     async def _growth(self, files: AsyncClient, directory: int, upload: Upload, number: int, size_bytes: int) -> int:
-        """By how much the user's uploads, with this part, exceed the objects that they replace below ``directory``."""
+        """Return by how much the user's uploads, with this part, exceed the objects that they replace below
+        ``directory``.
+        """
         by_path: Counter[bytes] = Counter({upload.object_path: size_bytes})
         for other in await self._uploads.all(files):
             try:

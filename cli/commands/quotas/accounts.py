@@ -35,7 +35,7 @@ class Subject(NamedTuple):
 
 
 def at_path(path: str) -> Subject:
-    """Raises UserError."""
+    """Return the directory that a typed path means. Raises UserError."""
     found = read_path(path)
     return Subject(path, os.fsencode(found.path), found.mount)
 
@@ -43,7 +43,10 @@ def at_path(path: str) -> Subject:
 def choose(
     path: str | None, user: str | None, group: str | None, *, default_user: bool, default_group: bool
 ) -> Subject:
-    """Raises UserError unless exactly one of them is given."""
+    """Return the directory, user, group or default that the options name.
+
+    Raises UserError unless exactly one of them is given.
+    """
     if sum(one is not None for one in (path, user, group)) + default_user + default_group != 1:
         raise UserError("quota: name one of PATH, --user USER, --group GROUP, --default-user and --default-group")
     if path is not None:

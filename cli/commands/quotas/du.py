@@ -122,7 +122,8 @@ class _Survey:
         return found
 
     def _is_all_of_owner(self, path: str, found: Usage) -> bool:
-        """Then the directories that cannot be read, such as the homes of others, have nothing of the owner."""
+        """Whether all of the owner's usage was found, so that unreadable directories, such as others' homes, have
+        none."""
         if self._owner is None:
             return False
         try:
@@ -142,7 +143,7 @@ class _Survey:
 
 
 def _owner(user: str | None, group: str | None, *, mine: bool) -> Account | None:
-    """Raises UserError."""
+    """Return the user or group that the options name, if any. Raises UserError."""
     if mine + (user is not None) + (group is not None) > 1:
         raise UserError("du: name one of --mine, --user USER and --group GROUP")
     if mine:

@@ -242,7 +242,7 @@ def remove(
 
 
 def _ask(command: str, reach: Reach, subject: Subject, work: Callable[[QuotaClient], Awaitable[T]]) -> T:
-    """Raises UserError if the metadata service refuses it, and transport errors."""
+    """Run ``work`` with the leader. Raises UserError if the metadata service refuses it, and transport errors."""
 
     async def asked(operator: Operator) -> T:
         try:
@@ -258,7 +258,7 @@ def _ask(command: str, reach: Reach, subject: Subject, work: Callable[[QuotaClie
 
 
 def _ask_mount(subject: Subject, refusal: Exception) -> AccountStatus:
-    """Raises UserError, and ``refusal`` if there is no mount to ask."""
+    """Ask a mount for an account's usage and quota. Raises UserError, and ``refusal`` if there is no mount to ask."""
     if subject.mount is not None:
         path, name = subject.name, mount_attributes.QUOTA
     elif not (mounts := usable_mounts.of_only_cluster()):

@@ -80,7 +80,7 @@ def run(
 def _store(
     path: bytes, point: str, snapshot: Snapshot, quotas: list[backup_settings.SavedQuota], options: Sequence[str]
 ) -> restic.Backup:
-    """Raises ShoalError unless the backup is whole."""
+    """Have restic store a mounted snapshot. Raises ShoalError unless the backup is whole."""
     what = f"backup: {os.fsdecode(path)}"
     if os.path.lexists(f"{point}/{FILE}"):
         raise UserError(f"{what}: it has a file {FILE}, as `restic restore` leaves it: remove that")
@@ -111,7 +111,7 @@ def _only_run(work: Path, directory: str) -> Iterator[None]:
 
 @contextmanager
 def _snapshot(reach: Reach, path: bytes) -> Iterator[Snapshot]:
-    """Also removes the snapshot that a killed backup of this machine has left."""
+    """Take a snapshot for the length of the block. Also remove one that a killed backup of this machine has left."""
     prefix = f"backup-{_digest(socket.gethostname().encode() + path)}-"
 
     async def remove_ours(snapshots: SnapshotClient) -> None:
@@ -199,7 +199,7 @@ def _choose(of: str, which: str) -> restic.Backup:
 
 
 def _restore_files(backup: restic.Backup, settings: backup_settings.Settings, target: str) -> list[str]:
-    """Returns what has failed."""
+    """Restore the files of a backup into ``target``. Returns what has failed."""
     had_files = bool(os.listdir(target))
     trio.run(partial(backup_settings.apply_to_top, settings, target, is_filled=False))
     restic.restore(backup, target, FILE)

@@ -20,7 +20,10 @@ FILE: Final = ".shoal-backup.json"
 
 
 class SavedQuota(msgspec.Struct, frozen=True):
-    """Of the directory at ``path`` below the top, or of the user or group ``id``. ``limits``: as in Limits."""
+    """The quota of the directory at ``path`` below the top, or of the user or group ``id``.
+
+    ``limits``: as in Limits.
+    """
 
     kind: AccountKind
     limits: dict[str, int | None]
@@ -43,7 +46,7 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 def decode(data: bytes) -> Settings:
-    """Raises ShoalError."""
+    """Decode the settings in a backup. Raises ShoalError."""
     try:
         return msgspec.json.decode(data, type=Settings)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -51,7 +54,10 @@ def decode(data: bytes) -> Settings:
 
 
 async def quotas_below(operator: Operator, directory: bytes) -> list[SavedQuota]:
-    """Those of users and groups belong to the whole filesystem. Raises ShoalError."""
+    """Return the quotas to save with a directory. Those of users and groups belong to the whole filesystem.
+
+    Raises ShoalError.
+    """
     names, found, prefix = Names(operator), [], directory.rstrip(b"/") + b"/"
     async for status in QuotaClient(operator.leader).all():
         assert status.quota is not None
@@ -79,7 +85,10 @@ def of_snapshot(point: str, name: str, quotas: list[SavedQuota], survey: Survey)
 
 
 async def apply_to_top(settings: Settings, target: str, *, is_filled: bool) -> None:
-    """Until it is filled it has no default ACL, which the files would inherit. Raises OSError."""
+    """Give the target's own directory its saved attributes.
+
+    Until it is filled it has no default ACL, which the files would inherit. Raises OSError.
+    """
     tree, xattrs = LocalTree(target), {name: one for name, one in settings.xattrs if is_filled or name != ACL_DEFAULT}
     tree.exact = is_copied
     mode, owner = stat.S_IFDIR | settings.mode, (settings.uid, settings.gid)
@@ -88,7 +97,7 @@ async def apply_to_top(settings: Settings, target: str, *, is_filled: bool) -> N
 
 
 async def set_quotas(operator: Operator, settings: Settings, directory: bytes) -> list[str]:
-    """Returns what has failed. Those of users and groups are set only for a restore into the root."""
+    """Set the saved quotas, and return what has failed. Users and groups get theirs only in a restore of the root."""
     quotas, failures = QuotaClient(operator.leader), []
     for one in settings.quotas:
         which = directory + b"/" + one.path if one.kind is AccountKind.DIRECTORY else Account(one.kind, one.id)

@@ -47,7 +47,7 @@ def _is_odd(entry: Entry, first: bytes) -> bool:
 
 
 async def survey(top: str) -> tuple[Survey, list[str]]:
-    """Also returns what could not be read. Sockets are left out, as restic does."""
+    """Survey a tree; return the result, and what could not be read. Sockets are left out, as restic does."""
     tree, found, digest, problems = _tree(top), Survey(), hashlib.sha256(), list[str]()
     left, first_names = [b""], dict[int, bytes]()
     while left:
@@ -71,7 +71,10 @@ async def survey(top: str) -> tuple[Survey, list[str]]:
 
 
 async def correct(top: str, stored: Survey) -> list[str]:
-    """Returns what has failed. Entries that the backup has left out are skipped."""
+    """Correct what restic has not restored exactly, and return what has failed.
+
+    Entries that the backup has left out are skipped.
+    """
     tree, failures = _tree(top), []
     for odd in stored.odd:
         entry = Entry(odd.path, odd.mode, 0, odd.mtime_ns, odd.owner, odd.link, dict(odd.xattrs))

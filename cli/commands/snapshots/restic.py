@@ -49,7 +49,7 @@ def _tag(directory: bytes) -> str:
 
 @cache
 def _environment() -> dict[str, str]:
-    """Without the carriage returns of a file from Windows, which systemd drops and a shell keeps."""
+    """Return restic's environment, without the carriage returns of a file from Windows, which a shell keeps."""
     if not {"RESTIC_REPOSITORY", "RESTIC_REPOSITORY_FILE"} & os.environ.keys():
         remedy = "load backup.env as docs/operations/backup.md shows; if Windows saved it, remove its byte order mark"
         raise UserError(f"backup: RESTIC_REPOSITORY is not set: {remedy}")
@@ -61,7 +61,7 @@ def _environment() -> dict[str, str]:
 def _run(
     *arguments: str, cwd: str | None = None, prints: bool = False, also: Sequence[int] = (), **more: str
 ) -> "subprocess.CompletedProcess[bytes]":
-    """Its errors and questions go to the terminal. ``also``: other exit codes that are no failure here."""
+    """Run restic. Its errors and questions go to the terminal. ``also``: other exit codes that are no failure here."""
     program = shutil.which("restic")
     if program is None:
         raise UserError("backup: restic is not installed: apt install restic, or dnf install restic from EPEL")
@@ -90,7 +90,7 @@ def unlock(*, may_fail: bool = False) -> None:
 
 
 def backups(directory: bytes, which: str = "") -> list[Backup]:
-    """Those of a directory, or the one with this id; the oldest first."""
+    """Return the backups of a directory, or the one with this id; the oldest first."""
     chosen = ("--", which) if which else ("--host", HOST, "--tag", _tag(directory))
     listed = _run("snapshots", "--json", "--no-lock", *chosen)
     try:
