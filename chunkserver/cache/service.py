@@ -1,6 +1,7 @@
 """CacheService: answers GET and GET_MANY from the disk, from the responsible cache of the group, or from a chunkserver.
 
-A miss fetches the whole chunk, or one part of a large one, once however many wait for it.
+A miss fetches the whole chunk, or one part of a large one, once however many wait for it. Without a group, the read
+engines of clients fetch and write most chunks themselves, and only ask for room (CACHE_ROOM).
 
 A peer gets only what a chunkserver would send it. No cache uses its machine's rights for another: if it lacks what a
 peer wants, it has that peer fetch the chunk (RELAY). A restricted machine has no permit for that, and a full one no
@@ -46,12 +47,15 @@ from shoalfs.chunkserver.cache.rights import PeerRights
 from shoalfs.chunkserver.cache.store import CacheStore
 from shoalfs.chunkserver.client.cache_messages import (
     CACHE_CLEAR,
+    CACHE_ROOM,
     CACHE_STATUS,
     CLAIM,
     RELAY,
     CacheStatus,
     Claim,
     Claimed,
+    Room,
+    WantRoom,
 )
 from shoalfs.chunkserver.client.messages import (
     GET,
@@ -62,7 +66,7 @@ from shoalfs.chunkserver.client.messages import (
     GetChunk,
     GetChunks,
 )
-from shoalfs.chunkserver.client.node_cache import Blocks, Part, blocks_around, cut_many
+from shoalfs.chunkserver.client.node_cache import CACHE_FOLDERS, Blocks, Part, blocks_around, cut_many
 from shoalfs.chunkserver.forwarder import Addresses
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
@@ -120,6 +124,7 @@ class CacheService:
         self.local.add(GET_MANY, self._answer_many)
         self.local.add(CACHE_STATUS, self._status)
         self.local.add(CACHE_CLEAR, self._clear)
+        self.local.add(CACHE_ROOM, self._room)
         self.remote.add(GET, self._answer_peer)
         self.remote.add(CLAIM, self._answer_claim)
         self.remote.add(RELAY, self._relay)
@@ -187,6 +192,17 @@ class CacheService:
     async def _clear(self, call: Call, request: Nothing, payload: memoryview) -> CacheStatus:
         await trio.to_thread.run_sync(self._store.clear)
         return await self._status(call, request, payload)
+
+    async def _room(self, call: Call, request: WantRoom, payload: memoryview) -> Room:
+        written = request.written
+        sizes = (request.held_bytes, request.wanted_bytes, written.data_bytes, *written.folder_bytes.values())
+        if min(sizes) < 0 or not all(0 <= folder < CACHE_FOLDERS for folder in written.folder_bytes):
+            raise BadMessage("a size is negative, or the cache has no such folder")
+        self._counts["from_chunkservers"] += written.data_bytes
+        if self._seeds:
+            await trio.to_thread.run_sync(self._store.grant, replace(request, wanted_bytes=0))
+            return Room(fetches_itself=True)
+        return await trio.to_thread.run_sync(self._store.grant, request)
 
     # --- filling -----------------------------------------------------------------------------------------------------
 

@@ -19,6 +19,27 @@ class CacheStatus(Message, frozen=True):
     to_peers_bytes: int
 
 
+class Written(Message, frozen=True):
+    """The files that a client has written into the cache since its last report."""
+
+    folder_bytes: dict[int, int]  # by how much each folder has grown
+    data_bytes: int  # the bytes of chunks in them
+    failure: str = ""  # why a write has failed
+
+
+class WantRoom(Message, frozen=True):
+    writer: int  # a random number that stands for the client
+    written: Written
+    held_bytes: int  # the room that it still has
+    wanted_bytes: int  # beyond that
+
+
+class Room(Message, frozen=True):
+    granted_bytes: int = 0
+    is_ample: bool = False  # the client got all that it wanted, and the cache is not full
+    fetches_itself: bool = False  # the server is to be asked for each miss, because it is in a group
+
+
 class Claim(Message, frozen=True):
     request: GetChunk
     failed: str = ""  # an earlier claimant that did not have the chunk
@@ -47,6 +68,8 @@ _CLIENTS: Final = frozenset({"client", "admin"})
 
 CACHE_STATUS: Final = Method(450, "cache.status", Nothing, CacheStatus, roles=_CLIENTS)
 CACHE_CLEAR: Final = Method(451, "cache.clear", Nothing, CacheStatus, roles=_CLIENTS)
+CACHE_ROOM: Final = Method(455, "cache.room", WantRoom, Room, roles=_CLIENTS)
+"""From a client of the same machine, which writes the chunks that it has fetched into the cache."""
 RELAY: Final = Method(452, "cache.relay", GetChunk, ChunkRead, 0, PAYLOAD_BYTES_MAX, _CLIENTS)
 """To a cache that has asked for this chunk: fetch it with your permit."""
 CLAIM: Final = Method(453, "cache.claim", Claim, Claimed, roles=_CLIENTS)

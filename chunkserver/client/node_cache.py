@@ -1,13 +1,15 @@
 """NodeCache: a client's side of the cache on its machine's disk.
 
 Each part of a chunk is one file: its bytes, then the block checksums of the chunk. Only large chunks have several.
-Clients read these files themselves, and ask the cache server for what is missing. Nothing is believed before it matches
-the hash in the extent, and no failure of the cache is an error: the caller asks the chunkserver instead.
+Clients read these files themselves. The read engine also writes them (`fs/chunks/node_cache_misses.py`); Python asks
+the cache server for what is missing. Nothing is believed before it matches the hash in the extent, and no failure of
+the cache is an error: the caller asks the chunkserver instead.
 """
 
 import logging
 import math
 import os
+import secrets
 import stat
 import time
 from collections import Counter
@@ -19,12 +21,12 @@ import trio
 from msgspec.structs import replace
 
 from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count, damaged_block, hashes_fit
-from shoalfs.base.errors import ChunkMissing, DeadlineExceeded, ShoalError, TargetFull, UserError
+from shoalfs.base.errors import ChunkMissing, DeadlineExceeded, ShoalError, TargetFull, UnknownMethod, UserError
 from shoalfs.base.fragments import cut
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import BLOCK_BYTES, MIB
 from shoalfs.base.method import Nothing
-from shoalfs.chunkserver.client.cache_messages import CACHE_STATUS
+from shoalfs.chunkserver.client.cache_messages import CACHE_ROOM, CACHE_STATUS, Room, WantRoom, Written
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, ChunksRead, GetChunk, GetChunks, Wanted
 from shoalfs.mds.client.permits import Permits
 from shoalfs.transport.rpc.client_pool import Network
@@ -34,6 +36,7 @@ log: Final = logging.getLogger("shoal.node_cache")
 TOUCH_S: Final = 600  # a reader sets the time of a file that is older: the server evicts by it
 CACHE_PART_BYTES: Final = 4 * MIB
 CACHE_FRAGMENT_PARTS: Final = 8  # a miss in a chunk of 32 MiB then fetches as much as one in a chunk of 4 MiB
+CACHE_FOLDERS: Final = 256  # by the first byte of a chunk's hash
 _ANSWER_MS: Final = 15_000
 _PAUSE_S: Final = 1.0  # without requests, after the server was full or absent
 _HUNG_PAUSE_S: Final = 120.0  # after it or its disk did not answer
@@ -147,9 +150,9 @@ def cut_many(wanted: Sequence[Wanted], reply: ChunksRead, payload: memoryview) -
 
 class NodeCache:
     def __init__(self, paths: CachePaths, network: Network, permits: Permits) -> None:
-        self.chunks, self.address = paths.chunks, paths.address
+        self.top, self.address = paths.top, paths.address
         self.missed_bytes: Counter[TargetId] = Counter()  # returned, but fetched by the server first
-        self._paused = trio.lowlevel.ParkingLot()
+        self._writer = secrets.randbits(63)
         self._paths = paths
         self._network = network
         self._permits = permits
@@ -163,44 +166,72 @@ class NodeCache:
         """Whether the server is worth asking now."""
         return trio.current_time() >= self._asks_at
 
-    async def next_pause_s(self) -> float:
-        """Wait until the server fails. Returns for how long it takes no misses from now on."""
-        await self._paused.park()
-        return max(0.0, self._asks_at - trio.current_time())
+    @property
+    def _may_answer(self) -> bool:
+        """A server that was full a moment ago may have been cleared, so only one that hangs is left alone."""
+        return self._is_private and self._asks_at <= trio.current_time() + _PAUSE_S
 
-    def _requests(self, target: TargetId, wanted: Wanted, start: int, end: int, is_fragment: bool) -> list[GetChunk]:
-        """One for each part that has some of the bytes [start, end)."""
-        permit, each = self._permits.of(wanted.chunk), part_bytes(wanted.chunk_bytes, is_fragment=is_fragment)
+    async def room(self, written: Written, held_bytes: int, wanted_bytes: int) -> Room | None:
+        """Report new files, and ask for room for more. None: the server is not available, and the room that the client
+        had is lost."""
+        await self._read([])  # checks the directory
+        if self._may_answer:
+            request = WantRoom(self._writer, written, held_bytes, wanted_bytes)
+            try:
+                return (await self._network.call(self.address, CACHE_ROOM, request, timeout_ms=_ANSWER_MS)).body
+            except UnknownMethod:
+                return Room(fetches_itself=True)  # a server of 0.8.0
+            except (ShoalError, UserError) as error:
+                self._failed(error)
+        self._writer = secrets.randbits(63)  # the server counts the former one's room as used
+        return None
+
+    def _requests(
+        self, target: TargetId, wanted: Wanted, span: range, is_fragment: bool, permit: bytes | None = None
+    ) -> list[GetChunk]:
+        """One for each part that has some of the bytes."""
+        permit = self._permits.of(wanted.chunk) if permit is None else permit
+        each = part_bytes(wanted.chunk_bytes, is_fragment=is_fragment)
         return [
             GetChunk(target, wanted.chunk, index * each + at, length, permit, False, *wanted[1:], part_bytes=each)
-            for index, at, length in cut(start, end, each)
+            for index, at, length in cut(span.start, span.stop, each)
         ]
 
     async def get(
         self, target: TargetId, wanted: Wanted, start: int, end: int, *, is_fragment: bool
     ) -> memoryview | None:
         """Exactly the bytes [start, end) of a chunk that ``target`` has."""
+        return await self._get_all(self._requests(target, wanted, range(start, end), is_fragment), reads_disk=True)
+
+    async def fetch(
+        self, target: TargetId, wanted: Wanted, permit: bytes, span: range, *, is_fragment: bool
+    ) -> memoryview | None:
+        """As :meth:`get`, for bytes that the caller has not found on the disk."""
+        return await self._get_all(self._requests(target, wanted, span, is_fragment, permit), reads_disk=False)
+
+    async def _get_all(self, requests: list[GetChunk], *, reads_disk: bool) -> memoryview | None:
         found = []
-        for request in self._requests(target, wanted, start, end, is_fragment):
-            if (data := await self._get(request)) is None:
+        for request in requests:
+            around = blocks_around(request)
+            blocks = (await self._read([around]))[0] if reads_disk else None
+            if (blocks := blocks or await self._ask(request)) is None:
                 return None
-            found.append(data)
+            found.append(blocks.data[request.offset_bytes - around[1] :][: request.length_bytes].toreadonly())
         return found[0] if len(found) == 1 else memoryview(b"".join(found))
 
-    async def _get(self, request: GetChunk) -> memoryview | None:
-        offset_bytes, length_bytes = request.offset_bytes, request.length_bytes
-        part, start, stop = blocks_around(request)
-        (blocks,) = await self._read([(part, start, stop)])
-        if blocks is None and self.takes_misses:
-            try:
-                body, payload = await self._network.call(self.address, GET, request, timeout_ms=_ANSWER_MS)
-            except (ShoalError, UserError) as error:
-                self._failed(error)
-            else:
-                came = Blocks(payload, body.block_hashes)
-                blocks = came if came.are_of(part.of, start, stop) else None
-                self.missed_bytes[request.target] += 0 if blocks is None else length_bytes
-        return None if blocks is None else blocks.data[offset_bytes - start :][:length_bytes].toreadonly()
+    async def _ask(self, request: GetChunk) -> Blocks | None:
+        if not self.takes_misses:
+            return None
+        try:
+            body, payload = await self._network.call(self.address, GET, request, timeout_ms=_ANSWER_MS)
+        except (ShoalError, UserError) as error:
+            self._failed(error)
+            return None
+        blocks, (part, start, stop) = Blocks(payload, body.block_hashes), blocks_around(request)
+        if not blocks.are_of(part.of, start, stop):
+            return None
+        self.missed_bytes[request.target] += request.length_bytes
+        return blocks
 
     async def get_many(self, target: TargetId, wanted: Sequence[Wanted]) -> list[memoryview | None]:
         """Whole chunks, within the limits of GET_MANY."""
@@ -222,7 +253,7 @@ class NodeCache:
 
     async def keep(self, target: TargetId, wanted: Wanted, start: int, end: int, *, is_fragment: bool) -> bool:
         """Have these bytes fetched unless they are there. Returns whether the cache, or its group, has them then."""
-        for request in self._requests(target, wanted, start, end, is_fragment):
+        for request in self._requests(target, wanted, range(start, end), is_fragment):
             if not await self._keep(replace(request, length_bytes=1)):
                 return False
         return True
@@ -230,8 +261,7 @@ class NodeCache:
     async def _keep(self, request: GetChunk) -> bool:
         if any(await self._read([blocks_around(request)])):
             return True
-        # A server that was full a moment ago may have been cleared, so only one that hangs is left alone.
-        if self._asks_at > trio.current_time() + _PAUSE_S or not self._is_private:
+        if not self._may_answer:
             return False
         try:
             await self._network.call(self.address, GET, request, timeout_ms=_ANSWER_MS)
@@ -245,14 +275,14 @@ class NodeCache:
             return False
 
     async def _read(self, ranges: list[tuple[Part, int, int]]) -> list[Blocks | None]:
-        def read() -> list[Blocks | None]:
-            return [read_file(self._paths, *one) for one in ranges] if self._paths.is_private() else []
+        def read() -> list[Blocks | None] | None:
+            return [read_file(self._paths, *one) for one in ranges] if self._paths.is_private() else None
 
         if trio.current_time() >= self._reads_at:
             with trio.move_on_after(_ANSWER_MS / 1000):
                 found = await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=self._threads)
-                self._is_private = bool(found)
-                if not found:
+                self._is_private = found is not None
+                if found is None:
                     self._failed(UserError("missing, or not of this user alone"))
                 return found or [None] * len(ranges)
             self._failed(DeadlineExceeded("its disk does not answer"))
@@ -264,7 +294,6 @@ class NodeCache:
             return
         pause_s = _HUNG_PAUSE_S if isinstance(error, DeadlineExceeded) else _PAUSE_S
         self._asks_at = trio.current_time() + pause_s
-        self._paused.unpark_all()
         if not isinstance(error, TargetFull) and str(error) != self._last_failure:
             self._last_failure = str(error)
             log.warning("cache %s: %s: reading from the chunkservers meanwhile", self._paths.top, error)

@@ -32,6 +32,7 @@ from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.degraded_read import Piece, fragment
 from shoalfs.fs.chunks.engine_cache import EngineCache
+from shoalfs.fs.chunks.node_cache_misses import NodeCacheMisses
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.chunks.slowness import Done
 from shoalfs.fs.engine.interface import COUNTERS, EXTENT, RANGE, Module, Result
@@ -105,8 +106,8 @@ class ReadEngine:
         self._tickets = count()
         self._signalled = trio.Event()
         chunks.cleartext.on_change = self.native.end_links
-        if (node_cache := chunks.node_cache) is not None:
-            self.native.set_node_cache(os.fsencode(node_cache.chunks), has_page_cache, 0)
+        on_disk = chunks.node_cache
+        self._misses = None if on_disk is None else NodeCacheMisses(on_disk, self.native, direct=has_page_cache)
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -228,12 +229,6 @@ class ReadEngine:
         size_bytes, busy_us = self.native.work_of(server)
         return Work(size_bytes, busy_us / 1e6)
 
-    async def _follow_node_cache(self) -> None:
-        """Tell the engine whenever the cache server pauses, so that it passes no misses on meanwhile."""
-        while (cache := self._chunks.node_cache) is not None:
-            pause_ms = round(1000 * await cache.next_pause_s())
-            self.native.set_node_cache(os.fsencode(cache.chunks), self._has_page_cache, pause_ms)
-
     async def _follow_paths(self) -> Never:
         router = self._chunks.router
         while True:
@@ -250,7 +245,8 @@ class ReadEngine:
                 nursery.start_soon(self._local.run)
                 nursery.start_soon(self._look_often)
                 nursery.start_soon(self._follow_paths)
-                nursery.start_soon(self._follow_node_cache)
+                if self._misses is not None:
+                    nursery.start_soon(self._misses.run)
                 nursery.start_soon(self._review_while_busy)
                 while True:
                     await trio.lowlevel.wait_readable(self._wake)
@@ -271,6 +267,8 @@ class ReadEngine:
         self._close_links()
         for server in self.native.wanted_links():
             nursery.start_soon(self._dial, server)
+        if self._misses is not None:
+            self._misses.serve(nursery)
         for target, _, _ in self.native.unlocated(0):
             if target not in self._locating:
                 self._locating.add(target)

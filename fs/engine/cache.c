@@ -207,6 +207,9 @@ static void request_part_ended(struct engine *engine, struct request *request)
         return;
     if (request->answer || request->sink) {
         STAILQ_INSERT_TAIL(&engine->answerable, request, in_list);
+    } else if (request->purpose == FOR_NODE_CACHE) {
+        STAILQ_INSERT_TAIL(&engine->node_cache.ready, request, in_list);
+        engine->node_cache.ready_bytes += ((struct keep *)request->context)->file_bytes;
     } else {
         STAILQ_INSERT_TAIL(&engine->finished, request, in_list);
         engine_wake_python(engine);

@@ -37,8 +37,12 @@ static bool work_once(struct engine *engine, struct worker *me)
 
     if (workers_can_answer(engine))
         return answer_next(engine);
-    if (!workers_can_fetch(engine))
-        return false;
+    if (!workers_can_fetch(engine)) {
+        if (!workers_can_keep(engine))
+            return false;
+        node_cache_keep(engine);
+        return true;
+    }
     server = server_with_work(engine);
     local = queue_first(&engine->disks);
     if (local && server)
@@ -213,6 +217,8 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
     STAILQ_INIT(&engine->to_dial);
     queue_init(&engine->unlocated);
     queue_init(&engine->disks);
+    queue_init(&engine->node_cache.missed);
+    STAILQ_INIT(&engine->node_cache.ready);
     pthread_once(&process.once, watch_forks);
     mutex_lock(&process.lock);
     LIST_INSERT_HEAD(&process.engines, engine, in_process);
@@ -250,12 +256,14 @@ void engine_close(struct engine *engine)
     local_recall_segments(engine);
     queue_reroute(engine, &engine->unlocated, 0);
     queue_reroute(engine, &engine->disks, 0);
+    node_cache_end_misses(engine);
     for (size_t i = 0; i < engine->servers_count; i++)
         server_avoid(engine, engine->servers[i], 0);
     end_links(engine);
     workers_dismiss(engine);
     while (answer_next(engine))
         ;
+    node_cache_drop_keeps(engine);
     for (struct request *request; (request = STAILQ_FIRST(&engine->finished));) {
         STAILQ_REMOVE_HEAD(&engine->finished, in_list);
         request_free(engine, request);

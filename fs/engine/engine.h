@@ -44,6 +44,8 @@ void run_release(struct engine *engine, struct run *run);
 
 /* Copies the hashes of a run's blocks. False: they are not known. */
 bool hash_lists_get(struct engine *engine, const struct range *of, unsigned char *hashes);
+/* Copies the hashes of all blocks of the chunk. False: they are not known. */
+bool hash_lists_get_all(struct engine *engine, const struct range *of, unsigned char *hashes);
 /* The range was read with these verified hashes of its whole chunk. */
 void hash_lists_add(struct engine *engine, const struct range *of, const unsigned char *hashes);
 void hash_lists_shrink(struct hash_lists *lists, size_t bytes_max);
@@ -153,6 +155,7 @@ void engine_lock(struct engine *engine);
 void engine_unlock(struct engine *engine);
 bool workers_can_answer(const struct engine *engine);
 bool workers_can_fetch(struct engine *engine);
+bool workers_can_keep(const struct engine *engine);
 /* False: the process is at a limit. Without the lock. */
 bool workers_open(struct workers *workers);
 void workers_close_descriptors(struct workers *workers);
@@ -201,9 +204,32 @@ bool engine_fill(struct engine *engine, const struct range *range, struct sink *
 bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, engine_answer answer, void *context);
 void engine_prefetch(struct engine_api *api, const struct range *ranges, size_t count);
 
-/* --- local.c, node_cache.c: each fetches the next run of a queue, without the lock meanwhile --- */
+/* --- node_cache_files.c: without the lock --- */
 
+/* Where the cache keeps the range's bytes from ``offset`` on. Pure. */
+struct place node_cache_place(const struct range *of, size_t offset);
+/* A buffer with the verified bytes of the range. NULL: a miss. */
+char *node_cache_read(struct engine *engine, const char *directory, const struct range *at, bool is_direct);
+/* Writes the file of this part, and uses up ``pieces``. Returns 0 or an errno. ``old_bytes``: the pages that it had. */
+int node_cache_write(const char *directory, const struct range *part, struct iovec *pieces, size_t count,
+                     size_t *old_bytes);
+
+/* --- node_cache.c --- */
+
+/* Looks for the next run of the disks' queue in the cache, without the lock meanwhile. */
 void node_cache_fetch(struct engine *engine, struct worker *worker);
+/* Writes the next file that is ready, without the lock meanwhile; or drops it. */
+void node_cache_keep(struct engine *engine);
+/* Ends a run of ``asked`` with the bytes from the cache server. NULL: it is fetched from a chunkserver. */
+void node_cache_answered(struct engine *engine, size_t slot, char *data);
+/* For a closed engine: ends the runs that wait for the cache server. */
+void node_cache_end_misses(struct engine *engine);
+/* For a closed engine whose runs have ended. */
+void node_cache_drop_keeps(struct engine *engine);
+
+/* --- local.c --- */
+
+/* Fetches the next run of the disks' queue, without the lock meanwhile. */
 void local_fetch(struct engine *engine, struct worker *worker);
 /* Takes the lock. */
 void local_add_segment(struct engine *engine, uint64_t key, int fd);

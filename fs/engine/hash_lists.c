@@ -49,6 +49,16 @@ bool hash_lists_get(struct engine *engine, const struct range *of, unsigned char
     return true;
 }
 
+bool hash_lists_get_all(struct engine *engine, const struct range *of, unsigned char *hashes)
+{
+    const struct hash_list *list = find(&engine->hash_lists, of);
+
+    assert_held(&engine->lock);
+    if (list)
+        memcpy(hashes, list->hashes, list->size);
+    return list != NULL;
+}
+
 void hash_lists_shrink(struct hash_lists *lists, size_t bytes_max)
 {
     for (struct hash_list *list = TAILQ_FIRST(&lists->order), *next; list && lists->bytes > bytes_max; list = next) {

@@ -18,6 +18,8 @@ COUNTERS: Final = (
     "reads_hedged",
     "gets_pipelined",
     "bytes_read_in_place",
+    "node_cache_written_bytes",
+    "node_cache_skipped_bytes",
 )
 
 Result: TypeAlias = list[list[memoryview]]
@@ -45,7 +47,34 @@ class Windows(Protocol):
         """The cache may grow by so much for their readahead. It shrinks here when that has ended."""
 
 
-class Engine(Windows, Protocol):
+class NodeCaching(Protocol):
+    """What an engine does with the cache on the node's disk (fs/engine/node_cache.c)."""
+
+    def set_node_cache(self, directory: bytes, direct: bool, /) -> None:
+        """Look for chunks there first. Misses wait for the first :meth:`set_room`.
+        ``direct``: reads of more than 16 KiB do not fill the page cache."""
+
+    def wants_room(self) -> bool:
+        """Whether misses since the last :meth:`take_kept` have found little room, or none. It signals the eventfd."""
+
+    def take_kept(self) -> tuple[list[int], int, int, int, int]:
+        """Since the last call: by how much each folder has grown, the bytes of chunks in those files, and the errno of
+        a write that has failed, or 0. Then the room that the engine still has, and the size of the files that wait to
+        be written. An engine that has not used or wanted any room since the last call gives it up."""
+
+    def set_room(self, more_bytes: int, expects_more: bool, asks_server: bool, /) -> None:
+        """Add to the room for new files; a negative number takes all of it away. ``expects_more``: files that do not
+        fit wait for the next call. ``asks_server``: misses are left to :meth:`take_misses` instead."""
+
+    def take_misses(self) -> list[tuple[int, int, bytes]]:
+        """A ticket, a target and a packed RANGE for each; those for which programs wait come first. :meth:`end_miss`
+        must follow. At most 32 are taken and not ended."""
+
+    def end_miss(self, ticket: int, data: memoryview | None, /) -> None:
+        """``data``: the verified bytes of the range. None: the engine fetches them from a chunkserver."""
+
+
+class Engine(Windows, NodeCaching, Protocol):
     """The native read engine.
 
     No method waits for a disk or a server. ``fragment`` is a fragment's place plus one, or 0 for a whole chunk.
@@ -127,10 +156,6 @@ class Engine(Windows, Protocol):
     def add_segment(self, key: int, fd: int, /) -> None: ...
 
     def recall_segments(self) -> None: ...
-
-    def set_node_cache(self, directory: bytes, direct: bool, pause_ms: int, /) -> None:
-        """Look for chunks there first. For ``pause_ms`` misses go to the servers; afterwards they fail.
-        ``direct``: reads of more than 16 KiB do not fill the page cache."""
 
     def keep_neighbours(self, size_bytes: int, /) -> None:
         """A read fetches the 2 MiB around it, and the cache holds at least so much. 0: as in a new engine."""

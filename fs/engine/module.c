@@ -116,22 +116,6 @@ static PyObject *method_recall_segments(PyObject *self, PyObject *Py_UNUSED(args
     return unlocked(engine);
 }
 
-static PyObject *method_set_node_cache(PyObject *self, PyObject *args)
-{
-    const char *directory;
-    struct engine *engine;
-    unsigned pause_ms;
-    int is_direct;
-
-    if (!PyArg_ParseTuple(args, "ypI", &directory, &is_direct, &pause_ms))
-        return NULL;
-    engine = locked(self);
-    strcpy(engine->node_cache.directory, strlen(directory) < sizeof engine->node_cache.directory ? directory : "");
-    engine->node_cache.is_direct = is_direct;
-    engine->node_cache.no_fills_until_ms = stream_now_ms() + pause_ms;
-    return unlocked(engine);
-}
-
 static PyObject *method_keep_neighbours(PyObject *self, PyObject *args)
 {
     unsigned long long bytes;
@@ -268,6 +252,11 @@ static PyTypeObject engine_type = {
             METHOD(recall_segments, METH_NOARGS),
             METHOD(give_up, METH_VARARGS),
             METHOD(set_node_cache, METH_VARARGS),
+            METHOD(wants_room, METH_NOARGS),
+            METHOD(take_kept, METH_NOARGS),
+            METHOD(set_room, METH_VARARGS),
+            METHOD(take_misses, METH_NOARGS),
+            METHOD(end_miss, METH_VARARGS),
             METHOD(keep_neighbours, METH_VARARGS),
             METHOD(limit_threads, METH_VARARGS),
             METHOD(take_counts, METH_NOARGS),

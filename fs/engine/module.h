@@ -59,6 +59,14 @@ PyObject *method_end_links(PyObject *self, PyObject *args);
 PyObject *method_close_links(PyObject *self, PyObject *args);
 PyObject *close_links(PyObject *self, int64_t idle_ms);
 
+/* node_cache_methods.c */
+PyObject *method_set_node_cache(PyObject *self, PyObject *args);
+PyObject *method_wants_room(PyObject *self, PyObject *args);
+PyObject *method_take_kept(PyObject *self, PyObject *args);
+PyObject *method_set_room(PyObject *self, PyObject *args);
+PyObject *method_take_misses(PyObject *self, PyObject *args);
+PyObject *method_end_miss(PyObject *self, PyObject *args);
+
 /* speeds.c */
 PyObject *method_review(PyObject *self, PyObject *args);
 PyObject *method_trouble(PyObject *self, PyObject *args);

@@ -1,96 +1,102 @@
 /*
- * Reads runs from the files of the node's cache (chunkserver/client/node_cache.py). A miss is left to Python, which has
- * the cache server fetch its part of the chunk; while that server takes no misses, it goes to the chunkservers.
+ * Looks for runs in the node's cache, and fills it (docs/internals/read_path.md, "The node's cache").
+ *
+ * A miss is fetched from a chunkserver as any run. A *keep* waits for it, and for the rest of the part that its file
+ * holds. A worker then writes that file, in room that the cache server has granted. No read waits for a keep, and
+ * those for which there is no room or memory are skipped. Only if the server has to fetch for a group of caches does a
+ * miss wait for Python, which asks it.
  */
 #include "engine.h"
 
-#include <fcntl.h>
-#include <stdio.h>
 #include <stdlib.h>
-#include <sys/stat.h>
-#include <time.h>
-#include <unistd.h>
 
-#define CACHESTAT 451 /* the system call, since Linux 6.5 */
+#define PIECES_MAX (CACHE_PART_BYTES / BLOCK_BYTES + 1) /* a run for each block, and the hashes */
 
-/* Blocks of a chunk that are in one file. */
-struct place {
-    size_t start, stop; /* the range of the file's part, in the chunk */
-    size_t offset, length; /* the range of the blocks, in the file */
-};
+/* --- misses ------------------------------------------------------------------------------------------------------- */
 
-/* Where the cache keeps the range's bytes from ``offset`` on. The rule is that of part_bytes() in Python. */
-static struct place place_of(const struct range *of, size_t offset)
+static bool is_being_kept(const struct node_cache *cache, const struct range *part)
 {
-    bool is_large_fragment = of->fragment && of->chunk_bytes > CACHE_PART_BYTES / 2;
-    size_t share = round_up(of->chunk_bytes, CACHE_FRAGMENT_PARTS * BLOCK_BYTES) / CACHE_FRAGMENT_PARTS;
-    size_t each = is_large_fragment ? share : CACHE_PART_BYTES;
-    size_t start = offset / each * each, stop = smaller(start + each, of->chunk_bytes);
+    const struct keep *keep;
 
-    return (struct place){start, stop, offset - start, smaller(stop, of->offset + of->length) - offset};
-}
-
-/* Reads with O_DIRECT. False also if the page cache has the bytes, as after a fill, or the filesystem cannot read past
- * it. */
-static bool read_directly(int fd, const struct place *at, char *buffer)
-{
-    uint64_t range[] = {at->offset, at->length / PAGE_BYTES * PAGE_BYTES}, pages[5];
-    uint64_t page_bytes = (uint64_t)getpagesize(); /* it counts the kernel's pages, which may have 64 KiB */
-
-    if ((!syscall(CACHESTAT, fd, range, pages, 0) && pages[0] * page_bytes >= range[1]) || fcntl(fd, F_SETFL, O_DIRECT))
-        return false;
-    if (pread(fd, buffer, round_up(at->length, PAGE_BYTES), (off_t)at->offset) >= (ssize_t)at->length)
-        return true;
-    fcntl(fd, F_SETFL, 0);
+    LIST_FOREACH (keep, &cache->keeps, in_cache)
+        if (keep->part.chunk == part->chunk && keep->part.fragment == part->fragment &&
+            keep->part.offset == part->offset)
+            return true;
     return false;
 }
 
-/* Without the lock. A file of another user could be forged. */
-static bool read_verified(const char *path, const struct range *of, const struct place *at, bool is_direct,
-                          char *buffer)
+/* Keeps hold the bytes of their runs. There may be as many as readahead needs, and a quarter of the engine's cache may
+ * wait for a slow disk. */
+static bool has_memory_for_keep(const struct engine *engine)
 {
-    size_t hashes_bytes = checksum_hashes_bytes(of->chunk_bytes);
-    int fd = open(path, O_RDONLY | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK);
-    unsigned char hashes[HASHES_BYTES_MAX];
-    struct stat found;
-    bool is_read;
+    const struct node_cache *cache = &engine->node_cache;
+    size_t quarter = engine->api.cache_bytes / 4;
 
-    if (fd < 0)
-        return false;
-    is_read = !fstat(fd, &found) && found.st_uid == geteuid() &&
-              pread(fd, hashes, hashes_bytes, (off_t)(at->stop - at->start)) == (ssize_t)hashes_bytes &&
-              checksum_hashes_fit(hashes, hashes_bytes, of->hash) &&
-              ((is_direct && read_directly(fd, at, buffer)) ||
-               pread(fd, buffer, at->length, (off_t)at->offset) == (ssize_t)at->length) &&
-              checksum_blocks_fit(buffer, at->length, hashes + checksum_hashes_bytes(at->start + at->offset));
-    if (is_read && llabs(time(NULL) - found.st_mtime) > TOUCH_S)
-        futimens(fd, NULL);
-    close(fd);
-    return is_read;
+    return cache->ready_bytes + cache->writing_bytes <= quarter &&
+           cache->waiting_bytes + cache->writing_bytes <= 3 * quarter + engine->extra_bytes;
 }
 
-/* Without the lock. NULL: a miss. */
-static char *read_run(struct engine *engine, const char *directory, const struct range *at, bool is_direct)
+/* The run that has missed is still pending, so the keep's request is too. */
+static void begin_keep(struct engine *engine, const struct range *part)
 {
-    char *buffer = buffer_take(&engine->buffers, at->length);
-    char path[sizeof engine->node_cache.directory + 96];
-    bool is_read = buffer;
-    char *end = path + sprintf(path, "%s/%02x/%016llx-", directory, at->hash[0], (unsigned long long)at->chunk);
+    struct node_cache *cache = &engine->node_cache;
+    size_t file_bytes = round_up(part->length + checksum_hashes_bytes(part->chunk_bytes), PAGE_BYTES);
+    struct request *request;
+    struct keep *keep;
 
-    for (size_t i = 0; i < CHUNK_HASH_BYTES; i++)
-        end += sprintf(end, "%02x", at->hash[i]);
-    for (size_t done = 0; is_read && done < at->length;) {
-        struct place place = place_of(at, at->offset + done);
-
-        if (place.stop - place.start < at->chunk_bytes)
-            sprintf(end, "-%zx-%zx", place.start, place.stop);
-        is_read = read_verified(path, at, &place, is_direct, buffer + done);
-        done += place.length;
+    if (!cache->expects_room && cache->waiting_bytes + file_bytes > cache->room_bytes)
+        return;
+    if (!has_memory_for_keep(engine) || !(keep = malloc(sizeof *keep))) {
+        engine->counters[COUNTER_NODE_CACHE_SKIPPED_BYTES] += part->length;
+        return;
     }
-    if (is_read)
-        return buffer;
-    buffer_return(&engine->buffers, buffer, at->length);
-    return NULL;
+    if (!(request = request_begin(engine, part, 1, FOR_NODE_CACHE, NULL))) {
+        free(keep);
+        return;
+    }
+    if (!request->pending) { /* there was no memory for its runs */
+        request_free(engine, request);
+        free(keep);
+        return;
+    }
+    *keep = (struct keep){.part = *part, .file_bytes = file_bytes};
+    request->context = keep;
+    LIST_INSERT_HEAD(&cache->keeps, keep, in_cache);
+    cache->waiting_bytes += file_bytes;
+}
+
+static void begin_keeps(struct engine *engine, const struct range *missed)
+{
+    for (size_t at = missed->offset; at < missed->offset + missed->length;) {
+        struct place place = node_cache_place(missed, at);
+        struct range part = *missed;
+
+        part.offset = (uint32_t)place.start;
+        part.length = (uint32_t)(place.stop - place.start);
+        /* A run that is the whole part shares it with no other. */
+        if (place.length == part.length || !is_being_kept(&engine->node_cache, &part))
+            begin_keep(engine, &part);
+        at = place.stop;
+    }
+}
+
+static void miss(struct engine *engine, struct run *run)
+{
+    struct node_cache *cache = &engine->node_cache;
+
+    if (cache->asks_server) {
+        queue_add(&cache->missed, run);
+        engine_wake_python(engine);
+    } else {
+        if (run->is_indexed && node_cache_takes(cache))
+            begin_keeps(engine, &run->at);
+        run->is_past_node_cache = true;
+        route(engine, run);
+    }
+    if (!cache->wants_room && (!cache->expects_room || cache->waiting_bytes + cache->low_bytes > cache->room_bytes)) {
+        cache->wants_room = true;
+        engine_wake_python(engine);
+    }
 }
 
 /* Whether the run is for a small read. Small files share their blocks, which should stay in the page cache. */
@@ -105,22 +111,153 @@ void node_cache_fetch(struct engine *engine, struct worker *worker)
 {
     struct run *run = queue_first(&engine->disks);
     struct range at = run->at; /* the run may be taken away, and freed */
-    struct node_cache cache = engine->node_cache;
-    bool is_direct = cache.is_direct && !is_for_small_read(run);
+    bool is_direct = engine->node_cache.is_direct && !is_for_small_read(run);
     char *data;
 
     queue_remove(run);
     worker_enter_disk(worker, run);
-    data = read_run(engine, cache.directory, &at, is_direct);
+    data = node_cache_read(engine, engine->node_cache.directory, &at, is_direct);
     if (!worker_leave_disk(worker, data, at.length))
         return;
     if (data) {
         engine->counters[COUNTER_NODE_CACHE_BYTES] += at.length;
         cache_fill(engine, run, data, FETCHED);
-    } else if (stream_now_ms() >= engine->node_cache.no_fills_until_ms) {
-        cache_fill(engine, run, NULL, FETCHED);
     } else {
-        run->is_past_node_cache = true;
+        miss(engine, run);
+    }
+}
+
+void node_cache_answered(struct engine *engine, size_t slot, char *data)
+{
+    struct run *run = engine->node_cache.asked[slot];
+
+    engine->node_cache.asked[slot] = NULL;
+    run->is_past_node_cache = true;
+    if (data) {
+        engine->counters[COUNTER_NODE_CACHE_BYTES] += run->at.length;
+        cache_fill(engine, run, data, FETCHED);
+    } else {
         route(engine, run);
     }
+}
+
+void node_cache_end_misses(struct engine *engine)
+{
+    queue_reroute(engine, &engine->node_cache.missed, 0);
+    for (size_t slot = 0; slot < ASKED_MAX; slot++)
+        if (engine->node_cache.asked[slot])
+            node_cache_answered(engine, slot, NULL);
+}
+
+/* --- writing ------------------------------------------------------------------------------------------------------ */
+
+static struct request *take_ready(struct node_cache *cache)
+{
+    struct request *request = STAILQ_FIRST(&cache->ready);
+    const struct keep *keep = request->context;
+
+    STAILQ_REMOVE_HEAD(&cache->ready, in_list);
+    cache->ready_bytes -= keep->file_bytes;
+    cache->waiting_bytes -= keep->file_bytes;
+    return request;
+}
+
+static void end_keep(struct engine *engine, struct request *request)
+{
+    struct keep *keep = request->context;
+
+    LIST_REMOVE(keep, in_cache);
+    free(keep);
+    request_free(engine, request);
+}
+
+/* Lists the bytes of the request. False: some were not fetched. */
+static bool gather(const struct request *request, struct iovec *pieces)
+{
+    size_t bytes = 0;
+
+    assert(request->count < PIECES_MAX);
+    for (size_t i = 0; i < request->count && request->parts[i].run->state == READY; i++) {
+        const struct part *part = &request->parts[i];
+
+        pieces[i] = (struct iovec){part->run->data + part->offset, part->length};
+        bytes += part->length;
+    }
+    return bytes == request->bytes;
+}
+
+/* Without the lock. Each piece begins with a block. */
+static void hash_blocks(const struct iovec *pieces, size_t count, unsigned char *hashes)
+{
+    for (const struct iovec *piece = pieces; piece < pieces + count; piece++)
+        for (size_t at = 0; at < piece->iov_len; at += BLOCK_BYTES, hashes += BLOCK_HASH_BYTES)
+            checksum_block_hash((char *)piece->iov_base + at, smaller(BLOCK_BYTES, piece->iov_len - at), hashes);
+}
+
+/* Unlocks meanwhile. False: the file's bytes are not at hand. */
+static bool write_file(struct engine *engine, const struct request *request)
+{
+    struct node_cache *cache = &engine->node_cache;
+    const struct keep *keep = request->context;
+    bool is_whole = keep->part.length == keep->part.chunk_bytes;
+    unsigned char hashes[HASHES_BYTES_MAX];
+    struct iovec pieces[PIECES_MAX];
+    size_t old_bytes = 0;
+    int failure;
+
+    if (!gather(request, pieces) || (!is_whole && !hash_lists_get_all(engine, &keep->part, hashes)))
+        return false;
+    pieces[request->count] = (struct iovec){hashes, checksum_hashes_bytes(keep->part.chunk_bytes)};
+    cache->room_bytes -= keep->file_bytes;
+    cache->writing_bytes += keep->file_bytes;
+    engine->workers.keeping++;
+    engine_unlock(engine);
+    if (is_whole)
+        hash_blocks(pieces, request->count, hashes);
+    failure = node_cache_write(cache->directory, &keep->part, pieces, request->count + 1, &old_bytes);
+    engine_lock(engine);
+    engine->workers.keeping--;
+    cache->writing_bytes -= keep->file_bytes;
+    if (failure) {
+        cache->kept.failure = failure;
+        cache->room_bytes = 0;
+        cache->expects_room = false;
+        cache->wants_room = true;
+        engine_wake_python(engine);
+    } else {
+        cache->kept.folder_bytes[keep->part.hash[0]] += keep->file_bytes - smaller(old_bytes, keep->file_bytes);
+        cache->kept.data_bytes += keep->part.length;
+        engine->counters[COUNTER_NODE_CACHE_WRITTEN_BYTES] += keep->part.length;
+    }
+    return true;
+}
+
+/* A write may hang, so another worker has to be left for reads. */
+static bool has_other_worker(const struct workers *workers)
+{
+    return workers->idle_count || workers->count > workers->hanging + workers->keeping + 1;
+}
+
+void node_cache_keep(struct engine *engine)
+{
+    struct request *request;
+    const struct keep *keep;
+
+    if (!has_other_worker(&engine->workers)) {
+        workers_reserve(engine);
+        if (!workers_can_keep(engine))
+            return;
+    }
+    request = take_ready(&engine->node_cache);
+    keep = request->context;
+    if (keep->file_bytes <= engine->node_cache.room_bytes &&
+        !(has_other_worker(&engine->workers) && write_file(engine, request)))
+        engine->counters[COUNTER_NODE_CACHE_SKIPPED_BYTES] += keep->part.length;
+    end_keep(engine, request);
+}
+
+void node_cache_drop_keeps(struct engine *engine)
+{
+    while (!STAILQ_EMPTY(&engine->node_cache.ready))
+        end_keep(engine, take_ready(&engine->node_cache));
 }

@@ -50,7 +50,8 @@ static struct run *add_run(struct engine *engine, const struct request *request,
     bool is_inside = range->offset && range->chunk_bytes > GET_MANY_CHUNK_BYTES_MAX;
     struct run *run = NULL;
 
-    if (request->sink && request->sink->bypasses_cache)
+    /* The node's cache is written from the engine's buffers, because the program may change its own at once. */
+    if (request->sink && request->sink->bypasses_cache && !node_cache_takes(&engine->node_cache))
         return add_run_in_place(engine, request->sink, range, at);
     if (request->purpose == FOR_KERNEL && is_small && is_inside && engine->unit_bytes == BLOCK_BYTES &&
         routes_allow_exact(engine, range))
@@ -79,11 +80,13 @@ static void add_parts(struct engine *engine, struct request *request, const stru
         if (run->state == PENDING) {
             SLIST_INSERT_HEAD(&run->waiters, part, in_run);
             request->pending++;
-            if (request->purpose != AHEAD)
+            if (request->purpose != AHEAD && request->purpose != FOR_NODE_CACHE)
                 make_urgent(engine, run);
         }
-        if (!found)
+        if (!found) {
+            run->is_past_node_cache |= request->purpose == FOR_NODE_CACHE;
             route(engine, run);
+        }
     }
 }
 

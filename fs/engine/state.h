@@ -29,7 +29,11 @@
 #define VERIFIED_BYTES (4 * BLOCK_BYTES) /* bytes verified at a time, while the processor's cache has them */
 #define ANSWERING_MAX 64
 #define HANGING_MAX 16 /* with so many workers lost to local disks, no further run is routed there */
-#define WORKERS_MAX (2 * FETCHES_MAX + HANGING_MAX + ANSWERING_MAX) /* the fetches under way by then may hang, too */
+#define KEEPING_MAX 4 /* workers that write to the node's cache */
+/* The fetches that are under way when HANGING_MAX is reached may hang, too. */
+#define WORKERS_MAX (2 * FETCHES_MAX + HANGING_MAX + ANSWERING_MAX + KEEPING_MAX)
+#define NODE_CACHE_DIRECTORY_BYTES 128
+#define ASKED_MAX 32 /* misses that Python has passed to the cache server */
 #define SEGMENTS_MAX 128
 #define LOCATIONS 16384
 #define HASH_BUCKETS 8192
@@ -104,7 +108,8 @@ struct part {
 enum purpose {
     AHEAD, /* no program waits for it yet */
     FOR_PYTHON,
-    FOR_KERNEL
+    FOR_KERNEL,
+    FOR_NODE_CACHE /* its context is a ``keep`` */
 };
 
 struct request {
@@ -253,6 +258,41 @@ struct location {
     uint32_t target, hashes_offset, data_offset;
 };
 
+/* Blocks of a chunk that are in one file of the node's cache. */
+struct place {
+    size_t start, stop; /* the range of the file's part, in the chunk */
+    size_t offset, length; /* the range of the blocks, in the file */
+};
+
+/* The part of a chunk that one file of the node's cache holds, from a miss until that file is written. */
+struct keep {
+    struct range part;
+    size_t file_bytes; /* in whole pages */
+    LIST_ENTRY(keep) in_cache;
+};
+
+struct node_cache {
+    char directory[NODE_CACHE_DIRECTORY_BYTES]; /* empty: there is none */
+    bool is_direct;
+    int64_t avoid_until_ms;
+
+    bool asks_server; /* misses wait in ``missed`` for Python, and then in ``asked`` for the cache server */
+    struct queue missed;
+    struct run *asked[ASKED_MAX];
+
+    LIST_HEAD(, keep) keeps;
+    struct requests ready; /* of the keeps whose runs have ended, until a worker takes them */
+    size_t waiting_bytes, ready_bytes, writing_bytes; /* files: not begun; those of them in ``ready``; begun */
+    size_t room_bytes; /* what the cache server has granted, less the files that were begun */
+    size_t low_bytes; /* with less room to spare, Python is asked for more */
+    bool expects_room; /* a keep waits for room, because the last request for it got enough */
+    bool wants_room; /* Python has been woken for that */
+    struct kept { /* since Python last asked */
+        uint64_t folder_bytes[CACHE_FOLDERS], data_bytes;
+        int failure;
+    } kept;
+};
+
 struct hash_lists {
     LIST_HEAD(hash_bucket, hash_list) buckets[HASH_BUCKETS];
     TAILQ_HEAD(, hash_list) order; /* the least recently used first */
@@ -272,6 +312,7 @@ struct workers {
     int epoll_fd, wake_fd; /* idle workers wait in the first, for the watched links and for the second */
     unsigned count, idle_count;
     unsigned answering, on_links; /* how many workers answer requests, and work on links */
+    unsigned keeping; /* workers that write to the node's cache; they may hang, and nothing waits for them */
     unsigned fetching; /* workers on disks, and ``busy_links`` */
     unsigned busy_links;
     unsigned cores, allowed; /* what bounds them: the process's processors, and the fetches that Python allows */
@@ -347,11 +388,7 @@ struct engine {
     } review;
     struct trouble troubles[TROUBLES];
 
-    struct node_cache {
-        char directory[128]; /* empty: there is none */
-        bool is_direct;
-        int64_t no_fills_until_ms, avoid_until_ms;
-    } node_cache;
+    struct node_cache node_cache;
     struct queue unlocated, disks;
     struct location *locations;
     struct segment segments[SEGMENTS_MAX];
@@ -413,7 +450,13 @@ static inline size_t fetching_max(const struct engine *engine)
 static inline bool engine_has_worker(const struct engine *engine)
 {
     assert_held(&engine->lock);
-    return engine->workers.count > engine->workers.hanging;
+    return engine->workers.count > engine->workers.hanging + engine->workers.keeping;
+}
+
+/* Whether a miss may end in a file of the node's cache. */
+static inline bool node_cache_takes(const struct node_cache *cache)
+{
+    return cache->expects_room || cache->room_bytes > cache->waiting_bytes;
 }
 
 /* Has the next engine_unlock() wake Python. */

@@ -39,11 +39,28 @@ bool workers_can_fetch(struct engine *engine)
            (queue_first(&engine->disks) || (server_with_work(engine) && has_room_on_links(&engine->workers)));
 }
 
+bool workers_can_keep(const struct engine *engine)
+{
+    const struct node_cache *cache = &engine->node_cache;
+    const struct request *next = STAILQ_FIRST(&cache->ready);
+
+    return next && !engine->is_closed && engine->workers.keeping < KEEPING_MAX &&
+           (!cache->expects_room || ((struct keep *)next->context)->file_bytes <= cache->room_bytes);
+}
+
+/* A busy worker writes to the node's cache when it has answered and fetched, which saves waking another. */
+static bool needs_keeper(const struct engine *engine)
+{
+    const struct workers *workers = &engine->workers;
+
+    return workers_can_keep(engine) && workers->idle_count + workers->hanging + workers->keeping >= workers->count;
+}
+
 /* One is woken at a time, and wakes the next if it leaves work. So what is queued meanwhile joins its batch. */
 static bool needs_worker(struct engine *engine)
 {
     return !engine->is_closed && !engine->workers.is_waking &&
-           (workers_can_fetch(engine) || workers_can_answer(engine));
+           (workers_can_fetch(engine) || workers_can_answer(engine) || needs_keeper(engine));
 }
 
 bool workers_open(struct workers *workers)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
 from harness.daemons.certified import Certified, own_host
+from harness.daemons.scraping import MOUNT_METRICS, value
 from shoalfs.base.errors import ChunkMissing, ShoalError
 from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.cache.group import Group
@@ -86,11 +87,12 @@ def test_cache_outlasts_its_mount_and_heals_any_damage(site, monkeypatch):
     lost.unlink()
     point = mount(site, cache)
     assert (point / "data/model").read_bytes() == MODEL
-    assert status(cache)["from_chunkservers_bytes"] == 3 * 262_144
+    wait_until(lambda: status(cache)["from_chunkservers_bytes"] == 3 * 262_144, "the three are reported", COMMAND_S)
 
     assert shoal("cache", "clear", cache).returncode == 0
     with site.connect("admin") as client:
         assert client.read_many(list(SMALL)) == list(SMALL.values())
+        wait_until(lambda: status(cache)["used_bytes"] == len(SMALL) * 102_400, "its files are reported", COMMAND_S)
     assert len(chunks(cache)) == len(SMALL)
     os.kill(server_of(cache), signal.SIGKILL)
     cache.rename(site.root / "lost")
@@ -140,10 +142,11 @@ def test_full_cache_keeps_what_it_has_and_may_hang(site, monkeypatch):
     cache = site.root / "small"
     point = mount(site, cache, "cache_size=10MiB")
     assert (point / "data/model").read_bytes() == MODEL
+    wait_until(lambda: status(cache)["used_bytes"] > 7 * MIB, "the files are written", COMMAND_S)
     kept = chunks(cache)
-    assert 9 * MIB < sum(file.stat().st_size for file in kept) <= 10 * MIB
     assert {path: (point / path[1:]).read_bytes() for path in SMALL} == SMALL
     assert set(kept) <= set(chunks(cache))
+    assert 7 * MIB < sum(file.stat().st_size for file in chunks(cache)) <= 10 * MIB
     monkeypatch.setenv("SHOAL_CACHE", str(cache))
     monkeypatch.setattr(node_cache, "_ANSWER_MS", 300)
     os.kill(server := server_of(cache), signal.SIGSTOP)
@@ -152,6 +155,22 @@ def test_full_cache_keeps_what_it_has_and_may_hang(site, monkeypatch):
             assert client.read("/data/model") == MODEL
     finally:
         os.kill(server, signal.SIGCONT)
+    site.umount(point)
+
+
+@pytest.mark.parametrize("kind", ["empty", "full", "group"])
+def test_no_miss_returns_a_read_to_python(site, kind):
+    """Python would need the file's extents again, from the leader."""
+    cache, options = site.root / f"first-{kind}", f"cache_size={'1MiB' if kind == 'full' else '1GiB'}"
+    if kind == "group":
+        assert shoal("cache", "group", site.root / "alone", f"{own_host()}:19780").returncode == 0
+        options += f",cache_group={site.root / 'alone'}"
+    point = mount(site, cache, f"{options},metrics={MOUNT_METRICS}")
+    assert {path: (point / path[1:]).read_bytes() for path in SMALL} == SMALL
+    assert (point / "data/model").read_bytes() == MODEL
+    wanted = 1 if kind == "full" else 80 + len(SMALL)
+    wait_until(lambda: len(chunks(cache)) >= wanted, "the chunks are in the cache", COMMAND_S)
+    assert not value(MOUNT_METRICS, "shoal_mount_events_total", event="native_reads_returned")
     site.umount(point)
 
 

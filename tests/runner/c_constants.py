@@ -32,7 +32,7 @@ SHARED = {
     "base.permit": "PERMIT_BYTES PERMIT_HASH_BYTES=_HASH_BYTES",
     "base.snapshot_numbers": "SNAPSHOTS_NAME",
     "chunkserver.client.messages": "METHOD_GET=GET METHOD_GET_MANY=GET_MANY",
-    "chunkserver.client.node_cache": "TOUCH_S CACHE_PART_BYTES CACHE_FRAGMENT_PARTS",
+    "chunkserver.client.node_cache": "TOUCH_S CACHE_PART_BYTES CACHE_FRAGMENT_PARTS CACHE_FOLDERS",
     "chunkserver.store.index": "PACKED_ROW_BYTES",
     "chunkserver.store.record": "RECORD_MAGIC=MAGIC RECORD_FORMAT=FORMAT RECORD=State",
     "fs.base.fetch_ioctl": "FETCH_IOCTL=_FETCH",

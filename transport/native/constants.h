@@ -72,6 +72,7 @@
 #define TOUCH_S 600
 #define CACHE_PART_BYTES 4194304
 #define CACHE_FRAGMENT_PARTS 8
+#define CACHE_FOLDERS 256
 
 /* chunkserver/store/index.py */
 #define PACKED_ROW_BYTES 48
@@ -98,7 +99,9 @@
 #define COUNTER_READS_HEDGED 6
 #define COUNTER_GETS_PIPELINED 7
 #define COUNTER_BYTES_READ_IN_PLACE 8
-#define COUNTER_COUNT 9
+#define COUNTER_NODE_CACHE_WRITTEN_BYTES 9
+#define COUNTER_NODE_CACHE_SKIPPED_BYTES 10
+#define COUNTER_COUNT 11
 
 /* fs/fuse/page_helper.py */
 #define FOR_THREAD_IOCTL 54530

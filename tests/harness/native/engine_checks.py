@@ -8,6 +8,7 @@ from contextlib import chdir, suppress
 from pathlib import Path
 
 from harness.native.engine_rig import ERROR, Rig, frame
+from shoalfs.fs.engine.interface import RANGE
 
 KIB, MIB = 1 << 10, 1 << 20
 _SIZES = (5 * MIB + 3, MIB, 200_001, 64 * KIB, 300 * KIB, 1, *range(100, 2_000, 100))
@@ -148,31 +149,40 @@ def check_local(module, gate, path: Path) -> None:
     until(lambda: not descriptors_of(path))
 
 
+def cache_files(rig: Rig, top: str | Path) -> dict[Path, bytes]:
+    """The files that a cache has for CHUNKS, in their order, and last the second part of the first."""
+    names = {chunk: "{1:.2}/{0:016x}-{1}".format(chunk, rig.range(chunk)[6].hex()) for chunk in CHUNKS}
+    files = {f"{names[1]}-0-400000": CHUNKS[1][: 4 * MIB] + rig.hashes[1]}
+    files |= {names[chunk]: CHUNKS[chunk] + rig.hashes[chunk] for chunk in CHUNKS if chunk != 1}
+    files[f"{names[1]}-400000-500003"] = CHUNKS[1][4 * MIB :] + rig.hashes[1]
+    return {Path(top, "chunks", name): content for name, content in files.items()}
+
+
 def check_node_cache(module, gate, directory: Path) -> None:
     with Rig(module, CHUNKS, threads=1) as rig, chdir(directory):
         top = "c" * 127  # the longest that the engine takes
-        paths = {chunk: Path(top, "{1:.2}/{0:016x}-{1}".format(chunk, rig.range(chunk)[6].hex())) for chunk in CHUNKS}
-        paths[0], paths[1] = (Path(f"{paths[1]}-{part}") for part in ("400000-500003", "0-400000"))
-        for chunk, path in paths.items():
+        files = cache_files(rig, top)
+        paths = dict(enumerate(files, 1))
+        for path, content in files.items():
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes((CHUNKS[chunk][: 4 * MIB] if chunk else CHUNKS[1][4 * MIB :]) + rig.hashes[chunk or 1])
+            path.write_bytes(content)
             os.utime(path, (0, 0))
-        rig.engine.set_node_cache(top.encode(), True, 0)
+        rig.engine.set_node_cache(top.encode(), True)
+        rig.engine.set_room(0, False, False)
         assert rig.read((1, 70_000, 110_000), (3, 100_000)) == [CHUNKS[1][70_000:180_000], CHUNKS[3][100_000:]]
         assert (rig.read(*zip(CHUNKS)), rig.requests) == ([*CHUNKS.values()], [])
-        assert all(path.stat().st_mtime for path in paths.values())
-        right = paths[3].read_bytes()
+        assert all(path.stat().st_mtime for path in files)
+        right = files[paths[3]]
         for wrong in (b"", right[:-1], right[:100_000], b"damage" + right[6:], right[:-6] + b"damage"):
             paths[3].write_bytes(wrong)
-            for pause_ms, expected in ((0, b""), (60_000, CHUNKS[3])):  # left to Python, or from the server
-                rig.engine.clear()
-                rig.engine.set_node_cache(top.encode(), True, pause_ms)
-                assert rig.read((3,)) == [expected]
+            rig.engine.clear()
+            assert rig.read((3,)) == [CHUNKS[3]]
+        assert len(rig.requests) == 5
         paths[4].unlink()
         os.mkfifo(paths[4])
         assert rig.read((4,)) == [CHUNKS[4]]
         paths[4].unlink()
-        assert not any(descriptors_of(path.resolve()) for path in paths.values())
+        assert not any(descriptors_of(path.resolve()) for path in files)
         with gate.closed():
             rig.submit(1, (2, 0, 9))
             until(lambda: rig.supply() or gate.is_reached())
@@ -180,6 +190,88 @@ def check_node_cache(module, gate, directory: Path) -> None:
             assert rig.result(1) == [CHUNKS[2][:9]], "the server is asked while the disk hangs"
             rig.engine.close()
     until(lambda: not descriptors_of(directory / paths[2]))
+
+
+def with_empty_cache(rig: Rig, top: Path, room_bytes: int, *, expects_more: bool) -> dict[Path, bytes]:
+    top.mkdir(0o700)
+    rig.engine.set_node_cache(bytes(top), False)
+    rig.engine.set_room(room_bytes, expects_more, False)
+    return cache_files(rig, top)
+
+
+def kept(rig: Rig) -> tuple[int, int]:
+    """Waits until no file is left to write. Returns by how much the cache has grown, and an errno."""
+    reports = []
+    until(lambda: rig.supply() or reports.append(rig.engine.take_kept()) or not reports[-1][4])
+    return sum(sum(report[0]) for report in reports), max(report[2] for report in reports)
+
+
+def found_in(top: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in top.glob("chunks/*/*")}
+
+
+def check_filling(module, directory: Path) -> None:
+    with Rig(module, CHUNKS) as rig, chdir(directory):
+        files = with_empty_cache(rig, top := Path("filled"), 0, expects_more=True)
+        ranges = [(1, 4 * MIB - 1, 2), (1, 70_000, 1), (2, 100_000, 1), *((chunk,) for chunk in CHUNKS if chunk > 2)]
+        assert rig.read(*ranges)[2:] == [CHUNKS[2][100_000:100_001], *list(CHUNKS.values())[2:]]
+        assert (rig.engine.wants_room(), found_in(top)) == (True, {}), "reads do not wait for room"
+        rig.engine.set_room(64 * MIB, True, False)
+        assert kept(rig) == (sum(-(-len(content) // 4096) * 4096 for content in files.values()), 0)
+        assert found_in(top) == files
+        assert sum(request.length_bytes for request in rig.requests if getattr(request, "chunk", 0) == 1) == 5 * MIB + 3
+        assert rig.engine.take_kept()[3] == 0, "unused room is given up"
+
+        damaged, unfinished = list(files)[1:3]
+        damaged.write_bytes(b"damage" + files[damaged][6:])
+        os.truncate(unfinished, 8192)
+        rig.engine.clear()
+        rig.engine.set_room(64 * MIB, True, False)
+        assert rig.read((2,), (3,)) == [CHUNKS[2], CHUNKS[3]]
+        assert (kept(rig), found_in(top)) == ((200_704 - 8192, 0), files)
+
+
+def check_filling_without_room(module, gate, directory: Path) -> None:
+    with Rig(module, CHUNKS) as rig, chdir(directory):
+        files = with_empty_cache(rig, top := Path("full"), 300_000, expects_more=False)
+        assert rig.read((2, 0, 1), (3,)) == [CHUNKS[2][:1], CHUNKS[3]]
+        assert (kept(rig), [*found_in(top)]) == ((200_704, 0), [*files][2:3])
+        assert {request.length_bytes for request in rig.requests} == {64 * KIB, 200_001}, "nor is more fetched"
+        top.chmod(0o755)
+        rig.engine.set_room(MIB, True, False)
+        assert (rig.read((4,)), kept(rig), len(found_in(top))) == ([CHUNKS[4]], (0, errno.EPERM), 1)
+    with Rig(module, CHUNKS, cache_bytes=2 * MIB, threads=1) as rig, chdir(directory):
+        files = with_empty_cache(rig, top := Path("hanging"), 0, expects_more=True)
+        assert rig.read((2,)) == [CHUNKS[2]]
+        with gate.closed():
+            rig.engine.set_room(64 * MIB, True, False)
+            until(gate.is_reached)
+            assert rig.read(*zip(CHUNKS)) == [*CHUNKS.values()], "a write holds up no read"
+            assert rig.engine.take_kept()[4] == MIB + 4096, "and no more memory"
+            rig.engine.close()
+        until(lambda: found_in(top) == dict([*files.items()][1:2]))
+
+
+def check_asked_misses(module, directory: Path) -> None:
+    def take(count: int) -> dict[int, int]:
+        misses = []
+        until(lambda: misses.extend(rig.engine.take_misses()) or len(misses) == count)
+        return {RANGE.unpack(packed)[0]: ticket for ticket, _, packed in misses}
+
+    with Rig(module, CHUNKS) as rig, chdir(directory):
+        rig.engine.set_node_cache(b"absent", False)
+        rig.submit(1, (2,), (3,), (4,))
+        tickets = take(3)
+        for chunk, data in {2: memoryview(CHUNKS[2]), 3: None, 4: memoryview(b"too short")}.items():
+            rig.engine.end_miss(tickets[chunk], data)
+        assert rig.result(1) == [CHUNKS[2], CHUNKS[3], CHUNKS[4]]
+        assert not any(2 in getattr(request, "chunks", [getattr(request, "chunk", 0)]) for request in rig.requests)
+        rig.submit(2, (5,))
+        ticket = take(1)[5]
+        rig.submit(3, (6,))
+        rig.engine.set_room(-1, False, False)
+        assert rig.result(3) == [CHUNKS[6]]
+    rig.engine.end_miss(ticket, memoryview(CHUNKS[5]))  # closing has ended it
 
 
 def check_fork(module) -> None:

@@ -468,6 +468,9 @@ def main(path: str, directory: Path, rounds: int) -> None:
     engine_checks.check_spoiled_replies(module, rounds)
     engine_checks.check_local(module, gate, directory / "segment")
     engine_checks.check_node_cache(module, gate, directory)
+    engine_checks.check_filling(module, directory)
+    engine_checks.check_filling_without_room(module, gate, directory)
+    engine_checks.check_asked_misses(module, directory)
     engine_checks.check_fork(module)
     for check in engine_load_checks.CHECKS:
         check(module)

@@ -12,6 +12,7 @@ from shoalfs.base.checksum import block_hashes, chunk_hash
 from shoalfs.base.errors import UserError
 from shoalfs.chunkserver.cache.peers import ranked, seed_of
 from shoalfs.chunkserver.cache.store import CacheStore
+from shoalfs.chunkserver.client.cache_messages import WantRoom, Written
 from shoalfs.chunkserver.client.messages import Wanted
 from shoalfs.chunkserver.client.node_cache import Blocks, CachePaths, Part
 
@@ -61,6 +62,53 @@ def test_disk_that_takes_nothing_is_reported_once(tmp_path, caplog):
     Path(store.paths.top).touch()
     assert hits(store, [1, 1, 2, 3]) == store.used_bytes == 0
     assert caplog.text.count("no chunks are added") == 1
+
+
+def ask(store, writer, wanted, *, held=0, folders=None, failure=""):
+    """In pages."""
+    written = Written({folder: 4096 * pages for folder, pages in (folders or {}).items()}, 0, failure)
+    room = store.grant(WantRoom(writer, written, 4096 * held, 4096 * wanted))
+    return room.granted_bytes // 4096, room.is_ample
+
+
+def test_clients_and_the_server_share_the_room(tmp_path):
+    store = opened(tmp_path, 100)
+    assert [ask(store, 1, 60), ask(store, 2, 60), ask(store, 3, 1)] == [(60, True), (40, False), (0, False)]
+    assert hits(store, [1, 1]) == 0
+    assert ask(store, 1, 0, held=10, folders={7: 20}) == (0, False)
+    assert (store.used_bytes, hits(store, [1, 1]), ask(store, 3, 60)) == (20 * 4096, 1, (29, False))
+
+
+def test_room_of_a_silent_client_counts_as_used_until_the_folders_are_counted(tmp_path):
+    now_s = time.time()
+    store = CacheStore(CachePaths(str(tmp_path)), 1024 * 4096, 3600, lambda: now_s)
+    store.count()
+    assert ask(store, 1, 768) == (768, True)
+    (tmp_path / "shoal-cache/chunks/07").mkdir(parents=True)
+    (tmp_path / "shoal-cache/chunks/07/unreported").write_bytes(bytes(24 * 4096))
+    now_s += 61
+    assert (ask(store, 2, 1), store.used_bytes) == ((1, True), 768 * 4096)
+    assert (ask(store, 2, 2000), store.used_bytes) == ((1000, False), 24 * 4096)
+
+
+def test_failed_write_of_a_client_pauses_all(tmp_path, caplog):
+    store = opened(tmp_path, 100)
+    assert [ask(store, 1, 5, failure="No space left on device"), ask(store, 2, 5)] == [(0, False)] * 2
+    assert caplog.text.count("No space left on device: no chunks are added") == 1
+
+
+def test_full_cache_is_listed_again_only_when_that_can_give_room(tmp_path, monkeypatch):
+    now_s, listed, scandir = time.time(), [], os.scandir
+    hits(opened(tmp_path, 20), range(20))
+    store = CacheStore(CachePaths(str(tmp_path)), 20 * 4096, 3600, lambda: now_s)
+    store.count()
+    first = next(tmp_path.glob("*/chunks/*/*"))
+    first.unlink()
+    os.utime(first.parent, (0, 0))  # two changes may get the same time
+    monkeypatch.setattr(os, "scandir", lambda path: listed.append(path) or scandir(path))
+    assert (ask(store, 1, 20), listed) == ((1, False), [str(first.parent)])
+    now_s += 4000
+    assert ask(store, 1, 20) == (20, True)
 
 
 def test_directory_that_others_can_enter_is_refused(tmp_path):

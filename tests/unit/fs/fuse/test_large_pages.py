@@ -66,7 +66,7 @@ CACHED_RANGE = r"""
 #define getpagesize large_page
 #define syscall cachestat_of_test
 #define fcntl going_direct
-#include "node_cache.c"
+#include "node_cache_files.c"
 #include <stdarg.h>
 
 static uint64_t cached_pages;
