@@ -34,6 +34,7 @@ PARTS = {
     "ranks": "--only ranks --mounts 4 --systems shoalfs,moosefs,cephfs --timeout 600",
     "cache": "--only cache --systems shoalfs,moosefs,cephfs",
     "options": "--only options --systems shoalfs",
+    "node_cache": "--only node_cache --systems shoalfs",
     "million": "--only million --systems shoalfs --timeout 1200",
 }
 OUTSIDE_PARTS = {

@@ -181,6 +181,19 @@ def _million(lines: list[Line]) -> Table:
     ]
 
 
+def _node_cache(lines: list[Line]) -> Table:
+    def all_us(turn: dict) -> float:
+        return sum(us["cpu"] for process, us in turn["us"].items() if process != "leader")
+
+    return [
+        {"Workload": line.title, "Unit": line.unit, "Speed": line.cell("shoalfs")}
+        | {"All processes, us": _cell(line.figure("shoalfs", all_us))}
+        | {"The mount's Python": line.us("shoalfs", "mount", "python"), "Leader": line.us("shoalfs", "mds")}
+        for line in lines
+        if not line.row["row"].endswith(("write", "save"))
+    ]
+
+
 def _links(lines: list[Line]) -> Table:
     return [
         {"MiB/s": line.title} | line.cells() | {"The links carry": two_digits(line.row["links_rate"])} for line in lines
@@ -256,6 +269,7 @@ TABLES: dict[str, tuple[Callable[[list[Line]], Table], str]] = {
     "shared": (_speeds, "shared"),
     "ranks": (_speeds, "ranks"),
     "million": (_million, "million"),
+    "node_cache": (_node_cache, "node_cache"),
     "links": (_links, "links"),
     "cache": (_speeds, "cache"),
     "tiers": (_speeds, "tiers"),

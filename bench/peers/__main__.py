@@ -134,7 +134,7 @@ def can_run(name: str, row: Row) -> bool:
     if name == "cephfs" and row.table == "node":
         return (row.arguments.get("kib") == 110 and not row.memory_mib) or row.unit == "MiB"  # the rest takes too long
     if name in ("moosefs", "cephfs"):
-        return not row.setup.is_coded and row.table not in ("options", "million", "eviction")
+        return not row.setup.is_coded and row.table not in ("options", "million", "eviction", "node_cache")
     if name == "bindfs":
         return row.table == "node"
     return name != "local" or row.table in ("programs", "node", "models", "mlperf")
@@ -184,7 +184,8 @@ class Run:
             if not can_run(name, row) or (row.is_input and number):
                 continue
             is_kept = row.is_input or any(chosen[need].is_input for need in row.needs)
-            directory = row.table if is_kept else f"round{number}-{setups.index(row.setup)}"
+            first = chosen[row.needs[0]] if row.needs else row  # it has made the files
+            directory = row.table if is_kept else f"round{number}-{setups.index(first.setup)}"
             system, left_s = systems[name], self.end_s - time.monotonic()
             if isinstance(system, str) or left_s <= 0:
                 self._fail(key, name, system if left_s > 0 else "no time was left")

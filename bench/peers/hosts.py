@@ -156,5 +156,5 @@ def _name_of(words: list[str]) -> str:
     if any(word.endswith("peers/delay_line.py") for word in words):
         return "delay"
     if "python" in words[0]:
-        return next((word for word in words if word in ("mount", "chunkserver", "mds")), "other")
+        return next((word for word in words if word in ("mount", "chunkserver", "mds", "cache")), "other")
     return os.path.basename(words[0].partition(" ")[0])

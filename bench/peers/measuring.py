@@ -77,7 +77,7 @@ def _measure(system: System, key: str, row: Row, seconds: float, directory: str)
         for host in dict.fromkeys(clients + system.servers) if row.memory_mib else ():
             limits.enter_context(host.memory_limited(row.memory_mib << 20))
         # In the other tables links or the leader are the limit, whatever the servers have in memory.
-        if row.is_cold and row.table in ("node", "models", "mlperf"):
+        if row.is_cold and row.table in ("node", "node_cache", "models", "mlperf"):
             drop_kernel_caches()
         before = read_clocks(system.hosts)
         _say(ranks, "go")

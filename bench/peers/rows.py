@@ -5,7 +5,7 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.peers import caches, calls, file_tiers, jobs, mlperf, models, programs, together
+from bench.peers import caches, calls, file_tiers, jobs, mlperf, models, node_cache, programs, together
 from bench.peers.systems import Setup
 
 from shoalfs.cli.bench import workloads as w
@@ -24,6 +24,7 @@ TABLES = {
     "links": f"one mount, and a crowd of twelve; the same cluster with links of {LINK_MBIT} Mbit/s",
     "cache": "four mounts share a cache of key-value blocks; two servers, one copy",
     "options": "one mount with each option that could make it slower; one server",
+    "node_cache": "first and later epochs through the node's cache, on shoalfs only; one mount and one server",
     "million": "an epoch of a million files, on shoalfs only; one mount and one server",
     "tiers": "the file tiers of inference servers on two mounts; the cluster of `cache`",
     "eviction": "the same overflow a small cache directory, on shoalfs only",
@@ -117,6 +118,8 @@ def rows(scale: float, inputs: Path, changes: dict[str, object]) -> Rows:
     found |= table("models", Setup(), _models(scaled(64)), "models_")
     found |= table("model_links", CLUSTER._replace(mounts=1, mbit=LINK_MBIT), _models(scaled(64)), "model_links_")
     found |= table("mlperf", Setup(), _mlperf(scaled), "mlperf_")
+    for key, row, options in node_cache.rows(*_data_set(110, scaled(5_000), "write"), _node(scaled)["save"]):
+        found |= table("node_cache", Setup(options=options), {key: row}, "node_cache_")
     for key, (title, setup) in OPTIONS.items():
         found |= table("options", setup, _under_option(scaled), f"with_{key}_", title)
     write, epoch = _data_set(4, scaled(1_000_000), "write")

@@ -250,7 +250,7 @@ class Shoalfs(System):
         return not json.loads(self._operate("rebalance", "status", "--json"))["groups_moving"]
 
     def mount_on(self, host: Host) -> None:
-        options = ",".join(filter(None, [*self._options, self._row_options]))
+        options = ",".join(filter(None, [*self._options, self._row_options.format(home=host.home)]))
         host.run(self.shoal, "mount", "-d", "shoal:", host.disk, *["-o", options] * bool(options))
 
     def unmount_on(self, host: Host) -> None:
