@@ -190,7 +190,7 @@ def _node_cache(lines: list[Line]) -> Table:
         | {"All processes, us": _cell(line.figure("shoalfs", all_us))}
         | {"The mount's Python": line.us("shoalfs", "mount", "python"), "Leader": line.us("shoalfs", "mds")}
         for line in lines
-        if not line.row["row"].endswith(("write", "save"))
+        if not line.row["row"].endswith(("write", "save", "once"))
     ]
 
 

@@ -24,6 +24,8 @@ def rows(write: "Row", epoch: "Row", save: "Row") -> Iterator[tuple[str, "Row", 
     load = save._replace(program=read_large, needs=("save",), is_cold=True)
     yield "write", write, ""
     yield "save", save, ""
+    # A chunkserver may cache what is read a second time, so no row that is compared is the first.
+    yield "once", load._replace(title="load the checkpoint once"), ""
     for way, (title, options) in _WAYS.items():
         for key, row, what in (("epoch", epoch, "epoch of files of 110 KiB"), ("load", load, "loading a checkpoint")):
             needs = (*row.needs, f"{key}_first") if way == "later" else row.needs

@@ -194,10 +194,7 @@ static PyObject *check_opens(PyObject *module, PyObject *root_uid)
 }
 
 PyMethodDef opens_methods[] = {
-    {"just_opened", just_opened, METH_NOARGS, NULL},
-    {"keep_opens", keep_opens, METH_VARARGS, NULL},
-    {"any_open", any_open, METH_NOARGS, NULL},
-    {"opened", opened, METH_NOARGS, NULL},
-    {"check_opens", check_opens, METH_O, NULL},
-    {0},
+    {"just_opened", just_opened, METH_NOARGS, NULL}, {"keep_opens", keep_opens, METH_VARARGS, NULL},
+    {"any_open", any_open, METH_NOARGS, NULL},       {"opened", opened, METH_NOARGS, NULL},
+    {"check_opens", check_opens, METH_O, NULL},      {0},
 };
