@@ -155,6 +155,8 @@ void engine_lock(struct engine *engine);
 void engine_unlock(struct engine *engine);
 bool workers_can_answer(const struct engine *engine);
 bool workers_can_fetch(struct engine *engine);
+/* Whether a worker is left for reads if one more begins a write, which may hang. */
+bool workers_have_other(const struct workers *workers);
 bool workers_can_keep(const struct engine *engine);
 /* False: the process is at a limit. Without the lock. */
 bool workers_open(struct workers *workers);

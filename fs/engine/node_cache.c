@@ -232,26 +232,21 @@ static bool write_file(struct engine *engine, const struct request *request)
     return true;
 }
 
-/* A write may hang, so another worker has to be left for reads. */
-static bool has_other_worker(const struct workers *workers)
-{
-    return workers->idle_count || workers->count > workers->hanging + workers->keeping + 1;
-}
-
 void node_cache_keep(struct engine *engine)
 {
+    unsigned count = engine->workers.count;
     struct request *request;
     const struct keep *keep;
 
-    if (!has_other_worker(&engine->workers)) {
+    if (!workers_have_other(&engine->workers)) {
         workers_reserve(engine);
-        if (!workers_can_keep(engine))
-            return;
+        if (engine->workers.count > count || !workers_can_keep(engine))
+            return; /* the caller looks again */
     }
     request = take_ready(&engine->node_cache);
     keep = request->context;
     if (keep->file_bytes <= engine->node_cache.room_bytes &&
-        !(has_other_worker(&engine->workers) && write_file(engine, request)))
+        !(workers_have_other(&engine->workers) && write_file(engine, request)))
         engine->counters[COUNTER_NODE_CACHE_SKIPPED_BYTES] += keep->part.length;
     end_keep(engine, request);
 }

@@ -449,8 +449,11 @@ static inline size_t fetching_max(const struct engine *engine)
 /* False: the process may have no thread, or all hang. */
 static inline bool engine_has_worker(const struct engine *engine)
 {
+    const struct workers *workers = &engine->workers;
+
     assert_held(&engine->lock);
-    return engine->workers.count > engine->workers.hanging + engine->workers.keeping;
+    /* A new worker may be writing before it is counted. */
+    return workers->count + (workers->keeping && workers->is_starting) > workers->hanging + workers->keeping;
 }
 
 /* Whether a miss may end in a file of the node's cache. */

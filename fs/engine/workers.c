@@ -39,12 +39,18 @@ bool workers_can_fetch(struct engine *engine)
            (queue_first(&engine->disks) || (server_with_work(engine) && has_room_on_links(&engine->workers)));
 }
 
+bool workers_have_other(const struct workers *workers)
+{
+    return workers->count + workers->is_starting > workers->hanging + workers->keeping + 1;
+}
+
 bool workers_can_keep(const struct engine *engine)
 {
     const struct node_cache *cache = &engine->node_cache;
     const struct request *next = STAILQ_FIRST(&cache->ready);
 
     return next && !engine->is_closed && engine->workers.keeping < KEEPING_MAX &&
+           (!engine->workers.is_starting || workers_have_other(&engine->workers)) &&
            (!cache->expects_room || ((struct keep *)next->context)->file_bytes <= cache->room_bytes);
 }
 
