@@ -9,6 +9,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta.lease_table import LeaseCache, Name
@@ -76,6 +78,10 @@ class Invalidator:
         """The lease cache no longer has the names. Their lease goes on, so loaded files stay."""
         self.invalidate((), ((directory, None),), Part.ATTRIBUTES)
 
+    def reduce_names(self, directory: InodeId) -> None:
+        """End the names of the directory, except for those that exist and are under its lease."""
+        self.invalidate((), ((directory, None),), Part.SPARING)
+
     def evict_loaded(self, packed: bytearray) -> None:
         """Evict loaded files in one go. ``packed`` comes from ``idle_files`` or ``unread_files`` of the extension."""
         for _ in self.evict_in_steps(packed):
@@ -111,14 +117,22 @@ class Recalls:
         self._replies = replies
         self._on_open_file = on_open_file
 
-    async def recall(self, request: Invalidate) -> list[Overtaken]:
-        """Another client is about to change these."""
+    async def recall(self, request: Invalidate, kept: Collection[InodeId] = ()) -> list[Overtaken]:
+        """End what another client is about to change. In the directories of ``kept``, the names that exist stay."""
         self._before()
-        before = {ino: self._cache.inode(ino) for ino in request.inodes}
-        directories = {directory for directory, name in request.names if name != WHOLE_FILE}.union(request.directories)
-        directories = {one for one in directories if one not in self._cache.shared.leased}
-        self._cache.shared.recalled(request.directories)
-        self._cache.drop(request.names, request.inodes, request.directories)
+        cache, shared = self._cache, self._cache.shared.leased
+        before = {ino: cache.inode(ino) for ino in request.inodes}
+        # The kernel has no names of a shared directory but those of a reduced lease, and none of them is a missing one.
+        reduced = {one for one in kept if one in cache.reduced or one in cache.all_names or one not in shared}
+        directories = {directory for directory, name in request.names if name != WHOLE_FILE}
+        directories.update(one for one in request.directories if not (one in reduced and one in cache.reduced))
+        directories = {one for one in directories if one not in shared or one in cache.reduced or one in reduced}
+        cache.shared.recalled(request.directories)
+        for directory in reduced:
+            cache.reduce(directory)
+        if reduced:
+            request = replace(request, directories=tuple(one for one in request.directories if one not in reduced))
+        cache.drop(request.names, request.inodes, request.directories)
         self._check(request)
         held = [ino for ino in before if ino in self._handles.held]
         for ino in held:

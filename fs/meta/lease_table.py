@@ -28,6 +28,7 @@ OnInvalid = Callable[[Sequence[InodeId] | None, Sequence[tuple[InodeId, bytes | 
 NAMES_MAX: Final = 262_144  # about 60 MB; beyond, whole directories are dropped, the oldest first
 NAMES_FILLED_MAX: Final = 2_097_152  # about 450 MB, in addition, for directories under a write lease of this mount
 INODES_MAX: Final = 262_144  # twice what the leader grants: reached only if a leader does not keep its limit
+REDUCED_MAX: Final = 16_384  # directories; beyond, the names of the oldest are dropped
 _TRIMMED_SHARE: Final = 64  # one in this many inodes is dropped at a time: finding the oldest of a dict takes long
 
 
@@ -85,6 +86,7 @@ class LeaseCache:
     * ``on_invalid`` gets the inodes and names that are invalidated, cached or not, or that are replaced; also inodes
       that are evicted. None stands for all.
     * ``on_names_evicted`` gets a directory of which names are no longer known, although they may be unchanged.
+    * ``on_reduced`` gets a directory of which only the names that exist stay.
     * ``on_write_gone`` is called for each write lease before it is dropped.
     * ``on_trimmed`` gets an evicted inode: the kernel must not keep what no later invalidation would name."""
 
@@ -97,6 +99,7 @@ class LeaseCache:
         share: float = 1.0,
         shared: SharedInodes | None = None,
         is_stuck: Callable[[], bool] = bool,
+        on_reduced: Callable[[InodeId], None] = lambda directory: None,
     ) -> None:
         self.share = share
         self.has_quotas = False  # as the leader has reported with the last write lease
@@ -104,6 +107,7 @@ class LeaseCache:
         self._on_trimmed = on_trimmed
         self._on_names_evicted = on_names_evicted
         self._on_write_gone = on_write_gone
+        self._on_reduced = on_reduced
         self._inodes: dict[InodeId, Inode] = {}
         self.inode: Callable[[InodeId], Inode | None] = self._inodes.get
         # The known names of each directory whose names are leased; None is a name that does not exist.
@@ -112,6 +116,9 @@ class LeaseCache:
         # Directories of which every name is known, except for these. Invariant: each directory is in ``_names`` too.
         # Neither these names nor names that do not exist are in there. So the name of a new file needs no request.
         self._complete: dict[InodeId, set[bytes]] = {}
+        # Directories whose lease covers only the names that are cached (`mds/leases/older_names.py`), the oldest first.
+        # Invariant: none of their names is known to be missing, and none is added until a reply leases them all again.
+        self.reduced: Final[dict[InodeId, None]] = {}
         self._asking: set[Asking] = set()
         # See `Known` in fs/native/miss_interface.py.
         self.cached, self.complete = self._inodes.keys(), self._complete.keys()
@@ -191,6 +198,7 @@ class LeaseCache:
     def learn_name(self, asking: Asking, directory: InodeId, name: bytes, ino: InodeId | None) -> None:
         """Cache what the name leads to, from a reply under a lease on the names of the directory."""
         if asking.may_learn_name(directory, name):
+            self.reduced.pop(directory, None)
             self._put_name(directory, self._names.setdefault(directory, {}), name, ino)
             self._make_room(directory)
 
@@ -198,6 +206,7 @@ class LeaseCache:
         """As :meth:`learn_name`, for many names."""
         if not names or asking.everything or directory in asking.directories:
             return
+        self.reduced.pop(directory, None)
         known = self._names.setdefault(directory, {})
         is_plain = directory not in self._complete and all(parent != directory for parent, _ in asking.names)
         for name, ino in names:
@@ -267,6 +276,7 @@ class LeaseCache:
         names = self._names.get(directory)
         if asking.everything or directory in asking.directories:
             return
+        self.reduced.pop(directory, None)
         if names is None:
             names = self._names[directory] = {}  # the directory is empty
         doubtful = {name for parent, name in asking.names if parent == directory and name not in names}
@@ -305,6 +315,7 @@ class LeaseCache:
             self._inodes.pop(ino, None)
         for directory in directories:
             self._forget_names(directory)
+            self.reduced.pop(directory, None)
         for directory, name in names:
             known = self._names.get(directory)
             doubtful = self._complete.get(directory)
@@ -316,6 +327,20 @@ class LeaseCache:
                 if len(doubtful) > DOUBTFUL_MAX:
                     del self._complete[directory]
                     self._on_names_evicted(directory)  # those that do not exist are no longer known
+
+    def reduce(self, directory: InodeId) -> None:
+        """Keep only the names that exist, because others are about to add names without a recall."""
+        self.directories.invalidate((), ((directory, None),))
+        self._on_reduced(directory)
+        for asking in self._asking:
+            asking.directories.add(directory)
+        if (names := self._names.get(directory)) is not None and self._complete.pop(directory, None) is None:
+            for name in [name for name, ino in names.items() if ino is None]:
+                del names[name]
+                self._names_count -= 1
+        self.reduced[directory] = None
+        if len(self.reduced) > REDUCED_MAX:
+            self.drop(directories=(next(iter(self.reduced)),))
 
     def drop_write(self, ino: InodeId) -> None:
         """Drop the write lease on ``ino``, also if the reply to a request in progress would grant it."""
@@ -335,6 +360,7 @@ class LeaseCache:
         self._on_invalid(None, None)
         self._names.clear()
         self._complete.clear()
+        self.reduced.clear()
         self.shared.clear()
         self._names_count = 0
 
@@ -373,6 +399,11 @@ class LeaseCache:
     def _put_name(
         self, directory: InodeId, names: dict[bytes, InodeId | None], name: bytes, ino: InodeId | None
     ) -> None:
+        if directory in self.reduced:
+            if names.pop(name, None) is not None:
+                self._names_count -= 1
+            self._on_invalid((), ((directory, name),))
+            return
         doubtful = self._complete.get(directory)
         before = names.pop(name, UNKNOWN) if ino is None else names.get(name, UNKNOWN)
         was_absent = before is UNKNOWN and doubtful is not None and name not in doubtful

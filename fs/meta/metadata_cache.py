@@ -34,6 +34,7 @@ from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.contended_files import ContendedFiles
 from shoalfs.fs.meta.early_claims import EarlyClaims
 from shoalfs.fs.meta.invalidation import Names, Recalls
+from shoalfs.fs.meta.kept_names import KeptNames
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Name, Unknown
 from shoalfs.fs.meta.listed_entries import ListedEntries
 from shoalfs.fs.meta.moved_names import MovedNames
@@ -116,6 +117,7 @@ class CacheCalls(NamedTuple):
     before_recall: Callable[[], None]  # the extension's records are about to end, with the reads that they show
     after_recall: Callable[[m.Invalidate | None], None]  # these copies have just ended; None: all
     missed_reply: MissedReply
+    loaded_in: Callable[[InodeId], int]  # how many of its files the extension has loaded
 
 
 class MetadataCache:
@@ -166,6 +168,7 @@ class MetadataCache:
         self._valid = False  # Invariant: if False, nothing is kept, here or in the kernel
         self.readers = ReaderLeases(session, cache, self.left_s, above.missed_reply)
         self.moved = MovedNames(self.known, self.left_s, clock)
+        self._kept = KeptNames(cache, self.replies.names.may_have_in, above.loaded_in)
         self.early = EarlyClaims(cache)
         self.contended = ContendedFiles(clock)
         self.shared = SharedView(cache.shared, self.left_s, lambda: session.has_doubtful, clock)
@@ -580,18 +583,19 @@ class MetadataCache:
             self._listener.revoke(directory)
         ahead_s = self._cache.shared.ahead_s(request.directories, self._clock())
         moved = self.moved.of(request.inodes)
-        overtaken = await self.recalls.recall(request)
+        kept = self._kept.choose(request)
+        overtaken = await self.recalls.recall(request, kept)
         if moved:
             self._kernel.forget_names()
         if ahead_s > 0:
             await trio.sleep(min(ahead_s, _AHEAD_S_MAX))  # or the leader's next time could be an earlier one
-        names: Names = [*request.names, *moved.values(), *((ino, None) for ino in request.directories)]
+        names: Names = [*request.names, *moved.values(), *((ino, None) for ino in {*request.directories} - {*kept})]
         await self._wait_for_replies(overtaken, names)
         self.moved.ended(moved)
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(filter(self._handles.holders, request.inodes))
         self._handles.registered.update(opens)
-        return m.Invalidated(opens)
+        return m.Invalidated(opens, kept)
 
     async def _wait_for_replies(self, overtaken: list[Overtaken], names: Names | None) -> None:
         """Wait for overtaken replies and expiring names, but not so long that the leader would fence this mount."""

@@ -50,6 +50,7 @@ class Part(IntFlag):
     GRANTED = 16  # the attributes of a directory in which it creates files; it updates them, so they outlast names
     LOADED = 32  # Python keeps nothing of the file, whose parts and name end together
     ALL = 63
+    SPARING = 64  # no part: of all names of a directory, only the missing and the single ones end
 
 
 class Buffered(NamedTuple):

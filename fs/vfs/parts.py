@@ -179,6 +179,7 @@ class Parts:
             share,
             SharedInodes(SharedCopies(handles)),
             self._is_stuck,
+            handles.invalidator.reduce_names,
         )
         replies = RepliesInFlight(kernel, handles.native, clock)
         changing = ChangingFiles(kernel, handles, replies, self._find_file, self._drain)
@@ -189,6 +190,7 @@ class Parts:
             before_recall=self._before_recall,
             after_recall=self._after_recall,
             missed_reply=(lambda directory, name: None) if native is None else native.missed_reply,
+            loaded_in=lambda directory: 0 if native is None else native.loaded_in(handles.node_of(directory)),
         )
         metadata = MetadataCache(session, cache, handles, changing, above, clock)
         files = self._make_files(metadata, chunks, handles, options, engine)

@@ -181,7 +181,9 @@ class Vfs:
         name is on disk when the file or the directory is synced.
         """
         request = m.Rename(who, parent, name, new_parent, new_name, flags)
-        was_uncached = self._cache.shared.leased >= {parent, new_parent}
+        was_uncached = all(
+            one in self._cache.shared.leased and one not in self._cache.reduced for one in (parent, new_parent)
+        )
         renamed = await self._pending.rename(request, partial(self._harden, who, parent, name))
         if isinstance(renamed, int):
             self.changed(renamed)

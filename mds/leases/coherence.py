@@ -42,7 +42,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leases.bulk_recalls import BulkRecalls
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import Claims
-from shoalfs.mds.leases.conflicts import Conflicts
+from shoalfs.mds.leases.conflicts import LISTING_READS, Conflicts
 from shoalfs.mds.leases.directory_leases import Tree
 from shoalfs.mds.leases.grace import Grace
 from shoalfs.mds.leases.layout_turns import LayoutTurns
@@ -50,7 +50,7 @@ from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.looks import Looks
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating, Sharing, alters_directory
+from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating, Sharing, alters_directory, leaves_names
 from shoalfs.mds.leases.write_backs import WriteBack, WriteBacks
 from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups, Waiting
@@ -267,7 +267,8 @@ class Coherence:
         if not session:
             return listing
         grace = bool(self._sessions.unreported)
-        self.conflicts.read(request.ino, session)
+        begins_shared = request.ino in self.sharing.inodes and not request.cookie
+        self.conflicts.read(request.ino, session, LISTING_READS if begins_shared else 0)
         inos = [_inode_prefix.decode(entry.inode).ino for entry in listing.entries if not entry.damaged]
         if request.is_uncached and not grace:
             return msgspec.structs.replace(
@@ -455,12 +456,17 @@ class Coherence:
                 return m.WriteLeased(granted=False)
         wanted = WriteSet(inodes={ino}, directories={ino} if directory else set())
         change = self.table.begin(session, wanted)
+        change.may_keep = wanted.directories
         try:
             await self.wait_settled(change, or_owed=True)
             self._check_current()
             granted = ino not in self.write_backs and self.table.lease_write(session, ino)
         finally:
             self.end(change)
+        if change.kept and not granted:
+            conflicts.refused(ino, session)
+            await self.share_directory(session, ino)
+            return m.WriteLeased(granted=False, is_shared=True)  # so the mount asks again, unless it gets claims
         if granted and directory and not self.table.hold_names(session, ino):
             self.table.drop_write(session, ino)
             granted = False
@@ -529,7 +535,7 @@ class Coherence:
                 raise PosixError(errno.EWOULDBLOCK)
             await wait()
             self._check_current()
-        change = self.table.begin(session, touched)
+        change = self.table.begin(session, touched, txn, only_adds=leaves_names(commands))
         try:
             for directory, _ in self.table.written_names(session, touched) if change.writers else ():
                 if directory in change.writers and not alters_directory(directory, commands, txn):

@@ -16,6 +16,10 @@ from shoalfs.base.limits import CONTENDED_CHANGES_MAX as CHANGES_MAX
 from shoalfs.base.limits import CONTENDED_READS_MAX as READS_MAX
 
 CONFLICTS_MIN: Final = 2
+REFUSALS_MIN: Final = 3  # of a directory's write lease; one or two new files are no reason to share it
+# What a listing of a shared directory counts for. Each stat shows a new mtime there, so programs that watch it, such
+# as Python's importer, list it again and again. The fourth listing without a change ends the sharing.
+LISTING_READS: Final = READS_MAX // 4
 INODES_MAX: Final = 65_536  # beyond, the one that was changed longest ago is forgotten
 
 
@@ -63,6 +67,10 @@ class Conflicts:
     def assume(self, ino: InodeId, changer: SessionId) -> None:
         """Mark the inode as contended, without waiting for a conflict."""
         self._turn(ino, changer).is_contended = True
+
+    def refused(self, ino: InodeId, changer: SessionId) -> None:
+        """Count a conflict: ``changer`` gets no write lease of the directory, because others use its names."""
+        self._turn(ino, changer).count(REFUSALS_MIN)
 
     def recalled_write(self, ino: InodeId, writer: SessionId) -> None:
         history = self._turn(ino, writer)

@@ -10,7 +10,8 @@ session has dropped what it cached. There are three kinds, each on one inode:
 * to write a **directory**, which is the same lease on a directory: its holder may create files in it, which the leader
   has it commit before any other session learns whether a name in the directory exists.
 
-A lease may also cover all inodes in a directory (`mds/leases/directory_leases.py`).
+A lease may also cover all inodes in a directory (`mds/leases/directory_leases.py`). One on names may be
+reduced to those that exist (`mds/leases/older_names.py`).
 
 A mutation goes through three steps. The table has a :class:`Change` for each mutation between the first and the last:
 
@@ -47,7 +48,9 @@ from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_list, is_shown
 from shoalfs.mds.leases import fair_share
 from shoalfs.mds.leases.compact_leases import CompactLeases
 from shoalfs.mds.leases.directory_leases import DirectoryLeases, NoTree, Tree
+from shoalfs.mds.leases.older_names import OlderNames
 from shoalfs.mds.ops.write_set import Name, WriteSet
+from shoalfs.mds.store.txn import ReadTxn
 
 T = TypeVar("T")
 
@@ -75,6 +78,10 @@ class Change(Struct, eq=False):
     recalls: dict[SessionId, WriteSet] = field(default_factory=dict)
     writers: dict[InodeId, SessionId] = field(default_factory=dict)
     ended: bool = False
+    # The recalled directories in which sessions keep the names that exist, or may choose to; and who has done so.
+    keeps: Set[InodeId] = frozenset()
+    may_keep: Set[InodeId] = frozenset()
+    kept: set[tuple[SessionId, InodeId]] = field(default_factory=set)
 
     def recall_of(self, session: SessionId) -> WriteSet:
         recall = self.recalls.get(session)
@@ -92,6 +99,7 @@ class LeaseTable:
         # Invariants: the sessions whose ``_Held`` has the inode; no empty sets.
         self._inode_holders: dict[InodeId, set[SessionId]] = {}
         self._names_holders: dict[InodeId, set[SessionId]] = {}
+        self._older = OlderNames()
         self._compact = CompactLeases(per_session_max)
         # Invariant: the session whose ``_Held.writes`` has the inode; and then neither ``_inode_holders`` nor
         # ``_names_holders`` has another.
@@ -170,6 +178,7 @@ class LeaseTable:
         held = self._held[session]
         if directory in held.names:
             del held.names[directory]
+            self._older.drop(session, directory)
         elif len(held.names) >= self._max:
             return False
         else:
@@ -228,7 +237,8 @@ class LeaseTable:
         return holders.union(compact) if compact else holders
 
     def has_names(self, session: SessionId, directory: InodeId) -> bool:
-        return session in self._names_holders.get(directory, _UNHELD)
+        """Whether the session's lease covers all names of the directory, also the missing ones."""
+        return session in self._names_holders.get(directory, _UNHELD) and not self._older.has(session, directory)
 
     def sessions(self) -> list[SessionId]:
         return list(self._held)
@@ -256,6 +266,7 @@ class LeaseTable:
             self.drop_inode(session, ino)
         for session in self._names_holders.pop(ino, _UNHELD):
             del self._held[session].names[ino]
+            self._older.drop(session, ino)
         writer = self._writers.pop(ino, None)
         if writer is not None:
             self._held[writer].writes.discard(ino)
@@ -304,6 +315,7 @@ class LeaseTable:
                 _discard(self._inode_holders, ino, session)
             for directory in held.names:
                 _discard(self._names_holders, directory, session)
+                self._older.drop(session, directory)
 
     def crowded(self, session: SessionId) -> WriteSet | None:
         """The oldest leases of a session that holds nearly as many as it may; None if it does not, or if some are being
@@ -343,8 +355,13 @@ class LeaseTable:
         """Whether a name in ``touched`` is being changed: then try again when a change has ended."""
         return not self._changing_names.isdisjoint(touched.names)
 
-    def begin(self, session: SessionId, touched: WriteSet) -> Change:
-        """Admit a mutation of ``session``, which must not be blocked, and mark what it touches."""
+    def begin(
+        self, session: SessionId, touched: WriteSet, txn: ReadTxn | None = None, *, only_adds: bool = False
+    ) -> Change:
+        """Admit a mutation of ``session``, which must not be blocked, and mark what it touches.
+
+        With ``txn``, a name is recalled only from those whose copy it can outdate: see :meth:`OlderNames.concerned`.
+        """
         assert self._changing_names.isdisjoint(touched.names)
         change = Change(session, touched)
         if self.directories.holders:
@@ -362,10 +379,25 @@ class LeaseTable:
                 if holder != session:
                     change.recall_of(holder).directories.add(directory)
         for name in touched.names:
-            for holder in self._names_holders.get(name[0], ()):
+            holders: Set[SessionId] = self._names_holders.get(name[0], _UNHELD)
+            if txn is not None and name[0] in self._older.directories:
+                self._older.bound(txn, name[0], self._writers.get(name[0]))
+            if txn is not None and len(holders) > (session in holders):
+                holders = self._older.concerned(txn, name, holders, only_adds=only_adds)
+            for holder in holders:
                 if holder != session:
                     change.recall_of(holder).names.add(name)
         self._mark(change)
+        return change
+
+    def begin_sharing(self, directory: InodeId) -> Change:
+        """As :meth:`begin`, for all of a directory in which sessions keep the names that exist."""
+        change = self.begin(SessionId(0), WriteSet(inodes={directory}, directories={directory}))
+        change.keeps = {directory}
+        for session in [one for one in change.recalls if self._older.has(one, directory)]:
+            change.recalls[session].directories.clear()
+            if not change.recalls[session]:
+                del change.recalls[session]
         return change
 
     def call_back(self, session: SessionId, surplus: WriteSet) -> Change:
@@ -392,9 +424,14 @@ class LeaseTable:
         for ino in recall.inodes:
             self.drop_inode(session, ino)
         for directory in recall.directories:
-            if directory in held.names:
+            if directory not in held.names:
+                continue
+            if (session, directory) not in change.kept:
                 del held.names[directory]
                 _discard(self._names_holders, directory, session)
+                self._older.drop(session, directory)
+            elif directory in change.touched.directories:  # or the session may have leased all names again meanwhile
+                self._older.reduce(session, directory)
 
     def end(self, change: Change) -> None:
         """The mutation was applied, or never will be. Further calls have no effect."""

@@ -19,7 +19,7 @@ The first attempt of each takes no task.
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Generic
@@ -70,13 +70,14 @@ class _Recall(Struct):
     everything: bool
     acknowledged: Callable[[], None]
     marks: Change | None
+    keeps: Set[InodeId]  # as in Invalidate
+    may_keep: Set[InodeId]
 
     def covers(self, what: WriteSet) -> bool:
         """Whether it ends these leases, and none of them can have been granted since it began."""
         own, is_marked = self.what, self.marks is not None and not self.marks.ended
-        return (
-            is_marked and what.names <= own.names and what.inodes <= own.inodes and what.directories <= own.directories
-        )
+        ended = own.directories.difference(self.keeps, self.may_keep)
+        return is_marked and what.names <= own.names and what.inodes <= own.inodes and what.directories <= ended
 
 
 class _Line(Struct):
@@ -188,10 +189,13 @@ class Recalls:
         *,
         everything: bool = False,
         marks: Change | None = None,
+        keeps: Set[InodeId] = frozenset(),
     ) -> None:
         """Have the session drop ``what``. ``acknowledged`` is called once it has, once it is silent, or once it or the
-        leadership has ended. ``marks``: until its end, nothing of ``what`` is leased again."""
-        recall = _Recall(what, everything, acknowledged, marks)
+        leadership has ended. ``marks``: until its end, nothing of ``what`` is leased again.
+        It also says what the session may keep; without it, ``keeps`` does."""
+        keeps, may_keep = (keeps, frozenset()) if marks is None else (marks.keeps, marks.may_keep)
+        recall = _Recall(what, everything, acknowledged, marks, keeps, may_keep)
         if (line := self._lines.get(session)) is None:
             line = self._lines[session] = _Line([recall])
             self._recall(session, line)
@@ -207,6 +211,8 @@ class Recalls:
             what.add(recall.what)
             everything |= recall.everything
         request = Invalidate(session, tuple(what.names), tuple(what.inodes), tuple(what.directories), everything)
+        if what.directories:
+            request = _with_choices(request, batch)
         self.items_recalled += len(request.names) + len(request.inodes) + len(request.directories)
 
         def hold_opens(reply: Invalidated) -> None:
@@ -227,7 +233,10 @@ class Recalls:
                     self._sessions.unanswered.setdefault(session, set()).update(what.inodes)
                 missed.directories.update(what.directories, (directory for directory, _ in what.names))
             line.sent = []
+            kept = {*request.keeps, *request.may_keep}.intersection(reply.kept) if reply and reply.kept else ()
             for recall in batch:
+                if kept and recall.marks is not None:
+                    recall.marks.kept.update((session, one) for one in recall.what.directories.intersection(kept))
                 recall.acknowledged()
             if line.waiting:
                 self._recall(session, line)
@@ -409,6 +418,15 @@ class Recalls:
         if self._sessions.accepts(session):
             log.warning("session %d %s: it is fenced, and ends when its TTL expires", session, reason)
             self._sessions.fence(session)
+
+
+def _with_choices(request: Invalidate, batch: Iterable[_Recall]) -> Invalidate:
+    """Say in which directories existing names may stay. The strictest of the recalls decides."""
+    keeps, allowed = set(request.directories), set(request.directories)
+    for recall in batch:
+        keeps -= recall.what.directories - recall.keeps
+        allowed -= recall.what.directories - recall.keeps - recall.may_keep
+    return replace(request, keeps=tuple(keeps), may_keep=tuple(allowed - keeps))
 
 
 def _parts(missed: WriteSet) -> Iterator[WriteSet]:

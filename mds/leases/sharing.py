@@ -169,8 +169,8 @@ class Sharing:
             if ino in change.touched.inodes:
                 shared.altering += 1
                 admitted.altered.append(shared)
-        whole = WriteSet(inodes={ino}, directories={ino} if kind is Claims else set())
-        change = self._leases.table.begin(SessionId(0), whole)
+        table = self._leases.table
+        change = table.begin_sharing(ino) if kind is Claims else table.begin(SessionId(0), WriteSet(inodes={ino}))
         if not change.recalls and not change.writers:
             shared.ready.set()
         self._nursery.start_soon(self._last, shared, change)
@@ -251,7 +251,8 @@ class Sharing:
         dropped = {session: trio.Event() for session in shared.leases.sessions | self._openers(shared)}
         for session, event in dropped.items():
             partial_leases = {shared.ino} if session in shared.leases.sessions else set()
-            self._leases.recalls.push(session, WriteSet(inodes={shared.ino}, directories=partial_leases), event.set)
+            what = WriteSet(inodes={shared.ino}, directories=partial_leases)
+            self._leases.recalls.push(session, what, event.set, keeps=partial_leases)
         for event in dropped.values():
             await wait_for(event)
         shared.leases = PartialLeases(shared.ino)
@@ -394,6 +395,7 @@ class Sharing:
                 admitted.altered.append(shared)
             if alters and not admitted.only_commits:
                 shared.leases.recall_all(change)
+                change.keeps = change.keeps | ({ino} - change.touched.directories)
             elif isinstance(shared.parts, ByteRanges):
                 shared.leases.recall_name(change, m.WHOLE_FILE)
             if holders:
@@ -525,6 +527,11 @@ class Sharing:
         for shared in self.inodes.values():
             shared.parts.drop(session)
             shared.leases.drop(session)
+
+
+def leaves_names(commands: Sequence[m.Command]) -> bool:
+    """Whether these commands leave each name that exists as it is."""
+    return all(command.op in _ADDING and command.op != m.Op.STEPS for command in commands)
 
 
 def _changes_rights(file: Shared, admitted: Mapping[Change, _Admitted]) -> bool:

@@ -227,12 +227,17 @@ class Invalidate(Message, frozen=True):
     directories: tuple[InodeId, ...] = ()
     everything: bool = False
     credits: bool = False
+    # Those of ``directories`` in which the client keeps the names that exist (`mds/leases/older_names.py`), and those
+    # in which it chooses. Clients up to 0.8.0 drop them.
+    keeps: tuple[InodeId, ...] = ()
+    may_keep: tuple[InodeId, ...] = ()
 
 
 class Invalidated(Message, frozen=True):
     """The client and its kernel have dropped these caches. ``opens``: those of the inodes that the client has open."""
 
     opens: tuple[InodeId, ...] = ()
+    kept: tuple[InodeId, ...] = ()  # the directories in which it has kept the names that exist
 
 
 class WantedRange(Message, frozen=True):

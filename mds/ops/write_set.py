@@ -56,11 +56,16 @@ class WriteSet(Struct):
         self.directories |= other.directories
 
 
-def child_of(txn: ReadTxn, parent: InodeId, name: bytes) -> InodeId | None:
-    """The inode to which the name leads now; None also for an invalid name."""
+def entry_of(txn: ReadTxn, parent: InodeId, name: bytes) -> records.Dentry | None:
+    """The stored entry of the name; None also for an invalid name."""
     if not 0 < parent <= keys.U64_MAX or not 0 < len(name) <= NAME_BYTES_MAX:
         return None
-    entry = records.DENTRY.load(txn, keys.dentry(parent, name))
+    return records.DENTRY.load(txn, keys.dentry(parent, name))
+
+
+def child_of(txn: ReadTxn, parent: InodeId, name: bytes) -> InodeId | None:
+    """The inode to which the name leads now; None also for an invalid name."""
+    entry = entry_of(txn, parent, name)
     return None if entry is None else entry.ino
 
 

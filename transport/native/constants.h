@@ -116,6 +116,7 @@
 #define PART_EXTENTS 8
 #define PART_GRANTED 16
 #define PART_LOADED 32
+#define PART_SPARING 64
 #define OUTSIDERS_MAX 16
 
 /* fs/native/miss_interface.py */

@@ -76,9 +76,12 @@ static bool select_list(struct selection *selection, const struct name_list *lis
 {
     struct name_record *name;
 
-    TAILQ_FOREACH (name, list, in_directory)
-        if (!select_name(selection, name))
+    TAILQ_FOREACH (name, list, in_directory) {
+        bool is_spared = selection->parts & PART_SPARING && name->node && !name->is_single;
+
+        if (!is_spared && !select_name(selection, name))
             return false;
+    }
     return true;
 }
 

@@ -107,6 +107,7 @@ class CompiledPart:
     native_opens: int = 0
     opened_lately: set[int] = field(default_factory=set)
     names: dict[tuple[int, bytes], int] = field(default_factory=dict)  # the inodes that they lead to; 0: none
+    singles: set[tuple[int, bytes]] = field(default_factory=set)  # those that are leased one by one
     attributes: dict[int, bytes] = field(default_factory=dict)  # of inodes
     shared: dict[int, tuple[int, int]] = field(default_factory=dict)  # it answers nothing from these
     bare: set[int] = field(default_factory=set)
@@ -136,7 +137,13 @@ class CompiledPart:
             if parent is not None:
                 ending[parent] |= Part.ATTRIBUTES
             if name is None:
-                self.names = {other: node for other, node in self.names.items() if parent not in (None, other[0])}
+                spared = {other for other, node in self.names.items() if node} if Part.SPARING in parts else set()
+                spared -= self.singles
+                self.names = {
+                    other: node
+                    for other, node in self.names.items()
+                    if parent not in (None, other[0]) or other in spared
+                }
             self.names.pop((parent, name), None)
             for node, file in self.loaded.items():
                 if file.name == (parent, name) or (
@@ -195,6 +202,7 @@ class CompiledPart:
         if self._loaded_as(parent, name) is not None:
             return True
         self.names[parent, name] = node_of(attributes) if attributes else 0
+        self.singles.discard((parent, name))
         if attributes:
             self.offer_attributes(node_of(attributes), attributes)
         return True
@@ -202,6 +210,7 @@ class CompiledPart:
     def offer_single(self, parent: int, name: bytes, node: int, /) -> None:
         if self._loaded_as(parent, name) is None:
             self.names[parent, name] = node
+            self.singles.add((parent, name))
 
     def offer_shared(self, node, attributes, is_bare, clock, shown_ns, stats_left, /) -> None:
         assert node not in self.shared

@@ -82,8 +82,8 @@ def a_question_does_not_wait_for_written_bytes(patch: Patch) -> None:
 def a_second_writer_is_not_in_the_way_of_the_first(patch: Patch) -> None:
     real = LeaseTable.begin
 
-    def begin(self: Any, session: Any, touched: Any) -> Any:
-        change = real(self, session, touched)
+    def begin(self: Any, *arguments: Any, **options: Any) -> Any:
+        change = real(self, *arguments, **options)
         change.writers.clear()
         return change
 

@@ -99,8 +99,8 @@ def the_kernel_keeps_for_minutes(patch: pytest.MonkeyPatch) -> None:
 def names_are_not_recalled(patch: pytest.MonkeyPatch) -> None:
     real = LeaseTable.begin
 
-    def begin(self, session, touched):
-        change = real(self, session, touched)
+    def begin(self, *arguments, **options):
+        change = real(self, *arguments, **options)
         for recall in change.recalls.values():
             recall.names.clear()
         return change

@@ -233,10 +233,10 @@ async def test_files_that_another_mount_has_cached_are_recalled_together(mounts,
         monkeypatch.setattr(bulk_recalls, "_WAIT_S", 0.01 if is_silent else 60.0)
         recall, answers = two.metadata.recalls.recall, trio.Event()
 
-        async def recall_late(request):
+        async def recall_late(request, kept):
             if is_silent and last.ino in request.inodes:
                 await answers.wait()
-            return await recall(request)
+            return await recall(request, kept)
 
         two.metadata.recalls.recall = recall_late
         sent = counted(one)
