@@ -334,7 +334,7 @@ class Operations(pyfuse3.Operations):
         moved = await self._vfs.rename(await self._who(ctx), *old, *new, flags)
         if (expiring := self._vfs.replies.names).timeout_s:
             if flags & pyfuse3.RENAME_EXCHANGE:
-                await expiring.wait_out([old, new], _MOVED_S)
+                await expiring.wait_out([old, new], _MOVED_S, holds_lock=True)
             else:
                 is_leased = bool(self._vfs.attributes.name_left_s(*new, moved)) or self._vfs.moved.covers(moved, new)
                 await expiring.moved(ctx.pid, old, new, is_leased=is_leased, within_s=_MOVED_S)

@@ -2,11 +2,12 @@
 
 Two rules prevent deadlocks (docs/internals/leases.md has the argument):
 
-* Nothing here takes the lock of a directory. ``FUSE_NOTIFY_INVAL_ENTRY`` would: a program that creates a file holds
-  that lock while it waits for this mount, this mount waits for the leader, the leader for another mount, and that one
-  for a program in the same situation. So names expire instead (`fs/meta/expiring_names.py`). Only with
-  :attr:`KernelCache.keeps_names` are they invalidated, by ``FUSE_NOTIFY_INC_EPOCH`` (Linux 6.16). That takes no lock,
-  but the kernel drops every name, and detaches whatever is mounted on one.
+* No acknowledgement depends on the lock of a directory, which ``FUSE_NOTIFY_INVAL_ENTRY`` takes: a program that creates
+  a file holds that lock while it waits for this mount, this mount waits for the leader, the leader for another mount,
+  and that one for a program in the same situation. So names expire (`fs/meta/expiring_names.py`), and
+  :meth:`KernelCache.expire_names` only ends that wait sooner. With :attr:`KernelCache.keeps_names` they are invalidated
+  instead, by ``FUSE_NOTIFY_INC_EPOCH`` (Linux 6.16). That takes no lock, but the kernel drops every name, and detaches
+  whatever is mounted on one.
 * Pages may be locked until this mount has answered a request. So separate threads drop them, and no request that holds
   a page waits for these threads. An acknowledgement waits for them only for a limited time.
 
@@ -48,6 +49,9 @@ log = logging.getLogger("shoal.fs.kernel_cache")
 _NOTIFY: Final = struct.Struct("=IiQ")  # struct fuse_out_header of linux/fuse.h: length, code, 0 for "no request"
 _INVAL_INODE: Final = 2  # FUSE_NOTIFY_INVAL_INODE, with struct fuse_notify_inval_inode_out:
 _RANGE: Final = struct.Struct("=Qqq")  # inode, offset, length; offset -1: the attributes alone, length 0: to the end
+_INVAL_ENTRY: Final = 3  # FUSE_NOTIFY_INVAL_ENTRY, with struct fuse_notify_inval_entry_out and the name:
+_ENTRY: Final = struct.Struct("=QII")  # directory, length of the name, flags
+_EXPIRE_ONLY: Final = 1  # FUSE_EXPIRE_ONLY
 _STORE: Final = 4  # FUSE_NOTIFY_STORE, with struct fuse_notify_store_out and the bytes:
 _STORED: Final = struct.Struct("=QQI4x")  # inode, offset, length
 _UNREADABLE: Final = memoryview(mmap.mmap(-1, mmap.PAGESIZE, prot=0))
@@ -94,6 +98,7 @@ class KernelCache:
         self.stale_tables: tuple[Container[InodeId], ...] = (self._stale, self._dropping)
         self._late: dict[InodeId, Pause] = {}  # inodes whose drop a READ has held up for too long
         self._notified: set[InodeId] = set()  # inodes whose notification has begun
+        self._locking: set[int] = set()  # directories for whose locks threads wait, at most _THREADS
         self._idle: Parked = {}
         self._reads: dict[InodeId, dict[Reading, None]] = {}  # READs in progress, by file, in order of arrival
         self._node_of: Callable[[InodeId], int] = int
@@ -148,6 +153,37 @@ class KernelCache:
                 if error.errno != errno.EINVAL:
                     raise
                 log.debug("no names to invalidate: the kernel has ended the connection")
+
+    async def expire_names(self, names: Sequence[tuple[int, bytes]]) -> bool:
+        """Make the kernel look these names up before their next use. Returns whether that was done.
+
+        The directories are the kernel's numbers. Only for a kernel that has announced FUSE_HAS_EXPIRE_ONLY: any other
+        would detach mounts. This waits for the directories' locks, so the caller must limit the time. The thread then
+        goes on, and ends when it has had the locks.
+        """
+        nodes = {node for node, _ in names}
+        if not self._locking.isdisjoint(nodes) or len(self._locking) + len(nodes) > _THREADS:
+            return False
+        expired: list[bool] = []
+
+        def expire() -> None:
+            self._locking.update(nodes)
+            try:
+                expired.append(all(self._expire(*name) for name in names))
+            finally:
+                self._locking.difference_update(nodes)
+
+        await self._in_thread(expire)
+        return any(expired)
+
+    def _expire(self, node: int, name: bytes) -> bool:
+        try:
+            self._notify(_INVAL_ENTRY, _ENTRY.pack(node, len(name), _EXPIRE_ONLY), name + b"\0")
+        except OSError as error:
+            if error.errno != errno.ENOENT:  # ENOENT: the kernel does not have the name
+                log.debug("node %d: the kernel did not expire a name: %s", node, error)
+                return False
+        return True
 
     def forget_pages(self, ino: InodeId) -> None:
         """Make the kernel request attributes and pages of ``ino`` again, soon."""

@@ -22,6 +22,8 @@ log = logging.getLogger("shoal.fs.kernel_cache")
 _EXPIRY_TTLS = 0.05  # a recall that waits for names must still be acknowledged in time
 _PROTOCOL: Final = struct.Struct("=II")  # the beginning of struct fuse_init_in: major and minor version
 _WITH_EPOCHS: Final = (7, 44)  # Linux 6.16
+_UPPER_FLAGS: Final = struct.Struct("=16xI")  # flags2 of that struct
+_HAS_EXPIRE_ONLY: Final = 1 << (35 - 32)  # FUSE_HAS_EXPIRE_ONLY, Linux 6.5
 _EXPIRY_S_MAX: Final = TIMEOUT_MS_MAX / 1000
 
 
@@ -45,5 +47,7 @@ def begin(table: MountTable, kernel: KernelCache, core: Core, held: Succession |
     if not kernel.keeps_names:
         if entry_s:
             timeout_s = min(entry_s, _EXPIRY_S_MAX, core.session.ttl_ms / 1000 * _EXPIRY_TTLS)
-            expiring.start(timeout_s, root.node, is_inherited=is_inherited)
+            can_expire = len(init) >= _UPPER_FLAGS.size and _UPPER_FLAGS.unpack_from(init)[0] & _HAS_EXPIRE_ONLY
+            early = kernel.expire_names if can_expire else None
+            expiring.start(timeout_s, root.node, is_inherited=is_inherited, expire_early=early)
         log.info("the kernel caches names for %g ms", expiring.timeout_s * 1000)

@@ -1,7 +1,6 @@
 """ExpiringNames: lets a kernel cache names that the mount cannot invalidate, for so short a time that a recall waits.
 
-An invalidation detaches what is mounted below the name. Before Linux 6.16 it also takes the directory's lock, which
-could deadlock. Waiting needs neither the lock nor the kernel. To keep it rare:
+An invalidation detaches what is mounted below the name. Waiting needs neither a lock nor the kernel. To keep it rare:
 
 * only names that exist are cached, and only from lookups and listings. So no create waits;
 * a recall waits only if the kernel has lately got one of its names (`fs/native/cache/expiring.h`);
@@ -11,6 +10,9 @@ could deadlock. Waiting needs neither the lock nor the kernel. To keep it rare:
 * such a wait also runs in the background while the kernel has names, so no recall waits for one that has expired.
 
 The kernel counts a timeout from when it installs the reply. So a wait begins when the threads that got names have run.
+
+A newer kernel can also be told that a name has expired (FUSE_EXPIRE_ONLY), which detaches nothing. That takes the lock
+of the directory, whose holder may be waiting for this very recall. So it only shortens the wait, and never replaces it.
 """
 
 import math
@@ -30,12 +32,14 @@ RECENT_TICKS: Final = 55
 PAUSE_TICKS: Final = 100
 PAUSED_MAX: Final = 8  # directories
 BACKGROUND_THREADS_MAX: Final = 64  # with more, only a recall begins a wait
+EARLY_MAX: Final = 64  # names of one recall; more are waited out
 _ALL: Final = 0  # stands for all directories
 _COARSE: Final = 6  # CLOCK_MONOTONIC_COARSE
 _MARGIN_JIFFIES: Final = 3  # the kernel rounds a timeout up, and keeps the name for its last jiffy
 _POLL_S: Final = 0.002
 
 Name = tuple[InodeId, bytes]
+ExpireEarly = Callable[[list[tuple[int, bytes]]], Awaitable[bool]]
 Countdown = Callable[[float], Callable[[], float]]
 
 
@@ -70,6 +74,10 @@ class ExpiringNames:
         self._after: Countdown = after_kernel_timeout
         self._paused: dict[int, _Pause] = {}
         self._inherited: _Pause | None = None  # any recall may concern one of those (`fs/meta/moved_names.py`)
+        self._unleased: _Pause | None = None  # the last wait for names that have lost their lease without a recall
+        self._expire_early: ExpireEarly | None = None
+        # The directory of each lookup and listing that waits for a reply. Its program holds the lock, as a reader.
+        self.reading: Final[dict[object, InodeId]] = {}
         self._ticks = 0
         self._expired_tick = -math.inf  # the kernel has no name that it got before this one
         self._expiring: dict[int, _Pause] = {}  # the next such ticks, each with the wait for it; nothing is paused
@@ -82,13 +90,16 @@ class ExpiringNames:
         *,
         is_inherited: bool = False,
         after: Countdown = after_kernel_timeout,
+        expire_early: ExpireEarly | None = None,
     ) -> None:
         """Begin to let the kernel cache names for ``timeout_s``, if the extension can.
 
-        ``is_inherited``: the kernel may have any name from the mount's previous process.
+        ``is_inherited``: the kernel may have any name from the mount's previous process. ``expire_early``: as
+        :meth:`KernelCache.expire_names`, if the kernel can.
         """
         if not self.timeout_s and self._native.expire_names(timeout_s, is_inherited):
             self.timeout_s, self._node_of, self._after = timeout_s, node_of, after
+            self._expire_early = expire_early
             if is_inherited:
                 self._inherited = _Pause(0, [], after(timeout_s))
 
@@ -121,26 +132,59 @@ class ExpiringNames:
     def expire_all(self) -> None:
         """Names may have lost their lease without a recall. Each :meth:`wait_out` includes them from now on."""
         if self.timeout_s and self._native.name_age(_ALL, None) <= RECENT_TICKS:
-            self._pause(_ALL)
+            self._unleased = self._pause(_ALL)
 
-    async def wait_out(self, names: Iterable[tuple[InodeId, bytes | None]] | None, within_s: float) -> None:
+    async def wait_out(
+        self, names: Iterable[tuple[InodeId, bytes | None]] | None, within_s: float, *, holds_lock: bool = False
+    ) -> None:
         """Return when the kernel has none of these names (None: all; of a directory, or of the mount). The mount must
-        have dropped its own copies. A thread that has not run after ``within_s`` is not waited for any longer."""
+        have dropped its own copies. A thread that has not run after ``within_s`` is not waited for any longer.
+        ``holds_lock``: the caller's request has locked the directory."""
         if not self.timeout_s:
             return
         asked = [(_ALL, None)] if names is None else [(self._node_of(directory), name) for directory, name in names]
         self._note_expiry()
-        pauses = {self._pause(node) for node, name in asked if self._may_have(node, name)}
-        pauses.update(filter(None, (self._paused.get(_ALL), self._inherited)))
-        limit_s = trio.current_time() + within_s
-        while pauses:
+        cached = [(node, name) for node, name in asked if self._may_have(node, name)]
+        pauses, limit_s = {self._pause(node) for node, _ in cached}, trio.current_time() + within_s
+        single = [(node, name) for node, name in cached if name]
+        may_hurry = not holds_lock and 0 < len(single) == len(cached) <= EARLY_MAX
+        if not (may_hurry and await self._end_early(single, pauses, limit_s)):
+            await self._wait(pauses, limit_s)
+        await self._wait({*filter(None, (self._unleased, self._inherited))}, limit_s)
+
+    async def _begin_wait(self, pauses: set[_Pause], limit_s: float) -> float:
+        """Wait until the threads that got names have run. Returns the time that the names then have left."""
+        while True:
             if any(pause.left_s is None for pause in pauses):
                 with trio.move_on_at(limit_s):
                     await self._look()
             self._note_expiry()
-            if (left_s := max([self._left_s(pause, limit_s) for pause in pauses])) <= 0:
-                return
+            left_s = max([self._left_s(pause, limit_s) for pause in pauses])
+            if all(pause.left_s is not None for pause in pauses):
+                return left_s
+            await trio.sleep(_POLL_S)
+
+    async def _wait(self, pauses: set[_Pause], limit_s: float) -> None:
+        while pauses and (left_s := await self._begin_wait(pauses, limit_s)) > 0:  # noqa: ASYNC110 - a timeout ends it
             await trio.sleep(max(left_s, _POLL_S))
+
+    async def _end_early(self, names: list[tuple[int, bytes]], pauses: set[_Pause], limit_s: float) -> bool:
+        """Tell the kernel that the names have expired. False: that was not done before they expire by themselves.
+
+        A thread that has yet to install a reply would give a name its timeout back, so the threads run first. And a
+        thread that waits for the lock keeps new readers out, so it does not queue behind a reader that may be stuck.
+        """
+        if self._expire_early is None:
+            return False
+        left_s = await self._begin_wait(pauses, limit_s)
+        if left_s > 0 and not any(pause.in_flight for pause in pauses):
+            with trio.move_on_after(left_s):
+                nodes = {node for node, _ in names}
+                readers = [key for key, directory in self.reading.items() if self._node_of(directory) in nodes]
+                while not self.reading.keys().isdisjoint(readers):  # noqa: ASYNC110 - too rare for an event in each
+                    await trio.sleep(_POLL_S)
+                return await self._expire_early(names)
+        return False
 
     async def moved(self, thread: int, old: Name, new: Name, *, is_leased: bool, within_s: float) -> None:
         """The kernel is about to rename, by which the old name's timeout goes to the new one. The reply must be sent in
@@ -150,7 +194,7 @@ class ExpiringNames:
         if old[0] != new[0]:
             self._moved_tick = self._ticks
         if not (is_leased and self._native.grant_names(thread, self._node_of(new[0]), [new[1]])):
-            await self.wait_out([old], within_s)
+            await self.wait_out([old], within_s, holds_lock=True)
 
     def may_have_in(self, directory: InodeId) -> bool:
         """Whether a recall of all names of the directory may have to wait."""

@@ -426,13 +426,19 @@ class MetadataCache:
     async def read_in_session(self, method: Method[Q, A], request: Q) -> Reply[A]:
         """Send a read request, to a reader if possible. If the session has ended meanwhile, the request is sent again
         under the new session, which does no harm."""
-        await self._listener.settle(request)
-        if (reply := await self.readers.answer(request)) is not None:
-            return reply
+        reading, key = self.replies.names.reading, object()
+        if isinstance(request, (m.Lookup, m.ReadDir)):
+            reading[key] = request.parent if isinstance(request, m.Lookup) else request.ino
         try:
-            return await self._session.read(method, request)
-        except SessionGone:
-            return await self._session.read(method, msgspec.structs.replace(request, session=self.session))
+            await self._listener.settle(request)
+            if (reply := await self.readers.answer(request)) is not None:
+                return reply
+            try:
+                return await self._session.read(method, request)
+            except SessionGone:
+                return await self._session.read(method, msgspec.structs.replace(request, session=self.session))
+        finally:
+            reading.pop(key, None)
 
     # --- write leases -------------------------------------------------------------------------------------------------
 

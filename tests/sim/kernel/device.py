@@ -32,7 +32,7 @@ from sim.broken import Broken
 from sim.kernel.inodes import InodeTable
 from sim.kernel.threads import Thread
 
-_INVAL_INODE, _STORE, _INC_EPOCH = 2, 4, 8  # of linux/fuse.h
+_INVAL_INODE, _INVAL_ENTRY, _STORE, _INC_EPOCH = 2, 3, 4, 8  # of linux/fuse.h
 _TIMEOUTS = Timeouts(300.0, 300.0)
 _NO_FLAGS = bytes(40)
 
@@ -52,8 +52,8 @@ def _after(timeout_s: float) -> Callable[[], float]:
 
 
 class Device:
-    def __init__(self, inodes: InodeTable) -> None:
-        self.inodes, self.scheduler = inodes, inodes.scheduler
+    def __init__(self, inodes: InodeTable, expire_name: Callable[[tuple[int, bytes]], Awaitable[None]]) -> None:
+        self.inodes, self.scheduler, self.expire_name = inodes, inodes.scheduler, expire_name
         self.cache = _KernelCache(self)
         self.native = _Askers(self)
         self.requests = 0
@@ -78,7 +78,8 @@ class Device:
         self.cache.attach(0, int)
         self.cache.allow_names()
         if self.inodes.machine.names_expire_s:
-            vfs.replies.names.start(self.inodes.machine.names_expire_s, int, after=_after)
+            early = self.cache.expire_names if self.inodes.machine.has_expire_only else None
+            vfs.replies.names.start(self.inodes.machine.names_expire_s, int, after=_after, expire_early=early)
         nursery.start_soon(self.cache.run)
 
     def resume(self) -> None:
@@ -205,6 +206,11 @@ class _KernelCache(kernel_cache.KernelCache):
     def _notify(self, code: int, *body: Any) -> None:
         if code == _INVAL_INODE:
             self._invalidate(*struct.unpack("=Qqq", body[0]))
+        elif code == _INVAL_ENTRY:
+            node, length, flags = struct.unpack("=QII", body[0])
+            assert _worker.get(), "the event loop waits for a directory"
+            assert (flags, self._inodes.machine.has_expire_only) == (1, True), "mounts below the name are detached"
+            self._blocking.append(partial(self._device.expire_name, (node, body[1][:length])))
         elif code == _STORE:
             self._store(*struct.unpack("=QQI4x", body[0]))
         elif code == _INC_EPOCH and self._inodes.machine.is_recent:

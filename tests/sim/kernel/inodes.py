@@ -16,6 +16,7 @@ class Machine:
     page_bytes: int = 4096
     preemption: float = 0.03  # see Scheduler
     names_expire_s: float = 0.0  # how long an old kernel may cache names
+    has_expire_only: bool = False  # Linux 6.5
 
 
 class Stat(NamedTuple):

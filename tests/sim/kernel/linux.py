@@ -62,7 +62,7 @@ class Kernel:
         self.machine, self.counts = machine, counts
         self.scheduler = Scheduler(random.Random(chance.random()), machine.preemption)
         self.inodes = InodeTable(machine, self.scheduler)
-        self.device = Device(self.inodes)
+        self.device = Device(self.inodes, self._expire)
         self._dentries: dict[Name, _Dentry] = {}
         self._in_lookup: defaultdict[Name, Lock] = defaultdict(lambda: Lock(self.scheduler))
         self._files: dict[int, File] = {}
@@ -141,6 +141,16 @@ class Kernel:
             dentry = self._dentries[name] = _Dentry(inode, 0.0, 0)
         dentry.valid_until, dentry.epoch = trio.current_time() + timeout_s, epoch
         return dentry
+
+    async def _expire(self, name: Name) -> None:
+        """fuse_reverse_inval_entry() with FUSE_EXPIRE_ONLY"""
+        if name[0] in self.inodes:
+            directory = self.inodes.hold(self.inodes[name[0]])
+            async with directory.lock.exclusive():
+                if (dentry := self._dentries.get(name)) is not None:
+                    directory.invalidate()
+                    dentry.valid_until = 0.0
+                    self.counts["expired early"] += 1
 
     def _drop(self, name: Name) -> None:
         inode = self._dentries.pop(name).inode

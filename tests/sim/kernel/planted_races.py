@@ -9,11 +9,13 @@ from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.last_pages import LastPages
 from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.expiring_names import ExpiringNames
+from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.fs.meta.replies_in_flight import RepliesInFlight
 from shoalfs.fs.pending.kept_times import KeptTimes
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.vfs import Vfs
+from shoalfs.mds.leases.older_names import OlderNames
 
 Patch = pytest.MonkeyPatch
 
@@ -105,6 +107,27 @@ def names_count_as_expired_at_the_next_tick(patch: Patch) -> None:
 @mistake("expiring_rename", "^b'.'", 0)
 def a_renamed_name_keeps_its_timeout_unnoticed(patch: Patch) -> None:
     patch.setattr(ExpiringNames, "moved", _nothing)
+
+
+@mistake("expiring_names", "^b'.'", 1)
+def a_name_is_expired_before_its_thread_has_installed_it(patch: Patch) -> None:
+    async def end_early(self: Any, names: Any, pauses: object, limit_s: float) -> bool:
+        return self._expire_early is not None and await self._expire_early(names)
+
+    patch.setattr(ExpiringNames, "_end_early", end_early)
+
+
+@mistake("expiring_beside_additions", "^b'.'", 0)
+def older_names_are_not_recalled(patch: Patch) -> None:
+    def concerned(self: Any, txn: Any, name: Any, holders: Any, *, only_adds: bool) -> Any:
+        return {one for one in holders if not self.has(one, name[0])}
+
+    patch.setattr(OlderNames, "concerned", concerned)
+
+
+@mistake("beside_additions", "^b'", 0)
+def missing_names_stay_under_a_reduced_lease(patch: Patch) -> None:
+    patch.setattr(LeaseCache, "reduce", lambda self, directory: None)
 
 
 @mistake("poll", "mode", 88)

@@ -5,6 +5,7 @@ Bytes, sizes, modes and names must be linearizable registers. As docs/internals/
 be visible on its own mount before or after the others.
 """
 
+import itertools
 import math
 import os
 import stat
@@ -98,7 +99,8 @@ class RaceWorld(FileWorld):
         super().__init__(seed, math.inf)
         self._machine = Machine(seed % 2 == 0, seed % 5 != 4, 4 * RECORD_BYTES, self.chance.choice((0.15, 0.4)))
         if names_expire:
-            self._machine = replace(self._machine, is_recent=False, names_expire_s=TIMEOUT_MS_MAX / 1000)
+            expiry = {"names_expire_s": TIMEOUT_MS_MAX / 1000, "has_expire_only": seed % 2 == 1}
+            self._machine = replace(self._machine, is_recent=False, **expiry)
         self._calls: defaultdict[object, list[Call]] = defaultdict(list)
         self._records = 0
         self._mtime_ns = self._mtime_before_change_ns = 0  # the latest that a stat of the directory has shown
@@ -283,6 +285,32 @@ class RaceWorld(FileWorld):
             for kernel in (renamer, remover):
                 await self._lookup(kernel)
 
+    async def expiring_beside_additions(self) -> None:
+        """Names change while both mounts add others, so that leases are reduced, shared and granted in full again."""
+        await self.beside_additions()
+
+    async def beside_additions(self) -> None:
+        numbers = itertools.count()
+
+        async def change(kernel: Kernel) -> None:
+            for _ in range(self.chance.choice((0, 1, 4))):
+                adder, name = self.chance.choice((kernel, *self.kernels)), b"new %d" % next(numbers)
+                for one in self.kernels:
+                    await self._find(one, name)
+                with self._call(adder, is_write=True) as values:
+                    number = await adder.create((self._directory, name), os.O_WRONLY)
+                    values[name] = adder.inode_of(number)
+                await adder.close(number)
+                for one in self.kernels:
+                    await self._find(one, name)
+            await self._change_name(kernel)
+            for one in self.kernels:
+                await self._lookup(one)
+
+        for _ in range(3):
+            await self._race(change, self._lookup, rounds=4)
+            await trio.sleep(PAUSE_TICKS / 10 + 1)
+
     async def poll(self) -> None:
         """Requests follow a change so closely that replies from before and after it are in flight together."""
 
@@ -444,8 +472,11 @@ class RaceWorld(FileWorld):
 
     async def _lookup(self, kernel: Kernel) -> None:
         for name in _NAMES:
-            with self._call(kernel) as values:
-                values[name] = await kernel.lookup((self._directory, name))
+            await self._find(kernel, name)
+
+    async def _find(self, kernel: Kernel, name: bytes) -> None:
+        with self._call(kernel) as values:
+            values[name] = await kernel.lookup((self._directory, name))
 
     async def _list(self, kernel: Kernel) -> None:
         with self._call(kernel) as values:
@@ -477,6 +508,8 @@ RACES = (
     "expiring_names",
     "expiring_unused",
     "expiring_rename",
+    "expiring_beside_additions",
+    "beside_additions",
     "poll",
     "chmods",
     "evict",

@@ -103,9 +103,9 @@ class Job(FileWorld):
                 nursery.start_soon(work, rank)
 
 
-def run_job(ranks: int, script, seed: int = 0) -> None:
+def run_job(ranks: int, script, seed: int = 0, kind: type[Job] = Job) -> None:
     async def main() -> None:
-        job = Job(seed, math.inf)
+        job = kind(seed, math.inf)
         job.mount_count = ranks
         async with trio.open_nursery() as job.nursery:
             await job._begin(job.nursery)
