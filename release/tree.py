@@ -115,7 +115,7 @@ def _add_needed(tools: Toolchain, tree: Path, runtime: Path) -> set[str]:
 
 
 def copy_conda_licenses(runtime: Path, used: set[str], place: Path) -> list[str]:
-    """Of the packages that have one of these files. Returns a line for each."""
+    """Copy the licences of the conda packages that own one of the ``used`` files. Returns a line for each."""
     lines = []
     for record in (json.loads(path.read_text()) for path in sorted((runtime / "conda-meta").glob("*.json"))):
         if not used.isdisjoint(record["files"]):

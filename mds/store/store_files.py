@@ -192,7 +192,7 @@ def end_checkpoint(path: str, directory: int, saved: SavedMeta) -> None:
 
 
 def sync(descriptor: int) -> None:
-    """Raises SyncFailed."""
+    """Force what was written to a file onto the disk. Raises SyncFailed."""
     try:
         os.fsync(descriptor)
     except OSError as error:

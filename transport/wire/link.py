@@ -117,7 +117,7 @@ class Carrier(Protocol):
         ...
 
     async def listen(self, place: str) -> Listener:
-        """Raises UserError if it cannot listen there."""
+        """Accept links at a place. Raises UserError if that is not possible."""
         ...
 
 
