@@ -8,13 +8,13 @@
  */
 #pragma once
 
+#include "caching.h"
 #include "rows.h"
 #include "transport/native/constants.h"
 #include "transport/native/timing.h"
 
 #define DISK_VISITS_MAX 16
 #define SUSPECTS_MAX 16
-#define RECENT_READS 131072 /* of 1 MiB each, about what a target's share of a page cache may hold */
 #define CLUSTER_ID_BYTES 16
 
 struct range {
@@ -37,7 +37,7 @@ struct disk {
     atomic_int references;
     _Atomic uint64_t target; /* its number; 0: requests are left to Python */
     _Atomic int64_t progress_ns[DISK_VISITS_MAX]; /* of each visit; 0: the place is free */
-    _Atomic uint32_t recent_reads[RECENT_READS]; /* hashes of ranges of large chunks */
+    struct caching caching;
     struct mutex mutex;
     pthread_cond_t has_room;
     int visits;

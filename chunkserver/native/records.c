@@ -9,7 +9,9 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
+#include "direct_reads.h"
 #include "lookup.h"
+#include "transport/native/page_cache.h"
 
 /* chunkserver/store/record.py. Little-endian. */
 struct __attribute__((packed)) header {
@@ -27,11 +29,13 @@ struct __attribute__((packed)) header {
 
 _Static_assert((GET_MANY_BYTES_MAX / BLOCK_BYTES + GET_MANY_CHUNKS_MAX) * BLOCK_HASH_BYTES <= HASHES_BYTES_MAX,
                "hashes fit");
+_Static_assert(GET_MANY_BYTES_MAX + GET_MANY_CHUNKS_MAX * 2 * RECORD_ALIGN_BYTES <= GET_BYTES_MAX, "records fit");
 
 struct visit {
     struct disk *disk;
     int place;
     int fd; /* of ``segment``; -1: none is open */
+    bool is_direct; /* ``fd`` has O_DIRECT */
     uint32_t segment;
     unsigned char *head;
     unsigned gets;
@@ -53,6 +57,7 @@ static void close_segment(struct visit *visit)
     if (visit->fd >= 0)
         close(visit->fd);
     visit->fd = -1;
+    visit->is_direct = false;
 }
 
 static bool open_segment(struct visit *visit, uint32_t segment)
@@ -65,6 +70,14 @@ static bool open_segment(struct visit *visit, uint32_t segment)
     return visit->fd >= 0;
 }
 
+/* Returns whether reads of the open segment are direct now. A filesystem may refuse that. */
+static bool set_direct(struct visit *visit, bool is_direct)
+{
+    if (is_direct != visit->is_direct && !fcntl(visit->fd, F_SETFL, fcntl(visit->fd, F_GETFL) ^ O_DIRECT))
+        visit->is_direct = is_direct;
+    return visit->is_direct;
+}
+
 static void end(struct visit *visit)
 {
     close_segment(visit);
@@ -74,6 +87,11 @@ static void end(struct visit *visit)
 static size_t head_bytes(const struct row *row)
 {
     return roundup(sizeof(struct header) + checksum_hashes_bytes(row->chunk_bytes), RECORD_ALIGN_BYTES);
+}
+
+static size_t record_bytes(const struct row *row)
+{
+    return head_bytes(row) + roundup(row->chunk_bytes, RECORD_ALIGN_BYTES);
 }
 
 static enum code take_row(const struct lookup *lookup, struct row *row)
@@ -115,38 +133,41 @@ static enum code read_fully(struct visit *visit, struct iovec *parts, int count,
     return OK;
 }
 
-/* Most large chunks are read once, and filling the page cache for them only costs time. A range that is read again goes
- * there, and so does the block of a small random read: others will follow in it. */
-static bool is_first_of_large(struct disk *disk, const struct blocks *read)
+/* The block of a small random read goes into the page cache, because others will follow in it. */
+static bool should_be_direct(const struct visit *visit, const struct blocks *read)
 {
-    uint64_t range[] = {read->range.chunk, read->start}, hash = checksum_of(range, sizeof range);
+    uint64_t range[] = {read->range.chunk, read->start};
 
-    return !read->is_exact && read->row.chunk_bytes >= DIRECT_BYTES_MIN &&
-           atomic_exchange(&disk->recent_reads[hash % RECENT_READS], hash >> 32) != hash >> 32;
+    return !read->is_exact &&
+           !page_cache_has(visit->fd, read->row.position + head_bytes(&read->row) + read->start, read->size) &&
+           caching_bypasses(&visit->disk->caching, checksum_of(range, sizeof range),
+                            read->row.chunk_bytes >= DIRECT_BYTES_MIN, now_ns() / (1000 * NS_PER_MS));
 }
 
-static enum code fill(struct visit *visit, const struct blocks *read)
+static enum code fill(struct visit *visit, const struct blocks *read, bool may_be_direct)
 {
     size_t head = head_bytes(&read->row);
     struct iovec parts[] = {{visit->head, head}, {read->data, read->size}};
     uint64_t position = read->row.position;
-    bool has_head, is_direct;
+    int64_t began_ns;
     enum code code;
-    int flags = 0;
+    bool has_head;
 
     if (!open_segment(visit, read->row.segment))
         return DECLINED;
     /* Linux begins to fetch what this does not find, so the disk works on head and blocks at once. */
     has_head = !read->start || preadv2(visit->fd, parts, 1, (off_t)position, RWF_NOWAIT) == (ssize_t)head;
-    is_direct = is_first_of_large(visit->disk, read) &&
-                !fcntl(visit->fd, F_SETFL, (flags = fcntl(visit->fd, F_GETFL)) | O_DIRECT);
-    if (is_direct)
+    if (set_direct(visit, may_be_direct && should_be_direct(visit, read)))
         parts[1].iov_len = roundup(read->size, RECORD_ALIGN_BYTES);
+    began_ns = now_ns();
     code = read->start ? read_fully(visit, parts + 1, 1, position + head + read->start)
                        : read_fully(visit, parts, 2, position);
-    if (is_direct)
-        fcntl(visit->fd, F_SETFL, flags);
-    return code || has_head ? code : read_fully(visit, parts, 1, position);
+    if (visit->is_direct && !code)
+        caching_note(&visit->disk->caching, read->size, now_ns() - began_ns);
+    if (code || has_head)
+        return code;
+    set_direct(visit, false);
+    return read_fully(visit, parts, 1, position);
 }
 
 static bool is_header_of(const struct header *header, const struct blocks *read, const struct disk *disk)
@@ -161,18 +182,15 @@ static bool is_header_of(const struct header *header, const struct blocks *read,
            !memcmp(header->chunk_hash, row->chunk_hash, CHUNK_HASH_BYTES);
 }
 
-static enum code read_verified(struct visit *visit, struct blocks *read)
+static enum code verify(struct visit *visit, struct blocks *read, const unsigned char *head)
 {
     size_t hashes_bytes = checksum_hashes_bytes(read->row.chunk_bytes);
-    enum code code = fill(visit, read);
     struct header header;
 
-    if (code)
-        return code;
     if (read->is_exact) /* first: damage until now fails the block's hash, and later damage this one */
         checksum_block_hash(blocks_range(read), read->range.length, read->range_hash);
-    memcpy(&header, visit->head, sizeof header);
-    memcpy(read->hashes, visit->head + sizeof header, hashes_bytes);
+    memcpy(&header, head, sizeof header);
+    memcpy(read->hashes, head + sizeof header, hashes_bytes);
     if (!is_header_of(&header, read, visit->disk))
         return CHUNK_CORRUPT;
     if (header.state == RECORD_DEAD)
@@ -186,17 +204,24 @@ static enum code read_verified(struct visit *visit, struct blocks *read)
     return OK;
 }
 
+static enum code read_verified(struct visit *visit, struct blocks *read, bool may_be_direct)
+{
+    enum code code = fill(visit, read, may_be_direct);
+
+    return code ? code : verify(visit, read, visit->head);
+}
+
 /* A record that is deleted or moved while it is read looks damaged. Then a second read finds its header dead, or its
  * row has changed. The second also succeeds where the filesystem has refused a direct read. */
-static enum code read_record(struct visit *visit, struct blocks *read)
+static enum code read_record(struct visit *visit, struct blocks *read, bool may_be_direct)
 {
-    enum code code = read_verified(visit, read), now;
+    enum code code = read_verified(visit, read, may_be_direct), now;
     struct row row;
 
     if (!code)
         return OK;
     close_segment(visit);
-    if (!(code = read_verified(visit, read)))
+    if (!(code = read_verified(visit, read, false)))
         return OK;
     if ((now = look_up(visit, read->range.chunk, &row, false)) || memcmp(&row, &read->row, sizeof row))
         return now ? now : DECLINED;
@@ -217,17 +242,17 @@ static enum code get(struct visit *visit, struct blocks *read)
         return BAD_MESSAGE;
     read->start = range->offset / BLOCK_BYTES * BLOCK_BYTES;
     read->size = MIN(roundup(range->offset + range->length, BLOCK_BYTES), read->row.chunk_bytes) - read->start;
-    return range->length > GET_BYTES_MAX ? DECLINED : read_record(visit, read);
+    return range->length > GET_BYTES_MAX ? DECLINED : read_record(visit, read, true);
 }
 
 /* In huge pages, because a disk needs an entry of its scatter list for each contiguous piece of a direct read. */
-static unsigned char *large_buffer(struct record_buffers *buffers)
+static unsigned char *data_buffer(struct record_buffers *buffers)
 {
-    if (!buffers->large) {
-        buffers->large = buffers->for_large + -(uintptr_t)buffers->for_large % HUGE_PAGE_BYTES;
-        madvise(buffers->large, GET_BYTES_MAX, MADV_HUGEPAGE);
+    if (!buffers->data) {
+        buffers->data = buffers->for_data + -(uintptr_t)buffers->for_data % HUGE_PAGE_BYTES;
+        madvise(buffers->data, GET_BYTES_MAX, MADV_HUGEPAGE);
     }
-    return buffers->large;
+    return buffers->data;
 }
 
 bool records_get(struct disk *disk, struct blocks *read, struct record_buffers *buffers)
@@ -236,7 +261,7 @@ bool records_get(struct disk *disk, struct blocks *read, struct record_buffers *
 
     if (!begin(&visit, disk, buffers))
         return false;
-    read->data = read->range.length < GET_MANY_CHUNK_BYTES_MAX ? buffers->data : large_buffer(buffers);
+    read->data = data_buffer(buffers);
     read->hashes = buffers->hashes;
     read->code = get(&visit, read);
     end(&visit);
@@ -252,6 +277,40 @@ static int by_place(const void *one, const void *other)
     return (a->position > b->position) - (a->position < b->position);
 }
 
+/* Where the head of one of many records is read to. */
+static unsigned char *head_of(const struct blocks *read)
+{
+    return read->data - head_bytes(&read->row);
+}
+
+/* Reads those records that should bypass the page cache, all at once. At most DIRECT_READS_MAX. */
+static void fill_directly(struct visit *visit, struct blocks *const *sorted, size_t count)
+{
+    int64_t began_ns = note_progress(visit), took_ns;
+    struct direct_reads direct;
+    uint64_t bytes = 0;
+
+    if (!direct_reads_begin(&direct))
+        return;
+    for (size_t at = 0; at < count; at++) {
+        struct blocks *read = sorted[at];
+
+        if (read->row.segment != visit->segment)
+            direct_reads_submit(&direct, visit->fd);
+        if (open_segment(visit, read->row.segment) && should_be_direct(visit, read) && set_direct(visit, true)) {
+            direct_reads_add(&direct, head_of(read), record_bytes(&read->row), read->row.position, &read->is_filled);
+            bytes += read->size;
+        }
+    }
+    if (!bytes)
+        return;
+    direct_reads_submit(&direct, visit->fd);
+    direct_reads_wait(&direct);
+    took_ns = note_progress(visit) - began_ns;
+    disk_note_read(visit->disk, took_ns, false); /* one that has failed is repeated, and counts then */
+    caching_note(&visit->disk->caching, bytes, took_ns);
+}
+
 /* Lets the disk work on all at once, and on neighbours in one piece. */
 static void announce(struct visit *visit, struct blocks *const *sorted, size_t count)
 {
@@ -260,11 +319,27 @@ static void announce(struct visit *visit, struct blocks *const *sorted, size_t c
         uint64_t stop = first->position;
 
         for (; at < count && sorted[at]->row.segment == first->segment && sorted[at]->row.position == stop; at++)
-            stop += head_bytes(&sorted[at]->row) + roundup(sorted[at]->size, RECORD_ALIGN_BYTES);
+            stop += record_bytes(&sorted[at]->row);
         if (open_segment(visit, first->segment))
             posix_fadvise(visit->fd, (off_t)first->position, (off_t)(stop - first->position), POSIX_FADV_WILLNEED);
         note_progress(visit);
     }
+}
+
+/* Changes ``sorted``. */
+static void read_records(struct visit *visit, struct blocks **sorted, size_t count)
+{
+    size_t left = 0;
+
+    for (size_t at = 0; at < count; at += DIRECT_READS_MAX)
+        fill_directly(visit, sorted + at, MIN(count - at, DIRECT_READS_MAX));
+    for (size_t at = 0; at < count; at++)
+        if (!sorted[at]->is_filled || verify(visit, sorted[at], head_of(sorted[at])))
+            sorted[left++] = sorted[at];
+    if (left > 1)
+        announce(visit, sorted, left);
+    for (size_t at = 0; at < left; at++)
+        sorted[at]->code = read_record(visit, sorted[at], false);
 }
 
 bool records_get_many(struct disk *disk, struct blocks *reads, size_t count, struct record_buffers *buffers)
@@ -272,6 +347,7 @@ bool records_get_many(struct disk *disk, struct blocks *reads, size_t count, str
     struct lookup lookups[GET_MANY_CHUNKS_MAX];
     struct blocks *sorted[GET_MANY_CHUNKS_MAX];
     size_t found = 0, data_bytes = 0, hashes_bytes = 0;
+    unsigned char *record = data_buffer(buffers);
     struct visit visit;
 
     if (!begin(&visit, disk, buffers))
@@ -286,20 +362,18 @@ bool records_get_many(struct disk *disk, struct blocks *reads, size_t count, str
             read->code = BAD_MESSAGE;
         if (read->code)
             continue;
-        read->is_exact = false;
+        read->is_exact = read->is_filled = false;
         read->start = read->range.offset = 0;
         read->size = read->range.length = read->row.chunk_bytes;
-        read->data = buffers->data + data_bytes;
+        read->data = record + head_bytes(&read->row);
+        record += record_bytes(&read->row);
         read->hashes = buffers->hashes + hashes_bytes;
         data_bytes += read->size;
         hashes_bytes += checksum_hashes_bytes(read->size);
         sorted[found++] = read;
     }
     qsort(sorted, found, sizeof *sorted, by_place);
-    if (found > 1)
-        announce(&visit, sorted, found);
-    for (size_t at = 0; at < found; at++)
-        sorted[at]->code = read_record(&visit, sorted[at]);
+    read_records(&visit, sorted, found);
     end(&visit);
     return true;
 }

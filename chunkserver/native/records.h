@@ -28,6 +28,7 @@ struct blocks {
     bool is_exact; /* only the range will be sent */
     enum code code;
     struct row row;
+    bool is_filled; /* of one of many: its record was read directly */
     uint64_t start, size; /* of the blocks around the range */
     uint64_t ino, file_offset;
     unsigned char range_hash[BLOCK_HASH_BYTES]; /* if ``is_exact`` */
@@ -40,15 +41,13 @@ static inline unsigned char *blocks_range(const struct blocks *read)
 }
 
 struct record_buffers {
-    _Alignas(RECORD_ALIGN_BYTES) unsigned char data[GET_MANY_BYTES_MAX];
     _Alignas(RECORD_ALIGN_BYTES) unsigned char head[RECORD_ALIGN_BYTES + HASHES_BYTES_MAX];
     unsigned char hashes[HASHES_BYTES_MAX];
-    unsigned char *large; /* in ``for_large``; NULL at first */
-    unsigned char for_large[HUGE_PAGE_BYTES + GET_BYTES_MAX + BLOCK_BYTES];
+    unsigned char *data; /* in ``for_data``; NULL at first */
+    unsigned char for_data[HUGE_PAGE_BYTES + GET_BYTES_MAX + BLOCK_BYTES];
 };
 
 /* Both return false if the disk admits no visit. */
 bool records_get(struct disk *disk, struct blocks *read, struct record_buffers *buffers);
-/* Whole chunks: of ``range`` only the chunk counts. Their data lie in their order, with gaps only where one has failed.
- */
+/* Whole chunks: of ``range`` only the chunk counts. */
 bool records_get_many(struct disk *disk, struct blocks *reads, size_t count, struct record_buffers *buffers);
