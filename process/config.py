@@ -328,7 +328,7 @@ class MountTable(_Table, frozen=True, kw_only=True):
 
 
 class TlsTable(_Table, frozen=True, kw_only=True):
-    """Certificates for connections between machines, as PEM files. Set all three keys or none."""
+    """Certificates for connections between machines, as PEM files. Set all three files or none."""
 
     ca: str = ""
     """Certificate of the certificate authority (CA) that signs the certificates of all machines."""
@@ -336,6 +336,9 @@ class TlsTable(_Table, frozen=True, kw_only=True):
     """Certificate of this machine."""
     key: str = ""
     """Private key of this machine."""
+    cipher: Literal["aes128", "aes256"] = "aes128"
+    """Connections use AES-128, which takes less processor time, unless one of their ends has `aes256`. Such a process
+    accepts no key of less than 256 bits. Set it on all servers to cover a whole cluster."""
 
     def __post_init__(self) -> None:
         if any((self.ca, self.cert, self.key)) and not all((self.ca, self.cert, self.key)):
@@ -346,7 +349,7 @@ class TlsTable(_Table, frozen=True, kw_only=True):
         """The paths for the carriers; None if connections are not encrypted."""
         from shoalfs.transport.carriers.tls import TlsPaths  # imports trio, which reading a configuration does not need
 
-        return TlsPaths(self.ca, self.cert, self.key) if self.ca else None
+        return TlsPaths(self.ca, self.cert, self.key, int(self.cipher.removeprefix("aes"))) if self.ca else None
 
 
 class NetTable(_Table, frozen=True, kw_only=True):

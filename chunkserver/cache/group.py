@@ -78,9 +78,9 @@ class Group:
         if everybody_reads(path):
             raise UserError(f"{path}: every user can read the key of this group: chmod 600 {path}")
         machine = machine or TlsPaths(path, path, path)
-        self._accepting = TlsContexts(TlsPaths(machine.ca, path, path))
+        self._accepting = TlsContexts(TlsPaths(machine.ca, path, path, machine.cipher_bits))
         # All members accept with the same certificate.
-        self._dialling = TlsContexts(TlsPaths(path, machine.cert, machine.key), checks_name=False)
+        self._dialling = TlsContexts(TlsPaths(path, machine.cert, machine.key, machine.cipher_bits), checks_name=False)
 
     @property
     def acceptor(self) -> Context:

@@ -96,7 +96,8 @@ class EnrolmentService:
         service.add(RENEW_CERTIFICATE, self._renew)
         service.add(READDRESS, self._readdress)
         service.add(DEPART, self._depart)
-        contexts = TlsContexts(TlsPaths(str(files.ca), str(files.cert), str(files.key)), allows_anonymous=True)
+        paths = TlsPaths(str(files.ca), str(files.cert), str(files.key), self._carriers.cipher_bits)
+        contexts = TlsContexts(paths, allows_anonymous=True)
         async with trio.open_nursery() as nursery:
             await nursery.start(serve, Carriers(TcpCarrier(contexts)), enrolment_address(listen), service, self._hello)
             task_status.started()

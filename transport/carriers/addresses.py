@@ -10,6 +10,7 @@ from shoalfs.transport.carriers.known_hosts import Hosts, KnownHosts
 from shoalfs.transport.carriers.local_ports import Path
 from shoalfs.transport.carriers.tcp import TcpCarrier, address_of, host_and_port, is_everywhere
 from shoalfs.transport.carriers.tls import TlsPaths
+from shoalfs.transport.carriers.tls_session import CIPHER_BITS_DEFAULT
 from shoalfs.transport.carriers.unix import UnixCarrier
 from shoalfs.transport.rdma.negotiation import Choice, Transport
 from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric
@@ -23,13 +24,16 @@ class Carriers:
         self._by_scheme = {carrier.scheme: carrier for carrier in carriers}
         self.known = KnownHosts()
         self.ports: tuple[str, ...] = ()  # net.ports
+        self.cipher_bits = CIPHER_BITS_DEFAULT
         self.has_tls = any(isinstance(one, TcpCarrier) and one.has_tls for one in carriers)
 
     @classmethod
     def standard(cls, tls: TlsPaths | None = None, transport: str = "tcp", fabric: Fabric = ANY_FABRIC) -> "Carriers":
         """The carriers of a real process. ``transport`` is "auto", "rdma" or "tcp". Raises UserError if a TLS file is
         missing or wrong."""
-        return cls(UnixCarrier(), TcpCarrier(tls, Choice(Transport(transport), fabric=fabric)))
+        carriers = cls(UnixCarrier(), TcpCarrier(tls, Choice(Transport(transport), fabric=fabric)))
+        carriers.cipher_bits = tls.cipher_bits if tls else CIPHER_BITS_DEFAULT
+        return carriers
 
     async def dial(self, address: str) -> Link:
         """Connect to an address. Raises PeerUnreachable, NotAllowed, or UserError if the address can never work."""

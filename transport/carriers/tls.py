@@ -14,18 +14,20 @@ from shoalfs.transport.carriers.pem_files import (
     warn_of_left_out,
     why_refused,
 )
-from shoalfs.transport.carriers.tls_session import Context, Settings
+from shoalfs.transport.carriers.tls_session import CIPHER_BITS_DEFAULT, Context, Settings
 
 log: Final = logging.getLogger("shoal.transport.tls")
 
 
 @dataclass(frozen=True, slots=True)
 class TlsPaths:
-    """PEM files: the cluster's authority, this process's certificate (with its chain), and its key."""
+    """PEM files: the cluster's authority, this process's certificate (with its chain), and its key.
+    ``cipher_bits``: the shortest key of a cipher that connections with these files may use."""
 
     ca: str
     cert: str
     key: str
+    cipher_bits: int = CIPHER_BITS_DEFAULT
 
 
 class Contexts(Protocol):
@@ -153,6 +155,6 @@ def _from_files(paths: TlsPaths, settings: Settings) -> Context:
         except ValueError as error:
             raise UserError(f"cannot read the TLS {what} {path}: {error}") from error
     try:
-        return Context(replace(settings, files=(paths.ca, paths.cert, paths.key)))
+        return Context(replace(settings, files=(paths.ca, paths.cert, paths.key), cipher_bits=paths.cipher_bits))
     except ValueError as error:
         raise UserError(why_refused([paths.ca, paths.cert], paths.key, str(error))) from error

@@ -8,7 +8,7 @@
 
 /* `Settings` of tls_session.py. Each string may be NULL. */
 struct settings {
-    int is_server, verifies_peer, security_level;
+    int is_server, verifies_peer, security_level, cipher_bits;
     const char *ca_path, *ca_pem, *cert_path, *key_path;
 };
 
@@ -53,6 +53,29 @@ static void omit_root(SSL_CTX *context)
         SSL_CTX_clear_chain_certs(context);
 }
 
+/* Keeps those cipher suites that the system allows and whose keys are long enough, and puts the fastest first. */
+static bool choose_ciphers(SSL_CTX *context, int bits_min)
+{
+    STACK_OF(SSL_CIPHER) *allowed = SSL_CTX_get_ciphers(context);
+    char names[512] = "";
+    size_t used = 0;
+
+    for (int round = 0; round < 2; round++) {
+        for (int at = 0; at < sk_SSL_CIPHER_num(allowed) && used < sizeof names; at++) {
+            const SSL_CIPHER *cipher = sk_SSL_CIPHER_value(allowed, at);
+            bool is_fastest = SSL_CIPHER_get_id(cipher) == TLS1_3_CK_AES_128_GCM_SHA256;
+            bool is_of_tls_1_3 = SSL_CIPHER_get_kx_nid(cipher) == NID_kx_any;
+
+            if (is_of_tls_1_3 && is_fastest == !round && SSL_CIPHER_get_bits(cipher, NULL) >= bits_min)
+                used +=
+                    snprintf(names + used, sizeof names - used, "%s%s", used ? ":" : "", SSL_CIPHER_get_name(cipher));
+        }
+    }
+    if (!used) /* an empty list would be accepted, and fail each handshake */
+        ERR_put_error(ERR_LIB_SSL, 0, SSL_R_NO_CIPHERS_AVAILABLE, __FILE__, __LINE__);
+    return used && SSL_CTX_set_ciphersuites(context, names);
+}
+
 static bool configure(SSL_CTX *context, const struct settings *settings)
 {
     int mode = settings->verifies_peer ? SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT : SSL_VERIFY_NONE;
@@ -63,6 +86,8 @@ static bool configure(SSL_CTX *context, const struct settings *settings)
     SSL_CTX_set_mode(context, SSL_MODE_AUTO_RETRY | SSL_MODE_RELEASE_BUFFERS);
     /* Without tickets no session is resumed, so each connection has its certificate checked. */
     if (!SSL_CTX_set_min_proto_version(context, TLS1_3_VERSION) || !SSL_CTX_set_num_tickets(context, 0))
+        return false;
+    if (!choose_ciphers(context, settings->cipher_bits))
         return false;
     if (settings->ca_path && !SSL_CTX_load_verify_locations(context, settings->ca_path, NULL))
         return false;
@@ -97,9 +122,9 @@ PyObject *new_context(PyObject *Py_UNUSED(module), PyObject *arguments)
     SSL_CTX *context;
     bool is_good;
 
-    if (!PyArg_ParseTuple(arguments, "ppiO&O&O&O&", &settings.is_server, &settings.verifies_peer,
-                          &settings.security_level, as_string, &settings.ca_pem, as_string, &settings.ca_path,
-                          as_string, &settings.cert_path, as_string, &settings.key_path))
+    if (!PyArg_ParseTuple(arguments, "ppiiO&O&O&O&", &settings.is_server, &settings.verifies_peer,
+                          &settings.security_level, &settings.cipher_bits, as_string, &settings.ca_pem, as_string,
+                          &settings.ca_path, as_string, &settings.cert_path, as_string, &settings.key_path))
         return NULL;
     assert(!settings.cert_path == !settings.key_path);
     unlocked = PyEval_SaveThread();

@@ -13,6 +13,7 @@ from shoalfs.transport.native.payloads import Attributes, extension
 
 # 2^20 records. TLS 1.3 allows 2^24.5 for one key of AES-GCM, and OpenSSL does not count them.
 KEY_BYTES_MAX: Final = 16 << 30
+CIPHER_BITS_DEFAULT: Final = 128
 WRONG_NAME: Final = {62: "Hostname mismatch", 64: "IP address mismatch"}  # by OpenSSL's X509_V_ERR_*
 
 
@@ -22,6 +23,7 @@ class Settings:
     verifies_peer: bool = True
     checks_name: bool = True  # of the server, by a dialler that verifies it
     files: tuple[str, str, str] | None = None  # the authority, the own certificate with its chain, and the key
+    cipher_bits: int = CIPHER_BITS_DEFAULT  # the shortest key that is accepted
     authority: bytes | None = None  # in PEM, for a dialler without files
 
 
@@ -59,7 +61,14 @@ class Context:
         self._checks_name = settings.checks_name
         ca, cert, key = map(os.fsencode, settings.files) if settings.files else (None, None, None)
         self._context = extension().context(
-            settings.is_server, settings.verifies_peer, _security_level(), settings.authority, ca, cert, key
+            settings.is_server,
+            settings.verifies_peer,
+            _security_level(),
+            settings.cipher_bits,
+            settings.authority,
+            ca,
+            cert,
+            key,
         )
 
     def session(self, server_name: str | None) -> "Session":

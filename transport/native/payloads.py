@@ -57,6 +57,7 @@ class Extension(Protocol):
         is_server: bool,
         verifies_peer: bool,
         security_level: int,
+        cipher_bits: int,
         ca_pem: bytes | None,
         ca_path: bytes | None,
         cert_path: bytes | None,

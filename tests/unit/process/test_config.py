@@ -105,7 +105,7 @@ def test_a_full_file(tmp_path):
             {"chunkserver": {"targets": [{"path": "/a"}, {"pth": "/b"}]}},
             "chunkserver.targets[1].pth: unknown key; did you mean chunkserver.targets[1].path?",
         ),
-        ({"tls": {"zzz": 1}}, "tls.zzz: unknown key; known here: ca, cert, key"),
+        ({"tls": {"zzz": 1}}, "tls.zzz: unknown key; known here: ca, cert, key, cipher"),
     ],
 )
 def test_a_wrong_key_is_answered_with_the_nearest(tables, line):

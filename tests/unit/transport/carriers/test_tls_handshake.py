@@ -1,6 +1,7 @@
 """The extension's handshake accepts, refuses and names the same peers as that of Python's ssl module."""
 
 import random
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from itertools import count
@@ -15,6 +16,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from harness.python_tls import PythonContext
+from shoalfs.process.config import parse
+from shoalfs.transport.carriers.tls import TlsContexts
 from shoalfs.transport.carriers.tls_session import WRONG_NAME, Context, Settings
 
 KINDS = {"native": Context, "python": PythonContext}
@@ -133,6 +136,33 @@ def test_certificate_without_a_chain_gets_it_from_its_own_authorities(kind, file
     for signer, is_trusted in (ROOT, True), (between, True), (other, False):
         sides = {"files": files(alone(issue(signer), signer), signer.chain + ROOT.chain)}, {"files": files(GOOD)}
         assert shake(kind, *sides)[0].is_done == shake(kind, *reversed(sides))[0].is_done == is_trusted
+
+
+@pytest.mark.parametrize(
+    ("dialler", "acceptor", "bits"),
+    [(128, 128, 128), (128, 256, 256), (256, 128, 256), ("older", 128, 128), ("older", 256, 256), (128, "older", 256)],
+)
+def test_cipher_is_aes_128_unless_one_end_wants_more(files, dialler, acceptor, bits):
+    """Python's ssl module has the cipher suites of 0.8.0."""
+
+    def context(choice, is_server):
+        settings = Settings(is_server=is_server, files=files(GOOD))
+        return PythonContext(settings) if choice == "older" else Context(replace(settings, cipher_bits=choice))
+
+    hello = context(dialler, False).session("host").handshake(b"").output
+    answer = context(acceptor, True).session(None).handshake(hello).output
+    at = 44 + answer[43]  # in the ServerHello, behind the session's id
+    assert answer[at : at + 2] == {128: b"\x13\x01", 256: b"\x13\x02"}[bits]
+
+
+def test_peer_with_only_short_keys_is_refused_where_long_ones_are_wanted(files):
+    hello = Context(Settings(is_server=False, files=files(GOOD))).session("host").handshake(b"").output
+    only_short = hello.replace(b"\x13\x01\x13\x02\x13\x03", b"\x13\x01" * 3)
+    assert only_short != hello
+    paths = parse(
+        {"tls": dict(zip(("ca", "cert", "key", "cipher"), (*files(GOOD), "AES256"), strict=True))}, "test"
+    ).tls.paths
+    assert TlsContexts(paths).acceptor.session(None).handshake(only_short).failure == "no shared cipher"
 
 
 def test_root_is_not_added_to_a_certificate(files):
