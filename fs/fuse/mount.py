@@ -337,7 +337,7 @@ async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
         if budget.ceiling_bytes:
             nursery.start_soon(MemoryGuard(budget.ceiling_bytes, core.cache, core.files).run)
         else:
-            nursery.start_soon(keep_heap_while_writing, core.files, budget.dirty_bytes)
+            nursery.start_soon(keep_heap_while_writing, core.files, budget.dirty_bytes, loader.shim.keep_slabs)
         try:
             async with mount.guarding():
                 if held is None:

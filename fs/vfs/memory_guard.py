@@ -33,12 +33,15 @@ def resident_bytes() -> int:
         return 1024 * sum(int(line.split()[1]) for line in file if line.startswith((b"RssAnon:", b"RssFile:")))
 
 
-async def keep_heap_while_writing(files: FileTable, dirty_bytes_max: int) -> None:
+async def keep_heap_while_writing(files: FileTable, dirty_bytes_max: int, keep_slabs: Callable[[int], None]) -> None:
     """For a mount without a ceiling, until cancelled. Each commit of a large file frees more than the heap usually
-    keeps, and the next writes would fault all of it in again."""
+    keeps, and the next writes would fault all of it in again. ``keep_slabs`` sets the same bound for the huge pages
+    of gathered writes."""
     while True:
+        keep_slabs(heap.KEPT_BYTES)
         await files.pressed()
         heap.reuse_large_buffers(heap.KEPT_BYTES + dirty_bytes_max)
+        keep_slabs(heap.KEPT_BYTES + dirty_bytes_max)
         with suppress(trio.TooSlowError):
             while True:
                 with trio.fail_after(_WRITING_S):

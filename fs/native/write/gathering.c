@@ -6,6 +6,8 @@
 #include "core/session.h"
 
 #define GROWTH 16 /* a run has room for so many times what its stream has shown */
+#define LONG_STREAM_BYTES \
+    (2ull * SLAB_BYTES) /* the unused end of its last slab, which no budget counts, is small beside it */
 
 void gathering_init(struct gathering *gathering)
 {
@@ -50,32 +52,58 @@ static struct write_run *last_run_of(struct gathering *gathering, uint64_t node)
     return NULL;
 }
 
+/* The slab in which the write has room, if it continues a long stream; otherwise NULL. */
+static struct slab *slab_for(struct write_permit *permit, const struct fuse_write_in *asked)
+{
+    bool is_long = asked->offset - permit->stream_start >= LONG_STREAM_BYTES;
+
+    if (!is_long || (permit->slab && asked->size > SLAB_BYTES - permit->slab->used_bytes)) {
+        slab_release(permit->slab);
+        permit->slab = NULL;
+    }
+    if (is_long && !permit->slab && asked->size <= SLAB_BYTES)
+        permit->slab = slab_take();
+    return permit->slab;
+}
+
+static void end_permits(struct gathering *gathering)
+{
+    while (gathering->permit_count)
+        slab_release(gathering->permits[--gathering->permit_count].slab);
+}
+
 /* A run with room for the write at its end, or NULL. The gathering is not full. */
 static struct write_run *run_for(struct gathering *gathering, uint64_t node, const struct fuse_write_in *asked,
-                                 const struct write_permit *permit)
+                                 struct write_permit *permit)
 {
     struct write_run *run = last_run_of(gathering, node);
     bool continues = run && run->handle == asked->fh && run->offset + run->size == asked->offset;
     size_t capacity = Py_MIN(permit->window_bytes - asked->offset % permit->window_bytes, permit->end - asked->offset);
+    struct slab *slab;
     char *data;
 
+    if (asked->offset != permit->stream_end)
+        permit->stream_start = asked->offset;
+    permit->stream_end = asked->offset + asked->size;
     if (continues && asked->size <= run->capacity - run->size)
         return run;
     if (run && !continues)
         capacity = 0; /* a program that jumps may well do so again */
     capacity = Py_MIN(capacity, GROWTH * Py_MAX(asked->size, continues ? run->size : 0));
     capacity = Py_MAX(Py_MIN(capacity, gathering->bytes_max), asked->size);
-    if (!(data = malloc(capacity)))
+    if ((slab = slab_for(permit, asked)))
+        capacity = Py_MIN(capacity, SLAB_BYTES - slab->used_bytes);
+    if (!(data = slab ? slab_retain(slab)->data + slab->used_bytes : malloc(capacity)))
         return NULL;
     run = &gathering->runs[gathering->run_count++];
     *run = (struct write_run){
-        .handle = asked->fh, .node = node, .offset = asked->offset, .capacity = capacity, .data = data};
+        .handle = asked->fh, .node = node, .offset = asked->offset, .capacity = capacity, .data = data, .slab = slab};
     return run;
 }
 
 static bool reserve(struct gathering *gathering, struct request *request, const struct fuse_write_in *asked)
 {
-    const struct write_permit *permit = permit_of(gathering, asked->fh);
+    struct write_permit *permit = permit_of(gathering, asked->fh);
     uint64_t node = request->header.nodeid;
     struct write_run *run;
 
@@ -86,6 +114,8 @@ static bool reserve(struct gathering *gathering, struct request *request, const 
         return false;
     request->gathered = (struct gathered){.to = run->data + run->size, .turn = gathering->turn, .wake = -1};
     run->size += asked->size;
+    if (run->slab)
+        run->slab->used_bytes += asked->size; /* only the last run of a slab can grow */
     run->writes++;
     run->written_ns = present_ns();
     request->gathered.slot = journal_reserve(&gathering->journal, node, asked->offset, asked->size, run->written_ns);
@@ -203,9 +233,9 @@ void gathering_interrupt(struct gathering *gathering, const struct request *requ
 void gathering_end(struct gathering *gathering)
 {
     for (size_t at = 0; at < gathering->run_count; at++)
-        free(gathering->runs[at].data);
+        run_free(&gathering->runs[at]);
     gathering->run_count = 0;
-    gathering->permit_count = 0;
+    end_permits(gathering);
     gathering->bytes = 0;
     gathering->wake = -1;
     gathering->has_woken = false;
@@ -269,10 +299,15 @@ static PyObject *permit_writes(PyObject *module, PyObject *args)
     if (!gathering->take || !window_bytes || (permit && permit->node != node))
         return PyErr_Format(PyExc_ValueError, "a permit needs on_writes() and a window, and keeps its node");
     mutex_lock(&gathering->lock);
-    if (!permit && gathering->permit_count < GATHERED_HANDLES_MAX)
+    if (!permit && gathering->permit_count < GATHERED_HANDLES_MAX) {
         permit = &gathering->permits[gathering->permit_count++];
-    if (permit)
-        *permit = (struct write_permit){handle, node, start, end, window_bytes};
+        *permit = (struct write_permit){.handle = handle, .node = node};
+    }
+    if (permit) {
+        permit->start = start;
+        permit->end = end;
+        permit->window_bytes = window_bytes;
+    }
     gathering->bytes_max = bytes_max;
     gathering->bytes_due = bytes_due;
     mutex_unlock(&gathering->lock);
@@ -294,7 +329,7 @@ static PyObject *take_writes(PyObject *module, PyObject *ends)
     gathering->bytes = 0;
     gathering->has_woken = false;
     if (ends != Py_False)
-        gathering->permit_count = 0;
+        end_permits(gathering);
     gathering->turn = !gathering->turn;
     while (gathering->copies[!gathering->turn])
         mutex_wait(&gathering->lock, &gathering->copied);
@@ -309,10 +344,20 @@ static PyObject *take_writes(PyObject *module, PyObject *ends)
     return one;
 }
 
+static PyObject *keep_slabs(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    unsigned long long bytes;
+
+    if (!PyArg_ParseTuple(args, "K", &bytes))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    slabs_keep(bytes);
+    Py_END_ALLOW_THREADS
+    Py_RETURN_NONE;
+}
+
 PyMethodDef gathering_methods[] = {
-    {"on_writes", on_writes, METH_VARARGS, NULL},
-    {"record_writes", record_writes, METH_VARARGS, NULL},
-    {"permit_writes", permit_writes, METH_VARARGS, NULL},
-    {"take_writes", take_writes, METH_O, NULL},
-    {0},
+    {"keep_slabs", keep_slabs, METH_VARARGS, NULL},       {"on_writes", on_writes, METH_VARARGS, NULL},
+    {"record_writes", record_writes, METH_VARARGS, NULL}, {"permit_writes", permit_writes, METH_VARARGS, NULL},
+    {"take_writes", take_writes, METH_O, NULL},           {0},
 };

@@ -4,20 +4,28 @@
 
 struct owner {
     PyObject head;
-    char *data;
-    Py_ssize_t size;
+    struct write_run run;
 };
+
+void run_free(struct write_run *run)
+{
+    if (!run->slab)
+        free(run->data);
+    slab_release(run->slab);
+    run->data = NULL;
+    run->slab = NULL;
+}
 
 static int view(PyObject *self, Py_buffer *buffer, int flags)
 {
     struct owner *owner = (struct owner *)self;
 
-    return PyBuffer_FillInfo(buffer, self, owner->data, owner->size, 1, flags);
+    return PyBuffer_FillInfo(buffer, self, owner->run.data, (Py_ssize_t)owner->run.size, 1, flags);
 }
 
 static void drop(PyObject *self)
 {
-    free(((struct owner *)self)->data);
+    run_free(&((struct owner *)self)->run);
     PyObject_Free(self);
 }
 
@@ -35,14 +43,15 @@ static PyObject *viewed(struct write_run *run)
 {
     struct owner *owner = PyType_Ready(&owner_type) ? NULL : PyObject_New(struct owner, &owner_type);
     PyObject *memory;
+    char *shrunk;
 
     if (!owner)
         return NULL;
-    owner->size = (Py_ssize_t)run->size;
-    owner->data = realloc(run->data, run->size); /* the budget does not count the unused room */
-    if (!owner->data)
-        owner->data = run->data;
+    owner->run = *run;
+    if (!run->slab && (shrunk = realloc(run->data, run->size))) /* the budget does not count the unused room */
+        owner->run.data = shrunk;
     run->data = NULL;
+    run->slab = NULL;
     memory = PyMemoryView_FromObject(&owner->head);
     Py_DECREF(owner);
     return memory;
@@ -53,8 +62,7 @@ PyObject *run_give(struct write_run *run)
     bool has_small_writes = run->size < (size_t)run->writes * SMALL_WRITE_BYTES;
     PyObject *data = has_small_writes ? PyByteArray_FromStringAndSize(run->data, (Py_ssize_t)run->size) : viewed(run);
 
-    free(run->data);
-    run->data = NULL;
+    run_free(run);
     return Py_BuildValue("KKNIL", (unsigned long long)run->handle, (unsigned long long)run->offset, data, run->writes,
                          (long long)run->written_ns);
 }

@@ -76,6 +76,7 @@ def check_writes(shim, session) -> None:
     _check_ends(writer)
     _check_other_requests(writer)
     _check_order(writer)
+    _check_slabs(writer)
     assert writer.write(2, 0, b"is freed at the end")
 
 
@@ -110,6 +111,39 @@ def _check_ends(writer: Writer) -> None:
     writer.session.ask(FSYNC, 6, bytes(16), 99)
     writer.session.answer()
     assert writer.taken() == [(2, 2 * WINDOW, b"next", 1)]
+
+
+def _check_slabs(writer: Writer) -> None:
+    """Long streams share slabs between runs. Bytes that Python holds must stay while other slabs are used again."""
+    rng, shim, held = random.Random(1), writer.shim, []
+    source, offsets = memoryview(rng.randbytes(1 << 20) * 6), {2: 0, 4: 0}
+
+    def take(ends):
+        for _, offset, data, *_ in shim.take_writes(ends)[0]:
+            held.append((offset, data))
+        while len(held) > (0 if ends else 6):
+            offset, data = held.pop(rng.randrange(len(held)))
+            assert bytes(data) == bytes(source[offset % (1 << 20) :][: len(data)])
+
+    writer.end()
+    for kept_bytes in (8 << 20, 0):
+        shim.keep_slabs(kept_bytes)
+        for _ in range(400):
+            handle, size = rng.choice((2, 4)), rng.choice((100, 100_000, 128 << 10, 128 << 10, 128 << 10))
+            shim.permit_writes(handle, handle // 2, *EVERYTHING, 4 << 20, 1 << 30, 1 << 30)
+            assert writer.write(handle, offsets[handle], bytes(source[offsets[handle] % (1 << 20) :][:size]))
+            offsets[handle] += size
+            if rng.random() < 0.1:
+                take(False)
+        assert _has_huge_mapping() == (kept_bytes > 0 and os.path.isdir("/sys/kernel/mm/transparent_hugepage"))
+        take(True)
+        shim.keep_slabs(0)
+        assert not _has_huge_mapping()
+
+
+def _has_huge_mapping() -> bool:
+    with open("/proc/self/smaps") as mappings:
+        return any(line.startswith("VmFlags:") and "hg" in line.split() for line in mappings)
 
 
 def _check_other_requests(writer: Writer) -> None:

@@ -72,12 +72,12 @@ async def test_near_the_ceiling_caches_are_dropped_and_readers_wait_but_nothing_
 
 
 async def test_the_heap_is_given_back_when_writing_has_ended(monkeypatch, nursery, autojump_clock):
-    calls, fake = [], World()
+    calls, slabs, fake = [], [], World()
     monkeypatch.setattr(heap, "reuse_large_buffers", lambda kept_bytes=heap.KEPT_BYTES: calls.append(kept_bytes))
     monkeypatch.setattr(heap, "give_back", lambda: calls.append("back"))
     mount = fake.mount(dirty_bytes=MIB)
     nursery.start_soon(mount.run)
-    nursery.start_soon(keep_heap_while_writing, mount, MIB)
+    nursery.start_soon(keep_heap_while_writing, mount, MIB, slabs.append)
     file = await new_file(fake, mount)
     for _ in range(6):
         await trio.sleep(2)
@@ -85,6 +85,7 @@ async def test_the_heap_is_given_back_when_writing_has_ended(monkeypatch, nurser
     assert calls == [heap.KEPT_BYTES + MIB]
     await trio.sleep(60)
     assert calls[1:] == [heap.KEPT_BYTES, "back"]
+    assert slabs == [heap.KEPT_BYTES, heap.KEPT_BYTES + MIB, heap.KEPT_BYTES]
 
 
 def test_loaded_files_follow_the_free_memory_unless_the_user_has_set_a_limit():
