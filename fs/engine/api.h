@@ -39,6 +39,8 @@ struct engine_api {
                  void *context);
     /* Fetches into the cache, after all that programs wait for. This is a hint. */
     void (*prefetch)(struct engine_api *engine, const struct range *ranges, size_t count);
+    /* Lets the cache hold so much for a while, as far as ``extra_bytes_max`` allows. */
+    void (*make_room)(struct engine_api *engine, size_t bytes);
     struct advice (*advise)(struct streams *streams, const struct reading *read); /* readahead_advise() */
     size_t cache_bytes;
     _Atomic size_t ahead_bytes; /* the readahead, of all streams together, that keeps the servers busy */

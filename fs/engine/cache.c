@@ -162,15 +162,18 @@ void cache_shrink(struct engine *engine, size_t bytes_max)
         evict(engine, next_victim(engine));
 }
 
-void cache_widen(struct engine *engine, const struct range *ahead)
+void cache_widen(struct engine *engine, size_t bytes)
 {
-    size_t bytes = 2 * engine_wide_bytes(&engine->api, ahead);
-
     assert_held(&engine->lock);
     if (!bytes)
         return;
     engine->extra_bytes = larger(engine->extra_bytes, bytes - smaller(bytes, engine->api.cache_bytes));
     engine->extra_until_ms = stream_now_ms() + EXTRA_MS;
+}
+
+void cache_widen_for(struct engine *engine, const struct range *ahead)
+{
+    cache_widen(engine, 2 * engine_wide_bytes(&engine->api, ahead));
 }
 
 void cache_limit_extra(struct engine *engine, size_t bytes_max)

@@ -187,7 +187,8 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
         free(engine);
         return NULL;
     }
-    engine->api = (struct engine_api){engine_read, engine_prefetch, readahead_advise, cache_bytes, 0, 0, 0};
+    engine->api =
+        (struct engine_api){engine_read, engine_prefetch, engine_make_room, readahead_advise, cache_bytes, 0, 0, 0};
     engine->typical_us_per_byte = FIRST_US_PER_BYTE;
     engine->hedge_bytes = HEDGE_BYTES_MAX;
     engine->index_mask = buckets - 1;

@@ -33,8 +33,10 @@ void cache_use(struct engine *engine, struct run *run, size_t read_bytes);
 size_t cache_used_bytes(const struct engine *engine);
 /* Evicts runs until the cache uses at most ``bytes_max``. */
 void cache_shrink(struct engine *engine, size_t bytes_max);
+/* Lets the cache hold so much for a while. */
+void cache_widen(struct engine *engine, size_t bytes);
 /* Lets the cache grow for a while, if reading ahead in chunks like this one needs a wider window. */
-void cache_widen(struct engine *engine, const struct range *ahead);
+void cache_widen_for(struct engine *engine, const struct range *ahead);
 /* Bounds that growth, and ends it if its time is over. */
 void cache_limit_extra(struct engine *engine, size_t bytes_max);
 void run_retain(struct engine *engine, struct run *run);
@@ -204,6 +206,7 @@ void request_free(struct engine *engine, struct request *request);
 bool engine_fill(struct engine *engine, const struct range *range, struct sink *sink, void *context);
 /* These implement ``read`` and ``prefetch`` of api.h. They take the lock. */
 bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, engine_answer answer, void *context);
+void engine_make_room(struct engine_api *api, size_t bytes);
 void engine_prefetch(struct engine_api *api, const struct range *ranges, size_t count);
 
 /* --- node_cache_files.c: without the lock --- */

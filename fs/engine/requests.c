@@ -6,6 +6,7 @@
 
 #define ANSWERED_AT_ONCE_BYTES (64u << 10) /* a worker copies more than this, so that the caller can go on */
 #define EXACT_BYTES_MAX (16u << 10)
+#define WHOLE_FACTOR 4 /* bounds what a look at a header wastes */
 
 bool range_is_valid(const struct range *range)
 {
@@ -42,21 +43,31 @@ static struct run *add_run_in_place(struct engine *engine, struct sink *sink, co
                     : cache_add(engine, &next, at, BLOCK_BYTES);
 }
 
+/* A program that begins to read a small chunk will probably read all of it, and one request costs less than two. */
+static bool is_worth_fetching_whole(const struct range *range)
+{
+    return !range->offset && !range->fragment &&
+           range->chunk_bytes <= smaller(WHOLE_FACTOR * round_up(range->length, BLOCK_BYTES), GET_MANY_CHUNK_BYTES_MAX);
+}
+
 /* A small read inside a large chunk is probably a random one, and the kernel will cache it. So it fetches only its own
  * bytes, until its block is missed again. */
 static struct run *add_run(struct engine *engine, const struct request *request, const struct range *range, size_t at)
 {
     bool is_small = range->length <= EXACT_BYTES_MAX && range->offset % BLOCK_BYTES + range->length <= BLOCK_BYTES;
     bool is_inside = range->offset && range->chunk_bytes > GET_MANY_CHUNK_BYTES_MAX;
+    size_t unit = engine->unit_bytes;
     struct run *run = NULL;
 
     /* The node's cache is written from the engine's buffers, because the program may change its own at once. */
     if (request->sink && request->sink->bypasses_cache && !node_cache_takes(&engine->node_cache))
         return add_run_in_place(engine, request->sink, range, at);
-    if (request->purpose == FOR_KERNEL && is_small && is_inside && engine->unit_bytes == BLOCK_BYTES &&
+    if (request->purpose == FOR_KERNEL && is_small && is_inside && unit == BLOCK_BYTES &&
         routes_allow_exact(engine, range))
         run = cache_add_exact(engine, range);
-    return run ? run : cache_add(engine, range, at, engine->unit_bytes);
+    if (is_worth_fetching_whole(range))
+        unit = larger(unit, GET_MANY_CHUNK_BYTES_MAX);
+    return run ? run : cache_add(engine, range, at, unit);
 }
 
 static void add_parts(struct engine *engine, struct request *request, const struct range *range, uint32_t which)
@@ -107,7 +118,7 @@ struct request *request_begin(struct engine *engine, const struct range *ranges,
         if (!range_is_valid(&ranges[i]))
             continue;
         if (purpose == AHEAD)
-            cache_widen(engine, &ranges[i]);
+            cache_widen_for(engine, &ranges[i]);
         add_parts(engine, request, &ranges[i], (uint32_t)i);
         if (purpose == FOR_KERNEL)
             given_note(engine, &ranges[i]);
@@ -244,7 +255,7 @@ static void prefetch(struct engine *engine, const struct range *range)
 {
     size_t at = range->offset, end = at + range->length;
 
-    cache_widen(engine, range);
+    cache_widen_for(engine, range);
     while (at < end && engine->pending_bytes < engine->api.cache_bytes / 2 + engine->extra_bytes) {
         struct run *found = cache_find(engine, range, at);
         struct run *run = found ? found : cache_add(engine, range, at, BLOCK_BYTES);
@@ -274,6 +285,15 @@ static void prefetch_gaps(struct engine *engine, const struct range *range)
             gap.offset = (uint32_t)next;
         }
     }
+}
+
+void engine_make_room(struct engine_api *api, size_t bytes)
+{
+    struct engine *engine = (struct engine *)api;
+
+    engine_lock(engine);
+    cache_widen(engine, smaller(bytes, api->cache_bytes + api->extra_bytes_max));
+    engine_unlock(engine);
 }
 
 void engine_prefetch(struct engine_api *api, const struct range *ranges, size_t count)

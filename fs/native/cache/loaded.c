@@ -268,7 +268,7 @@ static PyObject *prefetch_loaded(PyObject *module, PyObject *args)
     name = name_find(&session->records, parent, bytes, (size_t)length);
     if (!name || !name->is_loaded)
         Py_RETURN_FALSE;
-    ranges.count = 0;
+    ranges.count = ranges.room_bytes = 0;
     mutex_lock(&session->records.lock);
     add_ranges(&session->records, name, &ranges);
     mutex_unlock(&session->records.lock);

@@ -112,7 +112,7 @@ static void clear_decision(struct request *request)
     request->reply = (struct reply){0};
     request->engine = NULL;
     request->wanted.count = 0;
-    request->ahead.count = 0;
+    request->ahead.count = request->ahead.room_bytes = 0;
     request->wake = -1;
     request->gathered.to = NULL;
 }

@@ -73,12 +73,13 @@ static uint64_t wide_bytes(const struct engine_api *engine, const struct content
     return here < file->count ? engine_wide_bytes(engine, &file->extents[here].range) : 0;
 }
 
-void contents_read_ahead(struct streams *streams, const struct engine_api *engine, uint64_t node,
+void contents_read_ahead(struct streams *streams, struct gaps *gaps, const struct engine_api *engine, uint64_t node,
                          const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ahead)
 {
     uint64_t wide = wide_bytes(engine, file, offset);
     struct reading read = {node, offset, end, file->size, engine->cache_bytes, engine->ahead_bytes, 0, false, wide};
     struct advice advice = engine->advise(streams, &read);
+    struct gap gap;
 
     while (*advice.asked < advice.until && has_room(ahead)) {
         uint64_t stop = least(advice.until, (*advice.asked / advice.step + 1) * advice.step);
@@ -87,10 +88,18 @@ void contents_read_ahead(struct streams *streams, const struct engine_api *engin
             return;
         *advice.asked = stop;
     }
+    if (!file->count || !has_room(ahead))
+        return;
+    gap = gaps_advise(gaps, streams, &read, engine->cache_bytes + engine->extra_bytes_max);
+    contents_ranges(file, gap.offset, gap.end, ahead);
+    ahead->room_bytes = gap.room_bytes;
 }
 
 void ranges_prefetch(const struct ranges *ranges, struct engine_api *engine)
 {
-    if (engine && ranges->count)
-        engine->prefetch(engine, ranges->at, ranges->count);
+    if (!engine || !ranges->count)
+        return;
+    if (ranges->room_bytes > engine->cache_bytes)
+        engine->make_room(engine, ranges->room_bytes);
+    engine->prefetch(engine, ranges->at, ranges->count);
 }

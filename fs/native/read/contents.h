@@ -4,6 +4,7 @@
 #pragma once
 
 #include "fs/engine/api.h"
+#include "read/gaps.h"
 
 #define RANGES_MAX 32 /* ranges of one READ; Python joins more */
 
@@ -21,6 +22,7 @@ struct contents {
 
 struct ranges {
     size_t count;
+    size_t room_bytes; /* of ranges to prefetch: what the cache must hold; 0: no more than usual */
     struct range at[4 * RANGES_MAX];
 };
 
@@ -39,8 +41,8 @@ size_t contents_search(const struct contents *file, uint64_t offset);
 /* Appends the bytes [offset, end), as far as it can. There must be room for RANGES_MAX. */
 enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ranges);
 
-/* Records a READ of [offset, end). If it continues a stream, appends what to prefetch. */
-void contents_read_ahead(struct streams *streams, const struct engine_api *engine, uint64_t node,
+/* Records a READ of [offset, end). Appends what to prefetch. */
+void contents_read_ahead(struct streams *streams, struct gaps *gaps, const struct engine_api *engine, uint64_t node,
                          const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ahead);
 
 /* Has the engine, if there is one, fetch them into its cache. This is a hint. Not under the records' lock. */

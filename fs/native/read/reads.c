@@ -23,8 +23,8 @@ static enum coverage choose_ranges(struct reads *reads, struct request *request,
     if (coverage != IN_CHUNKS)
         request->wanted.count = 0;
     else if (end < file->size)
-        contents_read_ahead(&reads->streams, request->engine, request->header.nodeid, file, asked->offset, end,
-                            &request->ahead);
+        contents_read_ahead(&reads->streams, &reads->gaps, request->engine, request->header.nodeid, file, asked->offset,
+                            end, &request->ahead);
     return coverage;
 }
 
@@ -39,8 +39,8 @@ bool read_from_chunks(struct session *session, struct request *request, const st
         return false;
     coverage = file ? choose_ranges(&session->reads, request, &contents, asked) : NOT_OFFERED;
     if (coverage == NOT_OFFERED) { /* Python reads ahead of it, but its stream goes on here */
-        contents_read_ahead(&session->reads.streams, request->engine, request->header.nodeid, &(struct contents){0},
-                            asked->offset, asked->offset + asked->size, &request->ahead);
+        contents_read_ahead(&session->reads.streams, &session->reads.gaps, request->engine, request->header.nodeid,
+                            &(struct contents){0}, asked->offset, asked->offset + asked->size, &request->ahead);
         read_log_note(&session->reads.log, request, asked);
     }
     return coverage == IN_CHUNKS;

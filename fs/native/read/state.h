@@ -7,6 +7,7 @@
 #include <sys/queue.h>
 
 #include "core/state.h"
+#include "read/gaps.h"
 #include "read/read_log.h"
 
 /* --- in_flight.h -------------------------------------------------------------------------------------------------- */
@@ -34,6 +35,7 @@ struct reads {
     PyObject *engine_object; /* owned; keeps ``engine`` alive */
     size_t extents_max; /* the limit on offered extents, for all files together */
     struct streams streams;
+    struct gaps gaps;
     struct read_log log;
     struct in_flight in_flight;
 };

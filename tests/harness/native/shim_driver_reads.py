@@ -13,6 +13,7 @@ import select
 import struct
 import sys
 import time
+from array import array
 from contextlib import suppress
 from pathlib import Path
 
@@ -40,6 +41,7 @@ from harness.native.shim_session import (
     open_body,
     take_opens,
 )
+from shoalfs.base.checksum import block_hashes
 from shoalfs.fs import engine
 from shoalfs.fs.engine.interface import EXTENT
 from shoalfs.fs.native.interface import Part
@@ -176,6 +178,42 @@ def check_pages_that_the_kernel_has(rig: Mount) -> None:
         rig.read((1, 0, 3 * MIB), (1, 3 * MIB + 64 * KIB), *zip(range(2, 8)))  # after what is in flight
         until(lambda: rig.supply() or not rig.engine.review())
         assert (rig.engine.peek(1, 0, 3 * MIB, 4 * MIB) is not None) == is_read_again
+
+
+def add_file(rig: Mount, node: int, chunks: range, size: int) -> None:
+    """Its chunks all have the first bytes of chunk 1."""
+    data = CHUNKS[1][:size]
+    rig.chunks = rig.chunks | dict.fromkeys(chunks, data)
+    rig.hashes |= dict.fromkeys(chunks, block_hashes([data]))
+    extents = [EXTENT.pack(at * size, (at + 1) * size, *rig.range(chunk)) for at, chunk in enumerate(chunks)]
+    rig.shim.invalidate(None, (), Part.EXTENTS)
+    assert rig.shim.offer_pieces(node, len(chunks) * size, b"".join(extents))
+
+
+def check_small_chunks(rig: Mount) -> None:
+    """A first READ fetches all of one, unless that is several times as much."""
+    for chunk, size, fetched in ((200, 200_000, 200_000), (201, 400_000, 64 * KIB)):
+        add_file(rig, chunk, range(chunk, chunk + 1), size)
+        assert rig.pread(0, 16 * KIB, chunk) == CHUNKS[1][: 16 * KIB]
+        assert [one.length_bytes for one in rig.requests if getattr(one, "chunk", 0) == chunk] == [fetched]
+
+
+def check_gaps(rig: Mount) -> None:
+    """The engine fetches what lies between long pieces, although its cache is too small for that at first."""
+    groups = array("I", [0, 2, 1, 2]).tobytes()
+    rig.engine.set_map(0, array("I", [1, 0, 2, 1, 3, 2]).tobytes(), groups)
+    rig.engine.limit_extra(256 * MIB)
+    add_file(rig, NODE + 6, range(300, 320), 3 * MIB)
+    for piece in (10, 18, 1):
+        for offset in range(0, 3 * MIB, 128 * KIB):
+            assert rig.pread(piece * 3 * MIB + offset, 128 * KIB, NODE + 6) == CHUNKS[1][offset : offset + 128 * KIB]
+    until(lambda: rig.supply() or rig.engine.peek(307, 0, 0, MIB) is not None)
+    assert rig.engine.wants_extra()
+    until(lambda: rig.supply() or not rig.engine.review())
+    rig.engine.limit_extra(0)
+    rig.engine.set_map(0, array("I", [1, 0, 2, 1]).tobytes(), groups)
+    rig.shim.invalidate(None, (), Part.EXTENTS)
+    assert rig.offer()
 
 
 def check_exact(rig: Mount, rounds: int) -> None:
@@ -479,6 +517,8 @@ def main(path: str, directory: Path, rounds: int) -> None:
             check(rig)
         check_stream_that_python_began(rig)
         check_pages_that_the_kernel_has(rig)
+        check_small_chunks(rig)
+        check_gaps(rig)
         check_exact(rig, rounds)
         check_packed_replies(rig, rounds)
         check_listings(rig)
