@@ -180,9 +180,7 @@ class WriteLeases:
             ino for ino in asked if not {table.writer(ino) or session, *table.holders(ino, names=True)} <= {session}
         ]
         some = [inode for ino in held if (inode := self._to_recall(request, ino)) is not None]
-        inos, directories = [one.ino for one in some], [one.ino for one in some if one.is_dir]
-        # For a single call, the recall of its name is quicker than waiting until all names there have expired.
-        await self._coherence.bulk.recall(session, inos, directories, () if request.is_sweep else request.needed)
+        await self._coherence.bulk.recall(session, [one.ino for one in some], [one.ino for one in some if one.is_dir])
 
     def _to_recall(self, request: m.LeaseFree, ino: InodeId) -> m.Inode | None:
         with suppress(PosixError):

@@ -23,18 +23,17 @@ class BulkRecalls:
         self._nursery = nursery
         self._leases = leases
 
-    async def recall(
-        self, session: SessionId, inos: Iterable[InodeId], directories: Iterable[InodeId], may_keep: Iterable[InodeId]
-    ) -> None:
+    async def recall(self, session: SessionId, inos: Iterable[InodeId], directories: Iterable[InodeId]) -> None:
         """Have other sessions commit and drop these inodes, and the names in the ``directories`` among them, unless
         they are contended or being changed.
 
-        They may keep the names that they use in the directories of ``may_keep``, which are then not leased for writing.
+        They may keep the names that they are using. Such a directory is not leased for writing then: recalling single
+        names is quicker than waiting until all have expired.
         """
         table, conflicts = self._leases.table, self._leases.conflicts
         quiet = {ino for ino in inos if not table.others_change(session, ino) and not conflicts.is_contended(ino)}
         change = table.begin(session, WriteSet(inodes=quiet, directories=quiet.intersection(directories)))
-        change.may_keep = set(may_keep)
+        change.may_keep = change.touched.directories
         if not change.recalls and not change.writers:
             self._leases.end(change)
             return
