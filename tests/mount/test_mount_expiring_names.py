@@ -96,6 +96,19 @@ def test_inner_mount_outlasts_recalls(cluster: Cluster, mnt: Path, expiring: Pat
         subprocess.run(["umount", expiring / "d"], check=True)
 
 
+def test_inner_mount_outlasts_the_recall_of_its_own_name(cluster: Cluster, mnt: Path, expiring: Path):
+    """The leader recalls the name before it finds that the directory is not empty."""
+    fill(mnt / "d")
+    subprocess.run(["mount", "-t", "tmpfs", "inner", expiring / "d"], check=True)
+    try:
+        (expiring / "d/kept").touch()
+        with pytest.raises(OSError, match="not empty"):
+            (mnt / "d").rmdir()
+        assert os.listdir(expiring / "d") == ["kept"]
+    finally:
+        subprocess.run(["umount", expiring / "d"], check=True)
+
+
 @needs_resend
 def test_container_keeps_its_volume_through_recalls_and_a_takeover(cluster: Cluster, mnt: Path):
     fill(mnt / "image")

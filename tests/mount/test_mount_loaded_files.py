@@ -71,3 +71,26 @@ def test_changes_here_and_elsewhere_are_seen_as_on_a_local_disk(cluster: Cluster
                     assert ours.closed or ours.read() == local.read(), name
                 assert seen(here / name) == seen(tmp_path / name), name
         assert events("scanned_used") >= 16, "most were loaded when they were first read"
+
+
+def test_loaded_files_stay_while_another_mount_adds_files(cluster: Cluster, mnt: Path):
+    names = [str(number) for number in range(200)]
+    with mounted(cluster) as root:
+        for name in names:
+            (root / mnt.name / name).write_text(name)
+    with mounted(cluster) as root:
+        here = root / mnt.name
+
+        def questions_of_an_epoch() -> int:
+            before = cluster.counters()["questions"]
+            assert [(here / name).read_text() for name in names] == names
+            return cluster.counters()["questions"] - before
+
+        wait_until(lambda: not questions_of_an_epoch(), "all files are cached")
+        assert not (here / "new-59").exists()
+        for number in range(60):
+            (mnt / f"new-{number}").touch()
+        assert questions_of_an_epoch() < len(names) / 4
+        assert (here / "new-59").exists()
+        (mnt / "7").unlink()
+        assert not (here / "7").exists()
