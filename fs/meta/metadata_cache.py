@@ -409,6 +409,11 @@ class MetadataCache:
         cached, shown = self._cache.inode, self._listener.shown
         self._handles.offer_bare([ino for ino in inos if (known := cached(ino)) and shown(known).is_bare])
 
+    def offer_acl(self, ino: InodeId) -> None:
+        """Let the native extension answer requests for the inode's access control list, while it has its attributes."""
+        if (known := self._cache.inode(ino)) and not (shown := self._listener.shown(known)).is_bare:
+            self._handles.native.offer_acl(self._handles.node_of(ino), shown.acl)
+
     def closed(self, ino: InodeId) -> None:
         """Give up the write lease of an inode whose last handle is closed.
 

@@ -141,6 +141,10 @@ class Records(Protocol):
     def offer_bare(self, nodes: Sequence[int], /) -> None:
         """Report from now on that these inodes have no extended attributes and no access control list."""
 
+    def offer_acl(self, node: int, acl: bytes, /) -> None:
+        """Add the access control list, or its absence (empty), to the inode's attributes, if those are offered. It ends
+        with them."""
+
     def unread_files(self, before_s: int, /) -> bytearray:
         """The loaded files with an earlier access time, as an array of 64-bit numbers."""
 
@@ -509,6 +513,9 @@ class NothingNative(Tables):
         pass
 
     def offer_bare(self, nodes: Sequence[int], /) -> None:
+        pass
+
+    def offer_acl(self, node: int, acl: bytes, /) -> None:
         pass
 
     def listen_to(self, thread: int, /) -> int:

@@ -71,6 +71,7 @@ class Xattrs:
         which the kernel requests before it checks permissions."""
         if name in m.ACL_NAMES:
             inode = await self._rights_of(ino)
+            self._metadata.offer_acl(ino)
             try:
                 return inode.access_lists[name]
             except KeyError:

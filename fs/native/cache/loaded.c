@@ -1,5 +1,6 @@
 #include "cache/loaded.h"
 
+#include "cache/acls.h"
 #include "cache/entries.h"
 #include "core/session.h"
 
@@ -13,6 +14,7 @@ static void publish(struct session *session, struct inode_record *file, struct n
 {
     struct records *records = &session->records;
     struct extent *old_extents = file->extents;
+    uint16_t acl = fetched->is_bare ? 0 : acl_index(records, fetched->acl, fetched->acl_bytes);
     struct blob *old_data;
 
     records->offered_extents -= file->extents_count;
@@ -21,6 +23,7 @@ static void publish(struct session *session, struct inode_record *file, struct n
     if (!(file->parts & PART_OPENS))
         file->keep = fetched->keep;
     file->attr = fetched->attr;
+    file->acl = acl;
     file->data_version = fetched->data_version;
     file->extents = extents;
     file->extents_count = (uint32_t)fetched->extents_count;
@@ -134,7 +137,7 @@ static PyObject *load(PyObject *module, PyObject *args)
 {
     struct fetched file = {0};
     int keep, is_bare, in_cache;
-    PyObject *inode, *extents, *mark;
+    PyObject *inode, *extents, *mark, *acl;
 
     if (!PyArg_ParseTuple(args, "Ky#OKpppy#S", &file.parent, &file.name, &file.length, &inode, &file.data_version,
                           &keep, &is_bare, &in_cache, &file.data, &file.data_bytes, &extents) ||
@@ -153,9 +156,14 @@ static PyObject *load(PyObject *module, PyObject *args)
     file.keep = keep;
     file.is_bare = is_bare;
     file.in_cache = in_cache;
-    if (file.extents_count <= LOADED_EXTENTS_MAX)
+    if (!(acl = PyObject_GetAttrString(inode, "acl")))
+        return NULL;
+    if ((file.acl = PyBytes_AsString(acl)) && file.extents_count <= LOADED_EXTENTS_MAX) {
+        file.acl_bytes = (size_t)PyBytes_GET_SIZE(acl);
         loaded_put(session_of(module), &file);
-    Py_RETURN_NONE;
+    }
+    Py_DECREF(acl);
+    return file.acl ? Py_NewRef(Py_None) : NULL;
 }
 
 /* Appends the number to a bytearray, since there may be a million. After a failure ``*nodes`` is NULL. */

@@ -13,9 +13,9 @@
 /* The arguments of load() in fs/native/interface.py. */
 struct fetched {
     uint64_t parent, data_version;
-    const char *name, *data;
+    const char *name, *data, *acl;
     const struct extent *extents;
-    size_t length, data_bytes, extents_count;
+    size_t length, data_bytes, acl_bytes, extents_count;
     struct fuse_attr attr;
     bool keep, is_bare, in_cache, is_marked;
 };

@@ -58,7 +58,8 @@ static void parse_inode(struct unpacker *from, struct fetched *file)
 
     for (int i = 0; i <= INODE_FIELD_XATTR_BYTES; i++)
         of[i] = unpack_uint(from);
-    file->is_bare = !(of[INODE_FIELD_XATTR_BYTES] | copy_bytes(from, NULL, SIZE_MAX)); /* a file has no default list */
+    file->acl = (const char *)unpack_bytes(from, &file->acl_bytes);
+    file->is_bare = !(of[INODE_FIELD_XATTR_BYTES] | file->acl_bytes); /* a file has no default list */
     file->is_marked = take_flag(from, &at, count, INODE_FIELD_IS_MARKED);
     file->in_cache = take_flag(from, &at, count, INODE_FIELD_IN_CACHE);
     unpack_skip(from, count - at);

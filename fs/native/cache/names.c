@@ -1,5 +1,6 @@
 #include "cache/names.h"
 
+#include "cache/acls.h"
 #include "cache/expiring.h"
 #include "cache/shared.h"
 #include "core/session.h"
@@ -106,8 +107,10 @@ bool answer_xattr(struct session *session, struct request *request)
 {
     struct fuse_getxattr_in asked;
 
-    if (!request_argument(request, &asked, sizeof asked) || request->left_s <= 0 || !is_bare(session, request))
+    if (!request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
+    if (!is_bare(session, request))
+        return answer_acl(session, request, &asked);
     if (request->header.opcode == FUSE_GETXATTR) {
         const char *name = request->body + sizeof asked;
 

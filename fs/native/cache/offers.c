@@ -1,5 +1,6 @@
 #include "cache/offers.h"
 
+#include "cache/acls.h"
 #include "cache/entries.h"
 #include "core/lists.h"
 #include "core/session.h"
@@ -220,6 +221,7 @@ PyMethodDef offers_methods[] = {
     {"offer_attributes", offer_attributes, METH_VARARGS, NULL},
     {"offer_listed", offer_listed, METH_VARARGS, NULL},
     {"offer_bare", offer_bare, METH_VARARGS, NULL},
+    {"offer_acl", offer_acl, METH_VARARGS, NULL},
     {"copies", copies, METH_NOARGS, NULL},
     {"believe_until", believe_until, METH_VARARGS, NULL},
     {"keep_names", keep_names, METH_VARARGS, NULL},

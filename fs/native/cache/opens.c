@@ -37,7 +37,7 @@ bool answer_open(struct session *session, struct request *request)
     struct fuse_open_in asked;
 
     assert_held(&session->records.lock);
-    if (!file || file->opens == UINT_MAX || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
+    if (!file || file->opens == USHRT_MAX || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
     if ((asked.flags & O_ACCMODE) != O_RDONLY || asked.flags & (O_TRUNC | O_APPEND | O_DIRECT | O_SYNC | O_DSYNC))
         return false;

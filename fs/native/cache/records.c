@@ -122,6 +122,7 @@ void inode_offer_attributes(struct records *records, uint64_t node, const struct
         return;
     mutex_lock(&records->lock);
     inode->attr = *attr;
+    inode->acl = 0;
     inode->parts |= part;
     mutex_unlock(&records->lock);
 }
@@ -350,6 +351,8 @@ void records_clear(struct records *records)
         hash_table_clear(&records->names[i], free);
         hash_table_clear(&records->directories[i], free);
     }
+    for (size_t i = 1; i <= ACLS_MAX; i++)
+        blob_put(records->acls[i]);
     mutex_destroy(&records->lock);
     records_init(records);
 }

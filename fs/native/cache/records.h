@@ -20,6 +20,7 @@
 
 #define SHARDS 4096 /* each grows alone, which bounds the time for which that holds the lock */
 #define OFFERED_MAX 262144 /* inodes, and names: as many as Python caches (fs/meta/lease_table.py) */
+#define ACLS_MAX 1024 /* different access control lists; Python answers for files with further ones */
 #define ANY_ATTRIBUTES (PART_ATTRIBUTES | PART_GRANTED)
 
 struct inode_record {
@@ -34,7 +35,8 @@ struct inode_record {
     struct blob *_Atomic data; /* all bytes, or NULL. Use: a loaded file loses them when the kernel has them */
     struct extent *extents;
     uint32_t extents_count;
-    atomic_uint opens; /* use: handles; the kernel's references if opens are refused. Only with PART_OPENS */
+    atomic_ushort opens; /* use: handles. Only with PART_OPENS */
+    uint16_t acl; /* belongs to ``attr``: the result of acl_index(), or 0 */
     uint32_t shown_until_s; /* use: the kernel may cache the attributes of the loaded file for so long */
     uint8_t parts; /* what may be answered: `Part` in fs/native/interface.py */
     uint8_t ending; /* the parts that the invalidation in progress ends */
@@ -85,6 +87,7 @@ struct records {
     size_t inodes_count, loaded_count, offered_names, offered_extents;
     size_t hand; /* the shard of names in which eviction continues */
     atomic_size_t loaded_bytes;
+    struct blob *acls[1 + ACLS_MAX]; /* from 1 on; they stay until the records are cleared */
 };
 
 void records_init(struct records *records);

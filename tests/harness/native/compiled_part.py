@@ -228,6 +228,9 @@ class CompiledPart:
             if keeps_name and keeps_attributes:
                 self.offer_name(parent, name, wire.attributes(inode))
 
+    def offer_acl(self, node: int, acl: bytes, /) -> None:
+        """No simulation asks the extension for one."""
+
     def offer_bare(self, nodes: Sequence[int], /) -> None:
         self.bare.update(nodes)
 

@@ -253,6 +253,17 @@ def check_bare(shim, session: Session) -> None:
     assert asked(LISTXATTR, b"short", 9) is None
     assert get(b"user.a", 8) is None
     assert shim.found_bare() == 7
+    shim.offer_acl(8, b"without attributes")
+    assert get(absent[3], 8) is None
+    for acl, answer in ((b"list", (0, b"list")), (b"", (errno.ENODATA, b"")), (bytes(256), None), (bytes(2000), None)):
+        shim.offer_attributes(8, attributes(8))
+        assert get(absent[3], 8) is None, "it ends with the attributes"
+        shim.offer_acl(8, acl)
+        assert [get(name, 8) for name in absent[2:]] == [None, answer, None]
+    for number in range(1100):
+        shim.offer_acl(8, b"%d" % number)
+        assert get(absent[3], 8) in ((0, b"%d" % number), *[None] * (number > 1000))
+    shim.invalidate([8], (), Part.ATTRIBUTES)
     for end in (
         lambda: shim.invalidate([9], (), Part.XATTRS),
         lambda: shim.invalidate(None, (), Part.XATTRS),

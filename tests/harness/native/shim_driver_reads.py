@@ -371,7 +371,8 @@ def check_packed_replies(rig: Mount, rounds: int) -> None:
     for chunk, item in items.items():
         inode = item.inode
         assert rig.ask(LOOKUP, DIRECTORY, b"p%d\0" % chunk).endswith(attributes(inode))
-        assert (rig.ask(GETXATTR, inode.ino, bytes(8) + b"system.posix_acl_access\0") is not None) == inode.is_bare
+        assert (rig.ask(GETXATTR, inode.ino, bytes(8) + b"user.a\0") is not None) == inode.is_bare
+        assert rig.ask(GETXATTR, inode.ino, b"\xff" * 8 + b"system.posix_acl_access\0") == (inode.acl or errno.ENODATA)
         assert rig.ask(OPEN, inode.ino, open_body())
         assert rig.pread(0, node=inode.ino) == SMALL[chunk]
         assert shim.opened_file(inode.ino)[::4] == (chunk, inode.in_cache)
