@@ -14,11 +14,12 @@ from typing import Final
 from shoalfs.base.limits import MIB, PUT_LARGE_BYTES_MAX
 
 HUGE_PAGE_BYTES: Final = 2 * MIB
-KEPT_BYTES_MAX: Final = 64 * MIB  # of buffers of one size that are not in use; twice that of all sizes
+KEPT_BYTES_MAX: Final = 64 * MIB  # by default, of buffers of one size that are not in use; twice that of all sizes
 SIZE_BYTES_MAX: Final = PUT_LARGE_BYTES_MAX  # so there are few sizes
 
 _kept_bytes_max: Final = [KEPT_BYTES_MAX]
 _unused: Final[dict[int, list[mmap.mmap]]] = {}  # by their number of huge pages; any thread appends and pops
+_fewest: Final[dict[int, int]] = {}  # the least length of each of those lists since free_idle()
 
 
 def buffer(size_bytes: int, at_bytes: int) -> memoryview:
@@ -34,6 +35,7 @@ def buffer(size_bytes: int, at_bytes: int) -> memoryview:
         mapping = unused.pop()
     except IndexError:
         mapping = _mapped(pages)
+    _fewest[pages] = min(_fewest.get(pages, 0), len(unused))
     owner = (ctypes.c_ubyte * len(mapping)).from_buffer(mapping)  # all views refer to it
     weakref.finalize(owner, _keep, pages, mapping).atexit = False
     start = _first_huge(mapping) - at_bytes
@@ -41,8 +43,15 @@ def buffer(size_bytes: int, at_bytes: int) -> memoryview:
 
 
 def keep_at_most(size_bytes: int) -> None:
-    """Lower the limit on the unused buffers that are kept, below KEPT_BYTES_MAX."""
-    _kept_bytes_max[0] = min(size_bytes, KEPT_BYTES_MAX)
+    """Set the limit on the unused buffers that are kept. Above KEPT_BYTES_MAX, call :func:`free_idle` regularly."""
+    _kept_bytes_max[0] = size_bytes
+
+
+def free_idle() -> None:
+    """Free the buffers that were not needed since the last call."""
+    for pages, unused in _unused.copy().items():
+        del unused[: _fewest.get(pages, 0)]
+        _fewest[pages] = len(unused)
 
 
 def _mapped(pages: int) -> mmap.mmap:

@@ -20,7 +20,7 @@ from shoalfs.base.errors import PeerUnreachable, TargetDown, UserError
 from shoalfs.base.limits import DISK_CALL_MS_MAX, OPEN_TIMEOUT_MS, TARGETS_PER_SERVER_MAX
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver import metrics
-from shoalfs.chunkserver.buffer_sizes import further_bytes
+from shoalfs.chunkserver.buffer_sizes import further_bytes, keep_buffers_while_needed
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import ADD_TARGET, PUT_CHAIN
 from shoalfs.chunkserver.forwarder import Addresses, Forwarder
@@ -118,19 +118,19 @@ async def run(
         gate = Gate(leader, service.rpc) if options.listen.startswith("tcp:") else None  # else there is no certificate
         async with serving_natively(service.rpc, manager.targets, gate), trio.open_nursery() as nursery:
             nursery.start_soon(leader.learn)
+            nursery.start_soon(keep_buffers_while_needed, further)
             if gate is not None:
                 nursery.start_soon(gate.run)
             if options.machine is not None:
                 await nursery.start(follow_revocations, options.machine, leader, service.rpc)
             address = await nursery.start(serve, carriers, options.listen, service.rpc, hello)
-            peers = ChunkClient(network)
             heartbeats = HeartbeatLoop(
                 leader,
                 options.node,
                 options.rack,
                 options.advertise or address,
                 manager,
-                peers,
+                ChunkClient(network),
                 service.rpc.waiting_peers,
             )
             nursery.start_soon(heartbeats.run)

@@ -21,7 +21,7 @@ _SETTINGS: Final = {
 def reuse_large_buffers(kept_bytes: int = KEPT_BYTES) -> None:
     """Have glibc keep freed buffers for the next ones. It would return them to the kernel, and faulting their pages in
     again costs more than copying the bytes. Does nothing with other C libraries."""
-    huge_pages.keep_at_most(kept_bytes)
+    huge_pages.keep_at_most(min(kept_bytes, huge_pages.KEPT_BYTES_MAX))
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         for parameter, value in {**_SETTINGS, _TRIM_THRESHOLD: min(kept_bytes, _INT_MAX)}.items():

@@ -42,3 +42,12 @@ def test_unused_memory_of_many_sizes_is_bounded():
     del views
     kept_bytes = sum(pages * len(kept) for pages, kept in huge_pages._unused.items()) * huge_pages.HUGE_PAGE_BYTES
     assert huge_pages.KEPT_BYTES_MAX <= kept_bytes <= 2 * huge_pages.KEPT_BYTES_MAX
+
+
+def test_only_buffers_that_stayed_unused_are_freed(monkeypatch):
+    monkeypatch.setattr(huge_pages, "_kept_bytes_max", [256 * MIB])
+    for count, kept in ((40, 40), (10, 10), (0, 0)):
+        views = [aligned(6 * MIB) for _ in range(count)]
+        del views
+        huge_pages.free_idle()
+        assert len(huge_pages._unused[3]) == kept
