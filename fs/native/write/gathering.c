@@ -52,16 +52,18 @@ static struct write_run *last_run_of(struct gathering *gathering, uint64_t node)
     return NULL;
 }
 
-/* The slab in which the write has room, if it continues a long stream; otherwise NULL. */
+/* The slab in which the write has room, if it continues a long stream; otherwise NULL. The first begins with a window,
+ * so that the end of a slab seldom divides a chunk. */
 static struct slab *slab_for(struct write_permit *permit, const struct fuse_write_in *asked)
 {
     bool is_long = asked->offset - permit->stream_start >= LONG_STREAM_BYTES;
+    bool may_begin = permit->slab || asked->offset % permit->window_bytes < FUSE_IO_BYTES_MAX;
 
     if (!is_long || (permit->slab && asked->size > SLAB_BYTES - permit->slab->used_bytes)) {
         slab_release(permit->slab);
         permit->slab = NULL;
     }
-    if (is_long && !permit->slab && asked->size <= SLAB_BYTES)
+    if (is_long && may_begin && !permit->slab && asked->size <= SLAB_BYTES)
         permit->slab = slab_take();
     return permit->slab;
 }
