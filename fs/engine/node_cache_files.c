@@ -15,7 +15,8 @@
 #include <time.h>
 #include <unistd.h>
 
-#define CACHESTAT 451 /* the system call, since Linux 6.5 */
+#include "transport/native/page_cache.h"
+
 #define NAME_BYTES 96 /* of a file below the cache's directory */
 
 /* The rule is that of part_bytes() in Python. */
@@ -47,10 +48,7 @@ static void name_file(char *name, const struct range *of, const struct place *at
  * it. */
 static bool read_directly(int fd, const struct place *at, char *buffer)
 {
-    uint64_t range[] = {at->offset, at->length / PAGE_BYTES * PAGE_BYTES}, pages[5];
-    uint64_t page_bytes = (uint64_t)getpagesize(); /* it counts the kernel's pages, which may have 64 KiB */
-
-    if ((!syscall(CACHESTAT, fd, range, pages, 0) && pages[0] * page_bytes >= range[1]) || fcntl(fd, F_SETFL, O_DIRECT))
+    if (page_cache_has(fd, at->offset, at->length / PAGE_BYTES * PAGE_BYTES) || fcntl(fd, F_SETFL, O_DIRECT))
         return false;
     if (pread(fd, buffer, round_up(at->length, PAGE_BYTES), (off_t)at->offset) >= (ssize_t)at->length)
         return true;

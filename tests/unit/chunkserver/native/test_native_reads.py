@@ -1,5 +1,7 @@
 """The native threads of a chunkserver, mostly compared with Python. test_sanitized.py runs this file once more."""
 
+import ctypes
+import mmap
 import os
 import random
 from collections import Counter
@@ -211,6 +213,52 @@ async def test_damage_is_never_sent_and_is_logged(tmp_path, caplog):
         assert await server.both(GET, GetChunk(1, 8, 0, 1)) is ChunkMissing
         os.truncate(segment, 50_000)
         assert await server.both(GET, whole) is ChunkCorrupt
+
+
+def cached_bytes(segments):
+    total = 0
+    for path in segments.iterdir():
+        with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY) as pages:
+            flags = ctypes.create_string_buffer(len(pages) // mmap.PAGESIZE + 1)
+            address = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(pages)))
+            assert ctypes.CDLL(None).mincore(address, ctypes.c_size_t(len(pages)), flags) == 0
+            total += mmap.PAGESIZE * sum(flag & 1 for flag in flags.raw)
+    return total
+
+
+def make_cold(segments):
+    for path in segments.iterdir():
+        with open(path, "rb") as file:
+            os.fsync(file)
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    if cached_bytes(segments):
+        pytest.skip("this filesystem keeps its files in memory")
+
+
+async def test_cold_chunks_are_read_directly_alone_and_together(tmp_path):
+    """They are fewer reads than it takes to find a disk slow."""
+    rng, segments = random.Random(1), tmp_path / "1/segments"
+    async with gated_server(tmp_path, segment_bytes_max=MIB) as server:
+        chunks = {chunk: server.put(chunk, rng.randint(1, 30_000)) for chunk in range(1, 100)}
+        chunks[100] = server.put(100, 110 * KIB)
+        make_cold(segments)
+        assert (await server.ask(GET, GetChunk(1, 100, 0, 110 * KIB)))[1] == chunks[100]
+        assert cached_bytes(segments) == 0
+        many = rng.sample(range(1, 100), 99)
+        assert (await server.ask(GET_MANY, GetChunks(1, (*many, 200))))[1] == b"".join(map(chunks.get, many))
+        assert cached_bytes(segments) == 0
+        assert server.count("native_gets") == 100
+
+
+async def test_damage_fails_one_of_the_chunks_that_are_read_directly(tmp_path):
+    async with gated_server(tmp_path) as server:
+        chunks = [server.put(chunk, 20_000) for chunk in (1, 2, 3, 4)]
+        segment = tmp_path / "1/segments/00000001.open"
+        os.pwrite(fd := os.open(segment, os.O_WRONLY), b"damage", 24 * KIB + 10_000)
+        os.close(fd)
+        os.truncate(segment, 72 * KIB + 10_000)
+        make_cold(tmp_path / "1/segments")
+        assert (await server.both(GET_MANY, GetChunks(1, (1, 2, 3, 4))))[1] == chunks[0] + chunks[2]
 
 
 async def test_permits_follow_the_rules_on_an_open_connection(tmp_path):
