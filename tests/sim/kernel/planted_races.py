@@ -96,7 +96,7 @@ def a_recall_does_not_wait_for_names_to_expire(patch: Patch) -> None:
     patch.setattr(ExpiringNames, "wait_out", _nothing)
 
 
-@mistake("expiring_unused", "^b'.'", 0)
+@mistake("expiring_unused", "^b'.'", 1)
 def names_count_as_expired_at_the_next_tick(patch: Patch) -> None:
     def begin_expiry(self: ExpiringNames, followed: object) -> None:
         self._expired_tick = self._ticks
@@ -109,15 +109,7 @@ def a_renamed_name_keeps_its_timeout_unnoticed(patch: Patch) -> None:
     patch.setattr(ExpiringNames, "moved", _nothing)
 
 
-@mistake("expiring_names", "^b'.'", 1)
-def a_name_is_expired_before_its_thread_has_installed_it(patch: Patch) -> None:
-    async def end_early(self: Any, names: Any, pauses: object, limit_s: float) -> bool:
-        return self._expire_early is not None and await self._expire_early(names)
-
-    patch.setattr(ExpiringNames, "_end_early", end_early)
-
-
-@mistake("expiring_beside_additions", "^b'.'", 0)
+@mistake("expiring_beside_additions", "^b'.'", 1)
 def older_names_are_not_recalled(patch: Patch) -> None:
     def concerned(self: Any, txn: Any, name: Any, holders: Any, *, only_adds: bool) -> Any:
         return {one for one in holders if not self.has(one, name[0])}
@@ -125,7 +117,7 @@ def older_names_are_not_recalled(patch: Patch) -> None:
     patch.setattr(OlderNames, "concerned", concerned)
 
 
-@mistake("beside_additions", "^b'", 0)
+@mistake("beside_additions", "^b'", 1)
 def missing_names_stay_under_a_reduced_lease(patch: Patch) -> None:
     patch.setattr(LeaseCache, "reduce", lambda self, directory: None)
 

@@ -44,3 +44,12 @@ def test_successor_invalidates_only_names_with_long_timeouts(held):
 def test_successor_of_a_release_without_the_record_goes_by_its_default(held, timeout_ms, minor, expected):
     held.mounted = object()
     assert [begins_epoch(held, timeout_ms, minor) for _ in range(2)] == [expected, False]
+
+
+@pytest.mark.parametrize(("flags2", "is_used"), [(None, False), (~8 & 0xFFFF, False), (8, True)])
+def test_only_a_kernel_that_announces_it_is_told_to_expire_names(flags2, is_used):
+    """Any other would take the notification for an invalidation, and detach mounts."""
+    core = Mock(**{"session.ttl_ms": 20_000, "metadata.replies.names.timeout_s": 0})
+    init = struct.pack("=IIII", 7, 38, 0, 0) + (b"" if flags2 is None else struct.pack("=I", flags2))
+    name_caching.begin(MountTable(), KernelCache(), core, None, Root(), init)
+    assert bool(core.metadata.replies.names.start.call_args.kwargs["expire_early"]) == is_used

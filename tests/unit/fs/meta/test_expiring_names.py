@@ -8,6 +8,7 @@ import trio
 from harness.in_process.expiring_table import ExpiringTable
 from shoalfs.fs.meta.expiring_names import (
     BACKGROUND_THREADS_MAX,
+    EARLY_MAX,
     PAUSE_TICKS,
     PAUSED_MAX,
     RECENT_TICKS,
@@ -199,6 +200,56 @@ async def test_successor_does_not_assume_that_threads_of_its_predecessor_have_ru
     mount = Mount(is_inherited=True)
     await mount.idle(RECENT_TICKS)
     assert await mount.waited([(HERE, b"any")]) == TIMEOUT_S
+
+
+class NewKernel(Mount):
+    """It takes ``locked_s`` to get a directory's lock. ``expired``: each notification, with its time."""
+
+    def __init__(self, locked_s=0.0, *, succeeds=True):
+        async def expire(names):
+            await trio.sleep(locked_s)
+            self.expired.append((names, trio.current_time()))
+            return succeeds
+
+        self.expired = []
+        super().__init__(expire_early=expire)
+        self.grant()
+
+
+@pytest.mark.parametrize(("locked_s", "waited_s"), [(0, 0), (0.1, 0.1), (60, TIMEOUT_S)])
+async def test_notification_shortens_the_wait_and_never_prolongs_it(autojump_clock, locked_s, waited_s):
+    assert await NewKernel(locked_s).waited([(HERE, b"a"), (HERE, b"not cached")]) == waited_s
+
+
+async def test_failed_notification_leaves_the_wait(autojump_clock):
+    assert await NewKernel(succeeds=False).waited([(HERE, b"a")]) == TIMEOUT_S
+
+
+async def test_notification_follows_the_thread_that_would_undo_it(autojump_clock):
+    mount = NewKernel()
+    mount.runs_at = trio.current_time() + 1
+    assert await mount.waited([(HERE, b"a")]) == 1
+    ((names, at_s),) = mount.expired
+    assert (names, at_s >= mount.runs_at) == ([(HERE, b"a")], True)
+
+
+@pytest.mark.parametrize(("directory", "waited_s"), [(HERE, TIMEOUT_S), (THERE, 0)])
+async def test_notification_does_not_queue_behind_a_lookup_that_is_stuck(autojump_clock, directory, waited_s):
+    mount = NewKernel()
+    mount.names.reading["lookup"] = directory
+    assert await mount.waited([(HERE, b"a")]) == waited_s
+    assert bool(mount.expired) == (not waited_s)
+
+
+@pytest.mark.parametrize("case", ["directory", "many", "unleased", "own rename"])
+async def test_names_that_no_notification_covers_are_waited_out(autojump_clock, case):
+    mount, names = NewKernel(), [(HERE, None if case == "directory" else b"a")]
+    if case == "many":
+        names += [(HERE, b"%d" % number) for number in range(EARLY_MAX)]
+        mount.names.grant(THREAD, HERE, [name for _, name in names], LEASED_S)
+    elif case == "unleased":
+        mount.names.expire_all()
+    assert await (mount.rename(is_leased=False) if case == "own rename" else mount.waited(names)) == TIMEOUT_S
 
 
 def test_kernel_timeout_never_ends_early():
