@@ -240,6 +240,10 @@ class LeaseTable:
         """Whether the session's lease covers all names of the directory, also the missing ones."""
         return session in self._names_holders.get(directory, _UNHELD) and not self._older.has(session, directory)
 
+    def is_reduced(self, session: SessionId, directory: InodeId) -> bool:
+        """Whether the session's lease covers only the older names of the directory."""
+        return self._older.has(session, directory)
+
     def sessions(self) -> list[SessionId]:
         return list(self._held)
 

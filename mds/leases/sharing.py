@@ -406,8 +406,12 @@ class Sharing:
         """An admitted mutation waits for other sessions to drop their caches."""
         inos = set(map(itemgetter(0), change.touched.names))
         for ino in change.touched.inodes if self._admitted[change].only_commits else inos:
-            recalls = change.recalls.values()
-            if any(ino in one.inodes or any(parent == ino for parent, _ in one.names) for one in recalls):
+            # A reduced lease says nothing of what its holder is doing now, and must not keep the sharing from ending.
+            recalls, is_reduced = change.recalls.items(), self._leases.table.is_reduced
+            if any(
+                ino in one.inodes or (any(parent == ino for parent, _ in one.names) and not is_reduced(holder, ino))
+                for holder, one in recalls
+            ):
                 inode = _stored(self._admitted[change].txn, ino) if inos else None
                 self._leases.conflicts.recalled_caches(ino, change.session, 0 if inode is None else inode.size_bytes)
 

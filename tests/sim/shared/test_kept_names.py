@@ -234,3 +234,15 @@ def test_mounts_that_hold_the_lock_and_remove_each_others_names_wait_for_the_exp
             assert await found(rank, OLD[:2]) == [None, None]
 
     run_job(2, script, kind=NewKernels)
+
+
+def test_kept_names_do_not_keep_a_directory_shared_while_it_is_emptied():
+    async def script(job):
+        paths = [f"d/old-{number}" for number in range(CONTENDED_CHANGES_MAX + 8)]
+        await cached(job, paths)
+        directory = await share(job)
+        for path in paths:
+            await job.ranks[0].linux.unlink(await job.ranks[0].name(path))
+        assert not job.coherence.conflicts.is_contended(directory)
+
+    run_job(2, script, kind=OldKernels)
