@@ -82,6 +82,14 @@ class ReleaseQueue:
         while ino in self._sending:
             await self._sent.wait()
 
+    async def wait_sent(self) -> None:
+        """Have :meth:`run` send the releases so far at once, and wait for that. Those that wait for steps are left out.
+        A cancellation harms none."""
+        inos = self._pending.keys() | self._sending
+        while inos := self.among(inos).difference(self._changed()):
+            self.hurry()
+            await self._sent.wait()
+
     async def run(self) -> None:
         """Send queued releases until cancelled."""
         while True:
@@ -89,13 +97,14 @@ class ReleaseQueue:
             await wait_for(self._hurry, trio.current_time() + _DELAY_S)
             self._hurry = trio.Event()
             await self.send_all(besides=self._changed())
+            self._wake_waiters()  # what they wait for may have been taken back
             self._work = trio.Event()
             if self._pending:
                 self._work.set()
 
     async def send_all(self, besides: Collection[InodeId] = ()) -> None:
         """Send all queued releases. One that fails is logged and dropped: an orphan then keeps its bytes until the
-        session ends."""
+        session ends. Cancel it only if no open follows, which could overtake the batch that is being sent."""
         while batch := tuple(islice(filterfalse(besides.__contains__, self._pending), _BATCH_MAX)):
             if self._sending:
                 await self._sent.wait()
@@ -111,7 +120,10 @@ class ReleaseQueue:
                 log.warning("cannot report %d closed files: %s", len(batch), error)
             finally:
                 self._sending.clear()
-                sent, self._sent = self._sent, trio.Event()
-                sent.set()
+                self._wake_waiters()
             for ino in batch:
                 self._on_sent(ino)
+
+    def _wake_waiters(self) -> None:
+        sent, self._sent = self._sent, trio.Event()
+        sent.set()

@@ -81,7 +81,7 @@ class CacheListener:
 
     async def report_removals(self) -> None:
         await self._commits.commit_steps()
-        await self._releases.send_all()
+        await self._releases.wait_sent()
 
     async def settle(self, request: object) -> None:
         await self._commits.settle(request)

@@ -143,3 +143,38 @@ async def test_an_open_file_is_reported_before_its_removal_even_if_its_name_is_n
         monkeypatch.setattr(type(one.cache), "learn_name", lambda *_: None)  # as in a shared directory
         async with one.vfs.files.unlinked_here(ROOT, ROOT_INODE, b"f"):
             assert ino in one.handles.registered
+
+
+@pytest.mark.parametrize("is_sent_before", [False, True])
+async def test_a_writer_that_stops_waiting_for_a_release_leaves_it_on_its_way(cluster, monkeypatch, is_sent_before):
+    async with cluster.client() as one:
+        await ready(one)
+        ino, number = await one.make(b"f")
+        await one.vfs.files.write(number, 0, LARGE)
+        await one.vfs.files.fsync(number)
+        await one.vfs.unlink(ROOT, ROOT_INODE, b"f")
+        await closed(one)
+        read, is_sent, may_arrive, arrived = one.session.read, trio.Event(), trio.Event(), []
+
+        async def read_late(method, request):
+            if method is m.RELEASE and ino in request.inos:
+                is_sent.set()
+                await may_arrive.wait()
+                arrived.append(ino)
+            return await read(method, request)
+
+        monkeypatch.setattr(one.session, "read", read_late)
+        await one.close(number)
+        with trio.fail_after(60):
+            if is_sent_before:
+                await is_sent.wait()
+            async with trio.open_nursery() as writer:
+                writer.start_soon(one.metadata.report_removals)
+                await is_sent.wait()
+                await trio.testing.wait_all_tasks_blocked()
+                assert writer.child_tasks, "the leader does not know yet"
+                writer.cancel_scope.cancel()
+            assert ino in one.releases, "an open could overtake it"
+            may_arrive.set()
+            await one.metadata.report_removals()
+        assert arrived == [ino]
