@@ -70,6 +70,14 @@ void hash_lists_shrink(struct hash_lists *lists, size_t bytes_max)
     }
 }
 
+/* The node's cache may keep in parts what was fetched whole, and each of its files has the list. */
+static bool is_needed_again(const struct engine *engine, const struct range *of)
+{
+    if (of->length < of->chunk_bytes)
+        return of->chunk_bytes > GET_MANY_CHUNK_BYTES_MAX;
+    return *engine->node_cache.directory && node_cache_place(of, 0).stop < of->chunk_bytes;
+}
+
 void hash_lists_add(struct engine *engine, const struct range *of, const unsigned char *hashes)
 {
     struct hash_lists *lists = &engine->hash_lists;
@@ -77,7 +85,7 @@ void hash_lists_add(struct engine *engine, const struct range *of, const unsigne
     struct hash_list *list;
 
     assert_held(&engine->lock);
-    if (of->length == of->chunk_bytes || of->chunk_bytes <= GET_MANY_CHUNK_BYTES_MAX || find(lists, of))
+    if (!is_needed_again(engine, of) || find(lists, of))
         return;
     if (!(list = malloc(sizeof *list + size)))
         return;

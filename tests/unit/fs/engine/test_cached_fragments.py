@@ -1,0 +1,32 @@
+"""The read engine writes the fragments of coded chunks to the node's cache."""
+
+from pathlib import Path
+
+import pytest
+
+from harness.native.engine_checks import CHUNKS, MIB, found_in, kept
+from harness.native.engine_rig import RemoteRig
+from shoalfs.chunkserver.client.node_cache import CACHE_FRAGMENT_PARTS
+from shoalfs.fs.chunks.read_engine import load_module
+
+
+class FragmentRig(RemoteRig):
+    def range(self, *where):
+        whole = super().range(*where)
+        return *whole[:4], 1, *whole[5:]
+
+
+@pytest.mark.parametrize(("size_mib", "files"), [(2, 1), (3, CACHE_FRAGMENT_PARTS), (5, CACHE_FRAGMENT_PARTS)])
+def test_a_fragment_that_is_read_whole_is_fetched_once(tmp_path, monkeypatch, size_mib, files):
+    data, top = CHUNKS[1][: size_mib * MIB], Path("cache")
+    monkeypatch.chdir(tmp_path)
+    top.mkdir(0o700)
+    with FragmentRig(load_module(), {1: data}) as rig:
+        rig.engine.set_node_cache(bytes(top), False)
+        rig.engine.set_room(64 * MIB, True, False)
+        assert rig.read((1,)) == [data]
+        kept(rig)
+        assert len(found_in(top)) == files
+        rig.engine.clear()
+        rig.requests.clear()
+        assert (rig.read((1,)), rig.requests) == ([data], [])
