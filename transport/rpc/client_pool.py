@@ -234,8 +234,17 @@ class Network:
             return first.begin_call(method, request, done, payload, timeout_ms=timeout_ms)
 
         def answered(result: Reply[A] | ShoalError) -> None:
-            is_cut = isinstance(result, PeerUnreachable) and chosen.ended
-            if not (is_cut and first.begin_call(method, request, done, payload, timeout_ms=timeout_ms)):
+            if isinstance(result, PeerUnreachable) and chosen.ended and not first.ended:
+                self._nursery.start_soon(repeat, result)
+            else:
+                done(result)
+
+        async def repeat(result: Reply[A] | ShoalError) -> None:
+            try:
+                result = await first.call(method, request, payload, timeout_ms=timeout_ms)
+            except ShoalError as error:
+                result = error
+            finally:
                 done(result)
 
         return chosen.begin_call(method, request, answered, payload, timeout_ms=timeout_ms)

@@ -221,6 +221,20 @@ async def test_calls_under_way_are_repeated_in_tls_when_cleartext_ends(tmp_path)
         assert rig.network.counters["calls_rerouted"] == 1
 
 
+async def test_a_begun_call_waits_for_a_busy_connection_in_tls_when_cleartext_ends(tmp_path):
+    async with relayed(tmp_path) as rig:
+        await rig.put_until_clear()
+        data, results = content(1_000, 100), []
+        request = PutChunk(1, 1_000, 9, 0, hash_of(data), False)
+        assert rig.network.begin_call(rig.address, PUT, request, results.append, data, timeout_ms=100_000)
+        in_tls = rig.network._peers[rig.address].connection
+        while in_tls.begin_call(GET, GetChunk(1, 1, 0, 1), lambda result: None, timeout_ms=100_000):
+            pass  # until it has no credit left
+        rig.network.cleartext.follow(())
+        await until(lambda: results)
+        assert results[0].body.receipt.chunk == 1_000
+
+
 async def test_a_server_that_learns_the_setting_later_has_its_readers_dial_again(tmp_path):
     async with relayed(tmp_path, of_server=()) as rig:
         async with rig.network.dial_for_reads(rig.address, for_chunks=True):
