@@ -127,6 +127,7 @@ READS_NOTED_MAX: Final = 256  # access times in one request; applying them takes
 CHUNK_RANGE_MAX: Final = 65_536  # chunk numbers reserved by one request
 LEASED_ENTRIES_MAX: Final = 20_000  # a mount wants the write lease of a larger directory only if it knows all names
 NEW_FILES_MAX: Final = 1_024  # pending creates of one mount
+CLAIMS_MAX: Final = 2 * NEW_FILES_MAX  # names that one mount has claimed in shared directories
 RANGES_PER_SESSION_MAX: Final = (
     4_096  # write leases on byte ranges, of all files; beyond, a mount commits and begins again
 )

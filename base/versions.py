@@ -60,6 +60,7 @@ NOTED_DUMPS: Final = Feature("noted-dumps", 15)
 GARBAGE_SIZES: Final = Feature("garbage-sizes", 15)
 ABANDONED_FILES: Final = Feature("abandoned-files", 15)
 CLEARTEXT: Final = Feature("cleartext", 15)
+LASTING_CLAIMS: Final = Feature("lasting-claims", 15)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -97,6 +98,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     GARBAGE_SIZES,
     ABANDONED_FILES,
     CLEARTEXT,
+    LASTING_CLAIMS,
 )
 
 OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused

@@ -60,10 +60,6 @@ class Asking(Struct, eq=False):
     def __exit__(self, *_: object) -> None:
         self.among.discard(self)
 
-    def go_on(self) -> None:
-        """The reply is kept for later, until :meth:`LeaseCache.answered`."""
-        self.among.add(self)
-
     def may_learn_inode(self, ino: InodeId) -> bool:
         return not self.everything and ino not in self.inodes
 
@@ -236,8 +232,9 @@ class LeaseCache:
         self.directories.leases.pop(directory, None)
         for asking in self._asking:
             asking.names.add((directory, name))
-        names = self._names.get(directory)
-        if names is not None:
+        if (directory, name) in self.shared.claims.held:
+            self.shared.own_name((directory, name), ino)
+        elif (names := self._names.get(directory)) is not None:
             self._put_name(directory, names, name, ino)
             self._make_room(directory)
 
@@ -350,6 +347,13 @@ class LeaseCache:
         for asking in self._asking:
             asking.writes.add(ino)
         self.writes.discard(ino)
+        self.shared.claims.end_in((ino,))
+
+    def drop_claim(self, name: Name) -> None:
+        """End the claim on a name that another client asks for, also if a reply in progress would grant it."""
+        for asking in self._asking:
+            asking.names.add(name)
+        self.shared.claims.contest(name)
 
     def drop_all(self) -> None:
         """Invalidate everything except write leases."""

@@ -13,7 +13,9 @@ out, everything is invalidated, and requests wait until the leader is reached ag
 attribute only for the time that the clock has left, so a mount whose process is stopped is fenced as well.
 """
 
+import itertools
 import logging
+import secrets
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from functools import cached_property
 from operator import attrgetter
@@ -33,6 +35,7 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.contended_files import ContendedFiles
 from shoalfs.fs.meta.early_claims import EarlyClaims
+from shoalfs.fs.meta.held_claims import HeldClaim
 from shoalfs.fs.meta.invalidation import Names, Recalls
 from shoalfs.fs.meta.kept_names import KeptNames
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Name, Unknown
@@ -79,8 +82,11 @@ class Listener(Protocol):
     def shown(self, inode: m.Inode, /) -> m.Inode:
         """As :meth:`view`, but a directory is without the files that are still being created in it."""
 
-    def claimed(self, directory: InodeId, name: bytes, /) -> InodeId | Unknown:
-        """The pending file of this name in a shared directory, whose names are not cached."""
+    def claimed(self, directory: InodeId, name: bytes, /) -> InodeId | Unknown | None:
+        """Return where a name leads that this mount has claimed in a shared directory."""
+
+    def own_entries(self, directory: InodeId, /) -> int | None:
+        """Return how many entries a shared directory has gained by uncommitted changes. None: some are in flight."""
 
     async def settle(self, request: object, /) -> None:
         """Commit those that matter to the request. Raises ShoalError."""
@@ -169,14 +175,18 @@ class MetadataCache:
         self.readers = ReaderLeases(session, cache, self.left_s, above.missed_reply)
         self.moved = MovedNames(self.known, self.left_s, clock)
         self._kept = KeptNames(cache, self.replies.names.may_have_in, above.loaded_in)
-        self.early = EarlyClaims(cache)
+        self.early = EarlyClaims()
+        self.next_serial = itertools.count(1 + secrets.randbits(62)).__next__  # an earlier process may have had claims
         self.contended = ContendedFiles(clock)
-        self.shared = SharedView(cache.shared, self.left_s, lambda: session.has_doubtful, clock)
+        self.shared = SharedView(cache.shared, self.left_s, lambda: session.has_doubtful, self._own_entries, clock)
         self._asking_to_write: dict[InodeId, trio.Event] = {}
 
     @cached_property
     def _listener(self) -> Listener:
         return self._get_listener()
+
+    def _own_entries(self, directory: InodeId) -> int | None:
+        return self._listener.own_entries(directory)
 
     # --- the lease clock ---------------------------------------------------------------------------------------------
 
@@ -196,7 +206,6 @@ class MetadataCache:
                 self.drop_everything()
             has_work = await self.replies.repeat_invalidations(_LOOK_S) or self.replies.names.timeout_s
             self.replies.names.tick()
-            self.early.expire(self._clock())
             pause_s = _LOOK_S if has_work else min(max(left_s / _LOOKS_PER_LEASE, _LOOK_S), _IDLE_LOOK_S)
             due_s = trio.current_time() + (min(left_s, pause_s) or _LOOK_S)
             if await self.replies.wait_overtaken(due_s):
@@ -239,24 +248,31 @@ class MetadataCache:
         """
         if self.left_s():
             ino = self._cache.name(parent, name)
+            if isinstance(ino, Unknown):
+                ino = self._cache.shared.name(parent, name) or self._listener.claimed(parent, name)
             if ino is None:
                 self.hits += 1
                 return None
-            if isinstance(ino, Unknown):
-                ino = self._cache.shared.name(parent, name) or self._listener.claimed(parent, name)
             inode = None if isinstance(ino, Unknown) else self.known(ino) or self.shared.directory(ino)
             if inode is not None:
                 self.hits += 1
                 return inode
         with self._cache.ask() as asking:
-            request = m.Lookup(who, parent, name, self.session, with_content, *self.early.before_lookup(parent))
+            request = m.Lookup(who, parent, name, self.session, with_content)
+            if (
+                parent in self._cache.shared.claimable
+                and self.early.is_wanted(parent)
+                and self._may_claim(parent, name)
+            ):
+                spent, is_lasting = self._spent(parent, name), self.room.keeps_claims
+                request = msgspec.structs.replace(request, claim=self.next_serial(), spent=spent, is_lasting=is_lasting)
             sent_s = self._clock()
             found = (await self.read_in_session(m.LOOKUP, request)).body
-            if request.spent:
-                self.early.reported(parent, request.spent)
             if found.inode is not None and is_list(parent) and self._views.is_reused(found.inode):
                 self.drop_everything()
-            self._cache.shared.note(parent, is_shared=found.is_shared)
+            self._cache.shared.note(
+                parent, is_shared=found.is_shared, shares_subdirectories=found.shares_subdirectories
+            )
             if found.name_leased:
                 self._cache.learn_name(asking, parent, name, None if found.inode is None else found.inode.ino)
             if found.leased and found.inode is not None:
@@ -265,13 +281,45 @@ class MetadataCache:
                 self.shared.learn_name(asking, parent, name, found.inode.ino)
             if found.rights_leased and found.inode is not None:
                 self.shared.learn(asking, found.inode, sent_s, is_whole=found.inode.is_file)
-                self.early.rights_learned(found.inode.ino)
-        if found.inode is None:
-            self.early.missing(request, found, asking, sent_s)
+            if found.claimed_in is not None:
+                self._cache.has_quotas = found.has_quotas
+                claim = HeldClaim(request.claim, found.claimed_in, self._clock(), request.is_lasting)
+                self._learn_claim(asking, (parent, name), claim, sent_s)
+        if found.inode is None and found.is_shared:
+            self.early.missing(parent)
         self._looked_up(request, found)
         if found.inode is not None and asking.is_overtaken(found.inode):
             return await self.getattr(found.inode.ino)
         return found.inode if found.inode is None else self._listener.view(found.inode)
+
+    async def claim(self, who: m.Credentials, parent: InodeId, name: bytes) -> None:
+        """Request a lasting claim on a name on which no uncommitted change relies. Raises ShoalError."""
+        if not self._may_claim(parent, name):
+            return
+        wanted = m.ClaimedName(parent, name, InodeId(0), self.next_serial())
+        with self._cache.ask() as asking:
+            request, sent_s = m.Claim(who, self.session, wanted, spent=self._spent(parent, name)), self._clock()
+            reply = (await self.read_in_session(m.CLAIM, request)).body
+            self._cache.shared.note(parent, is_shared=reply.is_shared)
+            if reply.directory is not None:
+                self._cache.has_quotas = reply.has_quotas
+                claim = HeldClaim(wanted.serial, reply.directory, self._clock(), is_lasting=True)
+                self._learn_claim(asking, (parent, name), claim, sent_s)
+
+    def _may_claim(self, parent: InodeId, name: bytes) -> bool:
+        claims = self._cache.shared.claims
+        return claims.has_room and (parent, name) not in claims.held and not self._cache.is_stuck()
+
+    def _spent(self, parent: InodeId, name: bytes) -> tuple[m.SpentClaim, ...]:
+        """Return the ended claim on the name, which would be in the way of a new one. The request that carries it is
+        sent after the commit of all that was changed under it."""
+        ended = self._cache.shared.claims.ended.get((parent, name))
+        return () if ended is None else (m.SpentClaim(ended.serial),)
+
+    def _learn_claim(self, asking: Asking, name: Name, claim: HeldClaim, sent_s: float) -> None:
+        self.shared.learn_claim(asking, name, claim, sent_s)
+        if self._cache.is_stuck():
+            self._cache.shared.claims.end((name,))
 
     async def lookup_many(self, request: m.LookupMany) -> tuple[tuple[m.Found, ...], Buffer]:
         """Look up the first of the names, as many as fit one reply. Returns the answers and the payload.
@@ -301,11 +349,9 @@ class MetadataCache:
             with self._cache.ask() as asking:
                 # If so, another open is likely to follow.
                 was_opened = _closed_file(self._changing, self._handles, ino) is not None
-                request = self._cache.shared.request(ino, self.session, self.early.spent(ino), with_content=was_opened)
+                request = self._cache.shared.request(ino, self.session, with_content=was_opened)
                 sent_s = self._clock()
                 entry = (await self.read_in_session(m.GETATTR, request)).body
-                if request.spent:
-                    self.early.reported(ino, request.spent)
                 if entry.leased:
                     self._learn(asking, entry.inode)
                     content = entry.content if self._cache.inode(ino) is entry.inode else None
@@ -313,9 +359,8 @@ class MetadataCache:
                         file.fetched(entry.inode, content.data, content.extents)
                 elif entry.rights_leased:
                     self.shared.learn(asking, entry.inode, sent_s, is_whole=entry.inode.is_file)
-                    self.early.rights_learned(ino)
             left -= 1
-            if not left or not asking.is_overtaken(entry.inode):
+            if not left or not (asking.is_overtaken(entry.inode) or self._own_entries(ino) is None):
                 return self._listener.view(entry.inode)
 
     async def readdir(self, request: m.ReadDir) -> m.Listing:

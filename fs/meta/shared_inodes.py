@@ -7,8 +7,9 @@ The native extension answers the stats of a directory while it is **offered**. I
 there, so the offer is withdrawn before either is used here, and before the rights change.
 """
 
+import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, repeat
 from typing import Final
@@ -19,7 +20,8 @@ from msgspec.structs import replace
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import CONTENDED_READS_MAX
 from shoalfs.base.tally import Counting, Tally
-from shoalfs.mds.messages import SHOWN_REPORTED_MAX, WHOLE_FILE, GetAttr, Inode, SpentClaim
+from shoalfs.fs.meta.held_claims import HeldClaims
+from shoalfs.mds.messages import SHOWN_REPORTED_MAX, WHOLE_FILE, GetAttr, Inode
 
 _COUNT_MAX: Final = 4_096
 _CLOCK_S: Final = 60.0  # after this time the leader is asked for its time again, because clocks drift
@@ -75,31 +77,30 @@ class SharedInodes:
     """``claimable``: directories in which names can probably be claimed. ``leased``: the inodes that are
     certainly shared; the kernel may cache no name in them. Beyond the bounds the oldest is forgotten."""
 
-    def __init__(self, copies: NoCopies | None = None) -> None:
+    def __init__(self, copies: NoCopies | None = None, clock: Callable[[], float] = float) -> None:
         self._copies = copies or NoCopies()
+        self.claims = HeldClaims(self._copies.drop_names, clock)
         self._offered: dict[InodeId, Rights] = {}
         self._withheld: Counter[InodeId] = Counter()  # no zero entries
-        self._hints: dict[InodeId, int] = {}  # each with the leader's time of this mount's last claim
+        self._hints: dict[InodeId, bool] = {}  # each with whether its new subdirectories are shared, too
         self._leased: dict[InodeId, _Leased] = {}
         self.changing = Tally[_Name]()  # the names, also WHOLE_FILE, that mutations of this mount are changing
         self._shown_ns: dict[InodeId, int] = {}  # outlasts the leases, for a new leader
         self.claimable = self._hints.keys()
         self.leased = self._leased.keys()
 
-    def note(self, directory: InodeId, *, is_shared: bool, claimed_ns: int = 0) -> None:
-        """Remember whether the leader has called a directory shared.
-
-        ``claimed_ns`` is the time at which the leader granted a claim. Attributes from before lack the claimed file,
-        and they stay cached if a change overtakes the reply.
-        """
+    def note(self, directory: InodeId, *, is_shared: bool, shares_subdirectories: bool | None = None) -> None:
+        """Remember whether the leader has called a directory shared."""
         if not is_shared:
             self._hints.pop(directory, None)
             return
-        if claimed_ns:
-            self._withdraw(directory)
-        self._hints[directory] = max(self._hints.get(directory, 0), claimed_ns)
+        known = self._hints.get(directory, False)
+        self._hints[directory] = known if shares_subdirectories is None else shares_subdirectories
         if len(self._hints) > _COUNT_MAX:
             del self._hints[next(iter(self._hints))]
+
+    def shares_subdirectories(self, directory: InodeId) -> bool:
+        return self._hints.get(directory, False)
 
     def learn_rights(self, rights: Rights) -> None:
         entry = self._entry(ino := rights.inode.ino)
@@ -136,10 +137,24 @@ class SharedInodes:
 
     def name(self, directory: InodeId, name: bytes) -> InodeId | None:
         """Return the inode of a name in a shared directory, or None if the name is not cached."""
+        if (claim := self.claims.held.get((directory, name))) is not None:
+            return claim.ino
         return self._leased[directory].names.get(name) if directory in self._leased else None
+
+    def own_name(self, name: _Name, ino: InodeId | None) -> None:
+        """Record a change that this mount has made under its claim on the name."""
+        if name[0] in self._leased:
+            self._leased[name[0]].names.pop(name[1], None)
+        if entries := self.claims.move(name, ino):
+            self.resized(name[0], entries, math.inf)
 
     def _rights(self, ino: InodeId) -> Rights | None:
         return self._leased[ino].rights if ino in self._leased else None
+
+    def own_size(self, directory: InodeId) -> int | None:
+        """Return the cached size of a directory, if it counts each change of this mount exactly once."""
+        rights = self._rights(directory)
+        return None if rights is None or rights.is_unsure else rights.inode.size_bytes
 
     def rights_of(self, ino: InodeId) -> Inode | None:
         """The inode's size, times and link count may be outdated."""
@@ -166,16 +181,12 @@ class SharedInodes:
 
     # --- times -------------------------------------------------------------------------------------------------------
 
-    def request(
-        self, ino: InodeId, session: SessionId, spent: tuple[SpentClaim, ...] = (), *, with_content: bool = False
-    ) -> GetAttr:
+    def request(self, ino: InodeId, session: SessionId, *, with_content: bool = False) -> GetAttr:
         """A GetAttr for the inode, which also reports the stats that this mount has answered by itself."""
         self._withdraw(ino)
         rights = self._rights(ino)
         answered = (0, 0) if rights is None else (rights.inode.version, CONTENDED_READS_MAX - rights.stats_left)
-        return GetAttr(
-            ino, session, answered=answered, shown_ns=self._shown_ns.get(ino, 0), with_content=with_content, spent=spent
-        )
+        return GetAttr(ino, session, answered=answered, shown_ns=self._shown_ns.get(ino, 0), with_content=with_content)
 
     def stat(self, ino: InodeId, before_s: float, wall_ns: int, after_s: float) -> Inode | None:
         """A directory with running times (`mds/leases/running_times.py`): this machine's time of day, which was read
@@ -193,7 +204,7 @@ class SharedInodes:
     def _running(self, ino: InodeId) -> Rights | None:
         """The rights from which a stat may be answered."""
         rights = self._rights(ino)
-        if rights is None or not rights.inode.is_dir or rights.leader_ns < self._hints.get(ino, 0):
+        if rights is None or not rights.inode.is_dir:
             return None
         return rights if rights.stats_left and not rights.is_unsure else None
 
@@ -238,25 +249,29 @@ class SharedInodes:
 
     def change(self, names: Sequence[_Name]) -> Counting:
         """Encloses a mutation of this mount, which ends its leases on these names without a recall."""
+        self.claims.end(names)
         for ino, name in names:
             if ino in self._leased and self._leased[ino].names.pop(name, None) is not None and name != WHOLE_FILE:
                 self._copies.drop_names([(ino, name)])
         return self.changing.during(names)
 
-    def drop(self, names: Iterable[_Name], changed: Iterable[InodeId] = ()) -> None:
+    def drop(self, names: Collection[_Name], changed: Iterable[InodeId] = ()) -> None:
         """Drop cached names, and the cached state of the ``changed`` inodes. The rights of those inodes stay cached."""
+        self.claims.end(names)
         if self._leased:
             for ino, name in chain(names, zip(changed, repeat(WHOLE_FILE))):
                 if ino in self._leased:
                     self._leased[ino].names.pop(name, None)
 
-    def recalled(self, inos: Iterable[InodeId]) -> None:
+    def recalled(self, inos: Collection[InodeId]) -> None:
         """Drop these inodes. A recall lists them among its directories, even if they are files."""
+        self.claims.end_in(inos)  # a further change would not show in times that stand still
         for ino in self.leased & inos:
             self._withdraw(ino)
             del self._leased[ino]
 
     def clear(self) -> None:
+        self.claims.end_all()
         self.withdraw_all()
         self._copies.drop_names([(ino, None) for ino in self._leased])
         self._hints.clear()

@@ -1,13 +1,13 @@
 """SharedView: :class:`~shoalfs.fs.meta.shared_inodes.SharedInodes` with the clocks that it needs."""
 
-import math
 import time
 from collections.abc import Callable
 
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
-from shoalfs.fs.meta.lease_table import Asking
+from shoalfs.fs.meta.held_claims import HeldClaim
+from shoalfs.fs.meta.lease_table import Asking, Name
 from shoalfs.fs.meta.shared_inodes import Rights, SharedInodes
 from shoalfs.mds.messages import WHOLE_FILE, Inode
 
@@ -16,7 +16,7 @@ class SharedView:
     """Answers from the cached parts of shared inodes, while their leases are valid.
 
     ``left_s`` returns how long leases stay valid. ``is_in_doubt`` returns whether a mutation without a reply may yet be
-    applied.
+    applied. ``own_entries``: see :meth:`Listener.own_entries`.
     """
 
     def __init__(
@@ -24,8 +24,10 @@ class SharedView:
         inodes: SharedInodes,
         left_s: Callable[[], float],
         is_in_doubt: Callable[[], bool],
+        own_entries: Callable[[InodeId], int | None],
         clock: Callable[[], float],
     ) -> None:
+        self._own_entries = own_entries
         self._inodes = inodes
         self._left_s = left_s
         self._is_in_doubt = is_in_doubt
@@ -39,17 +41,29 @@ class SharedView:
         if not asking.may_learn_inode(inode.ino):
             self._inodes.learn_leased(inode)
         else:
-            self._inodes.learn_rights(Rights(inode, inode.ctime_ns, sent_s, self.clock()))
+            self._inodes.learn_rights(self._with_own_entries(Rights(inode, inode.ctime_ns, sent_s, self.clock())))
             if is_whole:
                 self.learn_name(asking, inode.ino, WHOLE_FILE, inode.ino)
 
-    def grown(self, asking: Asking, directory: Inode, sent_s: float) -> None:
-        """As :meth:`learn`, and this mount has made a file there since, which the leader does not count yet."""
-        known = self._inodes.rights_of(directory.ino)
-        if asking.may_learn_inode(directory.ino) and (known is None or known.ctime_ns <= directory.ctime_ns):
-            self.learn(asking, replace(directory, size_bytes=directory.size_bytes + 1), sent_s)
-        else:
-            self._inodes.resized(directory.ino, 1, math.inf)
+    def _with_own_entries(self, rights: Rights) -> Rights:
+        """Add this mount's uncommitted names to a directory's size. While a batch of them is in flight the reply may
+        have them or not, so the cached size stays."""
+        inode = rights.inode
+        if (entries := self._own_entries(inode.ino)) != 0:
+            size_bytes = self._inodes.own_size(inode.ino) if entries is None else inode.size_bytes + entries
+            rights.is_unsure = size_bytes is None
+            rights.inode = inode if size_bytes is None else replace(inode, size_bytes=max(0, size_bytes))
+        return rights
+
+    def learn_claim(self, asking: Asking, name: Name, claim: HeldClaim, sent_s: float) -> None:
+        """Record the claim that a reply has granted, with the rights of its directory.
+
+        It is of no use if, since the request was sent, it was recalled, the leader or the session has changed, or a
+        call here has used the name.
+        """
+        is_free = asking.may_learn_name(*name) and name not in self._inodes.changing and not self._is_in_doubt()
+        self._inodes.claims.add(name, claim, is_valid=is_free and asking.may_learn_write(name[0]))
+        self.learn(asking, claim.directory, sent_s)
 
     def learn_name(self, asking: Asking, directory: InodeId, name: bytes, ino: InodeId) -> None:
         if asking.may_learn_name(directory, name) and not self._is_in_doubt():

@@ -108,7 +108,7 @@ class Batches:
         self._handles.registered.add(ino)
         if self._cache.inode(ino) is None:
             self._cache.drop_write(ino)  # the leader has not leased the inode, so there is no write lease either
-        elif not file.has_claim and self._session.is_current:
+        elif not file.is_contested and self._session.is_current:
             self._session.locks.delegate(ino)
 
     def refused(self, request: m.Create, error: ShoalError) -> None:
@@ -128,6 +128,7 @@ class Batches:
         """Report entries and pending files that will never be committed, and drop what the caches show of them."""
         inodes = {ino for entry in entries for ino in entry.inodes or (entry.ino,)}
         inodes.update(file.request.parent for file in files)
+        inodes.update(directory for entry in entries for directory, _, _ in entry.claimed)
         count = len(entries) + sum(file.state is OPEN for file in files)
         log.error("%d changes of names, attributes or files are lost, the next fsync fails with EIO: %s", count, error)
         self.list_lost(entries, files)

@@ -61,8 +61,11 @@ class CacheListener:
     def shown(self, inode: m.Inode) -> m.Inode:
         return self._queue.shown(inode)
 
-    def claimed(self, directory: InodeId, name: bytes) -> InodeId | Unknown:
+    def claimed(self, directory: InodeId, name: bytes) -> InodeId | Unknown | None:
         return self._claims.name(directory, name)
+
+    def own_entries(self, directory: InodeId) -> int | None:
+        return self._commits.own_entries(directory)
 
     def may_exist(self, directory: InodeId, name: bytes) -> None:
         self._native.may_exist(directory, name)

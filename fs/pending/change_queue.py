@@ -10,8 +10,9 @@ The queue goes on in the native extension, with the files that were closed there
 from :meth:`ChangeQueue.end`, :meth:`ChangeQueue.behind` or :meth:`LeasedView.to_change`, which take those over.
 
 **Invariant**: for each inode that an entry changes, and each directory of a pending file, the leader counts this
-session as the holder of the write lease, or will with the step that makes the inode, or the file's name is claimed;
-unless the session is lost. :meth:`ChangeQueue.check` has the others.
+session as the holder of the write lease, or will with the step that makes the inode; unless the session is lost. A
+shared directory is none of these inodes: there the leader counts a claim on each name that is changed.
+:meth:`ChangeQueue.check` has the others.
 """
 
 from collections import Counter, OrderedDict
@@ -39,6 +40,7 @@ from shoalfs.fs.pending.file_record import (
     READY,
     REQUESTED,
     STORING,
+    ClaimedChange,
     Creation,
     Entry,
     FileRecord,
@@ -55,6 +57,7 @@ CREATED_BYTES_MAX: Final = 256  # the outcome of a CREATE, without the file's ac
 _FILES_SOON: Final = FILE_STEPS_MAX // 8  # this many files are sent at once, well before creates have to wait
 _BYTES_SOON: Final = (STEP_COMMANDS_MAX - 1) * COMMAND_BYTES_MAX
 _NUMBERED: Final = (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.LINK)  # these steps rely on a reserved inode number
+_REMOVING: Final = (m.Op.UNLINK, m.Op.RMDIR)
 _CREATE: Final = int(m.Op.CREATE)
 _WITH_BYTES: Final = (_CREATE, int(m.Op.COMMIT_INLINE))
 _NONE: Final = InodeId(0)
@@ -70,6 +73,13 @@ def step_of(op: int, request: Message, ino: InodeId, at_ns: int | None = None, r
 
 def request_in(step: m.Step) -> Any:
     return msgspec.msgpack.decode(step.body, type=m.FOOTPRINTS[m.Op(step.op)].request)
+
+
+def claimed_by(step: m.Step, changed: Iterable[m.Inode]) -> list[ClaimedChange]:
+    """Return the names that a step changes in other directories than the ``changed`` ones, which are leased."""
+    names, leased = m.names_of(request_in(step)), {inode.ino for inode in changed}
+    gains = (-1, int(not step.replaced)) if step.op == m.Op.RENAME else (-1 if step.op in _REMOVING else 1,)
+    return [(*name, gain) for name, gain in zip(names, gains, strict=False) if name[0] not in leased]
 
 
 def _step_for(file: FileRecord, content: Held | m.CommitExtents) -> m.Step:
@@ -105,6 +115,9 @@ class ChangeQueue:
         self.inodes: Collection[InodeId] = self._shown.keys()
         self.opened_up: set[InodeId] = set()  # the changed directories in which other clients change other names
         self.unlinked: set[InodeId] = set()  # the changed files that have lost a name, and have another
+        # By shared directory: the number of the last complete step on each claimed name, and what all of them add.
+        self.claimed: dict[InodeId, dict[bytes, int]] = {}
+        self._claimed_entries: dict[InodeId, int] = {}
 
     def __contains__(self, ino: object) -> bool:
         """Whether a complete step changes the inode, or names in it."""
@@ -143,9 +156,27 @@ class ChangeQueue:
         found = (entry for entry in reversed(self._entries.values()) for ino in entry.inodes if ino in inos)
         return next(found).number if any(ino in self._shown for ino in inos) else 0
 
+    def last_claimed(self, directory: InodeId, name: bytes | None = None) -> int:
+        """Return the number of the last complete step on this claimed name (None: on any), or 0."""
+        names = self.claimed.get(directory, {})
+        return max(names.values(), default=0) if name is None else names.get(name, 0)
+
+    def relies_on(self, name: tuple[InodeId, bytes]) -> bool:
+        """Whether a step or a pending file needs the claim on the name."""
+        ino = self.files.named.get(name)
+        return (ino is not None and self.files[ino].has_claim) or name[1] in self.claimed.get(name[0], ())
+
+    def has_claimed_in(self, directory: InodeId) -> bool:
+        return directory in self.claimed or directory in self.files.claimed
+
+    def claimed_entries(self, directory: InodeId) -> int:
+        """Return how many entries steps and pending files add to a shared directory."""
+        return self._claimed_entries.get(directory, 0) + self.files.claimed.get(directory, 0)
+
     def names_in(self, directory: InodeId) -> set[bytes] | None:
         """The names that steps and pending files change. None: a step makes or changes the inode itself."""
         names = {file.request.name for file in self.files.within(directory).values()}
+        names.update(self.claimed.get(directory, ()))
         for entry in self.entries if directory in self._shown else ():
             if entry.step is not None and entry.inodes:
                 if directory in (entry.ino, entry.step.replaced):
@@ -178,10 +209,14 @@ class ChangeQueue:
         """Whether programs should wait before they create more."""
         return 2 * self._files >= FILE_STEPS_MAX or 2 * self._files_bytes >= FILE_STEPS_BYTES_MAX
 
-    def add(self, step: m.Step, changed: Sequence[m.Inode]) -> None:
-        """Append a step, with all inodes that it changes as they are afterwards."""
+    def add(self, step: m.Step, changed: Sequence[m.Inode], claimed: Sequence[ClaimedChange] = ()) -> None:
+        """Append a step, with all leased inodes that it changes as they are afterwards, and its claimed names."""
         assert changed, step
-        self._append(Entry(step.ino, step, tuple([inode.ino for inode in changed]), acl_bytes=len(changed[0].acl)))
+        inos = tuple([inode.ino for inode in changed])
+        self._append(Entry(step.ino, step, inos, acl_bytes=len(changed[0].acl), claimed=claimed))
+        for directory, name, gain in claimed:
+            self.claimed.setdefault(directory, {})[name] = self.last
+            self._claimed_entries[directory] = self._claimed_entries.get(directory, 0) + gain
         if self._records:
             self._records.put(self.last, RecordedStep(step, tuple(changed)))
         self.steps += 1
@@ -298,6 +333,13 @@ class ChangeQueue:
         if entry.step.op in _WITH_BYTES:
             self._files -= 1
             self._files_bytes -= len(entry.step.body)
+        for directory, _, gain in entry.claimed:
+            self._claimed_entries[directory] -= gain
+        for directory, name, _ in entry.claimed:
+            if self.last_claimed(directory, name) == entry.number:
+                del self.claimed[directory][name]
+                if not self.claimed[directory]:
+                    del self.claimed[directory], self._claimed_entries[directory]
         for ino in entry.inodes:
             if left := self._changed.pop(ino) - 1:
                 self._changed[ino] = left
@@ -369,6 +411,9 @@ class ChangeQueue:
         assert (self.steps, self._files, self._files_bytes) == (len(steps), len(sizes_bytes), sum(sizes_bytes))
         assert self._changed == Counter(ino for entry in entries for ino in entry.inodes)
         assert self._changed.keys() == self._shown.keys()
+        claimed = {(directory, name): one.number for one in entries for directory, name, _ in one.claimed}
+        assert claimed == {(ino, name): last for ino, names in self.claimed.items() for name, last in names.items()}
+        assert self._claimed_entries.keys() == self.claimed.keys()
         for ino, file in self.files.items():
             assert file.is_pending, ino
             assert (file.state is OPEN) != (self._entries.get(file.number) is file), ino

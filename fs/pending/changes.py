@@ -13,13 +13,12 @@ bottom up:
 `credits`           decides which writes have a reservation, and which steps fit the quotas
 `leased_view`       directories and files as the queue has left them
 `commits`           what has to be committed before a request
-`directory_leases`  and `entry_leases` request and release write leases
+`directory_leases`  and `entry_leases` request and release write leases; `claimed_names` those of single names
 `file_changes`      adds records, gives them places in the queue, and makes complete steps of small files
 `native_creates`    drains the files that the native extension has buffered
 `local_create`      and `local_names` create files, and change names and attributes
 `local_sizes`       changes the sizes of open files
 `closing`           close(2), and the release of a handle
-`claimed_names`     creates files in shared directories
 `range_leases`      requests write leases for writes, in shared files on byte ranges
 `unlink_run`        makes steps of many unlinks at a time
 `write_recalls`     commits when the leader recalls a write lease, and gives leases back while the queue is stuck
@@ -47,6 +46,7 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.step_records import Inherited, RecordedFile, RecordedStep
 from shoalfs.fs.pending.cache_listener import CacheListener
+from shoalfs.fs.pending.change_queue import claimed_by
 from shoalfs.fs.pending.claimed_names import ClaimedNames
 from shoalfs.fs.pending.closed_files import ClosedFiles
 from shoalfs.fs.pending.closing import Closing
@@ -132,14 +132,14 @@ class PendingChanges:
         if not modes.returns_early:
             extension = extension._replace(creates=None)
         self._native = native = NativeCreates(extension, core, closes, sender, view, commits, leases, files)
-        self._creates = LocalCreates(core, queue, view, native, commits, leases, entries, files)
+        self.claims = claims = ClaimedNames(core, queue)
+        self._creates = LocalCreates(core, queue, view, native, commits, leases, entries, claims, files)
         self.credits = Credits(core, queue)
-        self._names = LocalNames(core, queue, view, native, commits, leases, entries, self.credits)
+        self._names = LocalNames(core, queue, view, native, commits, leases, entries, claims, self.credits)
         self.closing = Closing(core, modes, sender, closes, files)
         self.sizes = LocalSizes(core, queue, self.credits, view, sender.times, is_enabled=modes.returns_early)
-        self.claims = ClaimedNames(core, queue, view, native, commits, self._creates)
         self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
-        self._recalls = WriteRecalls(core, queue, view, native, commits, leases, entries, self.ranges)
+        self._recalls = WriteRecalls(core, queue, view, native, commits, leases, entries, claims, self.ranges)
         directories = leases if modes.creates_locally else None
         self.listener = CacheListener(core, queue, view, native, commits, closes, directories, self._names, self.claims)
 
@@ -148,7 +148,7 @@ class PendingChanges:
         async with trio.open_nursery() as nursery:
             for part in (self._sender, self._closes, self.late, self._native):
                 nursery.start_soon(part.run)
-            for leases in (self._directories, self._entries, self._recalls):
+            for leases in (self._directories, self._entries, self.claims, self._recalls):
                 nursery.start_soon(leases.run)
 
     def __contains__(self, ino: InodeId) -> bool:
@@ -170,7 +170,8 @@ class PendingChanges:
 
     def has_changed(self, directory: InodeId) -> bool:
         """Whether the directory has changes that the leader does not know yet."""
-        return directory in self._queue or directory in self._queue.files.directories
+        queue = self._queue
+        return directory in queue or directory in queue.files.directories or directory in queue.claimed
 
     @property
     def losses(self) -> int:
@@ -204,7 +205,7 @@ class PendingChanges:
         """Create a file locally, under the directory's write lease or a claim. Returns None if the leader has to."""
         if not self._modes.creates_locally or self._records.was_applied(m.Op.CREATE):
             return None
-        return await self._creates.make(request) or await self.claims.create(request)
+        return await self._creates.make(request)
 
     async def change_name(self, request: m.Mkdir | m.Symlink | m.Link | m.Unlink | m.Rmdir) -> m.Inode | None:
         """Add or remove a name locally, and return its inode as it is afterwards; None if the leader has to."""
@@ -237,9 +238,10 @@ class PendingChanges:
         """
         if self._records.was_applied(m.Op.RENAME):
             return None
-        if (pending := self._creates.rename(request) or await self.claims.rename(request)) is not None:
+        await self._names.before_rename(request)
+        if (pending := self._creates.rename(request)) is not None:
             return pending
-        renamed, source = None, self._core.cache.name(request.parent, request.name)
+        renamed, source = None, self._view.name((request.parent, request.name))
         is_whole = isinstance(source, int) and self._files.place(source)
         if source in self._queue.files:
             renamed = await self._names.rename(request, is_synced=False, is_whole=is_whole)
@@ -407,7 +409,7 @@ class PendingChanges:
         self._sender.losses.note(left.lost, changes=len(left.lost))
         for entry in left.entries:
             if isinstance(entry, RecordedStep):
-                self._queue.add(*entry)
+                self._queue.add(*entry, claimed_by(*entry))
                 self.credits.inherited(entry)
             elif isinstance(entry, RecordedFile):
                 self._sender.add_file(entry.request, entry.directory_ns, age_s=math.inf, acl_bytes=ACL_BYTES_MAX)

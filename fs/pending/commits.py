@@ -15,7 +15,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import INODE_RANGE_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.lease_table import UNKNOWN
+from shoalfs.fs.meta.lease_table import UNKNOWN, Name
 from shoalfs.fs.meta.op_effects import names_of
 from shoalfs.fs.pending.closed_files import ClosedFiles
 from shoalfs.fs.pending.file_record import content_of
@@ -67,8 +67,24 @@ class Commits:
             await self._session.locks.publish()
         if self._queue.steps and (last := self._queue.last_step_on(self._read_by(request))):
             await self._sender.wait_committed(last, partial(self._may_pass, request))
+        if self._queue.claimed and (last := self._last_claimed_for(request)):
+            await self._sender.wait_committed(last)
+        if type(request) is m.GetAttr and self.own_entries(request.ino) is None:
+            await self._sender.wait_reply()
         if self._new_files and (files := dict.fromkeys(self._files_for(request))):
             await self._sender.create(files)
+
+    def _last_claimed_for(self, request: Any) -> int:
+        """Return the number of the last step on a claimed name that matters to the request, or 0."""
+        last = self._queue.last_claimed
+        whole = () if isinstance(request, _WALKING) else (*_listed_by(request), getattr(request, "ino", InodeId(0)))
+        return max((*(last(*name) for name in names_of(request)), *map(last, whole)), default=0)
+
+    def own_entries(self, directory: InodeId) -> int | None:
+        """See :class:`~shoalfs.fs.meta.metadata_cache.Listener`."""
+        if not self._queue.has_claimed_in(directory):
+            return 0
+        return None if self._sender.is_in_flight else self._queue.claimed_entries(directory)
 
     def _may_pass(self, request: Any) -> bool:
         """Whether the queue is stuck, and the request only walks through directories in which it has other names."""
@@ -158,7 +174,7 @@ class Commits:
         whether that succeeded."""
         try:
             made = self._new_files.made_in(ino)
-            await self._sender.wait_committed(self._queue.last_step_on((ino,)))
+            await self._sender.wait_committed(max(self._queue.last_step_on((ino,)), self._queue.last_claimed(ino)))
             await self.commit_these(made)
         except ShoalError as error:
             log.warning("cannot commit pending changes of inode %d: %s", ino, error)
@@ -167,6 +183,11 @@ class Commits:
             errno_of("committing pending changes", f"inode {ino}", error)
             return False
         return True
+
+    async def commit_claimed(self, name: Name) -> None:
+        """Commit all that relies on a claim that has ended. Raises ShoalError."""
+        await self._sender.wait_committed(self._queue.last_claimed(*name))
+        await self.commit_these(filter(None, [self._new_files.named.get(name)]))
 
     async def commit_these(self, inos: Iterable[InodeId]) -> None:
         """As :meth:`QueueSender.create`."""
@@ -198,10 +219,6 @@ class Commits:
     def has_new_number(self, ino: InodeId) -> bool:
         """Whether the number is of the newest range, which the leader takes for a step that is made now."""
         return 0 < self._session.inode_range - ino <= INODE_RANGE_MAX
-
-    def is_usable(self, ino: InodeId) -> bool:
-        """Whether a file may still be created with a number that was taken earlier."""
-        return self.has_new_number(ino) and not self._reserving.locked()
 
     def number(self) -> InodeId:
         """A number for a new inode. Call :meth:`prepare` first, and do not wait in between."""

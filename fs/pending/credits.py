@@ -99,7 +99,8 @@ class Credits:
 
     async def _before_name(self, inode: m.Inode, directory: InodeId, account: m.Account) -> None:
         size_bytes = self._size_bytes(inode)
-        if self._needs_credit(size_bytes) and directory in self._core.cache.writes and not inode.is_dir:
+        may_step = directory in self._core.cache.writes or self._core.cache.shared.claims.names_in(directory)
+        if self._needs_credit(size_bytes) and may_step and not inode.is_dir:
             await self._ask((account,), size_bytes, 1, directory, None)
 
     def _stays(self, inode: m.Inode, directory: InodeId) -> bool:

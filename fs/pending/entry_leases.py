@@ -76,12 +76,13 @@ class EntryLeases:
 
     def closed(self, ino: InodeId) -> bool:
         """The last handle on the file is closed. Returns whether its write lease is kept. In a shared directory only
-        further writes could use it, so there the file must have been written to more than once."""
+        further writes or a claimed name could use it, so there it takes such a name, or more than one write."""
         cache = self._cache
         inode = cache.inode(ino) if self._directories.is_eager and ino in cache.writes else None
         if (
             inode is not None
             and inode.parent in cache.shared.claimable
+            and ino not in cache.shared.claims.inodes
             and self._queue.shown(inode).data_version <= _WRITTEN_ONCE
         ):
             inode = None
@@ -96,7 +97,7 @@ class EntryLeases:
     def release_own(self) -> None:
         """Another mount has had to wait for something that this one has written, and probably wants the rest."""
         if self._directories.is_eager and self._own:
-            self._release_idle([*self._own])
+            self._release_idle([*self._own.difference(self._cache.shared.claims.inodes)])
             self._releases.hurry()
 
     def removed_directory(self, directory: InodeId) -> None:

@@ -76,6 +76,11 @@ class FileChanges:
         """Add a pending file. ``request`` has its number. ``directory_ns``: see :meth:`ChangeQueue.add_file`."""
         inode = empty_file(directory, request, made_ns)
         self._sender.add_file(request, directory_ns, max(0, time.time_ns() - made_ns) / 1e9, len(inode.acl))
+        if directory_ns is None:
+            self._queue.files[request.ino].is_contested = (
+                request.parent,
+                request.name,
+            ) in self._cache.shared.claims.contested
         self._cache.own_name(request.parent, request.name, request.ino)
         self._cache.born(inode)
         return inode
@@ -186,7 +191,7 @@ class FileChanges:
         creates it with all that was written.
         """
         new, files = self._queue.files.get(ino), self._core.files
-        if not self._modes.takes_steps or self._view.to_change(ino) is None or (new is not None and new.has_claim):
+        if not self._modes.takes_steps or self._view.to_change(ino) is None:
             return False
         if (file := files.peek(ino)) is None:
             return ino in files.unopened
@@ -210,7 +215,7 @@ class FileChanges:
     def _complete(self, new: FileRecord, file: FileData) -> bool:
         """Replace the record of a closed, pending file by a step, if it can be one and no change has followed it."""
         content, queue = new.closed, self._queue
-        if not self._modes.is_eager or content.data is None or content.hole_end_bytes or new.was_sent or new.has_claim:
+        if not self._modes.is_eager or content.data is None or content.hole_end_bytes or new.was_sent:
             return False
         if not (queue.may_amend(new) and new.state is CLOSED and new.ino in self._cache.writes):
             return False
@@ -236,13 +241,16 @@ class FileChanges:
             return None
         if not self._queue.has_room_for_files:
             return None
-        parent = self._view.writable(request.parent)
+        parent = self._view.for_step(name := (request.parent, request.name))
         if parent is None or given is None or len(request.data) > min(parent.inline_bytes_max, INLINE_BYTES_MAX):
             return None
         at_ns = max(parent.ctime_ns, given.ctime_ns or 0, given.directory_ns or 0)
         inode = new_file(blank_file(parent, parent.pool), parent, request, at_ns, at_ns)
-        parent = effects.with_file(parent, given.directory_ns or at_ns)
-        self._queue.add(step_of(_CREATE, request, request.ino, at_ns), (inode, parent))
+        step = step_of(_CREATE, request, request.ino, at_ns)
+        if self._view.is_claimed(name):
+            self._queue.add(step, (inode,), [(*name, 1)])
+        else:
+            self._queue.add(step, (inode, effects.with_file(parent, given.directory_ns or at_ns)))
         cache.own_name(request.parent, request.name, request.ino)
         cache.born(inode)
         self._entries.born(request.ino)

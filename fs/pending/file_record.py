@@ -9,6 +9,7 @@ the states.
 import enum
 import errno
 import stat
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -27,6 +28,8 @@ _BY_SETATTR: Final = ("mode", "acl", "uid", "gid", "atime_ns", "mtime_ns")
 _NO_REQUEST: Final = m.Create(m.ROOT_CREDENTIALS, InodeId(0), b"", 0, False)
 
 Result = m.Created | m.Progress | ShoalError
+ClaimedChange = tuple[InodeId, bytes, int]
+"""A shared directory, a name in it, and how many entries the directory gains by its change."""
 
 
 class State(enum.IntEnum):
@@ -76,6 +79,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     state: State = READY
     has_receipts: bool = False  # the step has receipts, which the leader may refuse
     acl_bytes: int = 0  # the largest size of the access control list of a file that the step creates
+    claimed: Sequence[ClaimedChange] = ()  # the names that a complete step changes under claims
 
     @property
     def has_more(self) -> bool:
@@ -92,6 +96,7 @@ class FileRecord(Entry, eq=False, gc=True):
     due_s: float = 0.0  # a file that is still open then is created without content
     directory_ns: int | None = None  # the time that its name has given the directory
     has_claim: bool = False  # the file was created under a claim (`fs/pending/claimed_names.py`)
+    is_contested: bool = False  # other clients have lately asked for that name
     has_setattr: bool = False  # a step behind the record sets attributes
 
     # From the close on:
@@ -156,9 +161,9 @@ class FileRecord(Entry, eq=False, gc=True):
 
     @property
     def is_private(self) -> bool:
-        """Whether this mount may decide its locks. Not in a shared directory: there the leader makes the mounts take
-        turns with a lock file (`mds/locks/turns.py`)."""
-        return not (self.was_sent or self.has_claim)
+        """Whether this mount may decide its locks. Not if other clients use its name: the leader makes the mounts
+        take turns with such a lock file (`mds/locks/turns.py`)."""
+        return not (self.was_sent or self.is_contested)
 
     def sent_with(self, held: Held) -> m.Create:
         """The request, with this content."""

@@ -1,9 +1,12 @@
-"""LeasedView: the directories and files under a write lease of this mount, as its uncommitted changes have left them.
+"""LeasedView: what is this mount's own, as its uncommitted changes have left it.
 
-It decides where a file may be created without a request, and what a step may change.
+It decides where a file may be created without a request, and what a step may change. There is one rule: an inode is the
+mount's own under its write lease, and a name under the write lease of its directory or under a claim.
 """
 
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NEW_FILES_MAX
@@ -31,14 +34,37 @@ class LeasedView:
         self.at_leader = Tally[InodeId]()  # the inodes that requests of this mount are changing
         self.xattrs = KnownXattrs()
         self._ids = core.session.ids
+        self._claims = core.cache.shared.claims.held
         self._changing = core.cache.shared.changing  # it is unknown here where these names lead
 
+    def name(self, name: Name) -> InodeId | Unknown | None:
+        """Return where the name leads, as :meth:`LeaseCache.name` does, also if it is claimed."""
+        return self._cache.name(*name) if (claim := self._claims.get(name)) is None else claim.ino
+
+    def directory_of(self, name: Name) -> m.Inode | None:
+        """Return the directory of a name that is this mount's own: it has the directory's write lease, or a claim."""
+        if (claim := self._claims.get(name)) is None:
+            return self.under_lease(name[0])
+        is_valid = self._session.takes_steps and self._metadata.left_s()
+        return claim.directory_at(self._metadata.shared.clock()) if is_valid else None
+
+    def is_claimed(self, name: Name) -> bool:
+        return name in self._claims
+
+    def for_step(self, name: Name) -> m.Inode | None:
+        """Return the directory as :meth:`writable` does, if a step may change this name in it."""
+        if (claim := self._claims.get(name)) is None:
+            return self.writable(name[0])
+        may_step = claim.is_lasting and self._queue.room and is_small(claim.directory)
+        return self.directory_of(name) if may_step else None
+
     def may_make(self, request: m.Create) -> bool:
-        """Whether this mount has the write lease of the directory, and knows that the name does not exist."""
-        directory = self.may_make_in(request.parent)
+        """Whether the name is this mount's own, and does not exist."""
         name = (request.parent, request.name)
-        is_free = self._cache.name(*name) is None and name not in self._changing
-        return directory is not None and is_free and can_be_made(directory, request.mode, self._metadata.map)
+        if self.name(name) is not None or name in self._changing or len(self._queue.files) >= NEW_FILES_MAX:
+            return False
+        directory = self.directory_of(name)
+        return directory is not None and can_be_made(directory, request.mode, self._metadata.map)
 
     def may_make_in(self, ino: InodeId) -> m.Inode | None:
         """The directory, if this mount may create files in it locally."""
@@ -71,22 +97,13 @@ class LeasedView:
             return None
         return self._ids.allowed(request, self._rights_of, self._child, maker) if self._ids.maps_ids else request
 
-    def allowed_in(self, directory: m.Inode, request: R) -> R | None:
-        """As :meth:`allowed`, under a claim that has come with this directory."""
-
-        def rights_of(ino: InodeId) -> m.Inode | None:
-            return directory if ino == directory.ino else self._rights_of(ino)
-
-        if self._files.fence.is_up and self._files.fence.is_overtaken():
-            return None
-        return self._ids.allowed(request, rights_of, self._child, None) if self._ids.maps_ids else request
-
     def _rights_of(self, ino: InodeId) -> m.Inode | None:
-        inode = self._cache.inode(ino) or self._cache.shared.rights_of(ino)
+        shared = self._cache.shared
+        inode = self._cache.inode(ino) or shared.rights_of(ino) or shared.claims.rights_of(ino)
         return None if inode is None else self._queue.shown(inode)
 
     def _child(self, name: Name) -> InodeId | None:
-        ino = self._cache.name(*name)
+        ino = self.name(name)
         return self._queue.files.named.get(name) if isinstance(ino, Unknown) else ino
 
     def names_in(self, directory: InodeId) -> list[bytes] | None:
@@ -97,8 +114,10 @@ class LeasedView:
         return names
 
     def with_own_changes(self, directory: m.Inode) -> m.Inode:
-        """The attributes with the effects of steps, and of the pending files in it. The leader counts claimed ones."""
+        """The attributes with the effects of steps, and of the pending files in it."""
         shown = self._queue.shown(directory)
+        if claimed := self._queue.claimed_entries(shown.ino):
+            shown = replace(shown, size_bytes=max(0, shown.size_bytes + claimed))
         if not (pending := len(self._queue.files.within(shown.ino)) - self._queue.files.claimed.get(shown.ino, 0)):
             return shown
         # Without the lease, other clients may add unknown names. ``shown`` may have files that are being committed.

@@ -1,4 +1,4 @@
-"""LocalCreates: creates files without a request to the leader, in directories under a write lease of this mount.
+"""LocalCreates: creates files without a request to the leader, under names that are this mount's own.
 
 Other clients cannot observe the difference (docs/internals/steps.md). Until such a **pending file** is committed, its
 attributes and its name are changed here, as long as no other call comes between (`fs/pending/change_queue.py`).
@@ -12,6 +12,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.new_inodes import empty_file, with_attributes
 from shoalfs.fs.pending.change_queue import ChangeQueue
+from shoalfs.fs.pending.claimed_names import ClaimedNames
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.entry_leases import EntryLeases
@@ -31,8 +32,11 @@ class LocalCreates:
         commits: Commits,
         directories: DirectoryLeases,
         entries: EntryLeases,
+        claims: ClaimedNames,
         files: FileChanges,
     ) -> None:
+        self._metadata = core.metadata
+        self._claims = claims
         self._cache = core.cache
         self._files = files
         self._queue = queue
@@ -49,6 +53,7 @@ class LocalCreates:
         if await self._directories.ask_first(request.parent):
             await self._entries.ask_free(request.parent)
         await self._directories.before_create(request.parent)
+        await self._claims.before_making(request.who, name := (request.parent, request.name))
         if not self._view.may_make(request):
             return None
         await self._commits.few_files()
@@ -58,17 +63,17 @@ class LocalCreates:
         if not self._view.may_make(request) or (allowed := self._view.allowed(request)) is None:
             return None  # the directory changed while this waited for a number, or the grant decides
         self._native.admit(request.parent, request.who)
-        directory = self._view.under_lease(request.parent)
+        directory = self._view.directory_of(name)
         assert directory is not None
         self._native.changed(request.parent)
-        self._native.may_exist(request.parent, request.name)
+        self._native.may_exist(*name)
         numbered, now_ns = msgspec.structs.replace(allowed, ino=self._commits.number()), time.time_ns()
-        return self.add_asked(directory, numbered, now_ns, self._directory_ns(directory, now_ns))
-
-    def add_asked(self, directory: m.Inode, request: m.Create, made_ns: int, directory_ns: int | None) -> m.Inode:
-        """As :meth:`FileChanges.add`, for the kernel's current request."""
-        made = self._files.add(directory, request, made_ns, directory_ns)
-        if directory_ns is not None:
+        if self._view.is_claimed(name):
+            dated = msgspec.structs.replace(allowed.attributes or m.NewAttributes(), claimed_ns=directory.mtime_ns)
+            made = self._files.add(directory, msgspec.structs.replace(numbered, attributes=dated), now_ns, None)
+            self._metadata.offer_bare(made.ino)  # the kernel asks before the first write
+        else:
+            made = self._files.add(directory, numbered, now_ns, self._directory_ns(directory, now_ns))
             self._directories.made(request.parent)
         self._records.applied(m.Op.CREATE, m.Created(made, created=True))
         return made
@@ -97,27 +102,26 @@ class LocalCreates:
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if request.parent != request.new_parent or request.flags & ~m.RenameFlags.NOREPLACE:
             return None
-        directory = self._view.may_make_in(request.parent)
+        directory, ino = self._view.directory_of(new), self._view.name(old)
         if directory is None or self._view.is_changing(old) or self._view.is_changing(new):
             return None
-        ino = self._cache.name(*old)
-        if not isinstance(ino, int) or self._cache.name(*new) is not None or request.new_name in (b".", b".."):
+        if not isinstance(ino, int) or self._view.name(new) is not None or request.new_name in (b".", b".."):
             return None
-        if self._view.allowed(request) is None:
+        file, is_claimed = self._queue.files.get(ino), self._view.is_claimed(new)
+        if file is None or not is_claimed == file.has_claim == self._view.is_claimed(old):
             return None
-        if not self._queue.rename_file(InodeId(ino), request.new_name, self._directory_ns(directory, time.time_ns())):
+        directory_ns = None if is_claimed else self._directory_ns(directory, time.time_ns())
+        if self._view.allowed(request) is None or not self._queue.rename_file(ino, request.new_name, directory_ns):
             return None
-        asking = self._cache.ask()
-        self._cache.moved_name(asking, *old, None)
-        self._cache.moved_name(asking, *new, InodeId(ino))
-        self._cache.answered(asking)
-        self._native.changed(request.parent)
+        if is_claimed:
+            file.attach(m.NewAttributes(claimed_ns=directory.mtime_ns), 0)
+            self._queue.record(file)
+        else:
+            self._native.changed(request.parent)
+            self._directories.made(request.parent)
+        self._cache.own_name(*old, None)
+        self._cache.own_name(*new, ino)
         self._native.may_exist(*new)
-        self._directories.made(request.parent)
-        return self.renamed(InodeId(ino), directory)
-
-    def renamed(self, ino: InodeId, directory: m.Inode) -> InodeId:
-        """The kernel's current request has given the pending file another name there."""
-        moved = self._cache.inode(ino) or empty_file(directory, self._queue.files[ino].request, 0)
+        moved = self._cache.inode(ino) or empty_file(directory, file.request, 0)
         self._records.applied(m.Op.RENAME, m.Renamed(moved, None))
         return ino

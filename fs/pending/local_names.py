@@ -1,10 +1,10 @@
 """LocalNames: mkdir, symlink, link, unlink, rmdir, rename and changes of attributes without a request.
 
 A call becomes a step (`fs/pending/change_queue.py`) if this mount holds all that decides its outcome, and no other
-client can see its effect without a recall: the write lease and the attributes of each inode that it changes, and where
-its names lead. Each method returns None for all other calls, and for all that would fail; the leader decides these,
-after the steps before them. So it does for an older file with uncommitted chunks. A pending file gets attributes
-and names by steps behind its place in the queue.
+client can see its effect without a recall: each inode and each name that it changes is the mount's own
+(`fs/pending/leased_view.py`). Each method returns None for all other calls, and for all that would fail; the leader
+decides these, after the steps before them. So it does for an older file with uncommitted chunks. A pending file gets
+attributes and names by steps behind its place in the queue.
 
 A step that moves a file into another account needs a credit of that (`fs/pending/credits.py`).
 
@@ -26,7 +26,8 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.meta.op_effects import doubtful
 from shoalfs.fs.pending import step_effects as effects
-from shoalfs.fs.pending.change_queue import ChangeQueue, step_of
+from shoalfs.fs.pending.change_queue import ChangeQueue, claimed_by, step_of
+from shoalfs.fs.pending.claimed_names import ClaimedNames
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.credits import Credits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
@@ -54,8 +55,10 @@ class LocalNames:
         commits: Commits,
         directories: DirectoryLeases,
         entries: EntryLeases,
+        claims: ClaimedNames,
         credits_: Credits,
     ) -> None:
+        self._claims = claims
         self._core = core
         self._session = core.session
         self._cache = core.cache
@@ -83,17 +86,19 @@ class LocalNames:
             return None
         if isinstance(request, m.Symlink) and not effects.is_target(request.target):
             return None
+        is_wanted = isinstance(request, m.Mkdir) and self._cache.shared.shares_subdirectories(request.parent)
+        if is_wanted and request.parent not in self._cache.writes:
+            return None  # other writers are about to ask for it, so it would only be recalled
         await self._directories.ask_first(request.parent)
         await self._directories.before_create(request.parent)
-        if request.parent not in self._cache.writes:
+        await self._claims.before_making(request.who, name := (request.parent, request.name))
+        if not self._is_own(name) or not await self._commits.prepare():
             return None
-        if not await self._commits.prepare():
+        parent = self._parent(name)
+        if parent is None or self._view.name(name) is not None or not self._entries.has_room:
             return None
-        parent = self._held(request.parent)
-        name = (request.parent, request.name)
-        if parent is None or not parent.is_dir or self._cache.name(*name) is not None or not self._entries.has_room:
-            return None
-        if parent.nlink >= LINK_COUNT_MAX or not can_be_made(parent, 0, self._session.map):
+        links_max = LINK_COUNT_MAX // 2 if self._view.is_claimed(name) else LINK_COUNT_MAX  # others make some, too
+        if parent.nlink >= links_max or not can_be_made(parent, 0, self._session.map):
             return None
         if (allowed := self._view.allowed(request)) is None:
             return None
@@ -119,11 +124,12 @@ class LocalNames:
         if not (self._takes(request.who) and effects.is_name(request.new_name)):
             return None
         await self._directories.before_change(request.new_parent)
-        if request.new_parent in self._cache.writes and self._links_older(ino):
+        await self._claims.before_making(request.who, name)
+        if self._is_own(name) and self._links_older(ino):
             await self._lease_inode(ino)
         await self._credits.before_link(ino, request.new_parent)
-        parent, inode = self._held(request.new_parent), self._held(ino, or_pending=True, or_open=True)
-        if parent is None or inode is None or not parent.is_dir or self._cache.name(*name) is not None:
+        parent, inode = self._parent(name), self._held(ino, or_pending=True, or_open=True)
+        if parent is None or inode is None or self._view.name(name) is not None:
             return None
         is_second_of_new = inode.nlink == 1 and self._commits.has_new_number(ino)
         if inode.is_dir or not (is_second_of_new or (self._links_older(ino) and inode.nlink < STEP_LINKS_MAX)):
@@ -179,7 +185,7 @@ class LocalNames:
         if (allowed := self._view.allowed(request)) is None:
             return None
         request, is_new = allowed, self._promise_removed(name)
-        parent, inode, is_rmdir = self._held(request.parent), self._held_at(name), type(request) is m.Rmdir
+        parent, inode, is_rmdir = self._parent(name), self._held_at(name), type(request) is m.Rmdir
         if parent is None or inode is None or inode.is_dir != is_rmdir:
             return None
         if is_rmdir and (inode.size_bytes or inode.ino in self._queue.files.directories):
@@ -218,6 +224,19 @@ class LocalNames:
             return file.content is not None and file.content.is_whole and self._handles.holders(ino) == file.handles
         return not self._handles.holders(ino) or ino in self._handles.registered
 
+    async def before_rename(self, request: m.Rename) -> None:
+        """Make the new name this mount's own, if the source is."""
+        if request.flags not in (0, m.RenameFlags.NOREPLACE) or not effects.is_name(request.new_name):
+            return
+        if (ino := self._view.name((request.parent, request.name))) not in self._cache.writes:
+            return
+        stays = request.new_parent == request.parent
+        if not stays and self._takes(request.who):
+            await self._directories.ask_first(request.new_parent)  # for that directory it is a new file
+            await self._directories.before_create(request.new_parent)
+        if self._takes(request.who) or (stays and ino in self._queue.files):
+            await self._claims.before_making(request.who, (request.new_parent, request.new_name))
+
     async def rename(self, request: m.Rename, *, is_synced: bool, is_whole: bool = False) -> m.Renamed | None:
         """Rename locally, as a step. Returns None if the leader has to do it.
 
@@ -228,16 +247,13 @@ class LocalNames:
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if not self._takes(request.who) or request.flags not in (0, m.RenameFlags.NOREPLACE):
             return None
-        if request.new_parent != request.parent and self._cache.name(*old) in self._cache.writes:
-            await self._directories.ask_first(request.new_parent)  # for that directory it is a new file
-            await self._directories.before_create(request.new_parent)
         if not effects.is_name(request.new_name) or not await self._lease((old, new)):
             return None
-        if request.new_parent != request.parent and isinstance(ino := self._cache.name(*old), int):
+        if request.new_parent != request.parent and isinstance(ino := self._view.name(old), int):
             await self._credits.before_rename(InodeId(ino), request.new_parent)
-        source, moved = self._held(request.parent), self._held_at(old)
-        target = source if request.new_parent == request.parent else self._held(request.new_parent)
-        if source is None or target is None or moved is None or not target.is_dir:
+        source, moved = self._parent(old), self._held_at(old)
+        target = source if request.new_parent == request.parent in self._cache.writes else self._parent(new)
+        if source is None or target is None or moved is None:
             return None
         if moved.is_dir and source.ino != target.ino:
             return None
@@ -246,7 +262,7 @@ class LocalNames:
         if not is_synced and moved.ino not in self._queue.files:
             return None
         replaced = None
-        if self._cache.name(*new) is not None:
+        if self._view.name(new) is not None:
             replaced = self._held_at(new)
             if replaced is None or request.flags or not self._may_replace(moved, replaced, is_whole=is_whole):
                 return None
@@ -270,15 +286,15 @@ class LocalNames:
 
     def _has_leases(self, name: Name) -> bool:
         """Whether :meth:`_lease` has nothing to do for this name."""
-        writes = self._cache.writes
-        return name[0] in writes and self._cache.name(*name) in writes and not self._directories.is_wanted(name[0])
+        is_leased = self._is_own(name) and self._view.name(name) in self._cache.writes
+        return is_leased and not self._directories.is_wanted(name[0])
 
     async def _lease(self, names: Sequence[Name]) -> bool:
         """Request the write leases that a change of these names needs. False: they would be of no use."""
-        directories = dict.fromkeys([directory for directory, _ in names])
+        directories = dict.fromkeys([name[0] for name in names if not self._view.is_claimed(name)])
         for directory in directories:
             await self._directories.before_change(directory)
-        found = [self._cache.name(*name) for name in names]
+        found = [*map(self._view.name, names)]
         inos = [InodeId(ino) for ino in found if isinstance(ino, int)]
         if not isinstance(found[0], int) or len(inos) + found.count(None) < len(found):
             return False
@@ -371,13 +387,24 @@ class LocalNames:
             return inode if file.takes_steps else None
         return inode if inode.is_dir or self._is_at_rest(ino, or_open=or_open) else None
 
+    def _is_own(self, name: Name) -> bool:
+        return name[0] in self._cache.writes or self._view.is_claimed(name)
+
+    def _parent(self, name: Name) -> m.Inode | None:
+        """Return the directory as :meth:`_held` does, if a step may change this name in it."""
+        self._core.drain(name[0])
+        directory = self._view.for_step(name)
+        return directory if directory is not None and directory.is_dir else None
+
     def _held_at(self, name: Name) -> m.Inode | None:
-        ino = self._cache.name(*name)
+        ino = self._view.name(name)
         return self._held(InodeId(ino), or_pending=True, or_open=True) if isinstance(ino, int) else None
 
     def add(self, step: m.Step, changed: Sequence[m.Inode], names: Mapping[Name, InodeId | None]) -> None:
         """Append the step, and show its effects."""
-        self._queue.add(step, changed)
+        shared = {name[0] for name in names if self._view.is_claimed(name)}
+        changed = [inode for inode in changed if inode.ino not in shared] if shared else changed
+        self._queue.add(step, changed, claimed_by(step, changed) if shared else ())
         for (directory, name), ino in names.items():
             self._cache.own_name(directory, name, ino)
             if ino is not None:
@@ -390,7 +417,7 @@ class LocalNames:
                 self._native.stepped(inode)
             else:
                 self._handles.invalidator.invalidate((inode.ino,))
-        for directory in {directory for directory, _ in names}:
+        for directory in {directory for directory, _ in names} - shared:
             self._directories.stepped_in(directory)
 
     # --- calls that go to the leader ---------------------------------------------------------------------------------
@@ -399,8 +426,9 @@ class LocalNames:
         """Return a context for a request to the leader: within it, no step builds on the inodes that may change."""
         names, inodes = doubtful(request)
         for name in names:
-            if isinstance(ino := self._cache.name(*name), int):
+            if isinstance(ino := self._view.name(name), int):
                 inodes.add(InodeId(ino))
+        self._cache.shared.claims.end(names)
         return self._at_leader.during(inodes)
 
     def done_at_leader(self, request: Message) -> None:

@@ -342,7 +342,7 @@ class NativeCreates:
         """The attributes with the effects of steps and, in a directory, of the files that were created locally."""
         if self._granted and self._handles.node_of(inode.ino) in self._granted:
             self.describe_again(inode.ino)
-        if inode.ino in self._queue.files.directories:
+        if inode.ino in self._queue.files.directories or inode.ino in self._queue.claimed:
             return self._view.with_own_changes(inode)
         return self._queue.shown(inode) if inode.ino in self._queue.inodes else inode
 

@@ -219,6 +219,17 @@ class QueueSender:
         self.wake()
 
     @property
+    def is_in_flight(self) -> bool:
+        """Whether a batch was sent and has no reply yet."""
+        return self._batch is not None
+
+    async def wait_reply(self) -> None:
+        """Wait until the batch that is in flight has its reply, or an attempt to send it has failed."""
+        batch = self._batch
+        while batch is not None and self._batch is batch and self._is_sending:
+            await self.progress.wait()
+
+    @property
     def failure(self) -> ShoalError | None:
         """The error of the last attempt, while the entry that it concerns is still there."""
         return self._failure[0] if self._failure is not None and self.queue.has_up_to(self._failure[1]) else None

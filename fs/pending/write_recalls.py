@@ -25,8 +25,9 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import WRITE_BACK_TTLS
 from shoalfs.fs.data.commit_lock import concerns_one_file, is_lack_of_room
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.lease_table import UNKNOWN, Unknown
+from shoalfs.fs.meta.lease_table import UNKNOWN, Name, Unknown
 from shoalfs.fs.pending.change_queue import ChangeQueue
+from shoalfs.fs.pending.claimed_names import ClaimedNames
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.entry_leases import EntryLeases
@@ -65,8 +66,10 @@ class WriteRecalls:
         commits: Commits,
         directories: DirectoryLeases,
         entries: EntryLeases,
+        claims: ClaimedNames,
         ranges: RangeLeases,
     ) -> None:
+        self._claims = claims
         self._entries = entries
         self._releases = core.releases
         self._view = view
@@ -118,8 +121,8 @@ class WriteRecalls:
         wanted = None
         if request.look is None:
             reply, committed = await self._write_back(request)
-        elif (wanted := self._claimed(request.ino, request.look.name)) is not None:
-            reply, committed = await self._commit_claimed(request.ino, wanted)
+        elif request.look.name and request.ino not in self._cache.writes:
+            reply, committed, wanted = await self._give_up_claim((request.ino, request.look.name))
         else:
             reply, committed = await self._look(request.ino, request.look.name)
         # The commit may have brought no lease for a directory that a step has made, so no recall of it would come.
@@ -169,24 +172,29 @@ class WriteRecalls:
         if not was_stuck:
             self._commits.wake()  # reads may pass the queue now
         self._native.revoke(None)
+        self._cache.shared.claims.end_all()
         for ino in [*self._cache.writes, *self._ranges.files]:
             if ino not in self._queue.files and not self._files.is_dirty(ino):
                 self._end_leases(ino)
                 self._owed.discard(ino)
 
-    def _claimed(self, directory: InodeId, name: bytes | None) -> InodeId | None:
-        ino = self._queue.files.named.get((directory, name or b""))
-        return ino if ino is not None and self._queue.files[ino].has_claim else None
+    async def _give_up_claim(self, name: Name) -> tuple[m.WrittenBack, list[InodeId], InodeId | None]:
+        """Commit a claimed name that another client needs. Programs go on with their other new names meanwhile.
 
-    async def _commit_claimed(self, directory: InodeId, ino: InodeId) -> _Result:
-        """Another client reads this file. The other claims stay, so programs go on with the next files meanwhile."""
-        made = self._queue.files.made_in(directory)
+        Returns as :meth:`_write_back` does, and the file that the client is likely to open next.
+        """
+        made, ino = self._queue.files.made_in(name[0]), self._claims.name(*name)
+        self._claims.asked_for(name)
         try:
-            await self._commits.commit_these((ino,))
+            await self._commits.commit_claimed(name)
         except ShoalError as error:
-            log.debug("inode %d is not committed for its reader, so a recall follows: %s", ino, error)
-            return m.WrittenBack(done=False), []
-        return m.WrittenBack(done=True), made
+            log.debug("a name in directory %d is not committed for its reader, so a recall follows: %s", name[0], error)
+            return m.WrittenBack(done=False), [], None
+        self._entries.release_own()
+        if not isinstance(ino, int) or (ino not in made and self._handles.is_held(ino)):
+            return m.WrittenBack(done=True), made, None
+        is_file = (inode := self._cache.inode(ino)) is None or inode.is_file
+        return m.WrittenBack(done=True), [*made, ino], ino if is_file else None
 
     def _released(self, files: list[InodeId], wanted: InodeId | None) -> list[InodeId]:
         """The files whose write leases end with the reply that is sent in this step, because their reader is next: the
@@ -259,10 +267,8 @@ class WriteRecalls:
 
     def _keeps_nothing(self, ino: InodeId) -> bool:
         queue = self._queue
-        is_listed = (
-            ino in queue or ino in queue.files or ino in queue.files.directories or self._commits.is_closing(ino)
-        )
-        return not is_listed and not self._files.is_dirty(ino)
+        is_listed = ino in queue or ino in queue.files or ino in queue.files.directories or ino in queue.claimed
+        return not (is_listed or self._commits.is_closing(ino) or self._files.is_dirty(ino))
 
     async def _commit_everything(self) -> m.WrittenBack:
         """For a snapshot: commit what programs have changed before this call. The leases stay, and so do the changes
@@ -286,7 +292,7 @@ class WriteRecalls:
         except ShoalError as error:
             if not concerns_one_file(error):
                 raise
-            return {*self._queue.inodes, *self._queue.files.directories}
+            return {*self._queue.inodes, *self._queue.claimed, *self._queue.files.directories}
         return set()
 
     async def _look(self, ino: InodeId, name: bytes | None) -> _Result:

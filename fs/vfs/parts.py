@@ -177,7 +177,7 @@ class Parts:
             self._revoke,
             kernel.forget_attributes,
             share,
-            SharedInodes(SharedCopies(handles)),
+            SharedInodes(SharedCopies(handles), clock),
             self._is_stuck,
             handles.invalidator.reduce_names,
         )

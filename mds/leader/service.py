@@ -22,7 +22,7 @@ import trio
 from shoalfs.base.buffers import Payload
 from shoalfs.base.errors import NotLeader, Overloaded, PosixError, ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
-from shoalfs.base.limits import CLOSED_BYTES_MAX, FETCH_BATCH_MAX, READS_NOTED_MAX
+from shoalfs.base.limits import CLAIMS_MAX, CLOSED_BYTES_MAX, FETCH_BATCH_MAX, READS_NOTED_MAX
 from shoalfs.base.method import Method, Nothing
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.mds import messages as m
@@ -40,7 +40,7 @@ from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leader.tier_service import TierService
-from shoalfs.mds.leader.write_leases import WriteLeases, takes_shared_writes
+from shoalfs.mds.leader.write_leases import WriteLeases, keeps_claims, takes_shared_writes
 from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating
 from shoalfs.mds.locks.service import LockService
@@ -515,6 +515,7 @@ class MdsService:
             takes_tree_steps=self._state.setting(txn, reads.takes_tree_steps),
             grows_chunks=self._state.setting(txn, reads.grows_chunks),
             gives_credits=self._quotas.gives_credits(txn),
+            keeps_claims=self._state.setting(txn, keeps_claims),
         )
         has_room = self._state.setting(txn, reads.takes_commit_times) and not room.is_store_full
         return m.Renewed(
@@ -541,6 +542,8 @@ class MdsService:
         """Count files as closed in the session, which ends their write leases."""
         self._state.sessions.release(request.session, request.inos)
         self._coherence.sharing.closed(request.session, request.inos)
+        for one in request.claims[:CLAIMS_MAX]:
+            self._coherence.sharing.spend(request.session, one.parent, (m.SpentClaim(one.serial),))
         for ino in request.inos:
             self._coherence.table.closed(request.session, ino)
         return Nothing()

@@ -18,7 +18,7 @@ from shoalfs.base.limits import (
     RECALLED_ENTRIES_MAX,
 )
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
-from shoalfs.base.versions import PARTIAL_LEASES, SHARED_WRITES
+from shoalfs.base.versions import LASTING_CLAIMS, PARTIAL_LEASES, SHARED_WRITES
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
 from shoalfs.mds.leader.state import LeaderState
@@ -48,6 +48,10 @@ def takes_shared_writes(txn: ReadTxn) -> bool:
 
 def takes_partial_leases(txn: ReadTxn) -> bool:
     return PARTIAL_LEASES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+
+
+def keeps_claims(txn: ReadTxn) -> bool:
+    return LASTING_CLAIMS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 class WriteLeases:
@@ -91,13 +95,20 @@ class WriteLeases:
         if request.unused:
             claims.end(session, request.unused)
         may_grant = shared.may_grant(session) and not self._state.sessions.in_grace(session)
-        if not may_grant or wanted.ino == request.unused:
+        if not may_grant or (wanted.ino == request.unused and not wanted.serial):
             return m.Claimed(None)
         if not self._state.setting(txn, takes_shared_writes) or self._quotas.refused(txn, session, (wanted.parent,)):
             return m.Claimed(None)
         directory = _to_create_in(txn, request.who, wanted.parent)
         if directory is None or not self._is_free(txn, directory, wanted.name):
             return m.Claimed(None)
+        if wanted.serial:
+            sharing.changed(shared, session)  # the name will be made, so the times may run
+            if not (self.leases_partly(txn, session) and sharing.lease_rights(session, directory)):
+                return m.Claimed(None)
+            if not self._add_lasting(txn, claims, session, wanted.serial, wanted.name):
+                return m.Claimed(None)
+            return m.Claimed(sharing.shown(txn, directory), rights_leased=True, has_quotas=has_quotas(txn))
         now_ns = sharing.now_ns()
         if not claims.add(session, wanted.ino, wanted.name, self._now_ms(), now_ns, is_rename=request.is_rename):
             return m.Claimed(None)
@@ -108,6 +119,9 @@ class WriteLeases:
         rights_leased = sharing.lease_rights(session, directory)
         shown = sharing.shown(txn, directory)
         return m.Claimed(shown, rights_leased=rights_leased, has_quotas=has_quotas(txn), claimed_ns=now_ns)
+
+    def _add_lasting(self, txn: ReadTxn, claims: Claims, session: SessionId, serial: int, name: bytes) -> bool:
+        return self._state.setting(txn, keeps_claims) and claims.add_lasting(session, serial, name, self._now_ms())
 
     def claim_early(self, txn: ReadTxn, request: m.Lookup, directory: m.Inode) -> m.LookedUp | None:
         """The reply to a lookup that has found no such name, if it gets a claim. That is only while the directory's
@@ -122,12 +136,16 @@ class WriteLeases:
             return None
         if (is_limited := has_quotas(txn)) and self._quotas.refused(txn, session, (directory.ino,)):
             return None
-        if not (
-            sharing.lease_rights(session, directory) and claims.add_early(session, request.claim, name, self._now_ms())
-        ):
+        if not sharing.lease_rights(session, directory):
+            return None
+        if request.is_lasting:
+            if not self._add_lasting(txn, claims, session, request.claim, name):
+                return None
+        elif not claims.add_early(session, request.claim, name, self._now_ms()):
             return None
         sharing.changed(shared, session)
-        return m.LookedUp(None, is_shared=True, claimed_in=sharing.shown(txn, directory), has_quotas=is_limited)
+        shown, shares = sharing.shown(txn, directory), sharing.shares_subdirectories(directory.ino)
+        return m.LookedUp(None, is_shared=True, claimed_in=shown, has_quotas=is_limited, shares_subdirectories=shares)
 
     def _is_free(self, txn: ReadTxn, directory: m.Inode, name: bytes) -> bool:
         """Whether a file could get the name, unless it is claimed."""
@@ -207,6 +225,8 @@ class WriteLeases:
             return refusal
         if inode.is_file and coherence.may_write_at_once(session, ino):
             return m.WriteLeased(granted=True, has_quotas=has_quotas(self._txn))
+        if inode.is_dir and self.leases_partly(self._txn, session):
+            coherence.sharing.before_lease(session, inode)
         shared = None if wanted is None else await self._shared_file(coherence, session, ino)
         if shared is None or wanted is None:
             answer = await coherence.lease_write(
@@ -297,9 +317,13 @@ class WriteLeases:
         session, sharing = report.session, self._coherence.sharing
         self._coherence.restore_writes(session, report.writes)
         for one in report.claims[:CLAIMS_PER_SESSION_MAX]:
-            if _is_kind(txn, one.parent, is_dir=True) and child_of(txn, one.parent, one.name) is None:
+            if _is_kind(txn, one.parent, is_dir=True) and (one.serial or child_of(txn, one.parent, one.name) is None):
                 shared = sharing.share(one.parent, Claims, session, is_needed=True)
-                if shared is not None and isinstance(shared.parts, Claims):
+                if shared is None or not isinstance(shared.parts, Claims):
+                    continue
+                if one.serial:
+                    shared.parts.add_lasting(session, one.serial, one.name, self._now_ms())
+                else:
                     shared.parts.add(session, one.ino, one.name, self._now_ms(), sharing.now_ns(), is_rename=False)
         for leased in report.ranges[: 2 * RANGES_PER_SESSION_MAX]:
             if leased.ino in sharing.inodes or _is_kind(txn, leased.ino, is_dir=False):

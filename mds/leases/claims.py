@@ -1,11 +1,13 @@
 """The claims in one shared directory. Pure.
 
-A **claim** is one session's right to a name that does not exist. The session has created a file of that name, and has
-not committed it yet. A rename adds the new name to the file's claim and keeps the old one, because the leader cannot
-know under which of them the file will come.
+A **claim** is one session's right to a name that did not exist when it was granted.
 
-An **early claim** comes with a lookup, before it is known whether any file will use it. It is not counted as a file
-until its session says so.
+A **lasting** claim is the write lease of that name: the session may make, remove and make it again, commits in between
+or not, until it releases the claim or the leader recalls it. Meanwhile only the session knows whether it exists.
+
+Mounts of 0.8.0, and all before cluster version 15, have claims for one file, which end with its commit. A rename adds
+the new name to the file's claim and keeps the old one, because the leader cannot know under which of them the file will
+come. An **early** one comes with a lookup, and is not counted as a file until its session says so.
 """
 
 from collections.abc import Callable, Collection
@@ -15,20 +17,22 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import NEW_FILES_MAX
+from shoalfs.base.limits import CLAIMS_MAX
 from shoalfs.mds.messages import Inode, SpentClaim
 from shoalfs.mds.model.inode import mtime_after
 
-CLAIMS_PER_SESSION_MAX: Final = 2 * NEW_FILES_MAX  # in one directory; some may be of calls that have failed
+CLAIMS_PER_SESSION_MAX: Final = CLAIMS_MAX  # in one directory
+LASTING_MS: Final = 8_000  # a lasting claim counts as idle so much later: its mount releases it by itself
 NAMES_PER_CLAIM_MAX: Final = 4
 
 
 class _Claim(Struct, eq=False):
     session: SessionId
-    ino: InodeId  # of an early claim: its serial, negated
+    ino: InodeId  # of an early or lasting claim: its serial, negated
     names: list[bytes]
     at_ms: int
     is_counted: bool = True  # the stored directory lacks its file
+    is_lasting: bool = False
 
 
 class Claims:
@@ -89,11 +93,25 @@ class Claims:
         self._by_name[name] = self._by_session.setdefault(session, own)[key] = claim
         return True
 
+    def add_lasting(self, session: SessionId, serial: int, name: bytes, now_ms: int) -> bool:
+        """Grant a lasting claim, under the conditions of :meth:`add_early`. A repeated request gets it again."""
+        if self.lasting(session, name) == serial > 0:
+            return True
+        if not self.add_early(session, serial, name, now_ms + LASTING_MS):
+            return False
+        self._by_name[name].is_lasting = True
+        return True
+
+    def lasting(self, session: SessionId, name: bytes) -> int:
+        """Return the serial of the session's lasting claim on the name, or 0."""
+        claim = self._by_name.get(name)
+        return -claim.ino if claim is not None and claim.is_lasting and claim.session == session else 0
+
     def spend(self, session: SessionId, spent: SpentClaim) -> None:
         """Pass an early claim on to its file, or end it. Beyond a bound it stays as it is."""
         if (early := self._by_session.get(session, {}).get(InodeId(-spent.serial))) is None:
             return
-        if spent.ino > 0:
+        if spent.ino > 0 and not early.is_lasting:
             self.add(session, spent.ino, early.names[0], early.at_ms, 0, is_rename=False)
             self.version_seen = 0  # the store may have the file already
         else:
@@ -103,7 +121,7 @@ class Claims:
         """Stop counting the files that the store has. Their claims last until their mutations have ended: only then
         does the session have their write leases, for which readers wait instead."""
         for name in self.committing:
-            if (claim := self._by_name.get(name)) is None or (ino := find(name)) is None:
+            if (claim := self._by_name.get(name)) is None or claim.is_lasting or (ino := find(name)) is None:
                 continue
             if (of_file := self._by_session[claim.session].get(ino)) is not None and of_file.is_counted:
                 of_file.is_counted = False
@@ -112,7 +130,8 @@ class Claims:
     def end_stored(self, names: Collection[bytes], find: Callable[[bytes], InodeId | None]) -> None:
         """End the claims on those of the names that the store has. ``find``: the inode to which a name leads there."""
         for name in names:
-            if (claim := self._by_name.get(name)) is not None and (ino := find(name)) is not None:
+            claim = self._by_name.get(name)
+            if claim is not None and not claim.is_lasting and (ino := find(name)) is not None:
                 self._free(claim, name)
                 self.end(claim.session, ino)  # the earlier names of that file
 

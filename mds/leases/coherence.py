@@ -208,8 +208,10 @@ class Coherence:
         """
         session, parent = request.session, request.parent
         self.conflicts.read(parent, session, is_poll=inode is None)
+        shares = self.sharing.shares_subdirectories(parent)
         if parent in self.sharing.inodes:
-            return m.LookedUp(inode, inode is not None and self.lease(session, inode), is_shared=True)
+            leased = inode is not None and self.lease(session, inode)
+            return m.LookedUp(inode, leased, is_shared=True, shares_subdirectories=shares)
         is_claimable = (
             inode is None
             and self.conflicts.is_contended(parent)
@@ -221,7 +223,7 @@ class Coherence:
         name_leased = may_lease and self.table.lease_names(session, parent, request.name)
         leased = inode is not None and self.lease(session, inode)
         self.relieve(session)
-        return m.LookedUp(inode, leased, name_leased, is_claimable)
+        return m.LookedUp(inode, leased, name_leased, is_claimable, shares_subdirectories=shares)
 
     def found_many(self, request: m.LookupMany, answer: StoredFoundMany) -> StoredFoundMany:
         """Add the leases that the session can have to the reply to a LookupMany."""
@@ -393,8 +395,9 @@ class Coherence:
                 await wait_for((recall := self.recall_write(writer, ino)).answered)
                 if not self.write_backs.is_free(ino, name):
                     await wait_for(recall.done)
-        if name and (holders := self.sharing.others(session, ino, name)):
-            await self.looks.for_claim(session, holders[0], ino, name)
+        parts = self.sharing.inodes[ino].parts if name and self.sharing.others(session, ino, name) else None
+        if name and isinstance(parts, Claims):
+            await self.looks.for_claim(session, parts, ino, name)
         if holders := self.sharing.others(session, ino, name):
             await self.sharing.wait_for(session, self.sharing.inodes[ino], holders)
 

@@ -55,6 +55,10 @@ class Conflicts:
         history = self._histories.get(ino)
         return 0 if history is None else history.turns + (history.changer != session)
 
+    def is_turn(self, ino: InodeId, session: SessionId) -> bool:
+        """Whether another session is known to have changed it last."""
+        return ino in self._histories and self._histories[ino].changer != session
+
     def reads(self, ino: InodeId, session: SessionId) -> int:
         """Return how often the session has read the inode since its last change."""
         return self._histories[ino].reads.get(session, 0) if ino in self._histories else 0

@@ -4,7 +4,7 @@ The leader asks the holder what its programs see. If the store has the same, or 
 times, the reader gets its reply without any commit. Otherwise, and for a listing, the holder commits and keeps the
 lease. The lease is recalled instead if the holder has paused, or if the directory is contended.
 
-A look for a claimed name makes its holder commit that file, and keep its other claims. They are recalled if that fails.
+A look for a claimed name makes its holder commit that name and give it up. All its claims are recalled if that fails.
 """
 
 from collections.abc import Callable
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
+from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Leases
 from shoalfs.transport.waiting import wait_for
 
@@ -36,16 +37,19 @@ class Looks:
     def recalled(self, directory: InodeId) -> None:
         self._left.pop(directory, None)
 
-    async def for_claim(self, session: SessionId, holder: SessionId, directory: InodeId, name: bytes) -> None:
+    async def for_claim(self, session: SessionId, claims: Claims, directory: InodeId, name: bytes) -> None:
         """One attempt, which all readers of the name share. The claim may outlast it."""
+        (holder,) = claims.holders(name)
         with self._leases.holdups.waiting(session, holder, "write", directory):
             if (ended := self._for_claims.get((directory, name))) is not None:
                 await wait_for(ended)
                 return
-            self._for_claims[directory, name] = trio.Event()
+            self._for_claims[directory, name], serial = trio.Event(), claims.lasting(holder, name)
             self._leases.contention.recalled(directory)
             try:
-                await self._leases.recalls.look(holder, directory, m.Look(name))
+                seen = await self._leases.recalls.look(holder, directory, m.Look(name))
+                if serial and seen is not None and seen.done and seen.directory is None:
+                    claims.spend(holder, m.SpentClaim(serial))
             finally:
                 self._for_claims.pop((directory, name)).set()
 

@@ -28,7 +28,7 @@ import trio
 from shoalfs.base.errors import DamagedRecord, ShoalError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import NEW_FILE_MS
-from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME
+from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import Claims
@@ -114,7 +114,8 @@ class Shared:
     changed_ms: int
     changer: SessionId | None = None  # the last
     altering: int = 0  # mutations
-    is_inherited: bool = False  # it is shared for the contention in its parent
+    guessed_in: InodeId | None = None  # its parent, if it is shared because writers have met beside it
+    has_met: bool = False  # a second session has changed it
     is_closing: bool = False  # no partial lease is granted any more
     is_ending: bool = False  # nor any part
     removing: set[bytes] = field(default_factory=set)  # names that admitted mutations may remove or replace
@@ -185,9 +186,10 @@ class Sharing:
 
     def calm(self, ino: InodeId) -> None:
         """Let the sharing of an inode end, because it is not contended any more."""
-        self._subdirectories.forget(ino)
-        if ino in self.inodes:
-            self.inodes[ino].calm.set()
+        if (shared := self.inodes.get(ino)) is not None:
+            shared.calm.set()
+            if shared.guessed_in is not None and not shared.has_met:
+                self._subdirectories.forget(shared.guessed_in)
 
     async def end_directory(self, session: SessionId, ino: InodeId) -> None:
         """Return when the present sharing of this directory has ended, if there is one, or if only stuck mounts keep it
@@ -216,7 +218,7 @@ class Sharing:
             shared.is_closing = shared.is_ending = True
             shared.ready.set()
             del self.inodes[shared.ino]
-            if shared.is_inherited:
+            if shared.guessed_in is not None:
                 self._leases.conflicts.forget(shared.ino)  # it has had none of its own
             self._leases.end(change)
             shared.ended.set()
@@ -304,9 +306,7 @@ class Sharing:
         shared = self.inodes.get(directory)
         if shared is None or shared.is_closing or not shared.ready.is_set() or name == SNAPSHOTS_NAME:
             return False
-        if found.is_dir:
-            self._subdirectories.entered(directory, session, found.ino)
-        is_changing = shared.altering or name in shared.removing
+        is_changing = shared.altering or name in shared.removing or self.others(session, directory, name)
         return not is_changing and shared.leases.lease_name(session, name, is_dir=found.is_dir)
 
     def shown(self, txn: ReadTxn, inode: m.Inode) -> m.Inode:
@@ -423,6 +423,9 @@ class Sharing:
     def _note_change(self, shared: Shared, session: SessionId) -> None:
         if shared.changer not in (None, session):  # no recall shows it, but alone the session would not have to ask
             self._leases.contention.waited(shared.ino, 0)
+            if shared.guessed_in is not None and not shared.has_met:
+                self._subdirectories.confirm(shared.guessed_in)
+            shared.has_met = True
         shared.changer, shared.changed_ms, shared.times.may_run = session, self._now_ms(), True
 
     def applied(self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
@@ -436,6 +439,9 @@ class Sharing:
             if ino not in conflicts.inodes and ino not in self.inodes:
                 continue
             if not (are_steps and ino in self.inodes):  # those were counted as claims
+                is_turn = not (are_steps or admitted.only_commits) and conflicts.is_turn(ino, session)
+                if is_turn and ino not in self.inodes and (directory := _stored(admitted.txn, ino)) is not None:
+                    self._subdirectories.took_turn(directory, session, self.now_ns())
                 conflicts.changed(ino, session, changed.count(ino))
             if is_done and not are_steps and ino in change.touched.inodes and self._leases.table.writer(ino) is None:
                 self._go_on(ino, session, admitted, commands)
@@ -477,19 +483,32 @@ class Sharing:
         if (shared := self.inodes.get(ino)) is not None:
             self._note_change(shared, session)
 
+    def before_lease(self, session: SessionId, directory: m.Inode) -> None:
+        """Share a directory whose write lease is requested, if writers have met in those beside it."""
+        if directory.ino in self.inodes or directory.parent == directory.ino or is_shown(directory.ino):
+            return
+        if self._leases.conflicts.is_turn(directory.ino, session):
+            self._subdirectories.took_turn(directory, session, self.now_ns())
+        if self._leases.table.writer(directory.ino) != session and self._subdirectories.guess(directory.parent):
+            self._share_guessed(directory, session)
+
+    def shares_subdirectories(self, ino: InodeId) -> bool:
+        """Whether a directory that the leader makes in this one is shared from the start."""
+        return self._subdirectories.are_shared(ino)
+
+    def _share_guessed(self, directory: m.Inode, session: SessionId) -> Shared | None:
+        if (shared := self.share(directory.ino, Claims, session)) is not None:
+            shared.guessed_in = directory.parent
+        return shared
+
     def _inherit(self, change: Change, outcome: m.Outcome) -> None:
-        """Ranks that meet in a directory go on to meet in the next one, and have left it before its second conflict.
-        Ranks that each fill directories of their own do not."""
+        """Share a new directory in a shared one, if writers have met in those beside it."""
         with suppress(msgspec.DecodeError):
-            made, session = _entry(outcome.body).inode, change.session
-            if (parent := self.inodes.get(made.parent)) is None or not self._leases.conflicts.is_contended(made.parent):
-                return
-            is_alone = self._subdirectories.made(made.parent, session, made.ino)
-            if is_alone or (parent.is_inherited and self._leases.conflicts.turns(made.parent, session) < 2):
-                return
+            made = _entry(outcome.body).inode
             is_new = made.is_dir and _stored(self._admitted[change].txn, made.ino) == made  # or this is a repetition
-            if is_new and (shared := self.share(made.ino, Claims, session)) is not None:
-                shared.is_inherited, shared.times.may_run = True, shared.ready.is_set()
+            is_guessed = is_new and made.parent in self.inodes and self._subdirectories.guess(made.parent)
+            if is_guessed and (shared := self._share_guessed(made, change.session)) is not None:
+                shared.times.may_run = shared.ready.is_set()
 
     def end(self, change: Change) -> None:
         """End the claims on the names that the mutation has made."""

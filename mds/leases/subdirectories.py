@@ -1,31 +1,61 @@
-"""Subdirectories: whether the sessions that make directories in a contended one each keep to their own. Pure."""
+"""Subdirectories: in which directories the writers meet in the subdirectories, instead of keeping to their own. Pure.
 
+Ranks that have met in `step-100/` meet again in `step-200/`, and writers that spread their files over `00/` to `ff/`
+meet in all of these. They would have left each one before its own conflicts made it shared. So once sessions have taken
+turns in some subdirectories, the next ones are shared from the start.
+"""
+
+from collections import OrderedDict
 from typing import Final
 
-from shoalfs.base.ids import InodeId, SessionId
+from msgspec import Struct
 
-_SESSIONS_MAX: Final = 4_096
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.mds.messages import Inode
+
+_GUESSES_MAX: Final = 64  # subdirectories that are shared for one meeting
+_PARENTS_MAX: Final = 4_096  # beyond, the one without a turn for longest is forgotten
+
+
+class _Parent(Struct):
+    taker: SessionId  # the last session that has followed another in a subdirectory
+    subdirectory: InodeId  # in which
+    at_ns: int
+    guesses: int = 0
 
 
 class Subdirectories:
     def __init__(self) -> None:
-        # By parent, the last one that each session has made, until any session enters another than its own.
-        self._unvisited: dict[InodeId, dict[SessionId, InodeId]] = {}
+        self._parents = OrderedDict[InodeId, _Parent]()
 
-    def made(self, parent: InodeId, session: SessionId, made: InodeId) -> bool:
-        """Record a mkdir in ``parent``.
+    def took_turn(self, subdirectory: Inode, session: SessionId, now_ns: int) -> None:
+        """Note that the session writes in a subdirectory after another.
 
-        Returns whether all sessions have kept to their own since this session's last one.
+        One common directory says nothing about the others, and a session that goes through another's finished tree
+        meets nobody. So it takes a turn in a second one, which is another session's or was made since the first.
         """
-        unvisited = self._unvisited.setdefault(parent, {})
-        if len(unvisited) >= _SESSIONS_MAX:
-            unvisited.clear()
-        is_alone, unvisited[session] = session in unvisited, made
-        return is_alone
+        known = self._parents.setdefault(subdirectory.parent, _Parent(session, subdirectory.ino, now_ns))
+        self._parents.move_to_end(subdirectory.parent)
+        if known.subdirectory != subdirectory.ino and (known.taker != session or known.at_ns < subdirectory.btime_ns):
+            known.guesses = _GUESSES_MAX
+        known.taker, known.subdirectory, known.at_ns = session, subdirectory.ino, now_ns
+        if len(self._parents) > _PARENTS_MAX:
+            self._parents.popitem(last=False)
 
-    def entered(self, parent: InodeId, session: SessionId, subdirectory: InodeId) -> None:
-        if parent in self._unvisited and self._unvisited[parent].get(session) != subdirectory:
-            self.forget(parent)
+    def are_shared(self, parent: InodeId) -> bool:
+        return parent in self._parents and self._parents[parent].guesses > 0
+
+    def guess(self, parent: InodeId) -> bool:
+        """Return whether to share one more subdirectory before any conflict, and count it."""
+        if is_shared := self.are_shared(parent):
+            self._parents[parent].guesses -= 1
+        return is_shared
+
+    def confirm(self, parent: InodeId) -> None:
+        """Go on guessing: a subdirectory that was shared has got a second writer."""
+        if parent in self._parents:
+            self._parents[parent].guesses = _GUESSES_MAX
 
     def forget(self, parent: InodeId) -> None:
-        self._unvisited.pop(parent, None)
+        """Stop guessing: a subdirectory that was shared has had only one writer."""
+        self._parents.pop(parent, None)

@@ -7,7 +7,7 @@ import msgspec
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.namespace import Entry
-from shoalfs.mds.messages.records import Credentials, Extent, Inode, SpentClaim
+from shoalfs.mds.messages.records import ClaimedName, Credentials, Extent, Inode, SpentClaim
 
 
 class Lookup(Message, frozen=True):
@@ -15,7 +15,8 @@ class Lookup(Message, frozen=True):
 
     ``session``: grant leases, and reply normally if the name does not exist; without one (0) that is ENOENT.
     ``with_content``: an open is likely to follow. ``claim``: a create is, so a missing name in a shared directory is
-    claimed under this serial, which is used once. ``spent``: of earlier such claims there.
+    claimed under this serial, which is used once. ``spent``: of earlier such claims there. ``is_lasting``: see
+    :class:`Claim`.
     """
 
     who: Credentials
@@ -25,6 +26,7 @@ class Lookup(Message, frozen=True):
     with_content: bool = False
     claim: int = 0
     spent: tuple[SpentClaim, ...] = ()
+    is_lasting: bool = False
 
 
 class Content(Message, frozen=True):
@@ -52,6 +54,7 @@ class LookedUp(Message, frozen=True):
     rights_leased: bool = False
     claimed_in: Inode | None = None
     has_quotas: bool = True  # as in Claimed
+    shares_subdirectories: bool = False  # one that the leader makes here is shared at once, since others will come
 
 
 class LookupMany(Message, frozen=True):
@@ -250,10 +253,11 @@ class Opened(Message, frozen=True):
 
 
 class Release(Message, frozen=True):
-    """The session has closed these inodes. Unknown ones are ignored."""
+    """The session has closed these inodes, and gives up these lasting claims. Unknown ones are ignored."""
 
     session: SessionId
     inos: tuple[InodeId, ...]
+    claims: tuple[ClaimedName, ...] = ()
 
 
 class GetExtents(Message, frozen=True):

@@ -321,6 +321,15 @@ MOUNT_CREDENTIALS: Final = Credentials(0, 0, is_checked=True)
 """A mount reads names for its cache. Where ids are mapped, it gets what any user of its machine may read."""
 
 
+class ClaimedName(Message, frozen=True):
+    """A name in a shared directory, with the serial of a lasting claim on it, or else with the file that has it."""
+
+    parent: InodeId
+    name: bytes
+    ino: InodeId
+    serial: int = 0
+
+
 class SpentClaim(Message, frozen=True):
     """What has become of the early claim with this serial: the file ``ino`` has its name, or (0) none will."""
 

@@ -10,15 +10,7 @@ import msgspec
 from shoalfs.base.ids import InodeId, PoolId, SessionId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import MapUpdate
-from shoalfs.mds.messages.records import Credentials, Inode, SpentClaim
-
-
-class ClaimedName(Message, frozen=True):
-    """The name of a file that a session has created in a shared directory, and has not committed."""
-
-    parent: InodeId
-    name: bytes
-    ino: InodeId
+from shoalfs.mds.messages.records import ClaimedName, Credentials, Inode, SpentClaim
 
 
 class LeasedRange(Message, frozen=True):
@@ -97,6 +89,7 @@ class Room(Message, frozen=True):
     takes_tree_steps: bool = False  # a step may give any file up to STEP_LINKS_MAX names, and unlink without leases
     grows_chunks: bool = False  # all clients read parts of large chunks cheaply
     gives_credits: bool = False  # the leader knows GET_CREDITS, and the cluster accepts large credits
+    keeps_claims: bool = False  # the cluster grants lasting claims
 
 
 class Renewed(Message, frozen=True):
@@ -300,10 +293,14 @@ class WriteLeased(Message, frozen=True):
 
 
 class Claim(Message, frozen=True):
-    """Request the right to a name that does not exist in a shared directory, for a file that the session creates
-    locally or, with ``is_rename``, has created under another claim there. The leader never waits for this. The claim
-    ends when the file is committed, or with a WRITE_BACK of the directory. ``unused``: no file will get that number,
-    so its claim in the directory ends first. If it is the number in ``claimed``, that is all."""
+    """Request the right to a name that does not exist in a shared directory. The leader never waits for this.
+
+    A WRITE_BACK of the directory ends any claim. With a serial in ``claimed`` the claim is a lasting one, which
+    otherwise ends with its release, or with a look at its name. Without, as mounts of 0.8.0 ask, it is for one file
+    that the session creates or, with ``is_rename``, has created under another claim there, and ends with that file's
+    commit. ``unused``: no file will get that number, so its claim in the directory ends first. If it is the number in
+    ``claimed``, that is all.
+    """
 
     who: Credentials
     session: SessionId
@@ -362,7 +359,7 @@ class Look(Message, frozen=True):
 class WriteBack(Message, frozen=True):
     """The leader recalls a write lease: commit the written bytes of this inode, or the files that were created in it,
     and keep no more of them without a new lease or claim. With ``look`` a busy holder may keep the lease: it then
-    reports what its programs see, and commits only for a listing; of claims it commits just that name. For ALL_WRITES,
+    reports what its programs see, and commits only for a listing; of claims it ends just that name's. For ALL_WRITES,
     from cluster version 10 on: commit all that was changed under any lease or claim before the first request with this
     ``serial``, and keep the leases.
 

@@ -129,19 +129,19 @@ def test_a_pool_that_lacks_a_server_holds_up_only_its_own_writers(coded):
 
 def test_other_mounts_wait_only_for_the_names_that_a_stuck_mount_owes(coded):
     point, other = coded.mount("stuck", program=("-c", STUCK_LATER)), coded.point
-    for name in ("common", "common/below", "idle", "shared"):
+    for name in ("common", "common/below", "idle", "apart", "apart/shared"):  # or `common` would be shared beside it
         (other / name).mkdir()
     (other / "common/below/old").write_bytes(b"old")
     (other / "idle/log").touch()
     late = prepared(point / "idle", "open('late', 'x')")
     with coded.unhung(90), ThreadPoolExecutor() as threads:
         for number, mount in enumerate((point, other) * 4):
-            (mount / f"shared/{number}").touch()
+            (mount / f"apart/shared/{number}").touch()
         with frozen(coded, "chunkserver-1"):
             (point / "coded/file").write_bytes(DATA)
             (point / "common/new").write_bytes(b"owed")
             (point / "common/directory").mkdir()
-            (point / "shared/claimed").touch(exist_ok=False)
+            (point / "apart/shared/claimed").touch(exist_ok=False)
             owed = [threads.submit((other / "coded/file").read_bytes)]
             assert (other / "common/below/old").read_bytes() == b"old"
             before = (point / "common").stat()
@@ -153,9 +153,9 @@ def test_other_mounts_wait_only_for_the_names_that_a_stuck_mount_owes(coded):
             assert (point / "common/theirs").is_dir()
             during = (point / "common").stat()
             assert during.st_mtime_ns == (other / "common").stat().st_mtime_ns > before.st_mtime_ns
-            work_in(other / "shared", "theirs")
+            work_in(other / "apart/shared", "theirs")
             for mount in (point, other):
-                subprocess.run(["df", mount / "common", mount / "shared"], check=True)  # it opens them, as tar does
+                subprocess.run(["df", mount / "common", mount / "apart/shared"], check=True)  # opens them, as tar does
             owed += [threads.submit((other / "common/new").read_bytes), threads.submit(os.listdir, other / "common")]
             time.sleep(0.5)
             assert not any(one.done() for one in owed)

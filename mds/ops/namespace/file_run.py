@@ -26,7 +26,7 @@ from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.quota_margins import Margins
 from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
 from shoalfs.mds.ops.data.commit_extents import check_first
-from shoalfs.mds.ops.namespace.create import check_request, directory_times
+from shoalfs.mds.ops.namespace.create import check_request, directory_times, times_after_late_step
 from shoalfs.mds.ops.namespace.make_entry import reserved_around
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -153,7 +153,9 @@ class FileRun:
             directory.limited = links.nearest_limited(txn, parent.ino)
         dentry.delete_rows(txn, parent, request.name, entry)
         directory.removed += 1
-        if not now_ns < directory.times_ns[1] <= now_ns + late_ns:  # else another client has changed it since
+        if now_ns < directory.times_ns[1] <= now_ns + late_ns:  # another client has changed it since
+            directory.times_ns = times_after_late_step(directory.times_ns, now_ns, self._context.cluster_version)
+        else:
             directory.times_ns = now_ns, now_ns
         self._count(file, -1)
         version, is_scratch = file.version + 1, file.is_scratch or directory.is_scratch

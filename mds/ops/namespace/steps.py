@@ -27,7 +27,7 @@ from shoalfs.mds.model.inode import load, store
 from shoalfs.mds.model.step import request_of
 from shoalfs.mds.ops.data.commit_extents import commit_extents
 from shoalfs.mds.ops.data.commit_inline import commit_inline
-from shoalfs.mds.ops.namespace.create import create
+from shoalfs.mds.ops.namespace.create import create, times_after_late_step
 from shoalfs.mds.ops.namespace.file_run import FileRun
 from shoalfs.mds.ops.namespace.link import link
 from shoalfs.mds.ops.namespace.make_entry import is_reserved
@@ -156,7 +156,8 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, progress: _Prog
         assert txn.writes == writes, f"a step of operation {step.op} wrote before it was refused"
         return m.Outcome(wire_code(error), str(error)[:_TEXT_MAX])
     for one in newer:
-        store(txn, msgspec.structs.replace(load(txn, one.ino), mtime_ns=one.mtime_ns, ctime_ns=one.ctime_ns))
+        mtime_ns, ctime_ns = times_after_late_step((one.mtime_ns, one.ctime_ns), at_ns, context.cluster_version)
+        store(txn, msgspec.structs.replace(load(txn, one.ino), mtime_ns=mtime_ns, ctime_ns=ctime_ns))
     if context.changes is not None:
         context.changes.applied(request, inodes)
     for directory, _ in names:
@@ -167,9 +168,9 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, progress: _Prog
 
 
 def _newer_directories(txn: ReadTxn, context: Context, request: Any, at_ns: int) -> list[m.Inode]:
-    """Return the request's directories that other clients have changed since the step, while its mount was stuck.
+    """Return the request's directories that have changed since the step: they are shared, or its mount was stuck.
 
-    They keep their times. A CREATE has that rule itself.
+    Their times do not go back. A CREATE has that rule itself.
     """
     if type(request) is m.Create or not CHANGE_TIMES.is_in(context.cluster_version):
         return []

@@ -52,6 +52,7 @@ class State:
 class Tree:
     top: Node
     session: int
+    prefix: bytes = b""  # of all its names, if other trees have the same top
     states: list[State] = field(default_factory=list)
     returned: int = 0  # the state after the last call that has returned
     stored: int = 0  # the metadata service has this one at least
@@ -91,6 +92,8 @@ class Tree:
 
     def check_attributes(self, since: int, node: Node, inode: Inode | None) -> None:
         """Likewise, a stat. None: the inode does not exist."""
+        if self.prefix and node is self.top:
+            return
         if not any(node not in one.modes if inode is None else one.has(node, inode) for one in self.states[since:]):
             self._fail(since, f"inode {node.ino} is {inode}")
 

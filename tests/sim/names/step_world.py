@@ -49,6 +49,9 @@ class StepWorld(FileWorld):
         if mount in self._changing:
             return Looker(mount)
         self._changing.add(mount)
+        return self.changer(mount)
+
+    def changer(self, mount: FileMount) -> "Changer":
         return Changer(mount)
 
     def excuse(self, why: str, session: SessionId) -> None:
@@ -74,12 +77,14 @@ class StepWorld(FileWorld):
         self.counts["faults amid steps"] += mount is not None
         return number if mount is None else mount.number
 
-    def stored(self, top: InodeId) -> Stored:
+    def stored(self, top: InodeId, prefix: bytes = b"") -> Stored:
         found: Stored = {}
         directories = [top]
         with self.group.store.read() as txn:
             for directory in directories:
                 for key, _ in txn.range(*keys.under(b"D", directory)):
+                    if directory == top and not keys.name_of(key).startswith(prefix):
+                        continue
                     inode = inodes.load(txn, records.DENTRY.require(txn, key).ino)
                     found[directory, keys.name_of(key)] = inode.ino, inode.mode
                     directories += [inode.ino] * inode.is_dir
@@ -93,7 +98,7 @@ class StepWorld(FileWorld):
                 tree.is_over = True
                 self.excuse("session ended", SessionId(tree.session))
             if not tree.is_over:
-                tree.check_stored(self.stored(tree.top.ino))
+                tree.check_stored(self.stored(tree.top.ino, tree.prefix))
 
     async def _make_files(self, mount: FileMount) -> None:
         self.files["top"] = ROOT_INODE
@@ -142,7 +147,7 @@ class Looker(Running):
             node = tree.top
         await self.stat(tree, node)
         while node is not None and node.is_dir and self.chance.random() < 0.8:
-            node = await self.look(tree, node, self.chance.choice(NAMES))
+            node = await self.look(tree, node, tree.prefix + self.chance.choice(NAMES))
 
     async def look(self, tree: Tree, directory: Node, name: bytes) -> Node | None:
         since = tree.returned
@@ -205,13 +210,20 @@ class Changer(Looker):
     async def plant(self) -> Node:
         """Begin a tree, whose top all mounts may know."""
         session = self.mount.session.session
-        top = await self.mount.programs.mkdir(ROOT_INODE, b"top%d" % next(self.world.numbers))
+        top, prefix = await self._new_top()
         self._handle = self.mount.vfs.opendir(ROOT, top)
         await self.mount.vfs.fsyncdir(self._handle)
-        self.tree = Tree(Node(stat.S_IFDIR, top), session)
+        self.tree = Tree(Node(stat.S_IFDIR, top), session, prefix)
         self.world.trees.append(self.tree)
         self.world._note_truth()
         return self.tree.top
+
+    async def _new_top(self) -> tuple[InodeId, bytes]:
+        """The top of a new tree, and the beginning of all its names."""
+        return await self.mount.programs.mkdir(ROOT_INODE, b"top%d" % next(self.world.numbers)), b""
+
+    def _directory(self) -> Node:
+        return self.chance.choice([node for node in self.tree.now.modes if node.is_dir])
 
     async def sync(self) -> None:
         tree, returned = self.tree, self.tree.returned
@@ -224,8 +236,8 @@ class Changer(Looker):
 
     async def _change(self) -> None:
         now, chance = self.tree.now, self.chance
-        directory = chance.choice([node for node in now.modes if node.is_dir])
-        name, draw = chance.choice(NAMES), chance.random()
+        directory, prefix = self._directory(), self.tree.prefix
+        name, draw = prefix + chance.choice(NAMES), chance.random()
         node = now.names.get((directory, name))
         files = [one for one in now.modes if not one.is_dir]
         if node is None and files and draw > 0.8:
@@ -233,12 +245,14 @@ class Changer(Looker):
         elif node is None and len(now.modes) < _NODES_MAX:
             await chance.choice((self.mkdir, self.mkdir, self.symlink, self.create, self.create))(directory, name)
         elif node is None or draw < 0.15:
-            await self.chmod(chance.choice([one for one in now.modes if one.kind != stat.S_IFLNK]))
+            own = [one for one in now.modes if one.kind != stat.S_IFLNK and not (prefix and one is self.tree.top)]
+            if own:
+                await self.chmod(chance.choice(own))
         elif draw < 0.55 and not now.below(node):
             await self.remove(directory, name)
         else:
-            target = directory if node.is_dir else chance.choice([one for one in now.modes if one.is_dir])
-            new_name = chance.choice(NAMES)
+            target = directory if node.is_dir else self._directory()
+            new_name = prefix + chance.choice(NAMES)
             replaced = now.names.get((target, new_name))
             if replaced is None or not (replaced.is_dir or node.is_dir or replaced is node):
                 await self.rename(directory, name, target, new_name)

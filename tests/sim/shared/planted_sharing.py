@@ -1,11 +1,15 @@
 """Mistakes that can be planted into the rules for shared directories and files, each with a history that finds it."""
 
+from functools import partial
 from unittest import mock
 
 import trio
 
-from shoalfs.fs.meta.lease_table import Asking
+from shoalfs.fs.meta.lease_table import Asking, LeaseCache
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.pending.claimed_names import ClaimedNames
+from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.fs.pending.range_leases import RangeLeases
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
@@ -13,7 +17,13 @@ from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.sharing import Sharing
 from sim.leases.file_mount import PLACES
-from sim.shared.shared_worlds import RangeProgram, SharedFileWorld, SharedNameWorld, SharingProgram
+from sim.shared.shared_worlds import (
+    OrderedSharedNameWorld,
+    RangeProgram,
+    SharedFileWorld,
+    SharedNameWorld,
+    SharingProgram,
+)
 
 MISTAKES = {}
 """By name: the world, the history, and what plants the mistake."""
@@ -47,7 +57,7 @@ async def _claimed(world, *, is_early=False):
         await _until_lookups_claim(one)
     else:
         for program in (one, two):
-            program.mount.metadata.early.before_lookup = lambda parent: (0, ())
+            program.mount.metadata.early.is_wanted = lambda parent: False
     await one.make("a", may_close=False)
     one.mount.compiled.give()
     assert one.mount.new_files[one.mount.queue.files.named[world.directory, b"a"]].is_claimed
@@ -74,7 +84,7 @@ async def _create_without_a_claim(world):
 
 
 async def _stat(world):
-    await (await _claimed(world))[1].count()
+    await (await _claimed(world))[0].count()
 
 
 async def _list(world):
@@ -88,12 +98,24 @@ async def _look_after_a_failover(world):
 
 
 async def _stat_after_a_commit(world):
-    one, two = await _claimed(world)
-    await one.mount.programs.fsyncdir(world.directory)
-    await two.count()
+    """The stat is answered from the store that has the file, before the mount has the reply to its commit."""
+    one, _ = await _claimed(world)
+    take_steps, applied = one.mount.session.take_steps, trio.Event()
+
+    async def late(*batch):
+        reply = await take_steps(*batch)
+        applied.set()
+        await trio.sleep(0.05)
+        return reply
+
+    one.mount.session.take_steps = late
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(one.mount.programs.fsyncdir, world.directory)
+        await applied.wait()
+        await one.count()
 
 
-async def _recall_overtakes_a_claim(world):
+async def _recall_overtakes_a_claim(world, *, by_listing=True):
     """The reply to a claim is processed only after its recall."""
     one, two = await _claimed(world)
     read, recalled = one.mount.metadata.read_in_session, trio.Event()
@@ -102,6 +124,8 @@ async def _recall_overtakes_a_claim(world):
         reply = await read(method, request)
         if method is m.CLAIM:
             one.mount.metadata.read_in_session = read
+            if by_listing:
+                await two.count(by_listing=True)
             await two.make("b", may_close=False)
             recalled.set()
         return reply
@@ -111,9 +135,10 @@ async def _recall_overtakes_a_claim(world):
     assert recalled.is_set()
 
 
-async def _look_at_an_early_claim(world):
+async def _look_after_a_release(world):
     one, two = await _claimed(world, is_early=True)
-    await one.see("other")  # reports what has become of the claim
+    one.mount.cache.shared.claims.end_all()
+    await one.mount.pending.claims._release()
     await two.see("a")
 
 
@@ -125,15 +150,14 @@ async def _create_between_lookup_and_create(world):
         await one.make("b", may_close=False)
 
 
-@mistake(SharedNameWorld, _look_at_an_early_claim)
-def an_early_claim_ends_although_a_file_has_it(patch):
-    real = Claims.spend
-    patch.setattr(Claims, "spend", lambda self, session, spent: real(self, session, m.SpentClaim(spent.serial)))
+@mistake(SharedNameWorld, _look_after_a_release)
+def a_claim_is_released_although_a_file_has_it(patch):
+    patch.setattr(ChangeQueue, "relies_on", lambda self, name: False)
 
 
 @mistake(SharedNameWorld, _create_between_lookup_and_create)
 def an_early_claim_misses_its_recall(patch):
-    patch.setattr(Asking, "go_on", lambda self: None)
+    patch.setattr(LeaseCache, "drop_claim", lambda self, name: None)
 
 
 @mistake(SharedNameWorld, _look)
@@ -154,23 +178,24 @@ def a_mutation_does_not_wait_for_a_claim(patch):
 
 @mistake(SharedNameWorld, _create_again)
 def a_name_is_claimed_twice(patch):
-    real = Claims.add
+    real = Claims.add_early
 
-    def add(self, session, ino, name, *rest, **more):
-        self.end_stored([name], lambda name: ino)
-        return real(self, session, ino, name, *rest, **more)
+    def add(self, session, serial, name, now_ms):
+        for holder in self.holders(name):
+            self.drop(holder)
+        return real(self, session, serial, name, now_ms)
 
-    patch.setattr(Claims, "add", add)
+    patch.setattr(Claims, "add_early", add)
 
 
 @mistake(SharedNameWorld, _stat)
 def claimed_files_are_not_counted(patch):
-    patch.setattr(Claims, "shown", lambda self, directory: directory)
+    patch.setattr(ChangeQueue, "claimed_entries", lambda self, directory: 0)
 
 
 @mistake(SharedNameWorld, _stat_after_a_commit)
 def committed_files_are_counted_twice(patch):
-    patch.setattr(Claims, "end_stored", lambda self, names, find: None)
+    patch.setattr(QueueSender, "is_in_flight", False)
 
 
 @mistake(SharedNameWorld, _look_after_a_failover)
@@ -181,6 +206,63 @@ def claims_are_not_reported_to_a_new_leader(patch):
 @mistake(SharedNameWorld, _recall_overtakes_a_claim)
 def a_recalled_claim_is_used(patch):
     patch.setattr(Asking, "may_learn_write", lambda self, ino: True)
+
+
+@mistake(SharedNameWorld, partial(_recall_overtakes_a_claim, by_listing=False))
+def a_claim_that_was_asked_for_is_used(patch):
+    patch.setattr(LeaseCache, "drop_claim", lambda self, name: self.shared.claims.contest(name))
+
+
+async def _removed(world):
+    """Two programs on different mounts. The first has committed "a", and removed it by a step."""
+    one, two = await _claimed(world)
+    await one._close(len(one._open) - 1)
+    await one.mount.programs.fsyncdir(world.directory)
+    await one._remove("a")
+    assert one.mount.queue.last_claimed(world.directory, b"a")
+    await trio.sleep(0.001)
+    return one, two
+
+
+async def _look_at_a_removed_name(world):
+    await (await _removed(world))[1].see("a")
+
+
+async def _look_at_a_removed_name_after_a_failover(world):
+    one, two = await _removed(world)
+    take_steps = one.mount.session.take_steps
+
+    async def slow(*batch):
+        await world_has_looked.wait()
+        return await take_steps(*batch)
+
+    world_has_looked, one.mount.session.take_steps = trio.Event(), slow
+    await world.replace_leader()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(two.see, "a")
+        await trio.sleep(1.0)
+        world_has_looked.set()
+
+
+@mistake(OrderedSharedNameWorld, _look_at_a_removed_name)
+def a_lasting_claim_ends_with_a_commit(patch):
+    def end_stored(self, names, find):
+        for name in names:
+            for holder in self.holders(name):
+                self.spend(holder, m.SpentClaim(self.lasting(holder, name)))
+
+    patch.setattr(Claims, "end_stored", end_stored)
+
+
+@mistake(OrderedSharedNameWorld, _look_at_a_removed_name)
+def a_claim_is_given_up_before_its_steps_are_committed(patch):
+    patch.setattr(Commits, "commit_claimed", mock.AsyncMock())
+
+
+@mistake(OrderedSharedNameWorld, _look_at_a_removed_name_after_a_failover)
+def the_claims_of_steps_are_not_reported_to_a_new_leader(patch):
+    real = ClaimedNames.reported
+    patch.setattr(ClaimedNames, "reported", lambda self: [one for one in real(self) if one.name != b"a"])
 
 
 # --- looks -----------------------------------------------------------------------------------------------------------

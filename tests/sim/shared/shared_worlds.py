@@ -11,6 +11,7 @@ from collections import defaultdict
 import trio
 
 from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from sim.broken import Broken
@@ -18,6 +19,8 @@ from sim.leases.file_mount import PLACES, FileMount, Program, Running
 from sim.leases.file_world import FileWorld
 from sim.leases.lease_group import run_history
 from sim.names.name_world import NameProgram, NameWorld
+from sim.names.step_trees import Node
+from sim.names.step_world import Changer, EagerStepWorld
 
 _NAME_S = 0.25  # all programs fight over one name for so long
 
@@ -48,16 +51,25 @@ class SharedNameWorld(NameWorld):
         self.removed[0] += kind == "remove"
         return super().begin_name(mount, name, kind)
 
-    def unreported(self, besides: FileMount) -> int:
-        """The early claims of other mounts: the size of the directory lacks the files that have used them."""
-        coherence = self.group.states[self.group.leader].coherence
-        shared = coherence.sharing.inodes.get(self.directory)
-        claims = shared.parts._by_name.values() if shared else ()
-        return sum(claim.ino < 0 and claim.session != besides.session.session for claim in claims)
+    def uncommitted(self, besides: FileMount) -> tuple[int, int]:
+        """The entries that other mounts have added and removed under claims, and not committed: the size lacks them."""
+        queues = [mount.queue for mount in self.mounts if mount is not besides]
+        gains = [sum(gain for _, _, gain in entry.claimed) for queue in queues for entry in queue.entries]
+        return gains.count(1) + sum(queue.files.claimed.get(self.directory, 0) for queue in queues), gains.count(-1)
 
     def made(self, call, ino) -> None:
         super().made(call, ino)
         self.added[1] += 1
+
+
+class OrderedSharedNameWorld(SharedNameWorld):
+    """Removals and renames are steps here. The checker has no excuse for one that is lost, so no session may be."""
+
+    ordered_names = ordered_close = True
+
+    async def _make_files(self, mount: FileMount) -> None:
+        await super()._make_files(mount)
+        await mount.pending.commit_closed()  # the others use the directory without looking it up
 
 
 class SharingProgram(NameProgram):
@@ -129,12 +141,48 @@ class SharingProgram(NameProgram):
                 found, cookie = found + len(entries), entries[-1].cookie
             vfs.releasedir(number)
         else:
-            added -= world.unreported(besides=self.mount)
+            more, fewer = world.uncommitted(besides=self.mount)
+            added, removed = added - more, removed - fewer
             found = (await vfs.attributes.getattr(world.directory)).size_bytes
         least, most = added - world.removed[0], world.added[0] - removed
         world.counts["counted"] += 1
         if found < least or (found > most and not by_listing):
             raise Broken(f"mount {self.mount.number} found {found} entries, of {least} to {most}")
+
+
+class SharedStepWorld(EagerStepWorld):
+    """The trees of all mounts have one top, in which each has names of its own."""
+
+    forgets_conflicts = False
+
+    def __init__(self, seed: int, calm_s: float) -> None:
+        self.top = ROOT_INODE
+        super().__init__(seed, calm_s)
+
+    def changer(self, mount: FileMount) -> Changer:
+        return SharingChanger(mount)
+
+    async def _make_files(self, mount: FileMount) -> None:
+        self.top = self.files["top"] = (await mount.vfs.mkdir(ROOT, ROOT_INODE, b"shared", 0o755)).ino
+        await mount.pending.commit_closed()
+
+
+class SharingChanger(Changer):
+    """It works mostly in the top, and leaves that directory's own attributes alone."""
+
+    world: SharedStepWorld
+
+    async def _new_top(self) -> tuple[int, bytes]:
+        return self.world.top, b"%d-" % next(self.world.numbers)
+
+    def _directory(self) -> Node:
+        return self.tree.top if self.chance.random() < 0.6 else super()._directory()
+
+    async def _call(self, call, node=None) -> None:
+        queue, op = self.mount.queue, self.tree.now.call.split()[0]
+        last = queue.last
+        await super()._call(call, node)
+        self.world.counts[f"{op} under a claim"] += any(one.claimed and one.number > last for one in queue.entries)
 
 
 class SharedFileWorld(FileWorld):

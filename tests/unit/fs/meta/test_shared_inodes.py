@@ -56,7 +56,6 @@ def test_python_knows_what_the_extension_has_shown(shared, knows):
     [
         lambda shared: shared.recalled([INO]),
         lambda shared: shared.clear(),
-        lambda shared: shared.note(INO, is_shared=True, claimed_ns=101),
         lambda shared: shared.resized(INO, 1, sent_s=-1.0),
         lambda shared: shared.withhold(INO, begins=True),
     ],

@@ -8,16 +8,21 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from harness.in_process.vfs_world import world
+from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.meta import early_claims
-from shoalfs.fs.pending import queue_sender
+from shoalfs.fs.pending import claimed_names, closed_files, entry_leases, queue_sender
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
+from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.client.quotas import QuotaClient
+from shoalfs.mds.leader import write_leases
 from shoalfs.mds.leases import conflicts, sharing
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.wire.session import Hello
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.pending.test_directory_leases import changes, listed
 from unit.fs.pending.test_write_leases import counted
@@ -25,7 +30,11 @@ from unit.fs.pending.test_write_leases import counted
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=4_000, is_ordered=False) as running:
+    async with (
+        world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=4_000, is_ordered=False) as running,
+        open_network(running.carriers, Hello(cluster_id=b"", role=m.ADMIN, name="test")) as network,
+    ):
+        running.quotas = QuotaClient(LeaderFinder(network, (MDS,), 30_000))
         yield running
 
 
@@ -37,17 +46,21 @@ async def put(client, directory, name, data=b"data"):
 
 async def share(directory, *clients):
     """Create files in turns until each client gets claims."""
+    await clients[0].pending.commit_closed()  # the others have not looked the directory up
     with trio.fail_after(20):
         while True:
-            inos = [(one, await put(one, directory, os.urandom(8).hex().encode())) for one in clients]
-            if all(ino in one.new_files and one.new_files[ino].has_claim for one, ino in inos):
+            claimed = []
+            for one in clients:
+                await put(one, directory, name := os.urandom(8).hex().encode())
+                claimed.append(one.queue.relies_on((directory, name)))
+            if all(claimed):
                 break
     for one in clients:
         await one.pending.commit_closed()
 
 
 @asynccontextmanager
-async def shared(cluster, monkeypatch):
+async def shared(cluster, monkeypatch, **modes):
     """Two mounts and a directory that stays shared. Files that stay open are not committed for their age, nor for a
     listing in the background."""
     monkeypatch.setattr(DirectoryLoader, "looked_up", lambda *_: None)
@@ -55,7 +68,10 @@ async def shared(cluster, monkeypatch):
     monkeypatch.setattr(conflicts, "CHANGES_MAX", 1 << 30)
     monkeypatch.setattr(sharing, "_UNUSED_MS", 600_000)
     monkeypatch.setattr(queue_sender, "_OPEN_S", 600.0)
-    async with cluster.client(ordered_names=True) as one, cluster.client(ordered_names=True) as two:
+    monkeypatch.setattr(claimed_names, "_HELD_S", 600.0)
+    monkeypatch.setattr(entry_leases, "_HELD_S", 600.0)
+    modes["ordered_names"] = True
+    async with cluster.client(**modes) as one, cluster.client(**modes) as two:
         await leased(one, two)
         directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o777)).ino
         await share(directory, one, two)
@@ -71,7 +87,7 @@ async def test_creates_of_different_names_need_no_commit_and_no_recall(cluster, 
             assert Counter(each)["mds.claim"] == 10
         for client in (one, two):
             after = await client.vfs.attributes.getattr(directory)
-            assert after.size_bytes == before.size_bytes + 20
+            assert after.size_bytes == before.size_bytes + 10  # without the other's uncommitted files
             assert after.mtime_ns > before.mtime_ns
         assert len(one.new_files) == len(two.new_files) == 10
         for client, (_, number) in opened:
@@ -85,7 +101,6 @@ async def test_creates_of_different_names_need_no_commit_and_no_recall(cluster, 
 
 async def test_lookups_bring_the_claims_of_creates_and_renames(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, two, directory):
-        monkeypatch.setattr(early_claims, "_KEPT_S", 600.0)
         for number in range(4):
             await put(one, directory, b"first%d" % number)
         size, sent, inos = (await one.vfs.attributes.getattr(directory)).size_bytes, counted(one), []
@@ -110,9 +125,10 @@ async def test_a_mount_that_polls_claims_no_more(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, _, directory):
         for number in range(8):
             await put(one, directory, b"first%d" % number)
-        for _ in range(4):
-            assert await one.vfs.lookup_or_none(ROOT, directory, b"done") is None
-        assert one.metadata.early.take(ROOT, directory, b"done") is None
+        for number in range(5):
+            assert await one.vfs.lookup_or_none(ROOT, directory, b"done%d" % number) is None
+        assert (directory, b"done0") in one.cache.shared.claims.held
+        assert (directory, b"done4") not in one.cache.shared.claims.held
 
 
 async def test_a_claimed_name_has_one_winner(cluster, monkeypatch):
@@ -141,7 +157,7 @@ async def test_a_claimed_file_is_renamed_without_a_commit(cluster, monkeypatch):
             assert (await one.vfs.lookup(ROOT, directory, b"tmp")).ino == inos[-1]
             await one.vfs.rename(ROOT, directory, b"tmp", directory, name, 0)
         assert not changes(sent)
-        assert (await two.vfs.attributes.getattr(directory)).size_bytes == size + 2
+        assert (await one.vfs.attributes.getattr(directory)).size_bytes == size + 2
         assert await two.vfs.lookup_or_none(ROOT, directory, b"tmp") is None
         assert [(await two.vfs.lookup(ROOT, directory, name)).ino for name in (b"a", b"b")] == inos
 
@@ -161,10 +177,144 @@ async def test_a_rename_replaces_a_claimed_file(cluster, monkeypatch, holder, is
 async def test_a_claim_that_no_file_uses_is_not_counted(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, two, directory):
         size = (await two.vfs.attributes.getattr(directory)).size_bytes
-        monkeypatch.setattr(one.pending.claims._commits, "is_usable", lambda _: False)
+        monkeypatch.setattr(one.pending._view, "may_make", lambda _: False)
         await one.make(b"next", directory)
         assert (await two.vfs.attributes.getattr(directory)).size_bytes == size + 1
         assert len(await listed(two, directory)) == size + 1
+
+
+async def plain(client, directory, name):
+    await put(client, directory, name, client.data)
+
+
+async def linked(client, directory, name):
+    ino = await put(client, directory, name + b".part", client.data)
+    await client.vfs.link(ROOT, ino, directory, name)
+    await client.vfs.unlink(ROOT, directory, name + b".part")
+
+
+async def with_times_and_mode(client, directory, name):
+    ino = await put(client, directory, name, client.data)
+    await client.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mtime_ns=1))
+    await client.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o640))
+
+
+async def moved_from_tmp(client, directory, name):
+    await put(client, client.tmp, name, client.data)
+    await client.vfs.rename(ROOT, client.tmp, name, directory, name, 0)
+
+
+async def under_a_lock_file(client, directory, name):
+    ino, number = await client.make(name + b".lock", directory)
+    locks = FileLocks(client.session.locks, client.vfs.files)
+    await locks.set(number, m.Lock(ino, True, 1, 0, m.LOCK_END, m.LockKind.WRITE, 0), wait=True)
+    await put(client, directory, name, client.data)
+    await client.vfs.unlink(ROOT, directory, name + b".lock")
+    await client.vfs.files.flush(number)
+    await locks.released(ino, number, 1)
+    await client.vfs.files.release(number)
+
+
+async def in_a_new_directory(client, directory, name):
+    made = await client.vfs.mkdir(ROOT, directory, name + b".d", 0o755)
+    await client.vfs.symlink(ROOT, made.ino, name, b"target")
+    await client.vfs.unlink(ROOT, made.ino, name)
+    await client.vfs.rmdir(ROOT, directory, name + b".d")
+    await put(client, directory, name, client.data)
+
+
+WAYS = [plain, linked, with_times_and_mode, moved_from_tmp, under_a_lock_file, in_a_new_directory]
+
+
+@pytest.mark.parametrize(("size_bytes", "has_quota"), [(4, False), (60_000, True)])
+async def test_only_new_names_take_requests_however_files_are_saved(cluster, monkeypatch, size_bytes, has_quota):
+    if has_quota:
+        await cluster.quotas.set(m.Account(m.AccountKind.DIRECTORY, ROOT_INODE), m.Limits(1 << 42, 10**7))
+    async with shared(cluster, monkeypatch, ordered_close=True) as (one, two, directory):
+        one.tmp, one.data = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"tmp", 0o777)).ino, bytes(size_bytes)
+        await share(one.tmp, one, two)
+        before = set(await listed(two, directory))
+        monkeypatch.setattr(queue_sender, "_PAUSE_S", 600.0)
+        monkeypatch.setattr(closed_files, "_PAUSE_S", 600.0)
+        await one.pending.commit_closed()
+        await trio.sleep(0.1)  # the pause that has begun
+        sent, names = counted(one), [way.__name__.encode() for way in WAYS]
+        for way, name in zip(WAYS, names, strict=True):
+            await way(one, directory, name)
+            assert not changes(sent), way
+        requests = Counter(sent)
+        assert requests.pop("mds.lookup") + requests.pop("mds.claim", 0) <= 11  # for so many names
+        assert requests.keys() <= {"mds.renew", "mds.release", "mds.get_credits"}
+        await one.pending.commit_closed()
+        del sent[:]
+        await one.vfs.unlink(ROOT, directory, names.pop(0))  # it stays the mount's own after its commit
+        assert set(sent) <= {"mds.renew", "mds.release"}
+        assert (await one.vfs.attributes.stat(directory)).size_bytes == len(before) + len(names)
+        assert await two.vfs.lookup_or_none(ROOT, directory, b"plain") is None
+        assert set(await listed(two, directory)) == before | {*names}
+        for name in names:
+            assert await two.read_file(name, directory) == one.data
+
+
+async def test_two_mounts_that_make_the_same_directory_have_one_winner(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch, ordered_close=True) as (one, two, directory):
+
+        async def make(client, name):
+            try:
+                made.append((await client.vfs.mkdir(ROOT, directory, name, 0o755)).ino)
+            except PosixError as error:
+                made.append(-error.errno)
+
+        for name in (b"a", b"b", b"c"):
+            made = []
+            async with trio.open_nursery() as nursery:
+                for client in (one, two):
+                    nursery.start_soon(make, client, name)
+            assert min(made) == -errno.EEXIST
+            assert {(await client.vfs.lookup(ROOT, directory, name)).ino for client in (one, two)} == {max(made)}
+
+
+async def test_a_lock_on_a_claimed_file_holds_against_another_mount(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch, ordered_close=True) as (one, two, directory):
+        ino, _ = await one.make(b"lock", directory)
+        lock, sent = m.Lock(ino, True, 1, 0, m.LOCK_END, m.LockKind.WRITE, 0), counted(one)
+        assert await one.session.locks.set(lock) is None
+        assert "mds.set_lock" not in sent
+        assert (await two.vfs.lookup(ROOT, directory, b"lock")).ino == ino
+        await two.vfs.files.open(ROOT, ino, os.O_RDWR)
+        assert await two.session.locks.set(lock) is not None
+        await one.vfs.unlink(ROOT, directory, b"lock")
+        again, _ = await one.make(b"lock", directory)
+        assert not one.pending.is_private(again), "the leader has to make the mounts take turns"
+
+
+async def test_idle_claims_are_released_without_a_recall(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch) as (one, _, directory):
+        await put(one, directory, b"a")
+        monkeypatch.setattr(claimed_names, "_HELD_S", 0.0)
+        claims, sent = one.cache.shared.claims, counted(one)
+        with trio.fail_after(10):
+            while claims.held or claims.ended:
+                await trio.sleep(0.02)
+        assert "mds.release" in sent
+        assert await one.vfs.lookup(ROOT, directory, b"a")
+
+
+async def test_before_cluster_version_15_a_claim_is_for_one_new_file(cluster, monkeypatch):
+    monkeypatch.setattr(write_leases, "LASTING_CLAIMS", write_leases.LASTING_CLAIMS._replace(version=1 << 30))
+    async with shared(cluster, monkeypatch, ordered_close=True) as (one, two, directory):
+        assert await one.vfs.lookup_or_none(ROOT, directory, b"a") is None
+        ino, _ = await one.make(b"a", directory)
+        assert one.new_files[ino].is_claimed
+        assert (await one.vfs.lookup(ROOT, directory, b"a")).ino == ino
+        await cluster.stop_mds()
+        await cluster.start_mds()
+        assert (await two.vfs.lookup(ROOT, directory, b"a")).ino == ino
+        await share(directory, one, two)
+        await put(one, directory, b"b")
+        sent = counted(one)
+        await one.vfs.unlink(ROOT, directory, b"b")
+        assert m.Op.UNLINK in sent
 
 
 async def test_a_change_of_the_directory_follows_the_claimed_files(cluster, monkeypatch):
