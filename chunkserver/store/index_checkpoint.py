@@ -14,6 +14,9 @@ finds only what was added. So a deletion is in the checkpoint before it is repor
 
 The checkpoint may be missing: then the index is made from the segments. One that cannot be kept up to date is removed.
 All functions raise OSError and lmdb.Error.
+
+Pinning a state of the index, as the metadata store does, would need LMDB's reader table, which can block the server on
+a hanging disk.
 """
 
 import contextlib

@@ -2,6 +2,8 @@
 
 A large chunk saves work everywhere. But it waits in memory until it is complete, and then keeps few servers busy for
 long. So chunks grow only while this client has the speed and the room for one in each stream and at each server.
+
+The disks bound them too, by the reserve of the pool's smallest target: chunks of 32 MiB need targets of 25 GiB.
 """
 
 from collections.abc import Callable

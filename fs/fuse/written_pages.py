@@ -7,6 +7,15 @@ file (`fs/fuse/page_helper.py`), and the mount answers that with the present att
 
 The main rule: that answer hides a change from the kernel, so it is given only if this mount has made all changes since
 the file was empty. Whatever else happens, the kernel drops the pages as it would have.
+
+Limits:
+
+- It needs CAP_DAC_READ_SEARCH, and a file that was not opened with O_APPEND.
+- The kernel keeps a page only if a single write has filled it. So if a replicated file comes in small writes, as from
+  tar, the mount also keeps its beginning in the engine's cache.
+- A stat or read of the file before its close makes the kernel drop what was written until then.
+- After many small new files in one directory, the mount expects the next to be small too. If that is opened with
+  O_WRONLY, its writes bypass the page cache, so it is not kept should it turn out large.
 """
 
 import errno

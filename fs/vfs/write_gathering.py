@@ -8,6 +8,13 @@ of its files or one that changes anything, when a permit no longer holds, and af
 A file with a permit counts as dirty in the file table, and the end of a lease or a drain
 (:meth:`PendingChanges.drain`) ends the gathering. Whatever else runs meanwhile began before the gathered writes did,
 and so need not see them.
+
+Python handles each write itself in these cases: with O_APPEND or O_DSYNC, of the open or of that write; from a mapping;
+after a READ of the file; to a file with set-id bits or a refused commit; when too many handles gather; and when the
+memory for uncommitted data is used up.
+
+Unless ``memory=`` is set, a long stream is gathered in huge pages (`fs/native/write/slabs.h`). Up to 8 MiB of those for
+each stream may be partly used, which no budget counts.
 """
 
 import mmap

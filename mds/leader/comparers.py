@@ -4,6 +4,9 @@ Comparing reads a row for each copy, from the disk if the store is larger than m
 (:mod:`shoalfs.mds.leader.compare_worker`) reads this node's store. It starts with its first work, and ends when it has
 had none for a while. Nothing depends on one: a part that it has not answered is asked for again, and after a failure
 the leader's thread compares by itself for some time, at its slower pace.
+
+Hashes over ranges of chunks would not save this work: a target rightly holds garbage and uncommitted chunks too, so
+most ranges would differ.
 """
 
 import fcntl

@@ -141,7 +141,7 @@ STATED = {
         f"has a target that is {b.TRASH_YIELDS_PERCENT} % full",
         f"bring it down to {b.TRASH_YIELDED_PERCENT} %",
         f"before writes are refused, at {b.TARGET_FULL_PERCENT} %",
-        f"| a target is {b.DELAY_YIELDS_PERCENT} % full, or a writer waits |",
+        f"once a target is {b.DELAY_YIELDS_PERCENT} % full",
     ],
 }
 

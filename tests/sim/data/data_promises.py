@@ -3,6 +3,9 @@
 Numbers in brackets are those of the invariants in the design: I4 a chunk is used, or garbage, and never both; I5 what
 is used can be read; I6 what fsync said is kept; I7 no wrong bytes; I10 nothing counts that is of an old life; I12
 nothing that is used, or younger than the grace, is deleted.
+
+What disks may do: with one acknowledged copy, none loses what it has synced. With two, one at a time lies, forgets or
+changes what it had.
 """
 
 from collections.abc import Iterable

@@ -4,6 +4,10 @@ group of two copies, and as many events of each kind as its bounds say.
 What happens at once: storing on one target, a commit, a heartbeat with its answer, the carrying out of one order.
 Between them anything may happen. As often as the bounds say, a heartbeat is heard only some time after it was made, an
 answer is lost, and a PUT arrives after its client has given it up.
+
+Not explored: the loops of clients and chunkservers, which unit and chaos tests have. Three different faults that meet,
+more than one group, fragments and rebalancing are in histories only. One leader at a time is assumed, and that a client
+repeats a commit well within ``mds.garbage_grace_ms``.
 """
 
 from collections.abc import Callable, Iterator
