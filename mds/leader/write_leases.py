@@ -226,7 +226,7 @@ class WriteLeases:
         if inode.is_file and coherence.may_write_at_once(session, ino):
             return m.WriteLeased(granted=True, has_quotas=has_quotas(self._txn))
         if inode.is_dir and self.leases_partly(self._txn, session):
-            coherence.sharing.before_lease(session, inode)
+            coherence.sharing.before_lease(self._txn, session, inode)
         shared = None if wanted is None else await self._shared_file(coherence, session, ino)
         if shared is None or wanted is None:
             answer = await coherence.lease_write(

@@ -441,7 +441,7 @@ class Sharing:
             if not (are_steps and ino in self.inodes):  # those were counted as claims
                 is_turn = not (are_steps or admitted.only_commits) and conflicts.is_turn(ino, session)
                 if is_turn and ino not in self.inodes and (directory := _stored(admitted.txn, ino)) is not None:
-                    self._subdirectories.took_turn(directory, session, self.now_ns())
+                    self._took_turn(admitted.txn, directory, session)
                 conflicts.changed(ino, session, changed.count(ino))
             if is_done and not are_steps and ino in change.touched.inodes and self._leases.table.writer(ino) is None:
                 self._go_on(ino, session, admitted, commands)
@@ -483,18 +483,22 @@ class Sharing:
         if (shared := self.inodes.get(ino)) is not None:
             self._note_change(shared, session)
 
-    def before_lease(self, session: SessionId, directory: m.Inode) -> None:
+    def before_lease(self, txn: ReadTxn, session: SessionId, directory: m.Inode) -> None:
         """Share a directory whose write lease is requested, if writers have met in those beside it."""
         if directory.ino in self.inodes or directory.parent == directory.ino or is_shown(directory.ino):
             return
         if self._leases.conflicts.is_turn(directory.ino, session):
-            self._subdirectories.took_turn(directory, session, self.now_ns())
+            self._took_turn(txn, directory, session)
         if self._leases.table.writer(directory.ino) != session and self._subdirectories.guess(directory.parent):
             self._share_guessed(directory, session)
 
     def shares_subdirectories(self, ino: InodeId) -> bool:
-        """Whether a directory that the leader makes in this one is shared from the start."""
-        return self._subdirectories.are_shared(ino)
+        """Whether other writers are about to ask for a new directory in this one, so that the leader should make it."""
+        return self._subdirectories.meet_in_newest(ino)
+
+    def _took_turn(self, txn: ReadTxn, directory: m.Inode, session: SessionId) -> None:
+        is_newest = (parent := _stored(txn, directory.parent)) is not None and parent.mtime_ns <= directory.btime_ns
+        self._subdirectories.took_turn(directory, session, self.now_ns(), is_newest=is_newest)
 
     def _share_guessed(self, directory: m.Inode, session: SessionId) -> Shared | None:
         if (shared := self.share(directory.ino, Claims, session)) is not None:

@@ -142,6 +142,7 @@ def test_other_mounts_wait_only_for_the_names_that_a_stuck_mount_owes(coded):
             (point / "common/new").write_bytes(b"owed")
             (point / "common/directory").mkdir()
             (point / "apart/shared/claimed").touch(exist_ok=False)
+            (point / "apart/shared/made").mkdir()
             owed = [threads.submit((other / "coded/file").read_bytes)]
             assert (other / "common/below/old").read_bytes() == b"old"
             before = (point / "common").stat()
@@ -157,10 +158,12 @@ def test_other_mounts_wait_only_for_the_names_that_a_stuck_mount_owes(coded):
             for mount in (point, other):
                 subprocess.run(["df", mount / "common", mount / "apart/shared"], check=True)  # opens them, as tar does
             owed += [threads.submit((other / "common/new").read_bytes), threads.submit(os.listdir, other / "common")]
+            owed.append(threads.submit((other / "apart/shared/made").is_dir))
             time.sleep(0.5)
             assert not any(one.done() for one in owed)
         assert [one.result() for one in owed[:2]] == [DATA, b"owed"]
         assert sorted(owed[2].result()) == ["below", "directory", "new", "theirs"]
+        assert owed[3].result()
         late.communicate(timeout=60)
         assert late.returncode == 0
     for mount in (point, other):

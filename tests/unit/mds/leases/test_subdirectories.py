@@ -9,11 +9,12 @@ from shoalfs.mds.leases.subdirectories import Subdirectories
 PARENT, A, B = 1, 1, 2
 
 
-def after(*turns):
+def after(*turns, is_newest=False):
     """Each turn is a subdirectory, its birth, and the session that follows another there, at 10, 20 and so on."""
     known = Subdirectories()
     for number, (ino, made_ns, session) in enumerate(turns, 1):
-        known.took_turn(SimpleNamespace(ino=ino, parent=PARENT, btime_ns=made_ns), session, 10 * number)
+        subdirectory = SimpleNamespace(ino=ino, parent=PARENT, btime_ns=made_ns)
+        known.took_turn(subdirectory, session, 10 * number, is_newest=is_newest)
     return known
 
 
@@ -28,6 +29,11 @@ def after(*turns):
 )
 def test_turns_count_only_if_the_writers_work_at_the_same_time(turns, are_shared):
     assert after(*turns).guess(PARENT) == are_shared
+
+
+@pytest.mark.parametrize("is_newest", [False, True])
+def test_the_leader_makes_only_directories_to_which_all_writers_go_next(is_newest):
+    assert after((5, 0, A), (6, 15, B), is_newest=is_newest).meet_in_newest(PARENT) == is_newest
 
 
 def test_guesses_end_unless_a_second_writer_confirms_one():
