@@ -238,6 +238,7 @@ class Credits:
         session = self._core.session
         self._core.drain(None)
         session.room = replace(session.room, has_quotas=True)
+        self._core.cache.shared.claims.end_all()
         self._reservation.end_credits()
         self._accounts.end(with_refusals=True)
 

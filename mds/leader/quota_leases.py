@@ -7,6 +7,7 @@ again before it has to refuse one. An account is **tight** if it has less room t
 * A lease does not say for which users it will be used. So a session that creates something for a tight user or group
   gets no such lease at all: for BARRED_MS, and beyond that while the account is full.
 * Leases that were granted before are recalled when a quota is set, and with the first thing that is made under them.
+* Claims in shared directories are refused and recalled in the same way.
 * A file in an account with less than FULL_BYTES of room is not leased for writing either. So each write is committed,
   and one that does not fit fails itself.
 * Credits (`fs/data/reservation.py`) end when a quota is set. Those of accounts, and the large ones of files, shrink
@@ -223,6 +224,10 @@ class QuotaLeases:
             if session not in self._barred:
                 self._barred = {one: why for one, why in self._barred.items() if self._state.sessions.knows(one)}
             self._barred.setdefault(session, {}).update(dict.fromkeys(owners, self._now_ms()))
+        sharing = self._coherence.sharing
+        for parent in sharing.inodes.keys() & {ino for ino, _, _ in made}:  # a claimed name can be made again and again
+            if session in sharing.inodes[parent].parts.holders(None) and (owners or room.is_tight_in(parent)):
+                sharing.recall(sharing.inodes[parent], session)
         leased = (ino for ino, _, _ in made if table.writer(ino) == session)
         if is_barred_now or any(owners or room.is_tight_in(parent) for parent in leased):
             for directory in self._written_directories(txn, session):

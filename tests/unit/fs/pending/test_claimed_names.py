@@ -256,6 +256,26 @@ async def test_only_new_names_take_requests_however_files_are_saved(cluster, mon
             assert await two.read_file(name, directory) == one.data
 
 
+@pytest.mark.parametrize("is_told", [True, False], ids=["when it is set", "with the next commit"])
+async def test_a_full_quota_ends_claims(cluster, monkeypatch, is_told):
+    async with shared(cluster, monkeypatch, ordered_close=True) as (one, _, directory):
+        await put(one, directory, b"a")
+        await one.vfs.unlink(ROOT, directory, b"a")
+        await one.pending.commit_closed()
+        if not is_told:
+            monkeypatch.setattr(one.pending.credits, "quota_set", lambda: None)
+        await cluster.quotas.set(m.Account(m.AccountKind.DIRECTORY, ROOT_INODE), m.Limits(files=1))
+        if not is_told:
+            await put(one, directory, b"a")
+            await one.pending.commit_closed()
+        with trio.fail_after(10):
+            while (directory, b"a") in one.cache.shared.claims.held:
+                await trio.sleep(0.02)
+        with pytest.raises(PosixError) as refused:
+            await put(one, directory, b"b")
+        assert refused.value.errno == errno.EDQUOT
+
+
 async def test_two_mounts_that_make_the_same_directory_have_one_winner(cluster, monkeypatch):
     async with shared(cluster, monkeypatch, ordered_close=True) as (one, two, directory):
 
