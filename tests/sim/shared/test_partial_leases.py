@@ -161,8 +161,8 @@ async def chmod(job):
 async def removed_name(job):
     ino = await contend(job)
     await job.ranks[0].makedirs("d/old")
-    for rank in reversed(job.ranks):  # the other's lookup ends the maker's claim
-        await rank.find("d/old")
+    for rank in reversed(job.ranks):  # the other's lookup ends the maker's claim, and its stat the write lease
+        await rank.stat("d/old")
     assert all(mount.cache.shared.name(ino, b"old") for mount in job.mounts)
     await job.ranks[0].linux.rename(ino, b"old", b"new")
     for rank in job.ranks:
