@@ -186,6 +186,10 @@ class ChangingFiles:
         """Whether the kernel may have a larger size than the file."""
         return ino in self._files and self._files[ino].has_shrunk
 
+    def size_bytes_min(self, ino: InodeId) -> int:
+        """A size that the kernel's is known to have reached; 0 if none is known."""
+        return self._files[ino].size_bytes_min if ino in self._files else 0
+
     # --- pages -------------------------------------------------------------------------------------------------------
 
     def filling(self, ino: InodeId, *, is_leased: bool = True) -> None:

@@ -65,6 +65,7 @@ class GivenPages:
         self._serials = count()
         self._forgotten_at: int | None = None  # the least ``foreign_changes`` of the records that were forgotten
         self._doubtful = RangeMap[None]()  # where one was forgotten after :meth:`outdate`
+        self.cleared_tail: tuple[int, float] | None = None  # where and when; see `fs/vfs/cleared_tails.py`
         self.holds_garbage = False  # the leader waits to delete chunks that records refer to
 
     # --- recording ---------------------------------------------------------------------------------------------------

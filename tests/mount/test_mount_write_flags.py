@@ -124,16 +124,20 @@ def test_append_that_is_set_later_loses_no_line_of_two_mounts(here: Path, mnt: P
     assert sorted(found, key=lambda line: line[0]) == [(fd, number) for fd in sorted(fds) for number in range(100)]
 
 
-def test_append_that_is_set_later_is_no_store_of_a_mapping(mnt: Path, there: Path, opened):
-    (mnt / "f").write_bytes(b"0123")
-    fd, other = opened(mnt / "f", os.O_RDWR, os.O_APPEND), opened(there / "f", os.O_WRONLY | os.O_APPEND)
-    with mmap.mmap(fd, 4) as mapped:
-        for _ in range(5):
-            os.write(other, b"there")
-            mapped[0:1] = b"M"
-            os.write(fd, b"here")
-        mapped.flush()
-    assert (there / "f").read_bytes() == (mnt / "f").read_bytes() == b"M123" + b"therehere" * 5
+@pytest.mark.parametrize("way", ["append", "at the end", "across the end"])
+def test_write_behind_the_stores_of_a_mapping_keeps_its_bytes_and_is_no_store(mnt: Path, there: Path, opened, way):
+    before = 6 * (way == "across the end")
+    for name in map(str, range(10)):  # Linux 6.18 clears a write in about one file of three
+        (mnt / name).write_bytes(b"012e")
+        fd = opened(mnt / name, os.O_RDWR, os.O_APPEND * (way == "append"))
+        other = opened(there / name, os.O_WRONLY | os.O_APPEND)
+        with mmap.mmap(fd, 4) as mapped:
+            for turn in range(5):
+                os.write(other, b"there")
+                mapped[0:1] = b"M"
+                os.pwrite(fd, b"herethere"[9 - before :] + b"here", 9 + 9 * turn - before)
+            mapped.flush()
+        assert (there / name).read_bytes() == (mnt / name).read_bytes() == b"M12e" + b"therehere" * 5
 
 
 def test_write_goes_to_its_offset_once_append_is_cleared(mnt: Path, opened):
