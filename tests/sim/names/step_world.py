@@ -105,8 +105,9 @@ class StepWorld(FileWorld):
 
     async def _read_all(self) -> None:
         self._note_truth()
+        running = {mount.session.session for mount in self.mounts}  # a killed mount's lasts until a client needs it
         for tree in self.trees:
-            if not tree.is_over and tree.stored_last < tree.returned:
+            if not tree.is_over and tree.session in running and tree.stored_last < tree.returned:
                 raise Broken(f"{tree.states[tree.returned].call} was never committed")
         for _, _, opens, _ in self.group.states[self.group.leader].sessions.describe(0):
             self.counts["held in the end"] += opens
