@@ -412,8 +412,8 @@ class QueueSender:
     def lose_all(self, error: ShoalError) -> None:
         """Empty the queue, and report its entries as lost. A batch without a reply may have been applied all the same.
 
-        Open pending files are lost too: with the session, with a change of their directory, or with an earlier change
-        of their user, since the open file may mark that change as complete.
+        Open pending files are lost too: with the session, with a change of their directory or their claimed name, or
+        with an earlier change of their user, since the open file may mark that change as complete.
         """
         queue, self._batch, self._rejected = self.queue, None, None
         self._above.take_all()  # the last files must not outlive earlier ones
@@ -422,7 +422,8 @@ class QueueSender:
 
         def is_lost(file: FileRecord) -> bool:
             is_later = bool(users & {file.request.who.uid, ANY_USER}) and file.number > entries[0].number
-            return is_all or is_later or file.state is not OPEN or file.request.parent in queue
+            builds_on_them = file.request.parent in queue or queue.last_claimed(file.request.parent, file.request.name)
+            return is_all or is_later or file.state is not OPEN or bool(builds_on_them)
 
         files = [*filter(is_lost, queue.files.values())]
         if entries or files:

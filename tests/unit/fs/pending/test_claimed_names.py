@@ -308,6 +308,23 @@ async def test_a_lock_on_a_claimed_file_holds_against_another_mount(cluster, mon
         assert not one.pending.is_private(again), "the leader has to make the mounts take turns"
 
 
+async def test_an_open_file_is_lost_with_the_step_that_has_freed_its_name(cluster, monkeypatch):
+    async with shared(cluster, monkeypatch, ordered_close=True) as (one, two, directory):
+        older = await put(one, directory, b"a")
+        await one.pending.commit_closed()
+        monkeypatch.setattr(one.queue, "next_batch", lambda _: ([], False))
+        await one.vfs.unlink(ROOT, directory, b"a")
+        other_user = m.Credentials(1000, 1000, is_checked=True)
+        same, beside = [
+            (await one.vfs.create(other_user, directory, name, 0o644, os.O_RDWR))[0].ino for name in (b"a", b"b")
+        ]
+        one.pending._sender.lose_all(PosixError(errno.ESTALE))
+        monkeypatch.delattr(one.queue, "next_batch")
+        assert same not in one.new_files, "its close would return, and its refusal would lose all later changes"
+        for client in (one, two):
+            assert [(await client.vfs.lookup(ROOT, directory, name)).ino for name in (b"a", b"b")] == [older, beside]
+
+
 async def test_idle_claims_are_released_without_a_recall(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, _, directory):
         await put(one, directory, b"a")
