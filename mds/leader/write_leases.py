@@ -114,7 +114,6 @@ class WriteLeases:
             return m.Claimed(None)
         sharing.changed(shared, session)
         if not self.leases_partly(txn, session):
-            claims.caching.add(session)
             return m.Claimed(directory, has_quotas=has_quotas(txn), claimed_ns=now_ns)
         rights_leased = sharing.lease_rights(session, directory)
         shown = sharing.shown(txn, directory)

@@ -36,12 +36,12 @@ class _Claim(Struct, eq=False):
 
 
 class Claims:
-    """``committing``: names that mutations are changing, so that the store may have them before their claims end.
-    ``caching``: the sessions that may take a past claim for a lease on the directory's rights, as mounts before 0.6.0
-    do until their next recall."""
+    """The claims on names in one shared directory.
+
+    ``committing``: names that mutations are changing, so that the store may have them before their claims end.
+    """
 
     def __init__(self) -> None:
-        self.caching: set[SessionId] = set()
         self.committing: set[bytes] = set()
         self.version_seen = 0  # of the directory, when ``committing`` was last compared with the store
         self._by_name: dict[bytes, _Claim] = {}
@@ -51,7 +51,7 @@ class Claims:
 
     @property
     def members(self) -> Collection[SessionId]:
-        return self.caching.union(self._by_session)
+        return set(self._by_session)
 
     def holders(self, name: bytes | None = None) -> Collection[SessionId]:
         """The sessions that have a claim on the name (None: on any)."""
@@ -136,7 +136,6 @@ class Claims:
                 self.end(claim.session, ino)  # the earlier names of that file
 
     def drop(self, session: SessionId) -> None:
-        self.caching.discard(session)
         for ino in tuple(self._by_session.get(session, ())):
             self.end(session, ino)
 

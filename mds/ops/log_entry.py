@@ -23,7 +23,7 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 17     a command removes fewer extents and kept rows at a time
 18     a clone or an allocation trims before a quota refuses it; default quotas;
        users restore from the trash, which records who removed a file;
-       times of dumps; sizes of all garbage; marks of files that are partly removed;
+       times of dumps; sizes of all garbage; marks of files that are partly removed; networks for cleartext;
        a late step moves the mtime of its directory
 ====== ====================================================================================================
 
