@@ -118,7 +118,7 @@ def test_stored_change_log_and_limits_go_on(fresh: Cluster):
     fresh.down()
 
 
-def test_stored_default_quota_and_trash_go_on(fresh: Cluster):
+def test_stored_default_quota_trash_and_networks_go_on(fresh: Cluster):
     stored.unpack("store-4-log-18", fresh.root)
     fresh.up()
     quota = json.loads(fresh.run("quota", "get", "--user", 4242, "--state", fresh.state, "--json"))
@@ -126,6 +126,7 @@ def test_stored_default_quota_and_trash_go_on(fresh: Cluster):
     assert quota["grace_ends_ns"] == 2_114_418_886_359_789_431
     (row,) = json.loads(fresh.run("trash", "list", "shoal://lab", "--state", fresh.state, "--json"))
     assert (row["path"], row["removed_by_uid"]) == ("/lab/removed", 4242)
+    assert fresh.status()["cleartext_networks"] == ["192.0.2.0/24"]
     fresh.down()
 
 
