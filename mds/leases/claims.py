@@ -47,6 +47,7 @@ class Claims:
         self._by_name: dict[bytes, _Claim] = {}
         self._by_session: dict[SessionId, dict[InodeId, _Claim]] = {}  # the oldest first; none is empty
         self._count = 0
+        self._lasting = 0  # claims
         self._dated_ns = 0
 
     @property
@@ -100,6 +101,7 @@ class Claims:
         if not self.add_early(session, serial, name, now_ms + LASTING_MS):
             return False
         self._by_name[name].is_lasting = True
+        self._lasting += 1
         return True
 
     def lasting(self, session: SessionId, name: bytes) -> int:
@@ -145,7 +147,13 @@ class Claims:
                 self._free(claim, name)
 
     def shown(self, directory: Inode) -> Inode:
-        """The stored directory with the files that are claimed in it."""
+        """The stored directory with the files that are claimed in it.
+
+        What has become of a lasting claim is not known here. The link count is 1 then, which means unknown: a count
+        that lacks subdirectories would make `find` skip them.
+        """
+        if self._lasting and directory.nlink:
+            directory = replace(directory, nlink=1)
         if not self._count:
             return directory
         mtime_ns = mtime_after(directory.mtime_ns, directory.ctime_ns, self._dated_ns)
@@ -157,6 +165,7 @@ class Claims:
         claim.names.remove(name)
         if not claim.names:
             self._count -= claim.is_counted
+            self._lasting -= claim.is_lasting
             own = self._by_session[claim.session]
             del own[claim.ino]
             if not own:

@@ -122,7 +122,9 @@ class History:
         if inode is not None:
             inode = await client.vfs.attributes.getattr(inode.ino)
             assert (inode.size_bytes, inode.nlink) == (len(file.data), file.nlink)
-        assert (await client.vfs.attributes.getattr(self.directory)).size_bytes == len(self.model.names)
+        directory = await client.vfs.attributes.getattr(self.directory)
+        is_marked_inexact = directory.nlink == 1  # while both write there (docs/reference/posix.md)
+        assert is_marked_inexact or directory.size_bytes == len(self.model.names)
 
     async def unlink(self, client: Client, name: bytes) -> None:
         call = client.vfs.unlink(ROOT, self.directory, name)
