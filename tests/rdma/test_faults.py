@@ -458,8 +458,9 @@ async def test_device_that_takes_less_inline_is_used(nursery, monkeypatch, inlin
         asked.append(attributes.max_inline_data)
         if attributes.max_inline_data > inline_bytes_max:
             raise PyverbsRDMAError("Failed to create QP", errno.EINVAL)
+        attributes.max_inline_data = inline_bytes_max  # the pair must really take all that it is said to
         pair = QP(domain, attributes, initial)
-        attributes.max_inline_data = inline_bytes_max  # soft-RoCE grants more than was asked for
+        attributes.max_inline_data = inline_bytes_max  # soft-RoCE may grant more than was asked for
         return pair
 
     monkeypatch.setattr(rdma_device, "QP", take)

@@ -104,7 +104,9 @@ def the_lease_of_the_directory_is_enough_for_a_link(patch: Patch) -> None:
 def a_link_does_not_count_as_a_change_of_its_file(patch: Patch) -> None:
     real = ChangeQueue.add
     patch.setattr(
-        ChangeQueue, "add", lambda self, step, changed: real(self, step, changed[int(step.op == m.Op.LINK) :])
+        ChangeQueue,
+        "add",
+        lambda self, step, changed, *claimed: real(self, step, changed[int(step.op == m.Op.LINK) :], *claimed),
     )
 
 
@@ -114,7 +116,9 @@ def a_file_does_not_count_as_a_change_of_its_directory(patch: Patch) -> None:
     patch.setattr(
         ChangeQueue,
         "add",
-        lambda self, step, changed: real(self, step, changed[: 1 if step.op == m.Op.CREATE else None]),
+        lambda self, step, changed, *claimed: real(
+            self, step, changed[: 1 if step.op == m.Op.CREATE else None], *claimed
+        ),
     )
 
 
