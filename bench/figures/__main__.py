@@ -29,7 +29,7 @@ PARTS = {
     "everyday": "--only programs,calls --seconds 0.75"
     " --systems shoalfs,moosefs,cephfs,holder,three,kubernetes,squash,local",
     "jobs": "--only jobs --systems shoalfs,moosefs,cephfs,quota --rounds 1",
-    "node": "--only node --systems shoalfs,clear,moosefs,cephfs,kubernetes,bindfs,local",
+    "node": "--only node --systems shoalfs,clear,moosefs,cephfs,bindfs",
     "cluster": "--only mounts,shared,links --systems shoalfs,moosefs",
     "ranks": "--only ranks --mounts 4 --systems shoalfs,moosefs,cephfs --timeout 600",
     "cache": "--only cache --systems shoalfs,moosefs,cephfs",
