@@ -1,4 +1,4 @@
-"""Measures all that docs/reference/performance.md shows, in at most an hour, and writes it there.
+"""Measures all that docs/reference/performance.md shows, in at most 90 minutes, and writes it there.
 
 It needs root, MooseFS, Ceph, bindfs, git, rsync and an idle machine. Each part is a run of `peers`, whose results are
 kept in .shoal/figures. A part can be run alone, by its name: the tables of the others keep their figures and captions.
@@ -25,12 +25,14 @@ OUTSIDE_PAGE = ROOT / "docs/reference/programs.md"
 SCALE = ROOT / "docs/reference/scale.md"
 README = ROOT / "README.md"
 RESULTS = ROOT / ".shoal/figures"
+EVERYDAY = "shoalfs,moosefs,cephfs,holder,three,kubernetes,squash"
 PARTS = {
-    "everyday": "--only programs,calls --seconds 0.75"
-    " --systems shoalfs,moosefs,cephfs,holder,three,kubernetes,squash,local",
+    "programs": f"--only programs --systems {EVERYDAY},local",
+    "calls": f"--only calls --seconds 0.75 --systems {EVERYDAY}",
     "jobs": "--only jobs --systems shoalfs,moosefs,cephfs,quota --rounds 1",
     "node": "--only node --systems shoalfs,clear,moosefs,cephfs,bindfs",
-    "cluster": "--only mounts,shared,links --systems shoalfs,moosefs",
+    "mounts": "--only mounts --systems shoalfs,moosefs",
+    "cluster": "--only shared,links --systems shoalfs,moosefs",
     "ranks": "--only ranks --mounts 4 --systems shoalfs,moosefs,cephfs --timeout 600",
     "cache": "--only cache --systems shoalfs,moosefs,cephfs",
     "options": "--only options --systems shoalfs",
@@ -56,7 +58,7 @@ def parse() -> argparse.Namespace:
     )
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"default: {', '.join(PARTS)}")
     parser.add_argument("--python", type=os.path.abspath, metavar="PATH", help="as for `peers`")
-    parser.add_argument("--minutes", type=float, default=60, help="for the whole run; default: 60")
+    parser.add_argument("--minutes", type=float, default=90, help="for the whole run; default: 90")
     parser.add_argument("--rounds", type=int, default=3, help="turns of each system; default: 3")
     parser.add_argument("--write-only", action="store_true", help="measure nothing; write the results that are kept")
     arguments = parser.parse_args()

@@ -21,8 +21,8 @@ HEADLINES = (
     Headline("write a data set of such files, files/s", "node", "write"),
     Headline("load a checkpoint, MiB/s", "node", "load"),
     Headline("append to a file and fsync, calls/s", "calls", "append and fsync"),
-    Headline("save small checkpoints from four machines, shards/s", "ranks", "save small checkpoints"),
-    Headline("share a compile cache under locks, entries/s", "ranks", "share a compile cache"),
+    Headline("create a file here and read it there, calls/s", "calls", "create here"),
+    Headline("append on two machines in turn, calls/s", "calls", "append on two"),
 )
 
 

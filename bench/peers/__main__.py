@@ -133,6 +133,8 @@ def can_run(name: str, row: Row) -> bool:
         return False  # with ceph-fuse, lines are missing after simultaneous appends
     if name == "cephfs" and row.table == "node":
         return (row.arguments.get("kib") == 110 and not row.memory_mib) or row.unit == "MiB"  # the rest takes too long
+    if name == "moosefs" and row.memory_mib:
+        return False  # its chunkserver outgrows the limit, and is killed
     if name in ("moosefs", "cephfs"):
         return not row.setup.is_coded and row.table not in ("options", "million", "eviction", "node_cache")
     if name == "bindfs":
