@@ -36,7 +36,7 @@ class State:
     def below(self, directory: Node) -> list[Node]:
         return [node for (parent, _), node in self.names.items() if parent is directory]
 
-    def has(self, node: Node, inode: Inode) -> bool:
+    def has(self, node: Node, inode: Inode, may_be_shared: bool) -> bool:
         """Whether the node has these attributes."""
         if node not in self.modes:
             return not inode.nlink
@@ -45,7 +45,8 @@ class State:
         if not node.is_dir:
             return inode.nlink == list(self.names.values()).count(node)
         below = self.below(node)
-        return (inode.nlink, inode.size_bytes) == (2 + sum(one.is_dir for one in below), len(below))
+        is_unknown = may_be_shared and inode.nlink == 1  # docs/internals/sharing.md#directory-times
+        return (is_unknown or inode.nlink == 2 + sum(one.is_dir for one in below)) and inode.size_bytes == len(below)
 
 
 @dataclass(eq=False)
@@ -94,7 +95,8 @@ class Tree:
         """Likewise, a stat. None: the inode does not exist."""
         if self.prefix and node is self.top:
             return
-        if not any(node not in one.modes if inode is None else one.has(node, inode) for one in self.states[since:]):
+        states, may_be_shared = self.states[since:], bool(self.prefix)
+        if not any(node not in one.modes if inode is None else one.has(node, inode, may_be_shared) for one in states):
             self._fail(since, f"inode {node.ino} is {inode}")
 
     def _fail(self, since: int, seen: str) -> None:
