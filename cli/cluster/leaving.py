@@ -107,7 +107,7 @@ def _delete(local: Installation, directory: str) -> None:
 
 
 def _report_fstab_lines(local: Installation) -> None:
-    """Tell the operator of the cluster's lines in fstab.
+    """Report the lines in fstab that still mount this cluster.
 
     Only the operator edits fstab. Until then mount(8) needs the helper to refuse them clearly.
     """
