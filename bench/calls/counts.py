@@ -24,8 +24,11 @@ _BEFORE = 30  # operations that are not counted: they get the leases, or make th
 
 
 class Counts(NamedTuple):
-    """For one operation. ``least`` is of the cheapest two in a row. They have neither periodic work nor later
-    batches, so it hardly depends on the machine's pace."""
+    """The Python calls of one operation.
+
+    ``least`` is of the cheapest two in a row. They have neither periodic work nor later batches, so it hardly depends
+    on the machine's pace.
+    """
 
     mean: dict[str, float]
     least: dict[str, float]
@@ -57,7 +60,7 @@ class Counted:
         return totals
 
     def _functions(self, operations: int) -> dict[str, Counter[str]]:
-        """Since the previous call."""
+        """The calls of each function for one operation, by kind of process, since the previous report."""
         functions = {kind: Counter[str]() for kind in KINDS}
         for pid in self._kinds:
             os.kill(pid, signal.SIGRTMIN)

@@ -52,12 +52,15 @@ class Request(Struct, omit_defaults=True):
 
 
 def lengths_in(requests: list[Request]) -> list[int]:
-    """Of all chunks."""
+    """The lengths of all chunks that these requests link."""
     return [length for request in requests for link in request.links for _, length in link.extents]
 
 
 def record(shoal: Path, job: Job, directory: Path) -> list[Request]:
-    """With one copy of each chunk, and otherwise the default settings."""
+    """Run the job on a new cluster, and return its requests to the leader.
+
+    The cluster has one copy of each chunk, and otherwise the default settings.
+    """
     if shutil.disk_usage(directory).free < (needed := job.files * job.file_bytes + 8 * GIB):
         sys.exit(f"{directory}: recording needs {needed // GIB} GiB: choose another --directory or a lower --shard-mib")
     with ExitStack() as stack:
@@ -94,7 +97,7 @@ def _sync(directory: Path) -> None:
 
 
 def _shapes(lines: list[str]) -> Iterator[Request]:
-    """Without what concerns no file of the job."""
+    """Decode the recorded requests, without what concerns no file of the job."""
     files: set[int] = set()
     for kind, body in map(str.split, lines):
         asked = decode(bytes.fromhex(body), type=getattr(m, kind))

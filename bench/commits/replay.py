@@ -154,7 +154,10 @@ class Cluster:
                 self._operator().change(m.Op.CREATE_POOL, pool, object)
 
     def _beat(self, stopped: threading.Event) -> None:
-        """Without inventories, so that the leader compares and repairs nothing."""
+        """Send the targets' heartbeats every second.
+
+        They have no inventories, so that the leader compares and repairs nothing.
+        """
         client = self._server()
         while not stopped.wait(1):
             for name, reports in self._reports.items():
@@ -202,8 +205,11 @@ class Cluster:
 
 
 def deal(requests: list[Request], mounts: int, chunks: int) -> list[list[list[Request]]]:
-    """Each mount goes on where the one before it ended, for at least so many chunks, so that all parts of the
-    recording count alike. A mount that reaches the end begins another part, with new files."""
+    """Divide the recorded requests among the mounts.
+
+    Each mount goes on where the one before it ended, for at least so many chunks, so that all parts of the recording
+    count alike. A mount that reaches the end begins another part, with new files.
+    """
     shares, numbered = [], itertools.cycle(enumerate(requests))
     for _ in range(mounts):
         parts, left = [[]], chunks

@@ -9,7 +9,7 @@ SYSTEMS = ("shoalfs", "MooseFS", "CephFS")
 
 
 class Headline(NamedTuple):
-    """``row``: how the first cell of its line begins in that table of the page."""
+    """One row of the README's table. ``row``: how the first cell of its line begins in that table of the page."""
 
     title: str
     table: str

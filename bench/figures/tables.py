@@ -232,8 +232,11 @@ def _options(lines: list[Line]) -> Table:
 
 
 def slowdowns(lines: list[Line]) -> dict[str, list[tuple[float, str]]]:
-    """For each configuration and option that was measured: the rows in which a plain mount is more than SLOWDOWN_MIN
-    times as fast, with that factor, the worst first."""
+    """The rows in which a plain mount is more than SLOWDOWN_MIN times as fast, for each configuration and option that
+    was measured.
+
+    Each row comes with that factor, the worst first.
+    """
     plain, ratios = {line.title: line for line in lines if line.row["variant"] == DEFAULTS}, defaultdict(list)
     for system, cause in CAUSES.items():
         for line in (line for line in lines if system in line.systems):

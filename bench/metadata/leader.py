@@ -43,7 +43,10 @@ CALLS = ("lookup", "commit", "mkdir")
 
 
 class Client:
-    """On a blocking socket, so that it costs less than the leader, and the same whatever the transport does."""
+    """A client of the leader.
+
+    It uses a blocking socket, so that it costs less than the leader, and the same whatever the transport does.
+    """
 
     def __init__(self, context: ssl.SSLContext, node: int, *, reads_only: bool = False, role: str = m.CLIENT) -> None:
         self.socket = context.wrap_socket(socket.create_connection((own_host(), PORT + node), START_S))
@@ -157,7 +160,7 @@ def find_leader(context: ssl.SSLContext, root: Path, count: int) -> tuple[int, C
 
 
 def busy_ns(pid: int) -> int:
-    """Of its main thread."""
+    """The processor time of a process's main thread."""
     return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
 
 

@@ -63,7 +63,10 @@ def show(stage: Stage) -> None:
 
 
 def sum_up(stages: list[Stage]) -> None:
-    """At a start everything registers, which is asked for."""
+    """Print the worst figures of the stages beside their aims.
+
+    The first leaves out the starts, where everything registers, which is asked for.
+    """
     running = [stage for stage in stages if stage.name not in STARTS]
     for what, aim, figure, among in (
         ("busy with what nobody asked for", "20 %", unasked_percent, running),

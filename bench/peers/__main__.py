@@ -111,7 +111,7 @@ def chosen_systems(arguments: argparse.Namespace) -> dict[str, Maker]:
 
 
 def chosen_rows(arguments: argparse.Namespace, inputs: Path) -> Rows:
-    """With those that they need."""
+    """The rows that the arguments name, with those that they need."""
     changes = {key: value for key in CHANGES if (value := vars(arguments)[key]) is not None}
     known, wanted = rows(arguments.scale, inputs, changes), set()
     for name in arguments.only:
@@ -164,7 +164,7 @@ class Run:
                 self._take_turns(self._set_up(chosen, stack), chosen)
 
     def _set_up(self, chosen: Rows, stack: ExitStack) -> dict[str, System | str]:
-        """Each system, or why it does not run."""
+        """Start the systems. Returns each one, or why it does not run."""
 
         def start(name: str) -> System | str:
             if time.monotonic() > self.end_s:
@@ -217,7 +217,7 @@ class Run:
         self._report(key, name, f"failed: {why}")
 
     def _report(self, key: str, name: str, outcome: str) -> None:
-        """After each row, so that a run that is interrupted leaves its results."""
+        """Print a row's outcome, and save all results so far, so that a run that is interrupted leaves them."""
         print(f"{time.strftime('%X')} {name}: {key}: {outcome}", file=sys.stderr)
         if self.arguments.json:
             settings = {key: vars(self.arguments)[key] for key in ("scale", "seconds", "rounds", "options", *CHANGES)}
@@ -225,7 +225,7 @@ class Run:
 
 
 def _restarted(system: System) -> System | str:
-    """With new mounts, or why it has none."""
+    """Kill the system's clients and mount it again. Returns the system, or why it has no mounts."""
     try:
         system.kill_clients()
         system.detach()

@@ -44,7 +44,7 @@ class Plain:
 
 
 class LMCache(Plain):
-    """Its L2 adapter `fs`, with a directory for temporary files as docs/guide/caches.md advises."""
+    """LMCache's L2 adapter `fs`, with a directory for temporary files as docs/guide/caches.md advises."""
 
     def __init__(self, directory, size):
         import torch
@@ -82,7 +82,7 @@ def _wait(event_fd):
 
 
 class VLLM(Plain):
-    """Its secondary tier `fs`. This class plays the scheduler, and makes up the description of a model."""
+    """vLLM's secondary tier `fs`. This class plays the scheduler, and makes up the description of a model."""
 
     def __init__(self, directory, size):
         from vllm.v1.kv_offload import base
@@ -135,7 +135,7 @@ class VLLM(Plain):
 
 
 class SGLang(Plain):
-    """Its storage backend `file`."""
+    """SGLang's storage backend `file`."""
 
     def __init__(self, directory, size):
         import torch

@@ -22,7 +22,7 @@ class Failed(Exception):
 
 
 def drop_kernel_caches() -> None:
-    """Of all hosts, which share one kernel. Needs root."""
+    """Drop the caches of all hosts, which share one kernel. Needs root."""
     os.sync()
     Path("/proc/sys/vm/drop_caches").write_text("3")
 
@@ -104,7 +104,10 @@ class Host:
 
 @contextmanager
 def open_hosts(root: Path, count: int, distant: Collection[int] = (), delay_ms: float = 0) -> Iterator[list[Host]]:
-    """Each is connected to a bridge on the first. ``delay_ms`` is added to the round trips of those at ``distant``."""
+    """Make the hosts, each connected to a bridge on the first.
+
+    ``delay_ms`` is added to the round trips of those at ``distant``.
+    """
     first, *others = hosts = [Host(root, number) for number in range(1, count + 1)]
     with ExitStack() as stack:
         for host in hosts:

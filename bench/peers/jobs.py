@@ -44,7 +44,10 @@ WRITES = "writes too"
 
 
 class Job(NamedTuple):
-    """``writers``: the processes on each machine that writes. ``neighbour``: what the second machine does."""
+    """One job that writes files.
+
+    ``writers``: the processes on each machine that writes. ``neighbour``: what the second machine does.
+    """
 
     layout: str
     way: str

@@ -51,7 +51,10 @@ def dlio_train(me, name, files):
 
 
 def dlio_checkpoint(me):
-    """After an epoch of two steps. DLIO leaves checkpoints out of the utilisation, and reports their duration."""
+    """Have DLIO save a checkpoint, after an epoch of two steps.
+
+    DLIO leaves checkpoints out of the utilisation, and reports their duration.
+    """
     yield
     with TemporaryDirectory(dir=".") as folder:
         settings = {"checkpoint_folder": folder, "checkpoint_after_epoch": 1, "model_size": CHECKPOINT_BYTES}

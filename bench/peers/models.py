@@ -21,7 +21,7 @@ def _name(number):
 
 
 def save_model(me, tensors):
-    """In the format of safetensors: the length of a header, the header in JSON, and the tensors."""
+    """Write a model in the format of safetensors: the length of a header, the header in JSON, and the tensors."""
     places = {_name(n): [n * TENSOR_BYTES, (n + 1) * TENSOR_BYTES] for n in range(tensors)}
     header = json.dumps(
         {name: {"dtype": "U8", "shape": [TENSOR_BYTES], "data_offsets": at} for name, at in places.items()}

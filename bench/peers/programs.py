@@ -17,7 +17,10 @@ GIT = "git -c user.name=bench -c user.email=bench@example.org"
 
 
 class Script(NamedTuple):
-    """For sh. $INPUTS is a local directory, and $OTHER the working directory on another mount."""
+    """A real program's workload, as a script for sh.
+
+    $INPUTS is a local directory, and $OTHER the working directory on another mount.
+    """
 
     title: str
     text: str
@@ -77,7 +80,7 @@ def make_inputs(inputs: Path, scale: float, user: int) -> None:
 
 
 def script(me, name, inputs):
-    """It ends with a sync of its directory, so that what a mount has put off counts, too."""
+    """Run one of SCRIPTS. It ends with a sync of its directory, so that what a mount has put off counts, too."""
     environment = {"PATH": os.defpath, "HOME": inputs, "INPUTS": inputs, "OTHER": os.environ["OTHER"]}
     environment["PYTHON"] = os.path.realpath(sys.executable)
     command = ["sh", "-ec", SCRIPTS[name].text]
@@ -88,7 +91,10 @@ def script(me, name, inputs):
 
 
 def read_at_random(me, name, mib):
-    """In the file of this rank. So few reads that they seldom meet what an earlier one has fetched."""
+    """Read blocks of 4 KiB at random in the file of this rank.
+
+    The reads are so few that they seldom meet what an earlier one has fetched.
+    """
     path, offsets = f"{name}-{me.number}", w.shuffled(range(0, mib * MIB, 4 * KIB), 3)[: 8 * mib]
     yield
     fd, done = os.open(path, os.O_RDONLY), 0

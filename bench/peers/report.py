@@ -43,7 +43,7 @@ def progress(row: Row, result: Result) -> str:
 
 
 def _median(row: Row, rounds: list[Result]) -> Result:
-    """Of two the worse."""
+    """The median round; of two, the worse."""
     return sorted(rounds, key=lambda one: times_as_fast(unit_of(row), 1, value_of(row, one)))[len(rounds) // 2]
 
 

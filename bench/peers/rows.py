@@ -87,7 +87,7 @@ Rows = dict[str, Row]
 
 
 def rows(scale: float, inputs: Path, changes: dict[str, object]) -> Rows:
-    """In the order in which they run. ``changes``: to the fields of each table's :class:`Setup`."""
+    """All rows, in the order in which they run. ``changes``: to the fields of each table's :class:`Setup`."""
 
     def table(name: str, setup: Setup, found: Rows, prefix: str = "", variant: str = "") -> Rows:
         setup = setup._replace(**changes)
@@ -190,7 +190,10 @@ def _node(scaled: Callable[[int], int]) -> Rows:
 
 
 def _mounts(scaled: Callable[[int], int]) -> Rows:
-    """Each epoch is read to its end, so that the metadata which a mount loads ahead is also used."""
+    """The rows in which 1, 4 and 12 mounts share an epoch.
+
+    Each epoch is read to its end, so that the metadata which a mount loads ahead is also used.
+    """
     write, epoch = _data_set(22, scaled(50_000), "write")
     epochs = {f"epoch_{count}": epoch._replace(ranks=12, mounts=count) for count in (1, 4, 12)}
     return {"write": write._replace(is_input=True)} | epochs

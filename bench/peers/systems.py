@@ -49,8 +49,11 @@ class Setup(NamedTuple):
 
 
 class Configuration(NamedTuple):
-    """Of shoalfs. ``nodes``: for metadata. ``grant``: the options of a grant that confines each mount.
-    ``is_clear``: chunks travel without encryption."""
+    """How shoalfs is set up.
+
+    ``nodes``: for metadata. ``grant``: the options of a grant that confines each mount. ``is_clear``: chunks travel
+    without encryption.
+    """
 
     nodes: int = 1
     options: str = ""
@@ -79,7 +82,7 @@ class Roles(NamedTuple):
 
 
 def make_directory(path: Path) -> None:
-    """For any user: a root that is squashed could not give it away."""
+    """Make a directory in which any user may write: a root that is squashed could not give it away."""
     path.mkdir()
     path.chmod(0o777)
 
@@ -120,13 +123,13 @@ class System:
         """Returns when all that was written is with the servers."""
 
     def prepare(self) -> None:
-        """Once it is mounted: wait until all servers take data."""
+        """Wait until all servers take data, once the system is mounted."""
 
     def configure(self, directory: Path, setup: Setup) -> None:
         """A new directory, for the rows with that setup."""
 
     def change_to(self, setup: Setup) -> None:
-        """Before each row."""
+        """Apply the settings that may differ from row to row. Called before each row."""
         for host in self.servers if setup.mbit != self.mbit else ():
             host.limit(self.metadata[0], setup.mbit)
         self.mbit = setup.mbit
@@ -150,7 +153,7 @@ class System:
                 run("umount", "--lazy", "--internal-only", "--no-canonicalize", host.disk)
 
     def kill_clients(self) -> None:
-        """With their mounts, which ends every call that waits for one."""
+        """Kill the clients' processes with their mounts, which ends every call that waits for one."""
         for host in self.clients:
             host.kill()
 
@@ -163,7 +166,10 @@ class Local(System):
 
 
 class PassThrough(System):
-    """bindfs shows such a directory through FUSE, and does nothing else: no network, encryption or checksums."""
+    """A local directory, which bindfs shows through FUSE.
+
+    That does nothing else: no network, encryption or checksums.
+    """
 
     TOOLS = ("bindfs",)
     PACKAGES = "bindfs"
@@ -180,7 +186,7 @@ class PassThrough(System):
 
 
 class Shoalfs(System):
-    """As the guide sets it up, with TLS. ``shoal`` lies beside the python that runs it."""
+    """shoalfs, as the guide sets it up, with TLS. ``shoal`` lies beside the python that runs it."""
 
     def __init__(self, shoal: Path, configuration: Configuration, options: str, roles: Roles) -> None:
         super().__init__(roles._replace(metadata=roles.metadata[: configuration.nodes]))
@@ -258,7 +264,7 @@ class Shoalfs(System):
 
 
 class MooseFS(System):
-    """With its defaults: no encryption, and an fsync does not wait for the disks."""
+    """MooseFS with its defaults: no encryption, and an fsync does not wait for the disks."""
 
     TOOLS = ("mfsmaster", "mfschunkserver", "mfsmount", "mfssetgoal")
     PACKAGES = "moosefs-master moosefs-chunkserver moosefs-client"

@@ -36,7 +36,10 @@ def _write_synced(sample):
 
 
 def small_checkpoints(me, count):
-    """As torch.distributed.checkpoint: rank 0 completes each with an index, and keeps the last two."""
+    """Save small checkpoints as torch.distributed.checkpoint does.
+
+    Rank 0 completes each with an index, and keeps the last two.
+    """
     yield
     for step in range(count):
         os.makedirs(directory := f"steps/{step}", exist_ok=True)
@@ -80,7 +83,10 @@ def common_log(me, count):
 
 
 def part_of_epoch(me, kib, count, share):
-    """These ranks read one file in ``share``; the rest is for the other nodes of a large job."""
+    """Read a part of an epoch.
+
+    These ranks read one file in ``share``; the rest is for the other nodes of a large job.
+    """
     files = [w.sample(kib, number) for number in w.shuffled(range(count), 2)[me.number :: me.total * share]]
     yield
     for file in files:
