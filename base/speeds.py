@@ -86,7 +86,7 @@ class Gauge:
         return Work(size_bytes + REQUEST_BYTES + kept * recent.size_bytes, last_s + kept * recent.seconds)
 
     def window_bytes(self, size_bytes: int, first_requests: int) -> float:
-        """For requests of this size."""
+        """How many bytes may be in flight to this server, for requests of this size."""
         size_bytes = max(size_bytes, _REQUEST_BYTES_MIN)
         if not self.is_proven:
             return first_requests * size_bytes

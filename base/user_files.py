@@ -42,6 +42,9 @@ def read_text(path: str) -> str:
 
 
 def refuse_wide(beginning: bytes) -> None:
-    """For a file that must be in UTF-8. Windows PowerShell writes UTF-16 when it redirects output."""
+    """Raise ValueError if a file that must be in UTF-8 begins as UTF-16 or UTF-32 does.
+
+    Windows PowerShell writes UTF-16 when it redirects output.
+    """
     if beginning.startswith(_WIDE_MARKS) or b"\x00" in beginning[:4]:
         raise ValueError("this is UTF-16 or UTF-32: save it as UTF-8")

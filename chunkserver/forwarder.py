@@ -69,8 +69,11 @@ class Addresses:
 
 
 class Forwarder:
-    """``counters``: chunks that other targets stored, that they did not store, and that were refused for lack of
-    memory. ``further_bytes``: as of the server's service; half of them are for forwarding."""
+    """Passes chunks on to the next targets of their chain.
+
+    ``counters``: chunks that other targets stored, that they did not store, and that were refused for lack of memory.
+    ``further_bytes``: as of the server's service; half of them are for forwarding.
+    """
 
     def __init__(self, network: Network, addresses: Addresses, further_bytes: Callable[[], int] = int) -> None:
         self._further_bytes = further_bytes

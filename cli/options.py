@@ -46,7 +46,7 @@ def period_s(option: str, text: str) -> int:
 
 
 def seconds_option(name: str, least_s: float, most_s: float, text: str) -> Any:
-    """For a float: a duration, or a number of seconds."""
+    """An option that takes a duration or a number of seconds, and gives a float."""
 
     def parse(value: str | float) -> float:
         try:

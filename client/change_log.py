@@ -76,9 +76,11 @@ _Item = TypeVar("_Item", Change, Arrival)
 
 
 class _Reader(Iterator[_Item]):
-    """``cursor`` is behind all that was returned, and behind the changes in other directories that were passed. After
-    the end, or after an error, the iteration may be continued.
-    ``is_missing``: at the last look the path did not exist."""
+    """Iterates over the changes below a directory.
+
+    ``cursor`` is behind all that was returned, and behind the changes in other directories that were passed. After the
+    end, or after an error, the iteration may be continued. ``is_missing``: at the last look the path did not exist.
+    """
 
     def __init__(self, directory: Path, since: str | datetime | None, follow: bool, client: Client | None) -> None:
         self._directory = os.fsdecode(directory)

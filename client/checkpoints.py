@@ -77,7 +77,7 @@ def check_arguments(name: str, keep: int | None) -> None:
 
 
 class Checkpoints:
-    """All methods raise OSError. ``keep`` None: all."""
+    """The published checkpoints in one directory. All methods raise OSError. ``keep`` None: all."""
 
     def __init__(self, client: AsyncClient, directory: str) -> None:
         self._client = client

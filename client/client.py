@@ -481,7 +481,7 @@ async def _page(client: AsyncClient, request: m.ReadDir) -> m.Listing:
 
 
 def _process_umask() -> int:
-    """os.umask cannot read it without setting it, which would disturb other threads."""
+    """Read the umask from /proc. os.umask cannot read it without setting it, which would disturb other threads."""
     with open("/proc/self/status", "rb") as status:
         return next(int(line.split()[1], 8) for line in status if line.startswith(b"Umask:"))
 

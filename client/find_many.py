@@ -67,7 +67,7 @@ async def _walk(shared: Shared, who: m.Credentials, path: bytes, *, follow: bool
 
 
 async def _directories(shared: Shared, who: m.Credentials, paths: Sequence[bytes]) -> list[m.Inode | ShoalError]:
-    """Each as a directory in which the user may look up names."""
+    """Find each path, as a directory in which the user may look up names."""
     if len(paths) > 1:
         return [_searched(who, one) for one in await find_many(shared, who, paths, follow=True)]
     return [_searched(who, await _walk(shared, who, path, follow=True)) for path in paths]

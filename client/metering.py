@@ -9,7 +9,7 @@ F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 
 def metered(*, changes: int = 0) -> Callable[[F], F]:
-    """For a method of a class with a ``_meter``."""
+    """Decorate a method so that its calls are counted and limited. Its class must have a ``_meter``."""
 
     def decorate(method: F) -> F:
         @functools.wraps(method)

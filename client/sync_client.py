@@ -82,7 +82,7 @@ class Client:
         return loop.call(bound, *args, **options)
 
     def _forked(self) -> None:
-        """This is a new process, which has no thread but the present one."""
+        """Start afresh in a forked process, which has no thread but the present one."""
         _left_behind.append(self._loop)
         self._loop = None
         self._starting = threading.Lock()

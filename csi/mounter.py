@@ -45,7 +45,7 @@ _CANNOT_HOLD: Final = "-o holder:"  # in the message of a mount whose kernel is 
 
 
 class MounterService(Protocol):
-    """All methods can be repeated, and raise Refusal."""
+    """Starts and ends the mounts of staged volumes. All methods can be repeated, and raise Refusal."""
 
     def find(self, request: m.Mount) -> m.Empty:
         """Check that the volume exists, and that this node may use it."""

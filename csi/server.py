@@ -80,7 +80,10 @@ def _target(path: str) -> str:
 
 
 def _check_free(path: str) -> None:
-    """grpcio removes any socket that is in its way, also that of a server that runs."""
+    """Raise UserError if a process serves at this path.
+
+    grpcio removes any socket that is in its way, also that of a server that runs.
+    """
     if is_served(path):
         raise UserError(f"csi: {path}: another process serves there: end it, or name another socket")
 

@@ -58,7 +58,7 @@ class VolumeRecord(msgspec.Struct, frozen=True):
 
 
 class Volumes:
-    """All methods raise OSError, ShoalError and Refusal."""
+    """The directories that are volumes. All methods raise OSError, ShoalError and Refusal."""
 
     def __init__(self, files: AsyncClient, operator: Operator, root: str) -> None:
         self.operator = operator

@@ -22,7 +22,10 @@ _BYTES_MAX: Final = 2_000
 
 
 def note(session_file: str, waits: Sequence[str]) -> None:
-    """For the mount's process, every REWRITE_S while it waits, and once afterwards. A failure is logged."""
+    """Write what a mount waits for beside its session file.
+
+    Its process calls this every REWRITE_S while it waits, and once afterwards. A failure is logged.
+    """
     path = _file(session_file)
     try:
         if not waits:

@@ -35,7 +35,10 @@ _NOT_WRITTEN: Final = (
 
 
 class SessionFile:
-    """``nonce``: of the previous mount's session; empty if there is none to close."""
+    """The file that keeps the nonce of a mount's session.
+
+    ``nonce``: of the previous mount's session; empty if there is none to close.
+    """
 
     def __init__(self, path: str, fd: int) -> None:
         self._path = path

@@ -80,7 +80,7 @@ def _is_dead(directory: bytes) -> bool:
 
 
 class TrashAttribute:
-    """For one thread. All methods raise OSError."""
+    """Searches and restores the trash through a mount. For one thread. All methods raise OSError."""
 
     def __init__(self) -> None:
         self._name = PREFIX + secrets.token_hex(16).encode()

@@ -82,7 +82,10 @@ def unmount_all(
 
 
 def fail_if_lost(points: Sequence[str]) -> None:
-    """For a command that has done the rest of its work. Raises ShoalError."""
+    """Fail if any of these mounts may have lost writes.
+
+    A command calls this when it has done the rest of its work. Raises ShoalError.
+    """
     if points:
         raise ShoalError(
             f"{', '.join(dict.fromkeys(points))}: writes may be lost: check the files that were written last"
@@ -149,7 +152,7 @@ def is_running(session_file: str) -> bool:
 
 
 def note_loss(session_file: str, loss: str) -> None:
-    """For the mount's process: what would be lost if it ended now; empty: nothing. A failure is logged."""
+    """Write down what the mount would lose if its process ended now; empty: nothing. A failure is logged."""
     path = _loss_file(session_file)
     try:
         if not loss:

@@ -557,7 +557,7 @@ def _unknown_keys(value: object, kind: inspect.Type, at: str) -> Iterator[tuple[
 
 
 def _short(text: str) -> str:
-    """For a message that quotes a key or value of any length."""
+    """Shorten a message that quotes a key or value of any length."""
     return text if len(text) <= 600 else f"{text[:400]}...{text[-100:]}"
 
 

@@ -57,7 +57,7 @@ class Readiness:
         return cls(int(text), manager)
 
     def redirect(self, fd: int) -> None:
-        """This is a forked child: from now on it reports to its parent alone, over ``fd``."""
+        """Report only to the parent from now on, over ``fd``. For a forked child."""
         self._close()
         self._fd, self.manager, self.is_ready = fd, ServiceManager(), False
 

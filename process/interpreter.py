@@ -22,7 +22,7 @@ def keep_own_python() -> None:
 
 
 def installed_python() -> str:
-    """For what outlasts an upgrade: units of systemd, and handovers."""
+    """The path of Python for what outlasts an upgrade: units of systemd, and handovers."""
     link = os.path.join(os.path.dirname(sys.prefix), "python")
     return link if _is_bundled() and os.path.islink(link) else sys.executable
 

@@ -76,7 +76,7 @@ def _type_of(descriptor: int) -> int | None:
 
 
 def _is_open_elsewhere(descriptor: int) -> bool:
-    """Linux grants a write lease only on the one open of a file (fcntl(2))."""
+    """Whether the file has another open. Linux grants a write lease only on the one open of a file (fcntl(2))."""
     try:
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
     except OSError:

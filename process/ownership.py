@@ -62,7 +62,7 @@ def give(directory: str, user: pwd.struct_passwd) -> None:
 
 @contextmanager
 def acting_as(user: pwd.struct_passwd) -> Iterator[None]:
-    """For root: within the block, all threads of the process have only the rights of that user."""
+    """Give all threads of the process only the rights of that user, within the block. Needs root."""
     gid, groups = os.getegid(), os.getgroups()
     try:
         os.setgroups(os.getgrouplist(user.pw_name, user.pw_gid))

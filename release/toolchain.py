@@ -14,7 +14,10 @@ T = TypeVar("T")
 
 
 class Toolchain:
-    """``env``: for build systems. Programs get none of this machine's headers and libraries."""
+    """The pinned compiler for one processor.
+
+    ``env``: for build systems. Programs get none of this machine's headers and libraries.
+    """
 
     def __init__(self, processor: Processor) -> None:
         self.processor = processor

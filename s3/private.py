@@ -28,7 +28,7 @@ def is_roots_alone(status: FileStatus) -> bool:
 
 
 class PrivateDirectory:
-    """All methods raise OSError, and UserError if the directory is not root's alone."""
+    """The gateways' own directory. All methods raise OSError, and UserError if the directory is not root's alone."""
 
     def __init__(self, files: AsyncClient) -> None:
         """Use the private directory in the served one, which is the root of ``files``."""

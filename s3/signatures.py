@@ -195,7 +195,7 @@ def _verify_time(claimed: Claim, now: float) -> None:
 
 
 def server_time(now: float) -> dict[str, str]:
-    """For an answer that says that the client's clock or its URL is wrong."""
+    """The server's time, for an answer that says that the client's clock or its URL is wrong."""
     return {"ServerTime": datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")}
 
 

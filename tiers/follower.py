@@ -35,7 +35,10 @@ _QUIET_READS_PER_S: Final = 10
 
 
 class Follower:
-    """For one task at a time. ``now_s``: the time since the epoch. ``rows``: how many names and files were taken in."""
+    """Keeps the index of files current.
+
+    For one task at a time. ``now_s``: the time since the epoch. ``rows``: how many names and files were taken in.
+    """
 
     def __init__(self, client: AsyncClient, index: Index, now_s: Callable[[], float]) -> None:
         self.index = index

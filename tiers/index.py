@@ -77,8 +77,11 @@ _decode_known: Final = msgspec.msgpack.Decoder(_IndexedFile).decode
 
 
 class Index:
-    """For one thread at a time. Each method is one transaction, and raises sqlite3.Error. ``now_s``: seconds since the
-    epoch."""
+    """The files that policies are about, in the order in which they fall due.
+
+    For one thread at a time. Each method is one transaction, and raises sqlite3.Error. ``now_s``: seconds since the
+    epoch.
+    """
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database

@@ -19,8 +19,11 @@ _CATCH_UP_S: Final = 0.05  # sleeps end late; without this, small chunks would s
 
 
 class Rates(NamedTuple):
-    """For policies: while no program reads, and while some do; then they also work for only ``busy_percent`` of the
-    time, which holds on slow or loaded servers, too. 0: no limit."""
+    """How fast policies move data: while no program reads, and while some do; then they also work for only
+    ``busy_percent`` of the time, which holds on slow or loaded servers, too.
+
+    0: no limit.
+    """
 
     idle_bytes_per_s: int = 0
     busy_bytes_per_s: int = 0

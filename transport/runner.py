@@ -142,7 +142,10 @@ def run_round(event: Callable[..., T], *arguments: object) -> T:
 
 
 def resume_woken() -> None:
-    """For the event of a round, between two parts that should take effect in their order."""
+    """Resume the requests that have been woken.
+
+    The event of a round calls this between two parts that should take effect in their order.
+    """
     for _ in range(len(woken := _round.woken)):
         step(woken.popleft())
 
@@ -298,8 +301,10 @@ class _Timers:
 
 
 class IdleTrio(trio.abc.Instrument):
-    """For a task that waits for events in trio's place, which saves a turn of its loop for each. The task must return
-    to trio when ``fd`` is readable, and after :meth:`left_s`. This needs the real clock."""
+    """Lets a task wait for events in trio's place, which saves a turn of trio's loop for each.
+
+    The task must return to trio when ``fd`` is readable, and after :meth:`left_s`. This needs the real clock.
+    """
 
     def __init__(self) -> None:
         self.fd: int = _trio.runner.io_manager._epoll.fileno()

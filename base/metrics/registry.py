@@ -16,7 +16,7 @@ Source = Callable[[], Iterable[Family]]
 
 
 class Registry:
-    """``served``: requests of peers, ``called``: requests to them; both by method."""
+    """All metrics of this process. ``served``: requests of peers, ``called``: requests to them; both by method."""
 
     def __init__(self) -> None:
         self.is_timing = False

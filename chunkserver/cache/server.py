@@ -75,7 +75,7 @@ async def run(
 
 
 async def _listen(nursery: trio.Nursery, among: Carriers, group: Group, service: CacheService, hello: Hello) -> str:
-    """This cache is the first of the group at whose address it can listen. Returns that address."""
+    """Serve the group at the first of its addresses on which this cache can listen. Returns that address."""
     for address in group.addresses:
         try:
             bound = await nursery.start(serve, among, address, service.remote, hello)

@@ -93,8 +93,11 @@ class _Fill:
 
 
 class CacheService:
-    """``local`` serves this machine, ``remote`` the group. Fills run in ``background``, and outlast their requests.
-    ``rights`` None: the cluster has no certificates, so all its clients may read all chunks."""
+    """Answers requests for cached chunks.
+
+    ``local`` serves this machine, ``remote`` the group. Fills run in ``background``, and outlast their requests.
+    ``rights`` None: the cluster has no certificates, so all its clients may read all chunks.
+    """
 
     def __init__(
         self,

@@ -52,7 +52,10 @@ class _Swept(NamedTuple):
 
 
 class CacheStore:
-    """All methods block, may run in several threads, and raise no OSError. Call :meth:`count` first."""
+    """Writes and evicts the files of one cache.
+
+    All methods block, may run in several threads, and raise no OSError. Call :meth:`count` first.
+    """
 
     def __init__(
         self, paths: CachePaths, limit_bytes: int, idle_s: float, clock_s: Callable[[], float] = time.time
@@ -110,7 +113,7 @@ class CacheStore:
             return Room(granted_bytes, is_ample=free_bytes >= (request.wanted_bytes or CACHE_PART_BYTES))
 
     def _set_grant(self, writer: int, size_bytes: int) -> None:
-        """``_grants`` stays in the order of the last reports."""
+        """Replace the room that is granted to a writer. ``_grants`` stays in the order of the last reports."""
         self._reserved_bytes += size_bytes - self._grants.pop(writer, _Grant(0, 0)).size_bytes
         if size_bytes:
             self._grants[writer] = _Grant(size_bytes, self._clock_s())

@@ -44,8 +44,11 @@ def is_locked(path: str) -> bool:
 
 
 def keep_running(paths: CachePaths, start: Callable[[], "subprocess.Popen[bytes]"], tried: threading.Event) -> None:
-    """For a thread that ends with its process: the disk may hang. ``start`` returns a server that is ready. ``tried``
-    is set when one runs, or could not be started."""
+    """Start the cache server whenever none runs.
+
+    Call this in a thread that ends with its process: the disk may hang. ``start`` returns a server that is ready.
+    ``tried`` is set when one runs, or could not be started.
+    """
     pause_s, child = _LOOK_S, None
     while True:
         try:

@@ -318,8 +318,11 @@ class ChunkClient:
         return _cut(target, wanted, body.chunks, payload)
 
     async def fetch(self, source: CopySource, wanted: Sequence[Wanted]) -> Sequence[Fetched | ShoalError]:
-        """For a chunkserver: whole chunks in their order, or their errors (ChunkMissing, ChunkCorrupt). Several must be
-        within the limits of GET_MANY."""
+        """Fetch whole chunks for a chunkserver.
+
+        Returns them in their order, or their errors (ChunkMissing, ChunkCorrupt). Several must be within the limits of
+        GET_MANY.
+        """
         if len(wanted) == 1 or not await self._sends_batches(source.address):
             return [await self._fetch_one(source, one) for one in wanted]
         chunks, sizes_bytes, _ = zip(*wanted, strict=True)

@@ -66,7 +66,10 @@ class _Segment(NamedTuple):
 
 
 class LocalReads:
-    """:meth:`run` must be running. ``has_page_cache``: the kernel caches what this client reads, as for a mount."""
+    """Lets the read engine read chunks from this machine's disks.
+
+    :meth:`run` must be running. ``has_page_cache``: the kernel caches what this client reads, as for a mount.
+    """
 
     def __init__(self, call: Call, reader: SegmentReader, *, has_page_cache: bool) -> None:
         self._call = call

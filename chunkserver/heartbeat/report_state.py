@@ -308,8 +308,11 @@ class ReportState:
 
 
 def reports_of_absent(node: str, known: Iterable[Target], absent: Mapping[bytes, str]) -> tuple[TargetReport, ...]:
-    """For targets that this server should have and cannot open, by uuid, with the reason: so that the cluster does not
-    wait for them, and operators see them. Only for those that the cluster map has here."""
+    """Report as failed the targets that this server should have and cannot open.
+
+    ``absent`` has the reasons by uuid. That is so that the cluster does not wait for them, and operators see them. Only
+    for those that the cluster map has here.
+    """
     return tuple(
         TargetReport(target.id, target.epoch, target.capacity_bytes, 0, 0, failed=absent[target.uuid])
         for target in known

@@ -42,7 +42,7 @@ class Bucket(Protocol):
 
     @property
     def url(self) -> str:
-        """For people; without credentials."""
+        """The bucket's address, for people and without credentials."""
 
     @property
     def counters(self) -> Counter[str]:

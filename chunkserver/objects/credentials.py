@@ -121,8 +121,11 @@ def _within_limits(text: str) -> str:
 
 
 def _unindented(text: str) -> Iterator[str]:
-    """configparser appends an indented line to the value before it. That is meant only below a name without a value,
-    such as `s3 =`."""
+    """Yield the lines without their indentation.
+
+    configparser appends an indented line to the value before it. That is meant only below a name without a value, such
+    as `s3 =`.
+    """
     nested_in = None  # the indentation of such a name
     for line in text.split("\n"):
         bare = line.strip()

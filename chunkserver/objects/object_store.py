@@ -363,7 +363,7 @@ class ObjectStore:
         return self._catalogue.stored_bytes + self._staging.live_bytes
 
     def usage(self) -> Usage:
-        """``segments`` are objects; ``dead_bytes`` is what objects have of deleted chunks."""
+        """How full this target is. ``segments`` are objects; ``dead_bytes`` is what objects have of deleted chunks."""
         here, (chunks, _) = self._staging.usage(), self._catalogue.index.counts()
         dead = self._catalogue.stored_bytes - self._catalogue.index.live_bytes
         return Usage(

@@ -265,7 +265,7 @@ class ObstoreBucket:
         return "the connection broke, or the reply is not from an object store"
 
     def _sync(self, name: str) -> None:
-        """obstore leaves a local file to the page cache."""
+        """Sync an object and its directories if the bucket is local: obstore leaves such a file to the page cache."""
         if self._location.scheme != "file":
             return
         path = f"{self._location.bucket}/{name}"
@@ -342,7 +342,10 @@ class ObstoreBucket:
         return store.AzureStore(place.bucket, config=self._azure(), **options)
 
     def _check_google_key(self, file: str) -> None:
-        """obstore calls a valid file of any other type malformed. Raises StoreAway, OSError."""
+        """Check that the file is a Google key of a type that obstore can use.
+
+        obstore calls a valid file of any other type malformed. Raises StoreAway, OSError.
+        """
         try:
             text = read_text(file)
             kind = msgspec.convert(json.loads(text), _GoogleKey).type

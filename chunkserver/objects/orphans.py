@@ -33,7 +33,10 @@ class Owner(Protocol):
 
 
 class Orphans:
-    """For one thread at a time. ``unfinished``: numbers whose upload failed. Methods raise StoreAway, IndexDamaged."""
+    """Finds and removes the objects that the index does not know.
+
+    For one thread at a time. ``unfinished``: numbers whose upload failed. Methods raise StoreAway, IndexDamaged.
+    """
 
     def __init__(
         self,

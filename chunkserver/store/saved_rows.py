@@ -104,7 +104,7 @@ class SavedRows:
             gathered.covered_bytes += size_bytes
 
     def skip(self, segment: int, size_bytes: int) -> None:
-        """This many bytes of the segment hold no live record."""
+        """Note that so many bytes of the segment hold no live record."""
         with self._lock:
             self._gathered.setdefault(segment, _Gathered()).covered_bytes += size_bytes
 

@@ -41,7 +41,10 @@ class Reads(Protocol):
 
 
 class Storage(Protocol):
-    """``failed``: why nothing is written now. ``given_up``: the same, but its caller has decided it."""
+    """The store of one target's chunks.
+
+    ``failed``: why nothing is written now. ``given_up``: the same, but its caller has decided it.
+    """
 
     @property
     def given_up(self) -> str: ...

@@ -50,8 +50,11 @@ def host_of(member: str) -> str:
 
 
 class Meeting:
-    """``members``: sorted, and so grouped by host; known after the first round, like ``chair``.
-    ``wait_s``: for the others."""
+    """Lets the members of one run find and wait for each other.
+
+    ``members``: sorted, and so grouped by host; known after the first round, like ``chair``. ``wait_s``: for the
+    others.
+    """
 
     def __init__(self, path: str, count: int, wait_s: float) -> None:
         self._path = path

@@ -49,7 +49,7 @@ class Outcome(NamedTuple):
 
 
 def as_json(directory: str, filesystem: str, outcome: Outcome) -> dict[str, Any]:
-    """Keys are only ever added."""
+    """The results of a run, as JSON. Keys are only ever added."""
     rows = {step.name: _row(step, outcome.hosts, by_member) for step, by_member in outcome.steps}
     return {
         "directory": directory,

@@ -13,7 +13,7 @@ from shoalfs.transport.carriers.local_ports import local_ports
 
 
 def checked(given: Sequence[str]) -> tuple[str, ...]:
-    """Each in its one spelling. Raises ValueError."""
+    """Check a machine's addresses, and return each in its one spelling. Raises ValueError."""
     hosts = tuple(map(check_address, given))
     if len(hosts) > ADDRESSES_MAX:
         raise ValueError(f"address: a machine has at most {ADDRESSES_MAX}: leave some out")

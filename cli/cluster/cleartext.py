@@ -26,7 +26,7 @@ async def change(wanted: Networks | None, operator: Operator) -> dict[str, Any]:
 
 
 def as_json(networks: Networks, changed: GrantsChanged) -> dict[str, Any]:
-    """Keys are only ever added."""
+    """The networks for cleartext, as JSON. Keys are only ever added."""
     return {"networks": list(networks), "chunkservers_behind": changed.chunkservers_behind}
 
 

@@ -65,8 +65,11 @@ async def create_tokens(local: Installation, role: str, life_s: int, count: int 
 
 
 async def full_access_warning(local: Installation, name: str) -> str:
-    """For a client's token that is bound to ``name``, or to no name if that is empty. Empty if grants restrict the
-    machine that joins with it. Raises ShoalError."""
+    """The warning that a machine will have full access, for a client's token that is bound to ``name``, or to no name
+    if that is empty.
+
+    Empty if grants restrict the machine that joins with it. Raises ShoalError.
+    """
     async with _operator(local) as operator:
         joined = {machine.name for machine in (await operator.leader.call(GET_ROSTER, Nothing())).body.members.values()}
         listing = await grants.list_all(operator.leader)
@@ -87,7 +90,7 @@ def new_token_rows(tokens: Sequence[JoinToken]) -> list[dict[str, Any]]:
 
 
 def token_rows(roster: Roster) -> list[dict[str, Any]]:
-    """Keys are only ever added."""
+    """The usable tokens, as rows of JSON. Keys are only ever added."""
     tokens = sorted(roster.usable_tokens.items(), key=lambda item: item[1].expires_s)
     return [{"id": ident, "role": token.role, "expires_ns": token.expires_s * _NS} for ident, token in tokens]
 
@@ -108,7 +111,7 @@ async def revoke_token(local: Installation, ident: str) -> None:
 
 
 def certificate_rows(roster: Roster) -> list[dict[str, Any]]:
-    """Keys are only ever added."""
+    """The machines' certificates, as rows of JSON. Keys are only ever added."""
 
     def state(machine: Machine) -> str:
         if machine.key_id in roster.revocations:

@@ -133,8 +133,11 @@ def _move(local: Installation, old: str, new: str, more: Sequence[str]) -> None:
 
 
 def _certificate(local: Installation, host: str, *, may_sign: bool = False) -> bytes:
-    """This changes the roster. ``may_sign``: this machine's node may be down until it has moved, and a quorum may need
-    it. A metadata machine then signs the certificate itself, and asks again later."""
+    """Get this machine a certificate for its new address.
+
+    This changes the roster. ``may_sign``: this machine's node may be down until it has moved, and a quorum may need it.
+    A metadata machine then signs the certificate itself, and asks again later.
+    """
     files = local.files
     try:
         return trio.run(enrolment.ask_readdress, files, host)

@@ -33,7 +33,10 @@ _STOP_S: Final = 120.0
 
 
 class Services(Protocol):
-    """All methods can be repeated, and raise ShoalError, UserError and OSError."""
+    """Starts and stops the servers of this machine.
+
+    All methods can be repeated, and raise ShoalError, UserError and OSError.
+    """
 
     def check(self, directories: Iterable[str]) -> None:
         """Whether servers could run with these directories, which may not exist yet. Changes nothing."""

@@ -26,7 +26,7 @@ async def ask(operator: Operator, *, finish: bool) -> Versions:
 
 
 def as_json(found: Versions) -> dict[str, Any]:
-    """Keys are only ever added."""
+    """The state of an upgrade, as JSON. Keys are only ever added."""
     state = "finished" if found.newest == found.cluster_version else "mixed" if found.obstacles else "ready"
     return {
         "state": state,

@@ -56,7 +56,7 @@ def _point_of(path: str) -> str:
 
 
 def as_json(point: str, seen: LossPage) -> dict[str, Any]:
-    """Keys are only ever added."""
+    """A mount's losses and fences, as JSON. Keys are only ever added."""
     return {
         "mount": point,
         "changes": [_row(point, change) for change in seen.changes],
@@ -98,7 +98,7 @@ def _print(point: str, seen: LossPage) -> None:
 
 
 def _acknowledge_unlisted(point: str, *, may_lift: bool) -> None:
-    """For a mount of 0.8.0."""
+    """Acknowledge the losses of a mount of 0.8.0, which cannot list them."""
     if not may_lift:
         raise UserError(f"acknowledge: {point}: its mount runs an older release, which lists no losses: use no option")
     lifted, left = mount_attributes.read(point, mount_attributes.ACKNOWLEDGE, tuple[list[str], list[str]])

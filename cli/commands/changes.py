@@ -126,7 +126,7 @@ def _print_end(cursor: str, output: Format) -> None:
 
 
 def as_json(one: change_log.Change | change_log.Arrival) -> dict[str, object]:
-    """Keys are only ever added."""
+    """One change or arrival, as JSON. Keys are only ever added."""
     more = {"user": readable.user(one.uid)} if isinstance(one, change_log.Change) else {"kind": "arrived"}
     return one._asdict() | more
 
@@ -196,7 +196,7 @@ def status(
 
 
 def state_as_json(found: LogState) -> dict[str, object]:
-    """Keys are only ever added."""
+    """The state of the change log, as JSON. Keys are only ever added."""
     since_ns = found.kept_after if found.phase is Phase.ON else None
     kept = {"keep_s": found.keep_s, "keep_bytes": found.keep_bytes, "size_bytes": found.size_bytes}
     return {"state": found.phase.name.lower(), "since_ns": since_ns, **kept}

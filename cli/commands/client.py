@@ -250,7 +250,7 @@ def change_as_json(listing: GrantListing, changed: GrantsChanged) -> dict[str, A
 
 
 def as_json(listing: GrantListing) -> dict[str, Any]:
-    """Keys are only ever added."""
+    """All grants, as JSON. Keys are only ever added."""
     clients = [
         {"name": name, "grants": [_grant_as_json(grant) for grant in held.grants]}
         for name, held in listing.names.items()

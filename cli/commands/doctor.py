@@ -58,5 +58,5 @@ def _of_mounts(mounts: Sequence[mountinfo.Mount], mark: Mark) -> Iterator[Line]:
 
 
 def as_json(line: Line) -> dict[str, str]:
-    """Keys are only ever added."""
+    """One finding, as JSON. Keys are only ever added."""
     return {"mark": line.mark.value.lower(), "topic": line.topic, "text": line.text, "next": line.next}

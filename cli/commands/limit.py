@@ -103,7 +103,7 @@ def as_rows(found: JobListing) -> list[dict[str, object]]:
 
 
 def as_row(name: str, bytes_per_s: int | None, changes_per_s: int | None, *, is_held_back: bool) -> dict[str, object]:
-    """Keys are only ever added."""
+    """One limit, as a row of JSON. Keys are only ever added."""
     return {
         "name": name,
         "shown_name": limit_name(name),

@@ -206,7 +206,10 @@ def mount_in_background(arguments: list[str], point: str, state: StateDir, wait_
     starting = processes.Starting("mount", arguments, log_path, shutdown_order.scope_for(point))
 
     def give_up(_number: int, _frame: object) -> None:
-        """systemd stops a mount unit that still waits. The process is outside of that unit, and would mount later."""
+        """End the mount's process when systemd stops a mount unit that still waits.
+
+        The process is outside of that unit, and would mount later.
+        """
         processes.send(starting.identity, signal.SIGTERM)
 
     before = signal.signal(signal.SIGTERM, give_up)

@@ -48,7 +48,7 @@ def show(mounts: Sequence[mountinfo.Mount], path: str | None, output: Format) ->
 
 
 def as_json(one: OwnMount) -> dict[str, Any]:
-    """Keys are only ever added."""
+    """The state of one mount, as JSON. Keys are only ever added."""
     return {
         "mount": one.point,
         "state": one.state,

@@ -94,7 +94,10 @@ def _read(text: str) -> TypedPath:
 
 
 def _outermost(paths: Sequence[TypedPath]) -> list[TypedPath]:
-    """Each once, and none that goes with another. Only paths in mounts are resolved, so that this can be known."""
+    """The paths, each once, without those that lie below another.
+
+    Only paths in mounts are resolved, so that this can be known.
+    """
     unique = {one.local or typed_paths.SCHEME + one.path: one for one in paths}
     return [one for one in unique.values() if not any(str(up) in unique for up in PurePosixPath(one.local).parents)]
 

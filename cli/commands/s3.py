@@ -208,7 +208,7 @@ def _master_key(path: str | None, state: str | None) -> bytes:
 
 
 def as_json(key: "AccessKey", secret: str = "") -> dict[str, Any]:
-    """Keys are only ever added."""
+    """An access key, as JSON. Keys are only ever added."""
     return {
         "access_key_id": key.id,
         **({"secret_access_key": secret} if secret else {}),

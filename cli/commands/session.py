@@ -63,7 +63,7 @@ def evict(
 
 
 def as_rows(found: MdsStatus) -> list[dict[str, Any]]:
-    """Keys are only ever added."""
+    """The sessions, as rows of JSON. Keys are only ever added."""
     return [
         {
             "id": s.session,

@@ -146,7 +146,7 @@ def saturation_lines(report: Mapping[str, Any]) -> list[str]:
 def as_json(
     mount: Mount, profile: Profile, disks: Mapping[str, Spent], trouble: str, main_percent: Mapping[str, int]
 ) -> dict[str, Any]:
-    """Keys are only ever added."""
+    """The profile of one mount, as JSON. Keys are only ever added."""
     called = {method: Spent(*sums) for method, sums in profile.called.items() if sums[0]}
     data = [spent for method, spent in called.items() if method.startswith("chunk.")]
     metadata = [spent for method, spent in called.items() if not method.startswith("chunk.")]

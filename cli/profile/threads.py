@@ -193,7 +193,11 @@ def _file_of(thread: int, call: list[bytes]) -> bytes:
 
 
 def _threads_of(root: int) -> tuple[dict[int, int], list[int]]:
-    """Each with the main thread of its process; a main thread with that of its parent. And the main threads."""
+    """Find the threads of a process and its descendants.
+
+    Returns the owner of each thread, and all main threads. The owner is the main thread of the thread's process, and
+    for a main thread that of its parent.
+    """
     owners: dict[int, int] = {}
     processes = [(root, 0)]
     for pid, parent in processes:

@@ -32,7 +32,7 @@ def mistakes(path: str) -> list[str]:
 
 
 def as_json(found: list[str]) -> dict[str, Any]:
-    """Keys are only ever added."""
+    """The mistakes in a configuration, as JSON. Keys are only ever added."""
     return {"ok": not found, "mistakes": found}
 
 

@@ -140,7 +140,7 @@ def leaving(map_: mds.ClusterMap) -> dict[PgId, frozenset[TargetId]]:
 
 
 class Fragments(NamedTuple):
-    """For a group with fragments: how many a read needs, and the place of each target."""
+    """The layout of a group with fragments: how many a read needs, and the place of each target."""
 
     data: int
     places: dict[TargetId, int]

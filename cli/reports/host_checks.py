@@ -171,7 +171,7 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
 
 
 def examine_for_user(machine: Machine) -> Iterator[Line]:
-    """For one who only uses the mounts of others, and so needs nothing of the above but the kernel."""
+    """Check only the kernel, for a user of others' mounts, who needs nothing else of the above."""
     yield Line(Mark.OK, "version", f"shoalfs {__version__}")
     yield Line(Mark.OK, "linux", machine.kernel_release())
     text = "not checked whether you could mount or serve: the mounts here need nothing of you"

@@ -52,7 +52,7 @@ class OwnMount:
         return "waiting" if self.held.waits else "unknown" if self.trouble else "well"
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Each with what the user can do."""
+        """Yield the mount's problems, each with what the user can do."""
         if not self.has_answered:
             yield self.trouble, "tell an operator"
         elif self.trouble == _OLD:

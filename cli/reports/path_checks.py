@@ -54,7 +54,10 @@ def examine(config: Config) -> Iterator[Line]:
 
 
 def neighbour_tables() -> Iterator[Line]:
-    """Linux drops the packets to a further neighbour while its table is full. A container does not see the counts."""
+    """Report a table of network neighbours that has been full.
+
+    Linux drops the packets to a further neighbour while its table is full. A container does not see the counts.
+    """
     for family, name in _NEIGHBOUR_COUNTS.items():
         with suppress(OSError, ValueError):
             titles, *rows = map(str.split, pathlib.Path(name).read_text().splitlines())

@@ -24,7 +24,7 @@ def problems(found: SnapshotStatus) -> list[str]:
 
 
 def as_json(found: SnapshotStatus) -> dict[str, Any]:
-    """Keys are only ever added."""
+    """The state of snapshots and off-site backups, as JSON. Keys are only ever added."""
     counts = ("count", "held_bytes", "newest_ns", "removing", "schedules")
     return {
         "snapshots": {key: getattr(found, key) for key in counts} | {"missed_schedules": found.missed_count},

@@ -54,7 +54,7 @@ def _age(age_ms: int) -> str:
 
 
 def advice(found: MdsStatus, pool: PoolId) -> str:
-    """For a full pool: the parts that can be freed without removing a file, the largest first."""
+    """What to do about a full pool: the parts that can be freed without removing a file, the largest first."""
     parts = next((one.parts for one in found.pool_usage if one.pool == pool), {})
     least_bytes = sum(parts.values()) * _WORTH_PERCENT // 100
     names = sorted((name for name in _REMEDIES if parts.get(name, 0) > least_bytes), key=lambda name: -parts[name])

@@ -36,7 +36,7 @@ _SHOWN_INSIDE_MAX: Final = 24
 
 
 class Browsing:
-    """All methods raise ShoalError."""
+    """Fetches from the leader what the page shows on demand. All methods raise ShoalError."""
 
     def __init__(self, operator: Operator) -> None:
         self._operator = operator
@@ -176,7 +176,7 @@ def _decoded(value: bytes, kind: type[A], what: str) -> A:
 
 
 def _row(entry: insight.EntryUsage) -> Row:
-    """``key``: the exact name, for an address."""
+    """One entry of a directory, for the page. ``key``: the exact name, for an address."""
     status = m.AccountStatus(m.Account(m.AccountKind.DIRECTORY, entry.ino), entry.usage, entry.quota)
     return msgspec.structs.asdict(entry.usage) | {
         "name": os.fsdecode(entry.name),

@@ -27,7 +27,10 @@ _CERTIFICATES_S: Final = 600.0  # between two checks, which dial every server
 
 
 class Watch:
-    """``state``: JSON. ``status``: the leader's last. While no leader answers, the state stays, with ``trouble``."""
+    """Polls the cluster, and keeps its newest state.
+
+    ``state``: JSON. ``status``: the leader's last. While no leader answers, the state stays, with ``trouble``.
+    """
 
     def __init__(self, reach: Reach, operator: Operator) -> None:
         self._reach = reach

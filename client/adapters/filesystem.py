@@ -244,7 +244,7 @@ class ShoalFileSystem(AbstractFileSystem):
         self._rename(old, new)
 
     def _rename(self, old: str, new: str) -> None:
-        """rename(2) would replace a file by a symlink to itself; mv(1) refuses that."""
+        """Rename, but do not replace a file by a symlink to itself. rename(2) would do that; mv(1) refuses it."""
         if self.client.stat(old, follow_symlinks=False).is_symlink:
             target, replaced = self._status(old), self._status(new, follow_symlinks=False)
             if target is not None and replaced is not None and target.ino == replaced.ino:

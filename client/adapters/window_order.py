@@ -21,7 +21,10 @@ _RUNS_PER_BATCH_FILE: Final = 4
 
 
 class WindowOrder:
-    """``run_files`` 1: the window or the data set is too small for longer runs, and the shuffle is a full one."""
+    """The order of one epoch, shuffled so that neighbouring files are read together.
+
+    ``run_files`` 1: the window or the data set is too small for longer runs, and the shuffle is a full one.
+    """
 
     def __init__(self, groups: Groups, share: Share, workers: int, window_bytes: int) -> None:
         self._groups = groups

@@ -15,8 +15,11 @@ _ABSENT: Final = (0, 0, 0)
 
 
 class BaseIndex:
-    """Keys are searched by halves, first among samples in memory. Contents are in a hash table with chaining that
-    stores only the numbers of entries; 0, the root's number, ends a chain. Raises OSError."""
+    """Finds the entries of the previous version by key and by content.
+
+    Keys are searched by halves, first among samples in memory. Contents are in a hash table with chaining that stores
+    only the numbers of entries; 0, the root's number, ends a chain. Raises OSError.
+    """
 
     def __init__(self, manifest: Manifest) -> None:
         self.manifest = manifest

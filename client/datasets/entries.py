@@ -200,7 +200,7 @@ class Entries:
 
 
 def _count_blocks(counted: memoryview, blocks: Sequence[int], sizes_bytes: Sequence[int]) -> int:
-    """Each content counts once: ``counted`` has a bit for its first block."""
+    """Count the blocks of these contents. Each content counts once: ``counted`` has a bit for its first block."""
     count = 0
     for block, size_bytes in zip(blocks, sizes_bytes, strict=True):
         if not counted[at := block >> 3] & (bit := 1 << (block & 7)):

@@ -240,7 +240,10 @@ class Manifest:
         return _fields(self._data, 0, "18xQ24x", page)
 
     def packed(self, page: range, keys_bytes: int) -> Packed:
-        """For a manifest in which ``keys_bytes`` precede their keys. Only of entries below the root that were read."""
+        """Pack a page of entries for a manifest in which ``keys_bytes`` precede their keys.
+
+        Only of entries below the root that were read.
+        """
         (start,), (end,) = (_KEY_END.unpack_from(self._data, (at - 1) * CONTENT.size) for at in (page.start, page.stop))
         contents = self._data[page.start * CONTENT.size : page.stop * CONTENT.size]
         if shift := keys_bytes - start:  # one long addition moves the ends of all keys

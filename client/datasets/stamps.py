@@ -34,7 +34,10 @@ def of_object(entry: Entry) -> int:
 
 
 def for_directory(top: str) -> Stamper:
-    """For the files of a local directory that is listed afterwards. Blocks, and raises OSError."""
+    """Return the function that stamps the files of a local directory that is listed afterwards.
+
+    Blocks, and raises OSError.
+    """
     top, mounts = os.path.realpath(top), mountinfo.mounts()
     mount = mountinfo.mount_of(top, mounts)
     if mount is None or not (mount.is_shoal or mount.fstype in _KEEP_CTIME) or mountinfo.mounts_below(top, mounts):

@@ -35,8 +35,11 @@ _FLOCK: Final = struct.Struct("hhqqi4x")  # struct flock of fcntl(2)
 
 
 def status_of(found: os.stat_result) -> FileStatus:
-    """stat(2) has no versions, so both are the time of the last change. The time of creation is unknown (0), and so is
-    the size of the extended attributes (-1)."""
+    """Convert the result of stat(2).
+
+    stat(2) has no versions, so both are the time of the last change. The time of creation is unknown (0), and so is the
+    size of the extended attributes (-1).
+    """
     return FileStatus(
         ino=found.st_ino,
         mode=found.st_mode,

@@ -69,7 +69,7 @@ def _with_magic(data: bytes, pieces: Iterator[bytes]) -> bytes:
 
 
 def _decompressor(data: bytes) -> tuple[_Decompressor, type[Exception]]:
-    """For the stream that begins with ``data``; and what it raises for damage."""
+    """A decompressor for the stream that begins with ``data``; and what it raises for damage."""
     if not (magic := _MAGIC.match(data)):
         raise Damaged("other bytes follow a compressed stream")
     match magic.lastgroup:

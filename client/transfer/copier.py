@@ -128,7 +128,10 @@ class Copier:
         return "updated" if new.is_file and not old.identity and isinstance(self._target, Filesystem) else "copied"
 
     async def _copy_if_different(self, new: Entry, old: Entry) -> bool:
-        """For a file that can be read only once: up to the first difference, the copy takes the target's bytes."""
+        """Copy a file that can be read only once, unless the target has the same bytes.
+
+        Up to the first difference, the copy takes the target's bytes.
+        """
         equal, equal_bytes, held = xxh3_128(), 0, bytearray()
 
         async def joined(different: Buffer, rest: AsyncGenerator[Buffer, None]) -> AsyncGenerator[Buffer, None]:

@@ -110,7 +110,10 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
 
 
 class Source(Protocol):
-    """Methods raise OSError. Those for many entries set the ``problem`` of each that fails instead."""
+    """A tree from which a copy reads.
+
+    Methods raise OSError. Those for many entries set the ``problem`` of each that fails instead.
+    """
 
     is_stream: bool = False  # a large file can be read only once, and only before the next page is requested
     is_partial: bool = False  # the scan has shown that it leaves out files that still exist
@@ -207,7 +210,7 @@ def checked_path(name: bytes) -> bytes:
 
 
 def check_attributes(entry: Entry) -> None:
-    """For an entry from an archive or a bucket. Raises OSError unless a filesystem can store it."""
+    """Check the attributes of an entry from an archive or a bucket. Raises OSError unless a filesystem can store it."""
     is_in_range = abs(entry.mtime_ns) < 1 << 62 and all(0 <= one < 0xFFFF_FFFF for one in entry.owner or ())
     if not is_in_range or b"\0" in b"".join((entry.link, *entry.xattrs)):
         raise OSError(errno.EINVAL, "refused: its time, owner, link or attributes are invalid")

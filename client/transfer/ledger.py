@@ -37,7 +37,7 @@ def _encode(entry: Entry) -> bytes:
 
 
 class Ledger:
-    """Methods raise sqlite3.Error if the temporary directory is full."""
+    """What one run knows of each path. Methods raise sqlite3.Error if the temporary directory is full."""
 
     def __init__(self) -> None:
         self._database = sqlite3.connect("")

@@ -321,7 +321,10 @@ class LocalTree(Filesystem):
         await in_thread(remove)
 
     async def flush(self) -> None:
-        """syncfs(2) does not reach a mount of shoalfs, where any fsync covers all earlier changes of names."""
+        """Make the copy durable, by fsync and syncfs.
+
+        syncfs(2) does not reach a mount of shoalfs, where any fsync covers all earlier changes of names.
+        """
 
         def flush() -> None:
             with closed_after(os.open(self._top, os.O_RDONLY)) as top:

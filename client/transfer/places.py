@@ -119,7 +119,10 @@ def _local_name(path: str) -> str:
 
 
 def _mounted_name(path: str) -> str:
-    """For a path in shoalfs. A snapshot never changes, so it overlaps no directory that a copy can write to."""
+    """The name by which a path in shoalfs is compared with others.
+
+    A snapshot never changes, so it overlaps no directory that a copy can write to.
+    """
     return (
         f"snapshot:{_local_name(path)}" if os.path.isdir(path) and is_shown(os.stat(path).st_ino) else _local_name(path)
     )

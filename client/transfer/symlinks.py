@@ -10,7 +10,10 @@ _SYMLINKS_MAX: Final = 40  # MAXSYMLINKS of Linux
 
 
 def warn_of_symlinks(ledger: Ledger, source: Source, report: Report) -> None:
-    """For a ledger that has all of the source. Among its postponed symlinks are those that no --include matches."""
+    """Warn of symlinks that the copy leaves without what they lead to.
+
+    The ledger must have all of the source. Among its postponed symlinks are those that no --include matches.
+    """
     remedy = "`shoal sync --dereference` copies what they lead to"
     if not isinstance(source, Filesystem):
         remedy = "pack them with `tar -h` to get that" if source.is_stream else "upload with --dereference to get that"

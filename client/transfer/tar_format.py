@@ -252,7 +252,7 @@ def _check_extents(member: Member, stored_bytes: int) -> None:
 
 
 def _add_records(member: Member, data: bytes) -> None:
-    """Each is "LENGTH KEY=VALUE" and a newline."""
+    """Add the records of an extended header to a member. Each is "LENGTH KEY=VALUE" and a newline."""
     at, size_bytes = 0, len(data.rstrip(b"\0"))
     while at < size_bytes:
         found = _RECORD.match(data, at)

@@ -26,7 +26,10 @@ _LAST_S: Final = 1.0  # the end of a client waits so long for its last files
 
 
 class NodeCacheMisses:
-    """:meth:`run` must be running. ``direct``: as in :meth:`NodeCaching.set_node_cache`."""
+    """Settles with the server of the node's cache what the read engine does at a miss.
+
+    :meth:`run` must be running. ``direct``: as in :meth:`NodeCaching.set_node_cache`.
+    """
 
     def __init__(self, cache: NodeCache, native: NodeCaching, *, direct: bool) -> None:
         self._cache = cache
@@ -44,7 +47,7 @@ class NodeCacheMisses:
             nursery.start_soon(self._ask, nursery, *miss)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Keep the agreement with the cache's server current, until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._limit_first_wait)

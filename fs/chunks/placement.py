@@ -213,7 +213,7 @@ class Placement:
         return [target.id for target in known if not (target.state is TargetState.DOWN and target.leaves)]
 
     def awaited(self, targets: Iterable[TargetId]) -> str:
-        """For operators: the servers of these silent targets. Empty if all the targets are given up."""
+        """Name the servers of these silent targets, for operators. Empty if all the targets are given up."""
         nodes = sorted({self._targets[target].node for target in self.not_given_up(targets)})
         more = f" and {len(nodes) - _NAMED_MAX} more" if len(nodes) > _NAMED_MAX else ""
         return f"chunkserver{'s' if nodes[1:] else ''} {', '.join(nodes[:_NAMED_MAX])}{more}" if nodes else ""

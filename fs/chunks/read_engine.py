@@ -66,8 +66,11 @@ class _Waiter:
 
 
 class ReadEngine:
-    """:meth:`run` must be running. ``has_page_cache``: the kernel keeps what programs have read.
-    ``read_ahead_end``: that of a mount's extension, which reads ahead through this engine."""
+    """Supplies the native read engine, and reads through it.
+
+    :meth:`run` must be running. ``has_page_cache``: the kernel keeps what programs have read. ``read_ahead_end``: that
+    of a mount's extension, which reads ahead through this engine.
+    """
 
     has_threads = True  # so writes may use some too; a simulation's stand-in has none
 

@@ -10,7 +10,10 @@ from shoalfs.mds.messages import SlowTarget
 
 
 class SlowTargets:
-    """Each of ``sources`` gives the work since its last call, of reads or of writes."""
+    """Finds the slow targets, for a report to the leader.
+
+    Each of ``sources`` gives the work since its last call, of reads or of writes.
+    """
 
     def __init__(self, metadata: Metadata, sources: Sequence[Callable[[], Iterable[Done]]]) -> None:
         self._metadata = metadata

@@ -32,8 +32,11 @@ class _Chunk(NamedTuple):
 
 
 class StoreQueue:
-    """:meth:`run` must be running. The budget for uncommitted bytes bounds it. ``rounds_bytes_max``: no round beyond
-    PUTS_IN_FLIGHT_MIN begins while the others have more."""
+    """Stores the full chunks of files that are still being written.
+
+    :meth:`run` must be running. The budget for uncommitted bytes bounds it. ``rounds_bytes_max``: no round beyond
+    PUTS_IN_FLIGHT_MIN begins while the others have more.
+    """
 
     def __init__(self, writer: ChunkWriter, rounds_bytes_max: int) -> None:
         self._room_bytes = rounds_bytes_max  # what is left of that bound

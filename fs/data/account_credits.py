@@ -53,7 +53,10 @@ class Asked(NamedTuple):
 
 
 class AccountCredits:
-    """``ended``: how often the credits were ended."""
+    """How much this client may add to each account before the leader knows of it.
+
+    ``ended``: how often the credits were ended.
+    """
 
     def __init__(self, budget: DirtyThrottle) -> None:
         self.ended = 0

@@ -30,8 +30,9 @@ def concerns_one_file(error: ShoalError) -> bool:
 
 
 class CommitLock(msgspec.Struct):
-    """``async with CommitLock(...)`` holds ``lock``. Each commit takes it, so this is a class, and switches tasks
-    only if another task holds the lock.
+    """Exclusive access to the committed state of a file: ``async with CommitLock(...)`` holds ``lock``.
+
+    Each commit takes it, so this is a class, and switches tasks only if another task holds the lock.
 
     ``check`` is called before and after waiting, and after the block; it raises PosixError if the file is lost. So a
     loss during a commit fails the call that would have confirmed the bytes. ``begin`` is called with the lock.

@@ -57,7 +57,9 @@ _NOTHING_ABOVE: Final = TableCalls()
 
 
 class FileTable:
-    """``counters`` are for operators: see docs/internals/data_path.md.
+    """The data of a mount's files, and the parts that store and read it.
+
+    ``counters`` are for operators: see docs/internals/data_path.md.
 
     ``has_page_cache``: the kernel keeps what programs have read, so the read cache need not. It drops what they have
     written to small files when it sees the new mtime, so the read cache keeps that."""
@@ -316,7 +318,10 @@ class FileTable:
 
     @staticmethod
     def writers_of(file: FileData) -> Collection[int]:
-        """For the list of losses. After a takeover they are not known, and the file's owner stands for them."""
+        """The users who may have written the file, for the list of losses.
+
+        After a takeover they are not known, and the file's owner stands for them.
+        """
         return file.opener.users - {ANY_USER} or {file.committed_inode.uid}
 
     def with_kept_writes(self) -> list[FileData]:

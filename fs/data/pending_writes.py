@@ -60,8 +60,11 @@ class Part(Struct, frozen=True):
 
 
 class Unit:
-    """``payload`` never changes; ``parts`` shrink when the file is truncated. ``stored`` is None until the chunk is on
-    the targets, and again if their receipts are no longer valid."""
+    """Written bytes that become one chunk.
+
+    ``payload`` never changes; ``parts`` shrink when the file is truncated. ``stored`` is None until the chunk is on the
+    targets, and again if their receipts are no longer valid.
+    """
 
     def __init__(self, runs: Iterable[tuple[int, Buffer]]) -> None:
         self.parts: list[Part] = []

@@ -40,8 +40,10 @@ class PoolShare:
         return equal_bytes + half_bytes * extra // RESERVE_PARTS
 
     def report(self, room: m.Room, accepted_bytes: int) -> tuple[int, int]:
-        """For a renewal: what this client wants, and what the leader must not give to others. The caller lowers
-        ``room.extra`` to the former before it sends them, because the reply may be lost."""
+        """Return, for a renewal, what this client wants, and what the leader must not give to others.
+
+        The caller lowers ``room.extra`` to the former before it sends them, because the reply may be lost.
+        """
         self._wanted, self._needed = self._needed, 0
         if self._held:
             beyond_bytes = max(0, accepted_bytes - self._half_bytes // max(1, room.sharers))

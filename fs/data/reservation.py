@@ -36,7 +36,10 @@ _ALL: Final = 1 << 62
 
 
 class Reservation:
-    """``aside_bytes``: the part that the native extension may use. ``changes``: how often files' credits ended."""
+    """How many bytes this client may accept before their commit.
+
+    ``aside_bytes``: the part that the native extension may use. ``changes``: how often files' credits ended.
+    """
 
     def __init__(self, metadata: Metadata, budget: DirtyThrottle, has_servers: Callable[[PoolId], bool]) -> None:
         self._has_servers = has_servers
@@ -97,7 +100,7 @@ class Reservation:
         return self.share.size_bytes(room, pool, self._reserves.get(pool, 0) // 2)
 
     def report_extra(self) -> tuple[int, int]:
-        """For a renewal: the extra share that this client wants, and the one that it holds."""
+        """Return, for a renewal, the extra share that this client wants, and the one that it holds."""
         return self.share.report(self._metadata.room, self._budget.used_bytes + self.aside_bytes)
 
     def refused(self, pool: PoolId) -> None:

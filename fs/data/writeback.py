@@ -79,7 +79,7 @@ class WriteBack:
             self._streaming.set()
 
     def cleaned(self, file: FileData) -> None:
-        """Called when everything that was written to this file is committed or dropped."""
+        """Stop watching a file, because everything that was written to it is committed or dropped."""
         self._since.pop(file, None)
         if self._streams.pop(file, 0):
             self._follow_reservations()

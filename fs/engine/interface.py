@@ -58,9 +58,12 @@ class NodeCaching(Protocol):
         """Whether misses since the last :meth:`take_kept` have found little room, or none. It signals the eventfd."""
 
     def take_kept(self) -> tuple[list[int], int, int, int, int]:
-        """Since the last call: by how much each folder has grown, the bytes of chunks in those files, and the errno of
-        a write that has failed, or 0. Then the room that the engine still has, and the size of the files that wait to
-        be written. An engine that has not used or wanted any room since the last call gives it up."""
+        """Return what the engine has kept since the last call: by how much each folder has grown, the bytes of chunks
+        in those files, and the errno of a write that has failed, or 0.
+
+        Then the room that the engine still has, and the size of the files that wait to be written. An engine that has
+        not used or wanted any room since the last call gives it up.
+        """
 
     def set_room(self, more_bytes: int, expects_more: bool, asks_server: bool, /) -> None:
         """Add to the room for new files; a negative number takes all of it away. ``expects_more``: files that do not
@@ -71,7 +74,10 @@ class NodeCaching(Protocol):
         must follow. At most 32 are taken and not ended."""
 
     def end_miss(self, ticket: int, data: memoryview | None, /) -> None:
-        """``data``: the verified bytes of the range. None: the engine fetches them from a chunkserver."""
+        """Answer a miss that the engine has left to Python.
+
+        ``data``: the verified bytes of the range. None: the engine fetches them from a chunkserver.
+        """
 
 
 class Engine(Windows, NodeCaching, Protocol):

@@ -107,13 +107,16 @@ def _is_fenceable(name: str, request: wire.Request) -> bool:
 
 
 def _is_no_second_reply(record: logging.LogRecord) -> bool:
-    """pyfuse3 logs an error when the kernel no longer knows the request that it answers."""
+    """Filter the log of pyfuse3, which logs an error when the kernel no longer knows the request that it answers."""
     return not record.getMessage().endswith(f"failed with {os.strerror(errno.ENOENT)}")
 
 
 class AbandonedCalls:
-    """:meth:`run` must be running. ``limit_s`` 0: none. ``drop_caches``: of the mount and of the kernel.
-    ``interrupt`` gets the number of a SETLKW, and ends its wait."""
+    """Ends a program's wait for a request, without ending the request.
+
+    :meth:`run` must be running. ``limit_s`` 0: none. ``drop_caches``: of the mount and of the kernel. ``interrupt``
+    gets the number of a SETLKW, and ends its wait.
+    """
 
     def __init__(
         self,

@@ -43,7 +43,7 @@ class ImageMemory:
         self._read_bytes = 0  # bytes read since the last epoch ended
 
     def note(self, inode: Inode) -> None:
-        """This file is being read."""
+        """Note that this file is being read."""
         if self._has_other_files or inode.ino in self._sizes:
             return
         self._has_other_files = not inode.is_sealed or len(self._sizes) == _IMAGES_MAX

@@ -84,8 +84,11 @@ def losers(uid: int, at_risk: Collection[Job]) -> set[Job]:
 
 
 class JobFence(LossFence):
-    """:meth:`run` must be running. ``parts`` returns the parts, which are built on the fence. ``count_changes`` calls
-    :meth:`changed` for the latest changes. ``held`` None: there is no holder."""
+    """Refuses the changes of jobs that have lost earlier ones.
+
+    :meth:`run` must be running. ``parts`` returns the parts, which are built on the fence. ``count_changes`` calls
+    :meth:`changed` for the latest changes. ``held`` None: there is no holder.
+    """
 
     def __init__(
         self, mountpoint: str, parts: Callable[[], Parts], count_changes: Callable[[], None], held: Succession | None

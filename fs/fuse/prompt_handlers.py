@@ -36,8 +36,11 @@ class _Listed(NamedTuple):
 
 
 class PromptOps:
-    """For mounts that count no references of the kernel. ``timed`` gets the opcode and the duration of each request.
-    ``make_way``: :meth:`RequestLoop.make_way`."""
+    """Answers the requests of a walk or a removal without a task.
+
+    Only for mounts that count no references of the kernel. ``timed`` gets the opcode and the duration of each request.
+    ``make_way``: :meth:`RequestLoop.make_way`.
+    """
 
     def __init__(
         self,

@@ -140,7 +140,7 @@ class NativeOps:
             self._shim.detach()
 
     def _take(self, opcode: int, unique: int, ino: int, uid: int, gid: int, pid: int, body: bytes) -> bool:
-        """Called by the native extension. False: the request is not handled here."""
+        """Take a request that the native extension passes on. False: the request is not handled here."""
         if self._prompt is not None and opcode in self._prompt.opcodes:
             is_answered = self._prompt.answer((opcode, unique, ino, uid, gid, pid, body))
             if is_answered or opcode not in self._handlers:
@@ -194,7 +194,7 @@ class NativeOps:
         return wire.statx(self._vfs.outsiders.shown(seen, request.uid), min(self._timeouts.attr_s, left_s))
 
     async def _statfs(self, request: wire.Request) -> bytes:
-        """pyfuse3 does not say for which inode, and that decides which pool and quotas apply."""
+        """Answer STATFS. pyfuse3 does not say for which inode, and that decides which pool and quotas apply."""
         return wire.statfs(await self._vfs.statfs(self._ino(request.ino)))
 
     # --- directories -------------------------------------------------------------------------------------------------

@@ -79,6 +79,6 @@ class Reading:
             await self._ended.wait()
 
     async def wait_turn(self) -> None:
-        """This READ begins behind the end of the file: wait for those that begin before it."""
+        """Wait for the READs that begin before this one, which begins behind the end of the file."""
         for other in [other for other in self._all[self._ino] if other.span.start < self.span.start]:
             await other.wait_end()

@@ -82,7 +82,7 @@ class Resumed:
         pyfuse3.init(operations, f"/dev/fd/{self.descriptor}", options)
 
     def switch(self) -> None:
-        """libfuse has answered INIT: serve the kernel from now on."""
+        """Serve the kernel from now on. libfuse has answered INIT."""
         resend_requests(self._device)
         os.dup2(self._device, self.descriptor, inheritable=False)
         self._as_kernel.close()

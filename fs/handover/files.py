@@ -161,7 +161,9 @@ class KeptFile(FileData):
         return await super().append(data)
 
     async def _flush_first(self) -> None:
-        """For a change that must not continue under a later session: its handle may be fenced by then."""
+        """Commit the file before a change that must not continue under a later session: its handle may be fenced by
+        then.
+        """
         session = self._core.metadata.session
         await self.flush(durable=False)
         if session != self._core.metadata.session:

@@ -30,7 +30,10 @@ _NUMBERS_PER_PROCESS: Final = 1 << 40
 
 
 def first_number(takeovers: int) -> int:
-    """Each process of a mount has handle numbers of its own."""
+    """The first handle number of the process after so many takeovers.
+
+    Each process of a mount has handle numbers of its own.
+    """
     return takeovers * _NUMBERS_PER_PROCESS + 1
 
 

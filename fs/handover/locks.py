@@ -34,7 +34,10 @@ class _Owned(NamedTuple):
 
 
 class LockRecords:
-    """``owners``: those with a row in ``table``, from :meth:`KeptLocks.restore` on."""
+    """The records of a mount's locks, for a successor.
+
+    ``owners``: those with a row in ``table``, from :meth:`KeptLocks.restore` on.
+    """
 
     def __init__(self, records: Records) -> None:
         self.table = Table[_Owner, _Owned](records, "lock", _Owner, _Owned)

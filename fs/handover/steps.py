@@ -41,8 +41,11 @@ def _closed_by(entry: Recorded) -> InodeId | None:
 
 
 class KeptSteps(StepRecords):
-    """``unreleased``: the inodes that the leader may count as open although no program has them open. It keeps a
-    removed file until then."""
+    """Records the mount's queue of uncommitted changes for a successor.
+
+    ``unreleased``: the inodes that the leader may count as open although no program has them open. It keeps a removed
+    file until then.
+    """
 
     are_kept = True
 

@@ -339,7 +339,7 @@ class _Holder:
             self._refuse(f"{self._command[0]}: {error.strerror}")
 
     def _go_on(self, handed: _Handed) -> None:
-        """This program was executed by the holder of the mount."""
+        """Go on with a mount whose holder has executed this program."""
         _set_inheritable(handed, inheritable=False)
         self._memory, self._device = handed.memory, handed.device
         self._previous = None

@@ -330,7 +330,10 @@ class ChangingFiles:
         return grows and self.replies.may_set_size(inode.ino, inode.size_bytes)
 
     async def before_read_reply(self, ino: InodeId) -> None:
-        """splice(2) and page faults request no attributes, so a READ may be the first to find a larger size."""
+        """Give the kernel a file's larger size before the reply to a READ.
+
+        splice(2) and page faults request no attributes, so a READ may be the first to find a larger size.
+        """
         if (inode := self._observe(ino)) is not None and self._is_held_back(inode):
             with trio.move_on_after(_REPLIES_S):
                 await self.replies.look_at_sizes(ino)

@@ -126,7 +126,10 @@ class ExpiringNames:
                 self._begin_expiry({})
 
     def _has_few_threads(self) -> bool:
-        """Each wait reads the state of every thread whose last request has got a name, also if it sleeps since."""
+        """Whether few enough threads have got names for a wait to check them all.
+
+        Each wait reads the state of every thread whose last request has got a name, also if it sleeps since.
+        """
         return len(self._native.threads_with_names(_ALL)) <= BACKGROUND_THREADS_MAX
 
     def expire_all(self) -> None:

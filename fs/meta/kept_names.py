@@ -21,7 +21,9 @@ _GIVEN_UP: Final = 1 << 62
 
 
 class KeptNames:
-    """``is_in_kernel``: whether the kernel may have names of a directory that only expire.
+    """Decides whether this mount keeps the existing names of a directory in which another wants to write.
+
+    ``is_in_kernel``: whether the kernel may have names of a directory that only expire.
 
     ``loaded_in`` counts the files of a directory that only the native extension knows.
     """

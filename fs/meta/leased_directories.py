@@ -24,7 +24,10 @@ class DirectoryLease:
 
 
 class LeasedDirectories:
-    """``leases`` includes those that are being requested. fs/native/cache/known.c reads both tables."""
+    """The directories about which this client may ask readers.
+
+    ``leases`` includes those that are being requested. fs/native/cache/known.c reads both tables.
+    """
 
     def __init__(self) -> None:
         self.leases: Final[dict[InodeId, DirectoryLease]] = {}

@@ -74,8 +74,11 @@ class NoCopies:
 
 
 class SharedInodes:
-    """``claimable``: directories in which names can probably be claimed. ``leased``: the inodes that are
-    certainly shared; the kernel may cache no name in them. Beyond the bounds the oldest is forgotten."""
+    """What this mount caches of inodes that others keep changing.
+
+    ``claimable``: directories in which names can probably be claimed. ``leased``: the inodes that are certainly shared;
+    the kernel may cache no name in them. Beyond the bounds the oldest is forgotten.
+    """
 
     def __init__(self, copies: NoCopies | None = None, clock: Callable[[], float] = float) -> None:
         self._copies = copies or NoCopies()

@@ -159,7 +159,7 @@ class Records(Protocol):
 
 
 class Loading(Misses, Protocol):
-    """``loaded.c`` and ``loaded_replies.c``."""
+    """The extension's table of loaded files (``loaded.c``, ``loaded_replies.c``)."""
 
     def opened(self) -> int:
         """How many opens were answered here."""
@@ -234,7 +234,10 @@ class Loading(Misses, Protocol):
 
 
 class Expiring(Protocol):
-    """``expiring.c``, for `fs/meta/expiring_names.py`. A directory is the kernel's number; 0 stands for all."""
+    """The extension's grants of expiring names (``expiring.c``), for `fs/meta/expiring_names.py`.
+
+    A directory is the kernel's number; 0 stands for all.
+    """
 
     def expire_names(self, timeout_s: float, is_inherited: bool, /) -> bool:
         """From now on the extension grants existing names in its replies to LOOKUP. False: there is no kernel."""
@@ -256,7 +259,7 @@ class Expiring(Protocol):
 
 
 class Threads(Expiring, Protocol):
-    """``askers.c``."""
+    """What the extension knows of the threads that send requests (``askers.c``)."""
 
     def listen_to(self, thread: int, /) -> int:
         """Start recording the thread's requests. Returns the current counter, for has_asked()."""
@@ -269,7 +272,7 @@ class Threads(Expiring, Protocol):
 
 
 class Creates(Protocol):
-    """``creates.c`` and ``buffered_handover.c``."""
+    """The files that the extension creates itself (``creates.c``, ``buffered_handover.c``)."""
 
     def on_buffered(self, take: Callable[[int, bool], None], /) -> None:
         """Register take(node, over). It is called before Python gets a request that concerns files created here: one
@@ -321,7 +324,7 @@ class Creates(Protocol):
 
 
 class BufferedCopies(Protocol):
-    """``kept_files.c``."""
+    """The copies of buffered files for a successor (``kept_files.c``)."""
 
     def keep_buffered(self, fd: int, start_bytes: int, first_handle: int, /) -> list[tuple[int, int, tuple[Any, ...]]]:
         """From now on copy each file that is created here into the memfd, from that offset on. Returns the copies that
@@ -344,7 +347,7 @@ class Active(Creates, Loading, Protocol):
 
 
 class Gathering(Protocol):
-    """``gathering.c``."""
+    """The writes that the extension gathers (``gathering.c``)."""
 
     def on_writes(self, ask: Callable[[int, int, int, bool], None], take: Callable[[bool], None], wake: int, /) -> None:
         """Register ask(handle, offset, size, is_full) for a WRITE that the extension may not accept; it tries again
@@ -422,7 +425,7 @@ class Shim(Tables, Active, BufferedCopies, Reads, ReaderLinks, Gathering, Meteri
         """Return when no receiving thread reads or answers a request any more."""
 
     def use_threads(self, count: int, /) -> None:
-        """After INIT: let so many threads receive requests while most are reads of leased files."""
+        """Let so many threads receive requests while most are reads of leased files. Call this after INIT."""
 
     def serve(self, limit: int, /) -> int:
         """Answer at most this many requests. Returns 1: a request waits for pyfuse3; 0: there is none; 2: there may be
@@ -466,7 +469,7 @@ class Shim(Tables, Active, BufferedCopies, Reads, ReaderLinks, Gathering, Meteri
 
 
 class NothingNative(Tables):
-    """For the Python client, which has no kernel to answer: nothing is taken."""
+    """Stands in for the extension in the Python client, which has no kernel to answer: nothing is taken."""
 
     def invalidate(self, nodes: Sequence[int] | None, names: NodeNames | None, parts: Part, /) -> list[tuple[int, int]]:
         return []

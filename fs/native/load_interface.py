@@ -8,7 +8,7 @@ class Metering(Protocol):
         """Begin to count. Raises OSError."""
 
     def count_reply(self, saved: bytes, result: object, /) -> None:
-        """libfuse is about to answer this request, with the result of its handler, or None."""
+        """Count a request that libfuse is about to answer, with the result of its handler, or None."""
 
     def count_commit(self, node: int, /) -> None:
         """A WRITE of this file was committed before its reply."""

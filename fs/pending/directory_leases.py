@@ -55,7 +55,10 @@ class _Candidate:
 
 
 class DirectoryLeases:
-    """:meth:`run` must be running. Bounds: DIRECTORIES_WRITTEN_MAX leases, and as many candidates."""
+    """Requests and releases write leases on directories.
+
+    :meth:`run` must be running. Bounds: DIRECTORIES_WRITTEN_MAX leases, and as many candidates.
+    """
 
     def __init__(
         self,

@@ -39,7 +39,7 @@ _LOOK_S: Final = 0.25
 
 
 class EntryLeases:
-    """:meth:`run` must be running."""
+    """Requests and releases write leases on files that are not open. :meth:`run` must be running."""
 
     def __init__(self, core: Core, queue: ChangeQueue, directories: DirectoryLeases) -> None:
         self._cache = core.cache

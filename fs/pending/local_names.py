@@ -44,7 +44,7 @@ _ctime_of: Final[Callable[[m.Inode], int]] = attrgetter("ctime_ns")
 
 
 class LocalNames:
-    """All methods that wait raise ShoalError."""
+    """Changes names and attributes without a request. All methods that wait raise ShoalError."""
 
     def __init__(
         self,

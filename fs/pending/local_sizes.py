@@ -13,7 +13,7 @@ from shoalfs.fs.pending.leased_view import LeasedView
 
 
 class LocalSizes:
-    """Each method returns False if the leader has to make the change."""
+    """Changes the size of an open file in memory. Each method returns False if the leader has to make the change."""
 
     def __init__(
         self,

@@ -95,7 +95,7 @@ class _MappedCreators:
         self.mapped: dict[int, m.Credentials] = {}  # the credentials that each node's files are committed with
 
     def admit(self, directory: InodeId, who: m.Credentials) -> None:
-        """This user creates a file in the directory, and probably the next ones, too."""
+        """Let the extension create this user's files in the directory, where the user is creating one now."""
         if self._ids.maps_ids:
             self._last, node = who, self._handles.node_of(directory)
             if node in self._granted and self._admitted.get(node) != who:
@@ -122,7 +122,10 @@ class _MappedCreators:
 
 
 class NativeCreates:
-    """:meth:`run` must be running. The native extension bounds the number of directories and files."""
+    """Lets the native extension create files, and takes them over.
+
+    :meth:`run` must be running. The native extension bounds the number of directories and files.
+    """
 
     def __init__(
         self,

@@ -58,7 +58,10 @@ class SenderCalls(NamedTuple):
 
 
 class QueueSender:
-    """:meth:`run` must be running while anything is in the queue."""
+    """Sends the queue of changes in batches, and lets calls wait for it.
+
+    :meth:`run` must be running while anything is in the queue.
+    """
 
     def __init__(self, core: Core, above: SenderCalls) -> None:
         self.queue = ChangeQueue(core.records, self._added, above.take_closed)

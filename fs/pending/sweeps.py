@@ -16,7 +16,10 @@ PAUSE_S: Final = 2.0
 
 
 class Sweeps:
-    """``steps``: how many the mount has made so far."""
+    """Notices a program that changes the entries of directories one after the other.
+
+    ``steps``: how many the mount has made so far.
+    """
 
     def __init__(self) -> None:
         self._refused: set[InodeId] = set()

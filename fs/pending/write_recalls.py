@@ -55,7 +55,7 @@ class _Work:
 
 
 class WriteRecalls:
-    """:meth:`run` must be running."""
+    """Commits what a write lease has let this mount keep, when the leader recalls it. :meth:`run` must be running."""
 
     def __init__(
         self,
@@ -271,8 +271,10 @@ class WriteRecalls:
         return not (is_listed or self._commits.is_closing(ino) or self._files.is_dirty(ino))
 
     async def _commit_everything(self) -> m.WrittenBack:
-        """For a snapshot: commit what programs have changed before this call. The leases stay, and so do the changes
-        for which there is no space. Raises ShoalError."""
+        """Commit what programs have changed before this call, for a snapshot.
+
+        The leases stay, and so do the changes for which there is no space. Raises ShoalError.
+        """
         self._native.revoke(None)
         refused = await self._unless_refused(self._commits.commit_queue())
         for file, error in await self._files.commit_kept():

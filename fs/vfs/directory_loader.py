@@ -131,7 +131,10 @@ class DirectoryLoader:
             self._begin(parent, directory)
 
     async def fetch_alone(self, ino: InodeId) -> None:
-        """For :meth:`take`. This one request replaces OPEN, GET_EXTENTS and RELEASE. Raises ShoalError."""
+        """Fetch one file for :meth:`take`.
+
+        This one request replaces OPEN, GET_EXTENTS and RELEASE. Raises ShoalError.
+        """
         core, inode = self._core, self._core.metadata.known(ino)
         is_written = ino in core.cache.writes or core.files.is_dirty(ino)
         if inode is not None and inode.extents <= FETCH_EXTENTS_MAX and not is_written:

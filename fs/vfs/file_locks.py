@@ -142,5 +142,5 @@ class FileLocks:
 
 
 def whole_file(lock: Lock) -> Lock:
-    """flock(2) has no ranges: the lock is on the whole file."""
+    """Extend a lock to the whole file: flock(2) has no ranges."""
     return msgspec.structs.replace(lock, start_bytes=0, end_bytes=LOCK_END)

@@ -86,7 +86,10 @@ class LoadedFiles:
         native.share_known(self._known())
 
     def _known(self) -> Known:
-        """``inodes`` has all those of which :meth:`_add` would learn anything from Python's state."""
+        """The tables of Python's state that the extension reads.
+
+        ``inodes`` has all those of which :meth:`_add` would learn anything from Python's state.
+        """
         core, cache, handles = self._core, self._core.cache, self._core.handles
         unsent = () if self._access_times is None else self._access_times.unsent
         inodes = (cache.cached, cache.writes, handles.held, handles.registered, handles.unlinking, unsent)

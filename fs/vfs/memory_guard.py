@@ -34,9 +34,11 @@ def resident_bytes() -> int:
 
 
 async def keep_heap_while_writing(files: FileTable, dirty_bytes_max: int, keep_slabs: Callable[[int], None]) -> None:
-    """For a mount without a ceiling, until cancelled. Each commit of a large file frees more than the heap usually
-    keeps, and the next writes would fault all of it in again. ``keep_slabs`` sets the same bound for the huge pages
-    of gathered writes."""
+    """Keep freed memory for reuse while files are written, until cancelled.
+
+    Only for a mount without a ceiling. Each commit of a large file frees more than the heap usually keeps, and the next
+    writes would fault all of it in again. ``keep_slabs`` sets the same bound for the huge pages of gathered writes.
+    """
     while True:
         keep_slabs(heap.KEPT_BYTES)
         await files.pressed()

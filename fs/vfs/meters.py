@@ -117,8 +117,10 @@ class Meter:
 
 
 class Meters:
-    """:meth:`run` must be running. ``rates``: as in Shares. ``held_s``: by limit, for how long it has held
-    calls in all."""
+    """Counts this client's load by job, and keeps it to its share of each limit.
+
+    :meth:`run` must be running. ``rates``: as in Shares. ``held_s``: by limit, for how long it has held calls in all.
+    """
 
     def __init__(self, session: MdsClient, name: str) -> None:
         self._session = session

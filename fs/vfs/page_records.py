@@ -36,7 +36,10 @@ _READS_MAX: Final = 16  # extents of one file that are copied at a time
 
 
 class PageRecords:
-    """:meth:`run` must be running. ``collect``: :meth:`MappedPages.collect`. ``share``: of the bounds."""
+    """Keeps the records of mapped pages small, and their chunks readable.
+
+    :meth:`run` must be running. ``collect``: :meth:`MappedPages.collect`. ``share``: of the bounds.
+    """
 
     def __init__(self, handles: OpenHandles, collect: Callable[[InodeId], Awaitable[bool]], share: float = 1.0) -> None:
         self._mappings = handles.mappings

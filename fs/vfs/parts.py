@@ -101,7 +101,10 @@ class Handover:
 
 
 class Parts:
-    """:meth:`run` must be running. ``native``: the extension, if it may take files over."""
+    """Creates and runs the parts of one mount.
+
+    :meth:`run` must be running. ``native``: the extension, if it may take files over.
+    """
 
     def __init__(
         self,

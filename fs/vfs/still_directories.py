@@ -11,7 +11,10 @@ from shoalfs.mds import messages as m
 
 
 class StillDirectories:
-    """``opened``: the directories that await that stat, each with the thread, and the handle for them."""
+    """Stops the running times of shared directories for an archiver's stat.
+
+    ``opened``: the directories that await that stat, each with the thread, and the handle for them.
+    """
 
     def __init__(self, metadata: MetadataCache) -> None:
         self._metadata = metadata

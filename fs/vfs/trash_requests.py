@@ -36,7 +36,7 @@ class _Kept:
 
 
 class TrashRequests:
-    """All methods raise ShoalError."""
+    """Searches and restores the trash for the users of a mount. All methods raise ShoalError."""
 
     def __init__(self, metadata: MetadataCache, pending: PendingChanges) -> None:
         self._metadata = metadata

@@ -36,7 +36,10 @@ _SENDING_MAX: Final = SLOTS_PER_SESSION // CHANGES_TOGETHER_MAX - 1
 
 
 class WholeFiles:
-    """For a client that creates no files locally in the same directories."""
+    """Creates small files, each whole and durable at once.
+
+    Only for a client that creates no files locally in the same directories.
+    """
 
     def __init__(self, core: Core) -> None:
         self._core = core

@@ -58,7 +58,7 @@ def is_for_name(roster: Roster, secret: bytes, name: str) -> bool:
 
 
 def check_granted_name(roster: Roster, secret: bytes, machine: Machine) -> None:
-    """For a machine whose name has grants: choosing that name must not be enough to get them."""
+    """Check that a machine may take a name that has grants: choosing that name must not be enough to get them."""
     if record_of(roster, machine.key_id) is None and not is_for_name(roster, secret, machine.name):
         raise NotAllowed(
             f"the name {machine.name} has grants, so it needs a token of its own: "

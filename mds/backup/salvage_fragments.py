@@ -75,7 +75,10 @@ class Fragmented:
 
 
 def of(pieces: FragmentsByChunk, targets: int, last_pool: PoolId) -> Fragmented:
-    """There are ``targets`` targets, numbered from 1; the pools' numbers follow ``last_pool``."""
+    """Work out the pools and groups of the fragments that were found.
+
+    There are ``targets`` targets, numbered from 1; the pools' numbers follow ``last_pool``.
+    """
     whole = {chunk: agreed for chunk, said in pieces.items() if (agreed := _agreed(said))}
     widths = _shapes(whole)
     numbers = {shape: PoolId(last_pool + at) for at, shape in enumerate(sorted(set(widths.values())), 1)}

@@ -86,7 +86,7 @@ def _check_chunks(txn: ReadTxn, new_file: NewFile, findings: Findings) -> Iterat
 
 
 def _all_extents(txn: ReadTxn, findings: Findings) -> Iterator[tuple[Extent | None, bool]]:
-    """Each with whether a snapshot keeps it. None: a row without one."""
+    """Yield all extents, each with whether a snapshot keeps it. None: a row without one."""
     for key, value in findings.rows(txn, *keys.all_of(b"X")):
         yield findings.decoded(records.EXTENT, key, value, InodeId(keys.first_field(key))), False
     for _, extent in kept.extents(txn, findings):

@@ -29,8 +29,11 @@ def chunk_use(view: View, finding: Finding) -> Change:
 
 
 def kept_row(view: View, finding: Finding) -> Change:
-    """``b`` without ``B``: add that. ``B`` without ``b``: remove it. A label without its snapshot gets a removed one,
-    so that the leader hands its rows on to older snapshots, or drops them."""
+    """Repair the index of a kept row.
+
+    ``b`` without ``B``: add that. ``B`` without ``b``: remove it. A label without its snapshot gets a removed one, so
+    that the leader hands its rows on to older snapshots, or drops them.
+    """
     key = finding.key
     if key[:1] == b"b" and len(key) > 18 and view.txn.get(key) is not None:
         by_label = keys.kept_by_label(keys.label_of(key), keys.kept_key(key))
@@ -61,7 +64,10 @@ def used_garbage(view: View, finding: Finding) -> Change:
 
 
 def garbage(view: View, finding: Finding) -> Change:
-    """``Z`` without ``z``: add its row by time. ``z`` without ``Z``, or with another time: remove it."""
+    """Repair the index of garbage.
+
+    ``Z`` without ``z``: add its row by time. ``z`` without ``Z``, or with another time: remove it.
+    """
     if finding.key[:1] == b"Z":
         chunk = ChunkId(keys.first_field(finding.key))
         row = records.GARBAGE.load(view.txn, finding.key)
@@ -105,7 +111,10 @@ def _beside(view: View, seen: bytes, text: str, key: bytes, value: bytes = b"") 
 
 
 def counter(view: View, finding: Finding) -> Change:
-    """``key`` is the counter's name. The repair adds the difference, so it is right while operations go on counting."""
+    """Repair a counter.
+
+    ``key`` is the counter's name. The repair adds the difference, so it is right while operations go on counting.
+    """
     if not finding.key:
         return unrepaired("the counters are missing, and nothing can be changed without them: load a dump")
     name = finding.key.decode("ascii", "replace")

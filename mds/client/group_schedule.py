@@ -52,8 +52,11 @@ class _Copyset:
 
 
 class GroupSchedule:
-    """For these groups of one pool. ``seed`` should differ between clients, so that those of a large pool do not all
-    begin with the same targets. A cycle that is dealt at once is the same for all clients."""
+    """The order in which these groups of one pool take new chunks.
+
+    ``seed`` should differ between clients, so that those of a large pool do not all begin with the same targets. A
+    cycle that is dealt at once is the same for all clients.
+    """
 
     def __init__(self, groups: Sequence[PlacementGroup], targets: Mapping[TargetId, Target], seed: int) -> None:
         self._groups = {group.id: group.targets for group in groups}

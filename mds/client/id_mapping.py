@@ -109,7 +109,10 @@ def _allows(caller: _Caller, request: Any, inodes: Sequence[m.Inode], children: 
 
 
 class IdMapping:
-    """``serials``: of the grants that it applies; None: it is not enabled. ``maps_ids``: any of them does."""
+    """Predicts from the machine's grants what the leader allows a caller.
+
+    ``serials``: of the grants that it applies; None: it is not enabled. ``maps_ids``: any of them does.
+    """
 
     def __init__(self) -> None:
         self.serials: tuple[int, ...] | None = None

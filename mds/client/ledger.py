@@ -15,7 +15,10 @@ class Ledger(Protocol):
         """The session to continue; 0: a new one is opened."""
 
     def opened(self, session: SessionId) -> Mapping[int, int]:
-        """This is the session from now on. Returns the last sequence number of each slot that it has used."""
+        """Record that this is the session from now on.
+
+        Returns the last sequence number of each slot that it has used.
+        """
 
     def settled(self, slot: int, outcome: Outcome) -> None:
         """The outcome of the last command that the predecessor sent in this slot. With an error it was not applied, and
@@ -25,14 +28,14 @@ class Ledger(Protocol):
         """Return once the client knows what the session has open, written and locked."""
 
     def sending(self, session: SessionId, commands: Sequence[Command]) -> None:
-        """Called before the commands leave."""
+        """Record commands before they leave."""
 
     def answered(self, command: Command, outcome: Outcome) -> None:
-        """Called before the slot is used again."""
+        """Record a command's outcome, before its slot is used again."""
 
 
 class NoLedger:
-    """For a client whose session ends with its process."""
+    """Records nothing, for a client whose session ends with its process."""
 
     continued = SessionId(0)
 

@@ -23,7 +23,10 @@ _PATH_CHARS_MAX: Final = LOST_LOCK_CHARS_MAX - 120  # the rest of a description 
 
 
 class LostLocks:
-    """:meth:`run` must be running. ``count``: of all since the client's start."""
+    """Names the locks that this client has lost.
+
+    :meth:`run` must be running. ``count``: of all since the client's start.
+    """
 
     def __init__(self, ask: Ask) -> None:
         self._ask = ask

@@ -75,7 +75,10 @@ def _take(queue: deque[_Mutation]) -> list[_Mutation]:
 
 
 class RequestBatcher:
-    """``run`` must be running for commands to be sent. The slots of the session bound the queue."""
+    """Sends a client's commands to the leader, several in one request.
+
+    ``run`` must be running for commands to be sent. The slots of the session bound the queue.
+    """
 
     def __init__(self, leader: Caller) -> None:
         self._leader = leader

@@ -22,7 +22,7 @@ RETRY_MS: Final = 10_000
 
 
 class RosterClient:
-    """Each change is atomic. All methods raise ShoalError."""
+    """Reads and changes the roster. Each change is atomic. All methods raise ShoalError."""
 
     def __init__(self, session: MdsClient) -> None:
         self.session = session

@@ -118,7 +118,10 @@ class PreviousSession(Protocol):
 
 
 class NoPreviousSession:
-    """For a client without a place of its own: a session that it leaves behind ends after its TTL."""
+    """Remembers nothing, for a client without a place of its own.
+
+    A session that it leaves behind ends after its TTL.
+    """
 
     nonce = b""
 

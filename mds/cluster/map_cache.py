@@ -30,8 +30,10 @@ T = TypeVar("T")
 
 
 def index_in(txn: ReadTxn) -> MapIndex:
-    """For operations: the map with all that the transaction has written. From memory, if the state machine's store is a
-    MapCache."""
+    """The map as an operation sees it, with all that the transaction has written.
+
+    From memory, if the state machine's store is a MapCache.
+    """
     if isinstance(txn, WriteBatch) and isinstance(txn.below, _Noting):
         txn.save()
         return txn.below.cache.index(txn)

@@ -79,7 +79,10 @@ class MapIndex:
         return later
 
     def _change_targets(self, targets: Mapping[TargetId, Target | None]) -> None:
-        """This and the next are for an index that is being made, and copy what they change."""
+        """Replace these targets.
+
+        This method and the next are for an index that is being made, and copy what they change.
+        """
         before, after = [*filter(None, map(self.targets.get, targets))], [*filter(None, targets.values())]
         if [target.node for target in before] != [target.node for target in after]:
             self.__dict__.pop("servers", None)

@@ -97,7 +97,7 @@ def _covering(reach: Reach, session: SessionId, ino: InodeId, needs: int = 0) ->
 
 
 def _admitted_steps(reach: Reach, session: SessionId, request: m.Steps) -> m.Steps:
-    """Each step is checked and mapped as its own request would be.
+    """Check and map each step as its own request would be.
 
     What a step makes has the grant of its directory. A later step may rely on that only if it is not tried once the
     first was refused, or the number could be that of an inode under another grant. New files are tried after a refused

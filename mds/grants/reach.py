@@ -37,8 +37,10 @@ class RestrictedClient:
 
 
 class Reach:
-    """``used``: the serials of the grants that have covered an inode so far.
-    ``applied``: the serials of the grants that the session applies, if it does (`mds/client/id_mapping.py`).
+    """Finds the grant that covers an inode.
+
+    ``used``: the serials of the grants that have covered an inode so far. ``applied``: the serials of the grants that
+    the session applies, if it does (`mds/client/id_mapping.py`).
 
     A session ``predicts`` what the leader decides if those are the present grants. Only then does it get the leases
     under which it makes changes that depend on the caller.

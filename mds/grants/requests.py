@@ -230,8 +230,11 @@ def _reclaim_locks(reach: Reach, request: m.ReclaimLocks) -> m.ReclaimLocks:
 
 
 def _note_reads(reach: Reach, request: m.NoteReads) -> m.NoteReads:
-    """Under a read-only grant access times stay, as on a read-only filesystem. In a cache directory they decide what is
-    evicted, so there such a client may move them to the present."""
+    """Keep only the reads whose access times this client may set.
+
+    Under a read-only grant access times stay, as on a read-only filesystem. In a cache directory they decide what is
+    evicted, so there such a client may move them to the present.
+    """
 
     def counts(read: m.ReadFile) -> bool:
         inode = reach.find(read.ino)

@@ -125,7 +125,7 @@ class ChangeService:
             return txn.get(keys.CHANGE_LOG) is not None
 
     async def _tend(self) -> None:
-        """For at most half of the time, which leaves the rest to clients."""
+        """Do the change log's upkeep that is due, for at most half of the time, which leaves the rest to clients."""
         until_s = trio.current_time() + PASS_S / 2
         while trio.current_time() < until_s:
             await self._lead()

@@ -58,7 +58,7 @@ _SILENT: Final = (m.TargetState.DOWN, m.TargetState.OUT)
 
 
 class HistoryService:
-    """:meth:`run` must be running."""
+    """Takes snapshots of directories, and sweeps removed ones. :meth:`run` must be running."""
 
     def __init__(
         self,
@@ -117,7 +117,7 @@ class HistoryService:
         return result
 
     async def _take(self, requests: list[m.CreateSnapshot]) -> list[m.TakenSnapshot | PosixError]:
-        """Each snapshot, or why it was refused. Raises ShoalError if none can be taken."""
+        """Take snapshots. Returns each one, or why it was refused. Raises ShoalError if none can be taken."""
         coherence, tokens = self._state.coherence, Counter(request.token for request in requests)
         assert coherence is not None, "this node leads"
         writers = Writers(coherence, self._state.sessions, self._store.read, {request.root for request in requests})

@@ -102,7 +102,10 @@ class LeaderState:
         return self.map_index(txn).encoded_map if self.map_rows is None else self.map_rows.update(txn, request)
 
     def map_changes(self, txn: ReadTxn, known_epoch: int) -> MapUpdate | None:
-        """For the reply to a renewal, and only to be sent: it is encoded already."""
+        """The changes of the map since an epoch, for the reply to a renewal.
+
+        They are only to be sent: they are encoded already.
+        """
         changes = None if self.map_rows is None else self.map_rows.changes(txn, known_epoch)
         return None if changes is None or len(changes) > CARRIED_BYTES_MAX else cast("MapUpdate", changes)
 
@@ -114,7 +117,7 @@ class LeaderState:
             self.coherence.ended(session)
 
     def lead(self, txn: ReadTxn, term: int, now_ms: int, coherence: Coherence | None = None) -> None:
-        """Leadership begins: drop what is known from the last one."""
+        """Begin a leadership: drop what is known from the last one."""
         sessions = scans.sessions(txn)
         self.sessions.lead(sessions, now_ms, scans.session_owners(txn), scans.silent_sessions(txn))
         self.locks.lead(term, [session for session, _ in sessions])

@@ -304,7 +304,9 @@ class WriteLeases:
         return inodes.load(self._txn, ino)
 
     def shown_before_report(self, txn: ReadTxn, request: m.GetAttr, directory: m.Inode) -> m.Inode:
-        """For a stat by the last session to report: times that ran under the previous leader run on."""
+        """The directory as a stat by the last session to report shows it: times that ran under the previous leader run
+        on.
+        """
         sharing = self._coherence.sharing
         if directory.ctime_ns < request.shown_ns:
             sharing.ahead[directory.ino] = request.session

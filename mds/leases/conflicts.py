@@ -40,7 +40,10 @@ class _History(Struct):
 
 
 class Conflicts:
-    """``inodes``: all of which anything is remembered. ``on_calm`` gets one that is forgotten."""
+    """Decides which inodes are contended.
+
+    ``inodes``: all of which anything is remembered. ``on_calm`` gets one that is forgotten.
+    """
 
     def __init__(self, on_calm: Callable[[InodeId], None] = lambda ino: None) -> None:
         self._histories = OrderedDict[InodeId, _History]()

@@ -162,7 +162,7 @@ class DirectoryLeases:
 
 
 class NoTree:
-    """For a table without a store, which has to assume that any inode is in any directory."""
+    """Stands in for the tree in a table without a store, which has to assume that any inode is in any directory."""
 
     def directories_of(self, inos: Sequence[InodeId]) -> Iterable[Collection[InodeId]]:
         return [(ANYWHERE,)] * len(inos)

@@ -20,7 +20,7 @@ _OVERLAPPING_COMMITS: Final = 16
 
 
 class PartialLeases:
-    """``sessions``: all that may have one."""
+    """The leases on what does not change in one shared inode. ``sessions``: all that may have one."""
 
     def __init__(self, ino: InodeId) -> None:
         self._ino = ino

@@ -430,7 +430,7 @@ def _with_choices(request: Invalidate, batch: Iterable[_Recall]) -> Invalidate:
 
 
 def _parts(missed: WriteSet) -> Iterator[WriteSet]:
-    """Each fits a message."""
+    """Split missed recalls into parts that each fit a message."""
     inodes, directories, step = sorted(missed.inodes), sorted(missed.directories), RECALLED_PER_MESSAGE_MAX // 2
     for at in range(0, max(len(inodes), len(directories)), step):
         yield WriteSet(inodes=set(inodes[at : at + step]), directories=set(directories[at : at + step]))

@@ -90,8 +90,9 @@ class SessionTable:
         owners: Mapping[SessionId, str] | None = None,
         silent: Set[SessionId] = frozenset(),
     ) -> None:
-        """Leadership begins: all sessions of the replicated state have yet to report, and get a fresh TTL unless they
-        are marked as ``silent`` there."""
+        """Begin a leadership: all sessions of the replicated state have yet to report, and get a fresh TTL unless they
+        are marked as ``silent`` there.
+        """
         owners = owners or {}
         self.hear(now_ms)
         self._live = {

@@ -49,7 +49,10 @@ class WriteBacks(dict[InodeId, WriteBack]):
         return not name or not recall.owed.has(name)
 
     def shown(self, session: SessionId, inode: m.Inode) -> m.Inode:
-        """For a stat. As of a shared directory, the times hide no change, and the link count is 1, for unknown."""
+        """The inode as a stat shows it while its writer owes a commit.
+
+        As with a shared directory, the times hide no change, and the link count is 1, for unknown.
+        """
         recall = self.get(inode.ino)
         if recall is None or recall.owed is None or recall.writer == session:
             return inode

@@ -73,7 +73,7 @@ class Holdups:
             self._ended.popitem(last=False)
 
     def waiting(self, waiter: SessionId, holder: SessionId, cause: str, ino: InodeId) -> AbstractContextManager[None]:
-        """For a ``with`` statement."""
+        """Count the time in a ``with`` block as a wait of one session for another."""
         return _Ending(self, self.begin(waiter, (holder,), cause, ino), holder)
 
     def recent(self) -> list[Holdup]:

@@ -112,7 +112,7 @@ class LeaderLocks:
         self.term = 0
 
     def lead(self, term: int, sessions: Iterable[SessionId]) -> None:
-        """Leadership begins. Waiting requests end: their clients reclaim locks, then repeat them."""
+        """Begin a leadership. Waiting requests end: their clients reclaim locks, then repeat them."""
         for parked in list(self._parked.values()):
             parked.end(m.LockOutcome.RECLAIM)
         self._table = LockTable()

@@ -143,7 +143,7 @@ class LockTable:
         return conflict
 
     def begin_conversion(self, session: SessionId, lock: Lock) -> None:
-        """For flock(2): release a lock of the other kind before the new one is requested."""
+        """Release a lock of the other kind before the new one is requested, as flock(2) does."""
         owner, place = (session, lock.owner), (lock.ino, lock.flock)
         if lock.flock and any(held.kind != lock.kind for held in self._own(place, owner)):
             self._clear(place, owner, lock.start_bytes, lock.end_bytes)

@@ -55,7 +55,7 @@ class Members(Message, frozen=True):
         return b"" if self.is_seed else self.incarnation
 
     def described(self) -> str:
-        """For people: "1, 2, 4 (learner)"."""
+        """The members, for people: "1, 2, 4 (learner)"."""
         return ", ".join(f"{m.node}" if m.is_voter else f"{m.node} ({self.role_of(m)})" for m in self.members)
 
     def role_of(self, member: Member) -> str:

@@ -218,9 +218,12 @@ class SetAttr(Message, frozen=True):
 
     @property
     def asks_nothing(self) -> bool:
-        """Linux sends a request without fields for two calls, and both clear set-id bits and capabilities: chown(2)
-        that keeps owner and group (fs/open.c, chown_common), which is for the owner only, and write(2) to such a file
-        (fs/inode.c, file_remove_privs), which needs write permission. The two look the same."""
+        """Whether the request has no fields.
+
+        Linux sends a request without fields for two calls, and both clear set-id bits and capabilities: chown(2) that
+        keeps owner and group (fs/open.c, chown_common), which is for the owner only, and write(2) to such a file
+        (fs/inode.c, file_remove_privs), which needs write permission. The two look the same.
+        """
         return (self.mode, self.uid, self.gid, self.size_bytes, self.atime_ns, self.mtime_ns) == (None,) * 6
 
 

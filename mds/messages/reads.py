@@ -219,7 +219,7 @@ class ReadDirMany(Message, frozen=True):
 
 
 class Listings(Message, frozen=True):
-    """For the first of the directories, at most LISTED_TOGETHER_MAX. None: that one needs READDIR."""
+    """The listings of the first of the directories, at most LISTED_TOGETHER_MAX. None: that one needs READDIR."""
 
     items: tuple[Listing | None, ...]
 

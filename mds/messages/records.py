@@ -293,7 +293,7 @@ class Pool(Message, frozen=True):
 
     @property
     def redundancy(self) -> str:
-        """For people: "2 replicas", "4+2"."""
+        """The pool's redundancy, for people: "2 replicas", "4+2"."""
         return f"{self.data}+{self.parity}" if self.data > 1 else f"{self.replicas} replicas"
 
 

@@ -74,8 +74,10 @@ class Renew(Message, frozen=True):
 
 
 class Room(Message, frozen=True):
-    """For changes that return before their commit (`fs/data/reservation.py`). The defaults stand for a leader that
-    reserves nothing."""
+    """What the leader says of the room for changes that return before their commit (`fs/data/reservation.py`).
+
+    The defaults stand for a leader that reserves nothing.
+    """
 
     sharers: int = 0  # the sessions among which the targets' reserves are divided
     full_pools: tuple[PoolId, ...] = ()

@@ -121,7 +121,7 @@ def _overdraft(before: int, more: int, left: int | None) -> int:
 
 
 def checked(context: Context) -> Context:
-    """For the parts of an operation that was checked as a whole."""
+    """A context that checks no quotas, for the parts of an operation that was checked as a whole."""
     return replace(context, quotas=Quotas.CHECKED)
 
 

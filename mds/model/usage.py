@@ -127,8 +127,10 @@ def upwards(txn: ReadTxn, ino: InodeId) -> list[bytes]:
 
 
 def _in_place(before: Inode | None, after: Inode | None) -> tuple[Attribution, int, int] | None:
-    """For the usual change, of a file that is made, written or removed: where it counts, and by how many bytes and
-    files that changes. None for all others."""
+    """Where a file counts, and by how many bytes and files that changes, if it is only made, written or removed.
+
+    None for all others.
+    """
     if before is None or not counts(before):
         if after is None or not counts(after):
             return _UNCHANGED

@@ -96,7 +96,10 @@ def _fitting(sizes_bytes: list[int]) -> int:
 
 
 def _substitute(txn: BulkTxn, directory: m.Inode, name: bytes) -> bytes:
-    """For a damaged inode, so that its name, and the names after it, stay visible. Raises ESTALE if it is missing."""
+    """Make up the attributes of a damaged inode, so that its name, and the names after it, stay visible.
+
+    Raises ESTALE if it is missing.
+    """
     entry = dentry.require(txn, directory, name)
     with suppress(DamagedRecord):
         inodes.load(txn, entry.ino)

@@ -97,7 +97,7 @@ def list_quotas(txn: ReadTxn, request: m.ListQuotas) -> m.QuotaListing:
 
 
 def list_owners(txn: ReadTxn, request: m.ListOwners) -> m.QuotaListing:
-    """Each with the quota that holds for it. Raises EINVAL."""
+    """List users or groups, each with the quota that holds for it. Raises EINVAL."""
     kind = request.kind
     if kind is m.AccountKind.DIRECTORY or not 0 <= request.first_id <= m.DEFAULT_ID:
         raise PosixError(errno.EINVAL)

@@ -27,7 +27,7 @@ class ApplyPace:
         self._beat_at = self._began + self._heartbeat_s / 2
 
     def progressed(self) -> None:
-        """For the state machine."""
+        """Send heartbeats if they are due. The state machine calls this while it applies entries."""
         if (now := self._clock()) >= self._beat_at:
             self._beat_at = now + self._heartbeat_s
             self._beat()

@@ -47,7 +47,7 @@ def are_alike(one: bytes, other: bytes) -> bool:
 
 
 def described(incarnation: bytes) -> str:
-    """For people: "restored at 2026-01-31 12:00:00 UTC"."""
+    """Describe an incarnation for people: "restored at 2026-01-31 12:00:00 UTC"."""
     when = restored_ns(incarnation)
     return (
         f"restored at {datetime.fromtimestamp(when // 10**9, UTC):%Y-%m-%d %H:%M:%S} UTC" if when else "never restored"

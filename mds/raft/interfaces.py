@@ -17,7 +17,10 @@ Proposed = Callable[[tuple[int, Any] | ShoalError], None]
 
 
 class StateMachine(Protocol):
-    """Deterministic: the same entries in the same order give the same state and results on every node."""
+    """What the log's entries are applied to.
+
+    It is deterministic: the same entries in the same order give the same state and results on every node.
+    """
 
     @property
     def applied_index(self) -> int:

@@ -20,7 +20,10 @@ Sync = Callable[[int], None]
 
 
 class Appender(Protocol):
-    """`mds/raft/appender.c`. One write at a time, and none after one that has failed."""
+    """Writes and syncs records of the journal (`mds/raft/appender.c`).
+
+    One write at a time, and none after one that has failed.
+    """
 
     def write(self, file: File, data: bytes, offset: int, zero_bytes: int, /) -> None:
         """Write the data, then the zeros if the disk has room for them, and sync. Raises OSError."""

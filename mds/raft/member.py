@@ -272,7 +272,7 @@ class RaftMember:
         return tuple(n for n in others if n not in self._founders or self._founders[n].heard_at < since)
 
     def take_remarks(self) -> list[str]:
-        """For operators: what is new about nodes that are not of this group; one line each, and each once."""
+        """Return, for operators, what is new about nodes that are not of this group; one line each, and each once."""
         remarks, self._remarks = list(self._remarks), {}
         return remarks
 
@@ -318,7 +318,7 @@ class RaftMember:
         return self._handing_over is not None
 
     def due_change(self, now: float) -> Callable[[Members], Members] | None:
-        """For `propose_members`: the change that the leader makes by itself, if one is due and may be made now."""
+        """The change of members that the leader makes by itself, if one is due and may be made now."""
         if not self.may_change_members() or self._leading is None or self._handing_over is not None:
             return None
         return self._leading.due_change(now, self._times.election_min)
@@ -580,21 +580,21 @@ class RaftMember:
         return self._leading.confirmed_at(now) if self.is_leader and self._leading else self._leader_heard_at
 
     def term_changed(self) -> None:
-        """Called by the core."""
+        """Pass a new term on to the elections. Called by the core."""
         self._elections.term_changed()
 
     def election_timeout(self) -> float:
-        """Called by the core."""
+        """How long to wait before an election. Called by the core."""
         return self._elections.timeout()
 
     def core_sends(self, peer: NodeId, message: dict[str, Any]) -> None:
-        """Called by the core."""
+        """Pass a message of the core on to the elections, unless it is a ``next_node_idx``. Called by the core."""
         if message["type"] != "next_node_idx":  # answered by _on_append, with term and sequence
             self._elections.core_sends(peer, message)
 
     # --- leading --------------------------------------------------------------------------------------------
     def leadership_begins(self) -> None:
-        """Called by the core, before the first entry of the leadership is in the log."""
+        """Set up a new leadership. Called by the core, before the first entry of the leadership is in the log."""
         founded = self._founded()
         if founded is not None:
             self._core.begin_with(MEMBERS + encode_members(founded))
@@ -617,8 +617,11 @@ class RaftMember:
         return Members(1, named, members.next_node, incarnations.made_of(logs, restored_ns))
 
     def send_heartbeats(self) -> None:
-        """Called by the core, and while entries are applied. That of a follower answers no message, and acknowledges
-        no entry."""
+        """Send heartbeats.
+
+        Called by the core, and while entries are applied. A follower's heartbeat answers no message, and acknowledges
+        no entry.
+        """
         if self.is_leader:
             assert self._leading is not None
             self._leading.send_heartbeats(self._now, self.commit_index)
@@ -709,7 +712,9 @@ class RaftMember:
 
     # --- applying -------------------------------------------------------------------------------------------
     def apply_committed(self, applied_index: int, commit_index: int) -> int:
-        """Called by the core: apply what is committed and durable here. Returns the new applied index.
+        """Apply what is committed and durable here, for the core.
+
+        Returns the new applied index.
 
         A leader that serves reads applies all of it, so that no follower shows more. Others stop after a turn."""
         first, end = applied_index + 1, min(commit_index, self._journal.durable_index)

@@ -223,7 +223,7 @@ class Core(library.SyncObj):  # type: ignore[misc]
         self._SyncObj__otherNodes = nodes
 
     def begin_with(self, command: bytes) -> None:
-        """For `leadership_begins`: the command of this leadership's first entry, if it is not a no-op."""
+        """Set the command of this leadership's first entry, if it is not a no-op. For `leadership_begins`."""
         self._port.first_command = command
 
     def step_down(self) -> None:

@@ -75,7 +75,7 @@ def has_applied(txn: BulkTxn, index: int) -> bool:
 
 
 class ReaderService:
-    """For the connections that `mds/readers/native.py` leaves to Python. ``contact_s``: as there."""
+    """Answers reads on the connections that `mds/readers/native.py` leaves to Python. ``contact_s``: as there."""
 
     def __init__(
         self, view: Callable[[], AbstractContextManager[BulkTxn]], contact_s: Callable[[], float] = lambda: inf

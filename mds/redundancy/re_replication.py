@@ -119,7 +119,7 @@ class ReReplication:
         self.copied_bytes = 0
 
     def clear(self) -> None:
-        """Leadership begins: nothing is known yet."""
+        """Forget everything, because a leadership begins."""
         self._views.clear()
         self._lack_counts.clear()
         self._lack_counts_epoch = NEVER
@@ -417,7 +417,7 @@ class ReReplication:
         return sorted(found, key=lambda t: index.targets[t].state is TargetState.SYNCING)
 
     def _copies_of(self, index: MapIndex, chunks: Iterable[ChunkId], answers: Answers) -> Iterator[_Copies]:
-        """For many chunks, at little cost for each."""
+        """Find the copies of many chunks, at little cost for each."""
         by_group: defaultdict[int, list[ChunkId]] = defaultdict(list)
         for chunk in chunks:
             by_group[chunk >> CHUNK_SEQUENCE_BITS].append(chunk)

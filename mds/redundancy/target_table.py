@@ -61,7 +61,7 @@ class TargetTable:
         self._spaces: dict[PoolId, tuple[int, int, Space]] = {}  # of which epoch, until when
 
     def lead(self, now_ms: int) -> None:
-        """Leadership begins: no target counts as lost yet."""
+        """Begin a leadership: no target counts as lost yet."""
         self._usage.clear()
         self._failed.clear()
         self._registered_ms.clear()
@@ -81,7 +81,7 @@ class TargetTable:
             del self._usage[target]  # else it would be declared down for what is over
 
     def report(self, report: TargetReport, now_ms: int, waiting_peers: int = 0) -> None:
-        """For rates, heartbeats that follow each other quickly are taken together."""
+        """Note a target's report. For rates, heartbeats that follow each other quickly are taken together."""
         before, new = self._usage.pop(report.target, None), Counts(now_ms, report.reads, report.writes)
         counts = (new, new) if before is None else before.counts
         if now_ms - counts[1].at_ms >= HEARTBEAT_MS // 2:

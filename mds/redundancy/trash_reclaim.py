@@ -62,7 +62,7 @@ def _fuller(fill: dict[TargetId, int]) -> Iterator[tuple[int, set[TargetId]]]:
 
 
 def oldest(txn: ReadTxn) -> Step:
-    """For a full metadata store: as many entries of all kinds as may go at a time."""
+    """The oldest entries of all kinds, as many as may go at a time, for a full metadata store."""
     return Step(tuple(inode.ino for _, inode in islice(_from(txn, (0, 0)), TRASH_LIST_MAX)))
 
 

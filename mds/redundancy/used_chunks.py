@@ -83,7 +83,7 @@ class _Run(NamedTuple):
 
 
 def memberships(index: MapIndex, target: TargetId, after: int, through: int) -> tuple[Membership, ...]:
-    """For :class:`InventoryPart`."""
+    """The target's part in each group that can have chunks in this range, for :class:`InventoryPart`."""
     numbers = index.member_of(target)
     first = bisect_left(numbers, after + 1 >> CHUNK_SEQUENCE_BITS)
     numbers = numbers[first : bisect_right(numbers, through >> CHUNK_SEQUENCE_BITS)]

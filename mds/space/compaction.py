@@ -158,8 +158,9 @@ class Compaction:
         return is_limited
 
     def _keeps_old_chunks(self, txn: ReadTxn) -> bool:
-        """During a delay, until space is short; and for a dump, where new chunks would fill the pool until the old ones
-        have to yield."""
+        """Whether compaction has to wait, because the old chunks would be kept: during a delay, until space is short;
+        and for a dump, where new chunks would fill the pool until the old ones have to yield.
+        """
         state, garbage = self._state, self._state.garbage
         if self._is_pressed():
             return False
@@ -235,8 +236,11 @@ class Compaction:
     def _orders(
         self, file: Candidate, inode: m.Inode, layout: FileLayout, need: Need
     ) -> Iterator[tuple[Sequence[Compact], bool]]:
-        """Each time with whether they are for readers. Those come first, because they free most waste as well; but
-        only at their end, so they need room for the whole file."""
+        """Yield the orders to compact a file, each time with whether they are for readers.
+
+        Those come first, because they free most waste as well; but only at their end, so they need room for the whole
+        file.
+        """
         with self._store.read() as txn:
             index = self._state.map_index(txn)
         if not layout.may_gain or inode.pool not in index.pools:

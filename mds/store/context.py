@@ -25,7 +25,9 @@ class Quotas(enum.Enum):
 
 
 class ChangeLog(Protocol):
-    """For operations whose reply does not say what they have changed: see `mds/model/changes/writer.py`."""
+    """Records the changes of operations whose reply does not say what they have changed: see
+    `mds/model/changes/writer.py`.
+    """
 
     def changing(self, inode: Inode, cluster_version: int) -> None: ...
 
@@ -65,8 +67,9 @@ class Context(msgspec.Struct, frozen=True, gc=False):
         return min(max(asked_ns, before_ns + 1), self.now_ns)
 
     def check_growth(self) -> None:
-        """Called before the first write of an operation that enlarges the store permanently. Raises ENOSPC if it is
-        full.
+        """Check for room, before the first write of an operation that enlarges the store permanently.
+
+        Raises ENOSPC if it is full.
 
         Operations that remove, rename or change attributes are never refused: they need little space, and free some.
         """

@@ -113,7 +113,7 @@ class LmdbTxn:
             raise _failed("read from", error) from error
 
     def _verify(self, key: bytes, stored: bytes) -> None:
-        """For a row that seems to end a range, although the next one is inside: one of the two keys is damaged."""
+        """Verify a row that seems to end a range, although the next one is inside: one of the two keys is damaged."""
         unseal(key, long_values.whole(self._txn, key, stored))
 
     def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
@@ -358,7 +358,7 @@ class LmdbStore:
         return _Writing(self)
 
     def begin_write(self) -> Txn:
-        """For :meth:`write`."""
+        """Begin the transaction of :meth:`write`."""
         assert not self._writing, "one writer at a time"
         assert self._pin is not None, "no write before the first checkpoint"
         txn: Txn = self._present if self.commits_later else self._begin_large()
@@ -366,7 +366,7 @@ class LmdbStore:
         return txn if self.on_write is None else WatchedTxn(txn, self.on_write)
 
     def end_write(self, error: BaseException | None) -> None:
-        """For :meth:`write`."""
+        """End the transaction of :meth:`write`."""
         large, self._large, self._writing = self._large, None, False
         number, rows = self._recent
         if large is None and error is None:

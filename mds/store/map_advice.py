@@ -38,7 +38,7 @@ class MapAdvice:
 
 
 def advise(path: str, advice: int) -> None:
-    """For all maps of the file. LMDB does not give the address of its own. Raises OSError."""
+    """Call madvise(2) for all maps of the file. LMDB does not give the address of its own. Raises OSError."""
     ending = b" %s\n" % os.fsencode(os.path.realpath(path))
     with open("/proc/self/maps", "rb") as maps:
         spans = [line.split()[0].split(b"-") for line in maps if line.endswith(ending)]

@@ -219,7 +219,7 @@ class Codec(Generic[T]):
             return list(map(self.decode, keys, values))  # raises, with the key
 
     def decode_intact(self, values: Sequence[bytes | None]) -> Sequence[T | None]:
-        """For the result of :meth:`BulkTxn.get_many`. None also for what does not decode."""
+        """Decode the result of :meth:`BulkTxn.get_many`. None also for what does not decode."""
         if all(values):
             with suppress(msgspec.DecodeError):
                 return list(map(self._decode, cast("Sequence[bytes]", values)))

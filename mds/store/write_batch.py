@@ -32,8 +32,10 @@ class KnownMap(Struct):
 
 class Watcher(Protocol):
     def before_write(self, txn: Txn, key: bytes, new: Any, encode: Callable[[Any], bytes] | None) -> None:
-        """For a row of KEPT_TABLES. ``new``: the record that ``encode`` encodes; else its bytes, or None if the row is
-        deleted."""
+        """Take note that a row of KEPT_TABLES is about to change.
+
+        ``new``: the record that ``encode`` encodes; else its bytes, or None if the row is deleted.
+        """
 
 
 class WriteBatch:

@@ -23,7 +23,7 @@ class ServerCertificate:
 
     @property
     def context(self) -> ssl.SSLContext:
-        """For the next connection. Changed files that cannot be used leave the previous ones in use."""
+        """The TLS context for the next connection. Changed files that cannot be used leave the previous ones in use."""
         stamps = self._look()
         if stamps != self._stamps:
             self._stamps = stamps

@@ -36,7 +36,10 @@ def visible(result: T | OSError) -> T | None:
 
 
 class Objects:
-    """For all users: who may see an object is decided when its file is looked up or opened."""
+    """Finds objects with their records.
+
+    It serves all users: who may see an object is decided when its file is looked up or opened.
+    """
 
     def __init__(self) -> None:
         self._kept: OrderedDict[int, tuple[int, Record]] = OrderedDict()  # by inode, with its version

@@ -54,7 +54,10 @@ class Upload(msgspec.Struct, frozen=True):
 
 
 class Uploads:
-    """``files`` is the client of the user whose uploads are meant. All methods raise OSError."""
+    """The multipart uploads in progress.
+
+    ``files`` is the client of the user whose uploads are meant. All methods raise OSError.
+    """
 
     def __init__(self, private: PrivateDirectory, objects: Objects, publisher: Publisher) -> None:
         self._home = private.home

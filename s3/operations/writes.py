@@ -132,7 +132,7 @@ class Writes:
     # --- deleting ----------------------------------------------------------------------------------------------------
 
     async def delete(self, request: Request, files: AsyncClient) -> Response:
-        """There is no error if there is no such object, as with S3."""
+        """Answer DeleteObject. There is no error if there is no such object, as with S3."""
         check_version(request)
         await self._objects.check_bucket(files, request.bucket)
         asked = map(request.headers.get, ("if-match", "x-amz-if-match-size", "x-amz-if-match-last-modified-time"))

@@ -74,7 +74,7 @@ class Carriers:
 
 
 def hosts_of(address: str, more: Hosts) -> Hosts:
-    """For the hello of the server that is known by ``address``. Raises UserError."""
+    """The hosts to list in the hello of the server that is known by ``address``. Raises UserError."""
     if not more or not address.startswith("tcp:"):
         return ()
     if is_everywhere(address):

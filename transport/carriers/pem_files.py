@@ -51,7 +51,7 @@ def why_refused(certificates: list[str], key: str, reason: str) -> str:
 
 
 def warn_of_left_out(*paths: str) -> None:
-    """For files of certificates that OpenSSL has taken: it passes over a badly pasted one without a word."""
+    """Warn of a badly pasted certificate in files that OpenSSL has taken: it passes over one without a word."""
     for path in paths:
         with suppress(OSError, ValueError):  # it has changed meanwhile, and will be loaded again
             if found := pem_mistakes.left_out_of(read_pem(path)):

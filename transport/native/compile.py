@@ -47,7 +47,7 @@ class Extension(NamedTuple):
         return sorted([*own, *Path(__file__).parent.glob("*.c")])
 
     def arguments(self, python_headers: Path, flags: Sequence[str], found: Sequence[str]) -> list[str | Path]:
-        """For the compiler, without its output. ``found``: the options for ``package``."""
+        """The compiler's arguments, without its output. ``found``: the options for ``package``."""
         include = [f"-I{python_headers}", f"-I{ROOT / self.folder}", f"-I{ROOT}"]
         # libfuse must be a dependency even where no symbol asks for it: RTLD_NEXT looks there.
         return [*_FLAGS, *include, *flags, *self.sources, "-Wl,--no-as-needed", *found, *_LIBRARIES]

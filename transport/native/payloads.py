@@ -47,7 +47,7 @@ class Result(NamedTuple):
 class Extension(Protocol):
     @property
     def Wire(self) -> type[Any]:  # noqa: N802 - a class
-        """transport/wire/frame.py describes it."""
+        """The class that frames a connection's messages; transport/wire/frame.py describes it."""
 
     Poller: type[sockets.Poller]
     Socket: type[sockets.Socket]

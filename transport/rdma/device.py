@@ -74,7 +74,7 @@ class Device:
         self._vector = secrets.randbelow(1 << 16)  # the processes of a machine begin with different ones
 
     def next_vector(self) -> int:
-        """For a completion queue. A vector is one interrupt, which one core handles."""
+        """Choose the vector for a new completion queue. A vector is one interrupt, which one core handles."""
         self._vector += 1
         return self._vector % max(1, int(self.context.num_comp_vectors))
 
@@ -155,7 +155,7 @@ class Device:
         raise refusal
 
     def await_last_receive(self, pair: QP) -> None:
-        """For an accepted pair in the error state. Raises OSError."""
+        """Wait until the device reports the last receive of an accepted pair in the error state. Raises OSError."""
         if not self.last_receives.wait(pair.qp_num, partial(extension().next_event, native_address(pair))):
             log.debug("%s has not reported the last receive of queue pair %d", self.context.name, pair.qp_num)
 

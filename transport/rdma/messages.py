@@ -41,9 +41,11 @@ class Endpoint(Message, frozen=True):
 
 
 class Offer(Message, frozen=True):
-    """``landing`` and ``outgoing`` are addresses and remote keys of the dialler's bulk slots: the acceptor writes into
-    the first and reads from the second. The acceptor exposes no memory. The four sizes must equal the acceptor's
-    own."""
+    """What the dialler offers for a verbs connection.
+
+    ``landing`` and ``outgoing`` are addresses and remote keys of the dialler's bulk slots: the acceptor writes into the
+    first and reads from the second. The acceptor exposes no memory. The four sizes must equal the acceptor's own.
+    """
 
     version: int
     endpoint: Endpoint

@@ -61,7 +61,7 @@ class Layout(NamedTuple):
 
 
 class Extension(Protocol):
-    """``pair`` is the address of a `struct ibv_qp`."""
+    """The extension that drives connected queue pairs. ``pair`` is the address of a `struct ibv_qp`."""
 
     def channel(self, pair: int, number: int, socket: int, layout: bytes, destroy: Callable[[], None], /) -> object:
         """Make a channel for a connected queue pair.

@@ -71,7 +71,7 @@ class Progress:
             self.moved_at, self._awaited_since = now_s, inf
 
     def note_slow(self) -> None:
-        """For a connection that native code serves."""
+        """Note that a transfer is slow but moving, on a connection that native code serves."""
         self._slow_at = trio.current_time()
 
     def heard_wait(self) -> None:

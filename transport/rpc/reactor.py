@@ -49,7 +49,10 @@ class Mailbox:
 
 
 class Reactor:
-    """``callbacks``, by descriptor, get the poller's news. They must not raise."""
+    """Runs the callbacks of all sockets and triggers of one trio run.
+
+    ``callbacks``, by descriptor, get the poller's news. They must not raise.
+    """
 
     def __init__(self) -> None:
         self.callbacks: dict[int, Callable[[int], None]] = {}

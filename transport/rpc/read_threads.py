@@ -71,7 +71,7 @@ class ReadThreads:
         return partial(self._serving.interrupt, handle)
 
     def _set_access(self, handle: ConnectionHandle, name: str) -> None:
-        """Called before a connection is served, with its ``client_name``."""
+        """Set what a connection may read, by its ``client_name``, before it is served."""
 
     def collect(self) -> None:
         self.in_flight = 0

@@ -52,8 +52,11 @@ _LOOKS_PER_PLAN: Final = 50
 
 
 class Router:
-    """``several``: the servers with more than one path, by address. ``changed`` is set, and replaced, when a path has
-    come up or gone down. ``role``: of this process. ``opener`` makes the connections on further paths."""
+    """Connects to servers over whichever path works.
+
+    ``several``: the servers with more than one path, by address. ``changed`` is set, and replaced, when a path has come
+    up or gone down. ``role``: of this process. ``opener`` makes the connections on further paths.
+    """
 
     def __init__(self, carriers: Carriers, nursery: trio.Nursery, role: str, opener: Open, read_on: ReadOn) -> None:
         self.several: dict[str, ServerPaths] = {}

@@ -58,8 +58,11 @@ _COPY_S: Final = 0.05  # half the time between two heartbeats of Raft
 
 
 class ServerPaths:
-    """``states`` is empty if the only path is the one that ``address`` names. ``on_change`` is called when a path has
-    come up or gone down."""
+    """The paths from this process to one server, and which of them work.
+
+    ``states`` is empty if the only path is the one that ``address`` names. ``on_change`` is called when a path has come
+    up or gone down.
+    """
 
     def __init__(self, address: str, carriers: Carriers, on_change: Callable[[], None], read_on: ReadOn) -> None:
         self.address = address

@@ -287,8 +287,11 @@ async def fetch(operator: Operator) -> list[dict[str, Any]]:
 
 
 def as_json(name: str, status: AccountStatus, now_ns: int) -> dict[str, Any]:
-    """``used_files`` includes directories, as the limits do. ``is_default``: the limits are those of the default
-    quota. Keys are only ever added."""
+    """An account's usage and limits, as JSON.
+
+    ``used_files`` includes directories, as the limits do. ``is_default``: the limits are those of the default quota.
+    Keys are only ever added.
+    """
     quota, usage = status.quota, status.usage
     limits = _limits_of(status)
     overs = [] if quota is None else [ns for ns in (quota.size_over_ns, quota.files_over_ns) if ns is not None]

@@ -32,7 +32,7 @@ class Entry(NamedTuple):
 
 
 class Tree(Protocol):
-    """Methods raise OSError or ShoalError."""
+    """A directory tree whose usage can be read. Methods raise OSError or ShoalError."""
 
     async def usage(self, place: Place) -> m.Usage:
         """Read the counters of the place."""
@@ -84,7 +84,7 @@ def _of_stat(path: str, status: os.stat_result) -> Entry:
 
 
 class ClusterTree:
-    """For an operator."""
+    """A tree that an operator reads from the leader."""
 
     def __init__(self, leader: LeaderFinder) -> None:
         self._leader = leader

@@ -55,7 +55,7 @@ def _doubt(text: str, number: int, *, is_size: bool) -> str:
 
 
 def as_text(limits: Limits) -> str:
-    """For example "size 10.0 TiB (soft 9.0 TiB), files unlimited, grace 3d"."""
+    """Format limits, as in "size 10.0 TiB (soft 9.0 TiB), files unlimited, grace 3d"."""
 
     def pair(hard: int | None, soft: int | None, shown: Callable[[int], str]) -> str:
         return ("unlimited" if hard is None else shown(hard)) + ("" if soft is None else f" (soft {shown(soft)})")

@@ -31,7 +31,10 @@ def _new_filesystem() -> int:
 
 @contextmanager
 def usual_device() -> Iterator[None]:
-    """For a mount that the block makes. If that gets another number, the backup is as good, and only larger."""
+    """Take the lower device numbers, so that a mount that the block makes gets its usual one.
+
+    If that gets another number, the backup is as good, and only larger.
+    """
     with ExitStack() as stack:
         for _ in range(MINOR):
             if (taken := _new_filesystem()) < 0:

@@ -41,7 +41,10 @@ def _tree(top: str) -> LocalTree:
 
 
 def _is_odd(entry: Entry, first: bytes) -> bool:
-    """restic stores these names as JSON text, and links only regular files. Older ones skip attributes of symlinks."""
+    """Whether restic would not store this entry faithfully.
+
+    restic stores these names as JSON text, and links only regular files. Older ones skip attributes of symlinks.
+    """
     is_text = all(name.decode(errors="replace").encode() == name for name in (entry.link, *entry.xattrs))
     return not is_text or bool(first and not entry.is_file) or bool(entry.is_symlink and entry.xattrs)
 

@@ -116,7 +116,10 @@ def back_up(directory: bytes, point: str, beside: str, options: Sequence[str]) -
 
 
 def mark_whole(directory: bytes, backup: Backup, timeout_s: float) -> None:
-    """This needs the repository alone, so it waits for other backups and restores."""
+    """Remove the tag that marks a backup as incomplete.
+
+    This needs the repository alone, so it waits for other backups and restores.
+    """
     deadline, pause_s, tries_alone = time.monotonic() + timeout_s, 1, 0
     while True:
         _run("tag", "--remove", INCOMPLETE, backup.id, also=_ANY_CODE)  # some failures have the code 0

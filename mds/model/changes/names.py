@@ -28,7 +28,7 @@ def load_state(txn: ReadTxn) -> LogState:
 
 
 def names_of(txn: ReadTxn, ino: InodeId, count_max: int) -> list[tuple[InodeId, bytes]]:
-    """Each with its directory."""
+    """The names of an inode, each with its directory."""
 
     def is_current(name: tuple[InodeId, bytes]) -> bool:
         entry = records.DENTRY.load(txn, keys.dentry(*name))

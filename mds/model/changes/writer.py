@@ -38,8 +38,11 @@ def _may_add_readers(before: m.Inode, after: m.Inode) -> bool:
 
 
 class ChangeWriter:
-    """For one command, which ends with :meth:`save`. ``known`` is the cache of :func:`place_of`: it lasts from command
-    to command, and is emptied here when a directory changes."""
+    """Adds one command's changes to the change log.
+
+    The command ends with :meth:`save`. ``known`` is the cache of :func:`place_of`: it lasts from command to command,
+    and is emptied here when a directory changes.
+    """
 
     def __init__(self, txn: Txn, now_ns: int, session: SessionId, known: dict[InodeId, Place]) -> None:
         self._txn = txn

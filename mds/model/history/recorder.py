@@ -22,7 +22,7 @@ _KNOWN_MAX: Final = 65_536
 
 
 class Recorder:
-    """For one batch."""
+    """Keeps the old values of the rows that one batch changes, for snapshots."""
 
     def __init__(self, history: History) -> None:
         self.history = history

@@ -41,7 +41,10 @@ _SKIPS_PER_REQUEST: Final = 20_000  # about 40 ms
 
 
 def with_snapshots(history: History, txn: BulkTxn) -> BulkTxn:
-    """For a request to the leader. Its ranges raise Overloaded rather than keep the leader busy."""
+    """A view of the store that includes the snapshots, for a request to the leader.
+
+    Its ranges raise Overloaded rather than keep the leader busy.
+    """
     return WithSnapshots(history, txn, _SKIPS_PER_REQUEST) if history.shown else txn
 
 

@@ -19,7 +19,10 @@ from shoalfs.mds.store.write_batch import KnownMap, WriteBatch
 
 
 class ChunkChecks:
-    """For one command, which changes neither the cluster map nor the session's ranges."""
+    """Checks whether a session may link stored chunks into a file.
+
+    For one command, which changes neither the cluster map nor the session's ranges.
+    """
 
     def __init__(self, txn: ReadTxn, session: SessionId) -> None:
         self._txn = txn

@@ -12,8 +12,11 @@ from shoalfs.mds.store.txn import Txn
 
 
 def check_room(txn: Txn, request: Message) -> None:
-    """For a full store. To change or remove what a snapshot covers enlarges it. Steps have no effect of their own, and
-    pass: programs have seen them succeed, and no more directories are leased. Raises ENOSPC."""
+    """Raise ENOSPC if a request to a full store would enlarge it.
+
+    To change or remove what a snapshot covers enlarges it. Steps have no effect of their own, and pass: programs have
+    seen them succeed, and no more directories are leased. Raises ENOSPC.
+    """
     footprint = m.FOOTPRINT_OF.get(type(request))
     if footprint is None or footprint.effect is m.Effect.NONE:
         return
