@@ -135,7 +135,7 @@ class WriteRecalls:
             self._directories.recalled(ino)
             for one in (ino, *others):
                 self._end_leases(one)
-                if self._cache.has_quotas:
+                if request.may_be_for_quota and self._cache.has_quotas:
                     self._drop_born_below(one)
         made = self._queue.files.made_in(ino)
         await wait_for(self._running)

@@ -224,15 +224,17 @@ class QuotaLeases:
             if session not in self._barred:
                 self._barred = {one: why for one, why in self._barred.items() if self._state.sessions.knows(one)}
             self._barred.setdefault(session, {}).update(dict.fromkeys(owners, self._now_ms()))
-        sharing = self._coherence.sharing
+        sharing, is_due = self._coherence.sharing, is_barred_now
         for parent in sharing.inodes.keys() & {ino for ino, _, _ in made}:  # a claimed name can be made again and again
             if session in sharing.inodes[parent].parts.holders(None) and (owners or room.is_tight_in(parent)):
-                sharing.recall(sharing.inodes[parent], session)
+                sharing.recall(sharing.inodes[parent], session, for_quota=True)
+                is_due = True
         leased = (ino for ino, _, _ in made if table.writer(ino) == session)
-        if is_barred_now or any(owners or room.is_tight_in(parent) for parent in leased):
+        # This includes the directories that were just made, even if their parent is being recalled for another client.
+        if is_due or any(owners or room.is_tight_in(parent) for parent in leased):
             for directory in self._written_directories(txn, session):
                 if owners or room.is_tight_in(directory):
-                    self._coherence.recall_write(session, directory)
+                    self._coherence.recall_write(session, directory, for_quota=True)
 
     def _written_directories(self, txn: ReadTxn, session: SessionId) -> set[InodeId]:
         """Return the directories whose write leases the session has.
@@ -258,7 +260,7 @@ class QuotaLeases:
         is_first = records.COUNTERS.require(self._txn, keys.COUNTERS).quotas <= len(accounts)
         takes_all = is_first or bool(tight - {m.AccountKind.DIRECTORY})
         recalls = [
-            coherence.recall_write(session, directory).answered
+            coherence.recall_write(session, directory, for_quota=True).answered
             for session in (coherence.table.sessions() if takes_all or tight else ())
             for directory in self._written_directories(self._txn, session)
             if takes_all or room.is_tight_in(directory)

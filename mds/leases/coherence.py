@@ -497,11 +497,11 @@ class Coherence:
             if not self.table.lease_write(session, ino):
                 log.warning("session %d has uncommitted writes to inode %d without a lease", session, ino)
 
-    def recall_write(self, writer: SessionId, ino: InodeId) -> WriteBack:
+    def recall_write(self, writer: SessionId, ino: InodeId, *, for_quota: bool = False) -> WriteBack:
         """Recall the write lease, unless that is under way. The holder keeps nothing that is written after the recall,
         so later callers need no second one."""
         if ino not in self.write_backs:
-            self.recalls.write_back(writer, ino, self._begin_recall(writer, ino))
+            self.recalls.write_back(writer, ino, self._begin_recall(writer, ino), for_quota)
         return self.write_backs[ino]
 
     def _begin_recall(self, writer: SessionId, ino: InodeId) -> Callable[[], None]:

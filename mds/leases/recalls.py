@@ -245,7 +245,7 @@ class Recalls:
 
         self._begin(_Asked(session, INVALIDATE, request, RECALL_ATTEMPT_MS, hold_opens, until_silent=True), ended)
 
-    def write_back(self, session: SessionId, ino: InodeId, done: Callable[[], None]) -> None:
+    def write_back(self, session: SessionId, ino: InodeId, done: Callable[[], None], for_quota: bool = False) -> None:
         """Have the session commit its written bytes of ``ino``. ``done`` is called once it keeps none, or once it or
         the leadership has ended."""
         again_s = trio.current_time() + _ASK_AGAIN_S
@@ -256,7 +256,7 @@ class Recalls:
             else:
                 self._start(partial(self._write_back, session, ino, done, reply.progress, again_s))
 
-        self._begin(self._for_write_back(WriteBack(session, ino)), ended)
+        self._begin(self._for_write_back(WriteBack(session, ino, may_be_for_quota=for_quota)), ended)
 
     def write_back_many(self, recalls: Iterable[tuple[SessionId, InodeId, Callable[[], None]]]) -> None:
         """As :meth:`write_back` for each. One message is enough for all inodes of which a session keeps nothing."""
@@ -268,7 +268,7 @@ class Recalls:
 
     async def _write_back_many(self, session: SessionId, done: Mapping[InodeId, Callable[[], None]]) -> None:
         first, *others = done
-        reply = await self._ask_write_back(WriteBack(session, first, others=tuple(others)))
+        reply = await self._ask_write_back(WriteBack(session, first, others=tuple(others), may_be_for_quota=False))
         ended = done.keys() if reply is None else {first, *reply.released} if reply.done else ()
         for ino, call in done.items():
             if ino in ended:
@@ -279,7 +279,7 @@ class Recalls:
     async def _write_back(
         self, session: SessionId, ino: InodeId, done: Callable[[], None], progress: int, again_s: float
     ) -> None:
-        """The session has replied that it needs more time."""
+        """The session has replied that it needs more time. Meanwhile a quota may have come to wait for this recall."""
         sessions = self._sessions
         since_ms = sessions.contact_ms(session) if sessions.knows(session) else 0
         await trio.sleep_until(again_s)

@@ -334,7 +334,7 @@ class Sharing:
                 return name
         return None
 
-    def recall(self, shared: Shared, holder: SessionId) -> trio.Event:
+    def recall(self, shared: Shared, holder: SessionId, *, for_quota: bool = False) -> trio.Event:
         """Have the holder commit its parts, unless that is under way; the event: they have ended."""
         if holder not in shared.recalling:
             shared.recalling[holder] = trio.Event()
@@ -345,7 +345,7 @@ class Sharing:
                 shared.recalling.pop(holder).set()
 
             self._leases.contention.recalled(shared.ino)
-            self._leases.recalls.write_back(holder, shared.ino, done)
+            self._leases.recalls.write_back(holder, shared.ino, done, for_quota)
         return shared.recalling[holder]
 
     async def wait_for(self, session: SessionId, shared: Shared, holders: Iterable[SessionId]) -> None:

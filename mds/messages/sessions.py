@@ -365,13 +365,15 @@ class WriteBack(Message, frozen=True):
     from cluster version 10 on: commit all that was changed under any lease or claim before the first request with this
     ``serial``, and keep the leases.
 
-    ``others``: these leases are recalled too, but the reply does not wait for their commits."""
+    ``others``: these leases are recalled too, but the reply does not wait for their commits.
+    ``may_be_for_quota``: then the leases of directories that uncommitted steps make below these end as well."""
 
     session: SessionId
     ino: InodeId
     look: Look | None = None
     serial: int = 0
     others: tuple[InodeId, ...] = ()
+    may_be_for_quota: bool = True
 
 
 REFUSED_LISTED_MAX: Final = 1_024

@@ -93,7 +93,7 @@ def a_second_writer_is_not_in_the_way_of_the_first(patch: Patch) -> None:
 
 @mistake("cut", "stop")
 def a_writer_that_is_silent_is_not_waited_for(patch: Patch) -> None:
-    async def wait_briefly(self: Any, session: Any, ino: Any, done: Callable[[], None]) -> None:
+    async def wait_briefly(self: Any, session: Any, ino: Any, done: Callable[[], None], *_: Any) -> None:
         with trio.move_on_after(0.3):
             await self._write_back(session, ino, lambda: None, 0, 0.0)
         done()

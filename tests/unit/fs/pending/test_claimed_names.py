@@ -7,18 +7,19 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import claimed_names, closed_files, entry_leases, queue_sender
+from shoalfs.fs.pending import claimed_names, closed_files, directory_leases, entry_leases, queue_sender
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.quotas import QuotaClient
-from shoalfs.mds.leader import write_leases
+from shoalfs.mds.leader import quota_leases, write_leases
 from shoalfs.mds.leases import conflicts, sharing
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.transport.rpc.client_pool import open_network
@@ -274,6 +275,23 @@ async def test_a_full_quota_ends_claims(cluster, monkeypatch, is_told):
         with pytest.raises(PosixError) as refused:
             await put(one, directory, b"b")
         assert refused.value.errno == errno.EDQUOT
+
+
+async def test_a_full_quota_ends_the_lease_of_a_directory_that_was_made_under_a_claim(cluster, monkeypatch):
+    """Even if the claim is being recalled for another client, which leaves that lease."""
+    await cluster.quotas.set(b"/", m.Limits(files=1_000_000))
+    async with shared(cluster, monkeypatch, ordered_close=True) as (one, _, directory):
+        monkeypatch.setattr(queue_sender, "_PAUSE_S", 600.0)
+        monkeypatch.setattr(directory_leases, "_IDLE_S", 600.0)
+        made = await one.vfs.mkdir(ROOT, directory, b"d", 0o777)
+        assert made.ino in one.cache.writes
+        handle = one.pending.handle_write_back
+        one.pending.handle_write_back = lambda request: handle(replace(request, may_be_for_quota=False))
+        monkeypatch.setattr(quota_leases, "TIGHT_FILES", 1_000_000)
+        await one.commits.commit_queue()
+        with trio.fail_after(10):
+            while made.ino in one.cache.writes:
+                await trio.sleep(0.02)
 
 
 async def test_two_mounts_that_make_the_same_directory_have_one_winner(cluster, monkeypatch):

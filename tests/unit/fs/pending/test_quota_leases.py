@@ -5,11 +5,13 @@ import os
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
+from shoalfs.fs.pending import directory_leases, queue_sender
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.quotas import QuotaClient
@@ -19,6 +21,7 @@ from shoalfs.mds.model import quota
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 from unit.fs.meta.test_metadata_cache import leased
+from unit.fs.pending.test_write_leases import counted
 
 ALICE = m.Credentials(1000, 1000, is_checked=True)
 OF_ALICE = m.Account(m.AccountKind.USER, ALICE.uid)
@@ -354,13 +357,19 @@ async def test_quota_that_gets_tight_takes_a_lease_that_came_without_names(clust
                 await trio.sleep(0.01)
 
 
-async def test_directories_that_are_born_one_in_another_do_not_outrun_the_recall(cluster, monkeypatch):
+@pytest.mark.parametrize("is_late", [False, True], ids=["for the quota", "the first is for another client"])
+async def test_directories_that_are_born_one_in_another_do_not_outrun_the_recall(cluster, monkeypatch, is_late):
     """Each is born with a lease, before the leader knows that it would have to recall it."""
     async with cluster.client(ordered_names=True) as one:
         parent = await far_from_its_limit(cluster, one)
         await one.own(parent)
         await one.commits.commit_queue()
         monkeypatch.setattr(quota_leases, "TIGHT_FILES", 1_000_000)
+        if is_late:
+            top, handle = parent, one.pending.handle_write_back
+            one.pending.handle_write_back = lambda request: handle(
+                replace(request, may_be_for_quota=False) if request.ino == top else request
+            )
         for _ in range(200):
             steps = one.pending.counts.steps_made
             parent = (await one.vfs.mkdir(ROOT, parent, b"deeper", 0o777)).ino
@@ -368,6 +377,25 @@ async def test_directories_that_are_born_one_in_another_do_not_outrun_the_recall
                 return
             await trio.sleep(0.002)
         raise AssertionError("the leader was never asked")
+
+
+@pytest.mark.parametrize("has_quota", [False, True])
+async def test_recall_for_another_client_leaves_new_subdirectories_their_leases(cluster, monkeypatch, has_quota):
+    if has_quota:
+        await cluster.quotas.set(b"/", m.Limits(1 << 42, 10**7))
+    monkeypatch.setattr(queue_sender, "_PAUSE_S", 600.0)
+    monkeypatch.setattr(directory_leases, "_IDLE_S", 600.0)
+    monkeypatch.setattr(directory_leases, "_BUSY_S", 600.0)
+    async with cluster.client(ordered_names=True) as one, cluster.client() as two:
+        await leased(one, two)
+        parent = await directory(one, b"d")
+        await one.own(parent)
+        born = [(await one.vfs.mkdir(ROOT, parent, b"%d" % number, 0o777)).ino for number in range(5)]
+        await two.vfs.mkdir(ROOT, parent, b"other", 0o777)
+        sent = counted(one)
+        for ino in born:
+            await one.vfs.symlink(ROOT, ino, b"link", b"target")
+        assert set(sent) <= {"mds.renew", "mds.release", "mds.report_load"}
 
 
 @pytest.mark.parametrize("flags", [0, os.O_APPEND], ids=["in place", "appended"])
