@@ -19,7 +19,7 @@ What fails is tried again from step 1, and later entries wait.
 import errno
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from operator import attrgetter
 from typing import Final
 
@@ -65,7 +65,6 @@ class ClosedFiles:
         self._of: dict[InodeId, list[FileRecord]] = {}  # the records of each file; only appends follow another
         self.inodes = self._of.keys()
         self._commits = CloseCommits(core, sender, self._of)
-        self.send = self._commits.send
         self._awaited: Counter[InodeId] = Counter()  # these files get no further closes; no zero entries
         self._bytes = 0
         self._waiting: dict[FileRecord, None] = {}  # the records in the state CLOSED
@@ -75,6 +74,10 @@ class ClosedFiles:
         self._work = trio.Event()
         self._hurry = trio.Event()
         self._due_s = math.inf  # when the waiting records begin; a repeated close does not postpone that
+
+    def send(self, request: m.CommitInline | m.CommitExtents | m.SetAttr) -> Awaitable[m.Progress | None]:
+        """Send the commit of a closed file in its turn, as :meth:`CloseCommits.send` does."""
+        return self._commits.send(request)
 
     def hurry(self) -> None:
         if self._waiting:

@@ -162,13 +162,16 @@ class NativeCreates:
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
         self._creators = _MappedCreators(self._native, core, self._granted, self.take_over)
-        self.admit = self._creators.admit
         self._rest = trio.CancelScope()  # is cancelled when ticks may have work again
         self._range = 0  # the end of the range of reserved numbers from which the extension last got some
         self._awaited_s: float | None = None  # the sender's last progress, when :meth:`make_room` has waited in vain
         self._work = trio.Event()
         if native is not None:
             native.on_buffered(self._taken)
+
+    def admit(self, directory: InodeId, who: m.Credentials) -> None:
+        """Note that this user creates a file in the directory. With mapped ids, the extension then creates theirs."""
+        self._creators.admit(directory, who)
 
     async def run(self) -> None:
         """Take over new files until cancelled."""

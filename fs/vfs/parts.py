@@ -42,6 +42,7 @@ from shoalfs.fs.meta.shared_copies import SharedCopies
 from shoalfs.fs.meta.shared_inodes import SharedInodes
 from shoalfs.fs.meta.step_records import StepRecords
 from shoalfs.fs.native.interface import Active
+from shoalfs.fs.native.miss_interface import Miss
 from shoalfs.fs.pending.changes import Extension, Modes, PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
 from shoalfs.fs.vfs.attributes import Attributes
@@ -145,7 +146,6 @@ class Parts:
         repeats = RepeatedAnswers(handles, attributes)
         self._opens = NativeOpens(core, self.pending, repeats)
         self._scans = DirectoryLoader(core, self._make_loaded(attributes, native, options), self._offer_listed)
-        self.missed_natively = self._scans.missed_natively
         self._files = OpenFiles(core, self.pending, attributes, self._scans, self._opens)
         self.gathering = WriteGathering(core, self.pending, self._files)  # only a real mount runs it
         self._listings = DirectoryStreams(core, self.pending, self._handover.last_directory_handle)
@@ -244,6 +244,10 @@ class Parts:
         self.pending.session_lost()
         self.core.handles.registered.clear()
         self.core.files.lose_all(SessionGone())
+
+    def missed_natively(self, misses: Sequence[Miss]) -> None:
+        """Note that the extension has loaded these files from readers."""
+        self._scans.missed_natively(misses)
 
     async def meet_new_leader(self) -> None:
         handles = self.core.handles
