@@ -6,6 +6,17 @@ prediction, and the leader checks them as any others. They never replace or remo
 
 If the leader refuses the number of a new inode, it chooses another. Later steps that name the old number are refused in
 their turn, and come here too. A descriptor that is still open on it gets ESTALE.
+
+Other refusals:
+
+* content or attributes in a CREATE, or any other step: separate commands. Bytes that do not fit into the inode go into
+  a chunk;
+* the number of a file that was never closed: its program gets EIO, and the queue goes on;
+* the commit of a removed file that the leader has deleted: nothing is left to commit, and the queue goes on.
+
+The entry is lost if its name leads to another file than the step means, if its grant is revoked, or if ids are mapped
+and it is not for bytes. So is a commit that was a command of its own already, also under a number that was replaced,
+and one that meets an exception three times.
 """
 
 import errno

@@ -3,28 +3,36 @@
 An entry is a version byte, then msgpack. Each version adds something to the one before:
 
 ====== ====================================================================================================
-2      commands are bounded (:mod:`shoalfs.mds.store.bounds`); one of version 1 does all its work at once
-3      files may be created with extents
-4      files may be created with attributes
-5      extents may be merged
-6      it says whether the metadata store is full, and then commands that enlarge it are refused; a rename may
-       leave a whiteout; a commit may have the time of the write; access times may be updated
-7      large pools get their placement groups in steps (:mod:`shoalfs.mds.cluster.new_groups`); changes of
-       names that a mount has made already (STEPS)
-8      quotas; grants and realms; the roster has room of its own
+2      the work of one command is bounded (:mod:`shoalfs.mds.store.bounds`); one of version 1 does all its work at
+       once
+3      files that are created with extents
+4      files that are created with attributes
+5      merged extents (MERGE_EXTENTS)
+6      it says whether the metadata store is full, and then commands that enlarge it are refused; whiteouts
+       (RENAME); access times (NOTE_READS); the time of the write in commits
+7      pools of more than 48 targets get their placement groups in steps (:mod:`shoalfs.mds.cluster.new_groups`);
+       batches of changes of names that a mount has made already (STEPS)
+8      quotas (SET_QUOTA, REMOVE_QUOTA, COUNT_OPEN, DISCARD_CHUNKS); grants and realms; the roster has its own size
+       limit
 9      inline extents; a step may be a link
-10     scratch and cache directories
-11     whole files in one command
-12     file types in the rows of listings
-13     snapshots of directories; a commit may replace the inline bytes; a create may date its directory
-14     a commit may have the file's ctime; a step may set an extended attribute
-15     promised commits; steps that link chunks; no step after a refused one; marks of silent sessions
-16     limits; the change log; a shared directory keeps the mtime of its last change; a step may be a day old
-17     a command removes fewer extents and kept rows at a time
-18     a clone or an allocation trims before a quota refuses it; default quotas;
-       users restore from the trash, which records who removed a file;
-       times of dumps; sizes of all garbage; marks of files that are partly removed; networks for cleartext;
-       a late step moves the mtime of its directory
+10     scratch and cache directories (SET_SCRATCH, EVICT_FILE); sealed files (SETXATTR of `system.shoal.seal`)
+11     a file with its contents and extended attributes, in the place of another (PUT_FILE)
+12     file types in rows `E`
+13     snapshots of directories (CREATE_SNAPSHOT, CONFIRM_SNAPSHOT, REMOVE_SNAPSHOT, SWEEP_SNAPSHOT, SET_SCHEDULE,
+       NOTE_BACKUP); a commit that replaces the inline bytes; a create with the time of its directory
+14     a commit with the file's ctime; a step that sets an extended attribute, or commits inline bytes
+15     a commit that is promised; NOTE_SILENCE; DATE_DIRECTORY; a step that links chunks; no step after a refused
+       one; a `Quota` notes how many sessions had ended when its overdraft began
+16     limits of jobs (SET_LIMIT); the change log (SET_CHANGE_LOG, TEND_CHANGE_LOG, FINISH_WRITES), for which a
+       commit names its user, and a create says whether the file is closed; a create with the time of its claim;
+       DATE_DIRECTORY keeps the mtime; a step may be a day old, and the trash counts from its entry
+17     the overdraft of a quota covers large credits; REAP records the sizes of garbage; MERGE_EXTENTS packs extents
+       that are not adjacent; the change log marks permissions that add no reader; a limit may be for all jobs of a
+       user; a command removes fewer extents and kept rows at a time
+18     ALLOCATE and CLONE_RANGE remove cut-off extents before a quota refuses them; default quotas, and quotas
+       without a limit; RESTORE_OWN, and a row `Q` names who removed the file; SET_UPKEEP records the time of a
+       dump; CHANGE_GRANTS stores the networks for cleartext; all garbage has its size; REAP marks a file that it
+       has partly removed; a step that is older than its directory's ctime keeps that, and still moves the mtime
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later

@@ -54,8 +54,9 @@ def untidy(node: ast.AST) -> str:
 
 
 def test_a_folder_has_a_subject():
-    """The architecture page says of it what it says itself."""
+    """The architecture page has it among the layers of a request, or says of it what it says itself."""
     page = (ROOT / "docs/internals/architecture.md").read_text()
+    layers = page.partition("\n## ")[0]
     for folder in {path.parent for path in MODULES} - {
         ROOT / name for name in ("fs", "mds", "chunkserver", "transport")
     }:
@@ -65,6 +66,8 @@ def test_a_folder_has_a_subject():
         top, *below = name(folder).split("/")
         if len(below) > (top not in ("cli", "s3", "client")):
             continue  # the page lists the folders of the filesystem itself
+        if f"`{name(folder)}`" in layers:
+            continue
         assert f"| `{name(folder)}` | {purpose} |" in page, "docs/internals/architecture.md has other words, or no row"
 
 
