@@ -137,7 +137,7 @@ class Credits:
         return not (gained := _gained(inode, request)) or self._take(inode, gained)
 
     def take_for_new_owner(self, file: FileData, request: m.SetAttr) -> bool:
-        """For a file that may be pending, and would then be created with that owner."""
+        """Take credit for a chown of a pending file, which is then created with that owner. False: there is none."""
         inode = self._queue.shown(file.committed_inode)
         if file.ino not in self._queue.files or not (gained := _gained(inode, request)):
             return True
@@ -157,8 +157,10 @@ class Credits:
         return True
 
     def _needs_credit(self, size_bytes: int) -> bool:
-        """For a move. This mount may not have heard of the first quota yet, and large files use up the overdraft in no
-        time."""
+        """Whether a move of so many bytes needs a credit.
+
+        This mount may not have heard of the first quota yet, and large files use up the overdraft in no time.
+        """
         return self._has_quotas or (size_bytes > CLOSED_BYTES_MAX and self._core.session.room.gives_credits)
 
     def inherited(self, recorded: RecordedStep) -> None:

@@ -280,7 +280,7 @@ def _limited(txn: ReadTxn, kind: m.AccountKind, most: int) -> list[bytes]:
 
 
 def may_have_quotas(txn: ReadTxn) -> bool:
-    """For a request that must succeed even if that record is damaged."""
+    """Whether any quota is set; True if that record is damaged, for a request that must succeed even then."""
     try:
         return usage.has_quotas(txn)
     except DamagedRecord:
