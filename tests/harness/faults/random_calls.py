@@ -20,6 +20,7 @@ SIZES = (1, 30, 900, 5_000, 30_000, 110_000)
 TABLE_SIZES = (24_000, 70_000, 200_000)  # too large for an inode
 PAUSES_MS = (1, 5, 20, 70, 200)
 REST_MS = 600  # compaction may begin
+READS_NOTED_MS = 1_200  # a mount has asked its extension which files it has opened for reading
 PUNCH = libc.FALLOC_FL_PUNCH_HOLE | libc.FALLOC_FL_KEEP_SIZE
 
 Call = tuple  # the name of a method of Side, and its arguments
@@ -473,7 +474,8 @@ class Passes:
                 yield from self._use(user, names, flags, reads=chance.random() < 0.5)
             change, changer = chance.choice(("set_mode", "utime")), chance.choice((user, writer)) if turn else user
             yield from [(change, changer, name, self._program.key()) for name in names[::-1]]
-            for pause_ms in (0, chance.choice(PAUSES_MS[-2:])):
+            later_ms = chance.choice(PAUSES_MS[-2:])
+            for pause_ms in (0, READS_NOTED_MS if (change, flags) == ("utime", os.O_RDONLY) else later_ms):
                 yield "pause", pause_ms
                 yield from [("status", user, name) for name in names]
         yield from [("look", chance.choice(self._mounts), name) for name in names]
