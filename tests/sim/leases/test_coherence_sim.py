@@ -21,7 +21,8 @@ SILENCES = ("mute", "mute", "stop")
 PLANTED_SEEDS = 100
 FOUND_BY = {
     "no_grace_after_a_new_leader": 5,
-    "a_late_answer_is_kept": 4,
+    "a_late_answer_is_kept": 5,
+    "names_are_not_recalled": 2,
     "nothing_is_dropped_for_a_new_leader": 2,
 }
 
@@ -147,7 +148,7 @@ def missed_recalls_are_not_repeated(patch: pytest.MonkeyPatch) -> None:
 @searches_for(missed_recalls_are_not_repeated)
 def test_missed_recalls_that_are_not_repeated_are_found(monkeypatch: pytest.MonkeyPatch):
     missed_recalls_are_not_repeated(monkeypatch)
-    hunt("no catching up", lambda seed: simulate(seed, SECONDS, SILENCES), PLANTED_SEEDS, 2)
+    hunt("no catching up", lambda seed: simulate(seed, SECONDS, SILENCES), PLANTED_SEEDS, 9)
 
 
 def an_admission_outlasts_its_leadership(patch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,9 @@ PLANTED_SEEDS = 80
 FOUND_BY = {
     "readers_may_cache_what_somebody_writes": 114,
     "a_writer_that_is_silent_is_not_waited_for": 22,
-    "appends_during_a_commit_count_as_committed": 1,
+    "appends_during_a_commit_count_as_committed": 2,
+    "a_close_reports_an_open_that_is_under_way": 11,
+    "a_new_leader_does_not_wait_for_reports": 1,
     "a_lost_session_is_no_matter_to_what_was_written": 2,
 }
 

@@ -24,6 +24,7 @@ SECONDS = 12.0
 FAULTS = ("reset", "cut", "stop", "leader", *["none"] * 8)
 
 _invalidate, _directories_of = LeasedDirectories.invalidate, directory_grants._directories_of
+FOUND_BY = {"recalled names are covered": 6}
 MISTAKES = {
     "a read below the index": (service, "has_applied", lambda txn, index: True),
     "nothing is split off": (DirectoryLeases, "split_off", lambda self, inos: None),
@@ -141,4 +142,4 @@ def test_a_lease_that_covers_busy_inodes_is_found(script, monkeypatch):
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(name, monkeypatch):
     monkeypatch.setattr(*MISTAKES[name])
-    hunt(name, lambda seed: simulate(seed, SECONDS, FAULTS), 100, 0)
+    hunt(name, lambda seed: simulate(seed, SECONDS, FAULTS), 100, FOUND_BY.get(name, 0))

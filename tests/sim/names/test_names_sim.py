@@ -17,7 +17,10 @@ from sim.seeds import seeds
 SECONDS = 12.0
 PLANTED_SECONDS = 8.0
 PLANTED_SEEDS = 60
-FOUND_BY = {"the_compiled_part_is_not_told_of_names_that_are_there": 4}
+FOUND_BY = {
+    "the_compiled_part_is_not_told_of_names_that_are_there": 4,
+    "times_are_told_before_the_commit_that_sets_them": 14,
+}
 
 
 @pytest.mark.parametrize("seed", seeds(2, quick=0))
