@@ -99,5 +99,6 @@ def chosen(words: list[str]) -> list[Step]:
     steps = [known[word] for word in dict.fromkeys(words)]
     if RELEASE.name in words:
         others = [step for step in steps_of("all") if step.markers and step.name not in words]
-        steps += [replace(step, markers="release", is_alone=False) for step in others]
+        # With four workers a step would have to wait on two cores until the packages are built and tested.
+        steps += [replace(step, markers="release", is_alone=False, workers=min(step.workers, 3)) for step in others]
     return steps
