@@ -7,6 +7,7 @@ Judged by calls and results alone:
 * a directory at rest has the mtime of its last change.
 """
 
+import math
 import os
 import random
 from contextlib import suppress
@@ -127,9 +128,10 @@ class World:
             self._owner = machine
 
     async def _lock_again(self, _: Machine) -> None:
-        """The programs of a mount that is away make calls, too."""
+        """The programs of a mount that is away make calls, too. The others wait for their answer: the leader may grant
+        the lock long after the request, when it has ended the session of an owner that is away."""
         for machine in [one for one in self._machines if one.lock is not None]:
-            with trio.move_on_after(0.5), suppress(ShoalError):
+            with trio.move_on_after(0.5 if machine.is_away else math.inf), suppress(ShoalError):
                 locks = machine.rank.mount.session.locks
                 if await locks.set(_lock_of(machine, m.LockKind.WRITE)) or self._owner is machine:
                     continue
