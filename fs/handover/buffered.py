@@ -38,6 +38,7 @@ class KeptBuffered(BufferedRecords):
         self._files = files
         self._native = native
         self._granted = Table[int, m.Inode](records, "granted", int, m.Inode)
+        self._shared = Table[int, bool](records, "granted shared", int, bool)  # those whose files have claims
         self._creators = Table[int, m.Credentials](records, "creator", int, m.Credentials)
         # Only 0.7.0 writes this table: its extension also had files that were created under claims.
         self._staged = Table[InodeId, tuple[m.Inode, m.Create]](records, "staged", InodeId, tuple[m.Inode, m.Create])
@@ -53,8 +54,10 @@ class KeptBuffered(BufferedRecords):
     def has_room(self) -> bool:
         return self._files.journal.has_room
 
-    def granted(self, node: int, directory: m.Inode) -> None:
+    def granted(self, node: int, directory: m.Inode, *, is_shared: bool) -> None:
         self._granted.put(node, directory)
+        if is_shared:
+            self._shared.put(node, is_shared)
         self._awaits_commit = True
 
     def creator(self, node: int, mapped: m.Credentials) -> None:
@@ -63,6 +66,7 @@ class KeptBuffered(BufferedRecords):
 
     def revoked(self, node: int) -> None:
         self._creators.remove(node)
+        self._shared.remove(node)
         self._granted.remove(node)
 
     @contextmanager
@@ -108,24 +112,22 @@ class KeptBuffered(BufferedRecords):
 
     def take_left(self, steps: KeptSteps) -> None:
         """Record the files that the predecessor had not taken over, as if it had."""
-        taken, granted = self._last_taken.read().get(0, ()), self._granted.read()
+        taken, granted, shared = self._last_taken.read().get(0, ()), self._granted.read(), self._shared.read()
         number, creators, staged = steps.last_number(), self._creators.read(), self._staged.read()
         with self.taking([buffered.ino for buffered, _, _ in self._left]):
-            for buffered, unique, opcode in sorted(self._left, key=lambda left: left[0].directory_ns):
-                if buffered.ino in taken:
+            for left, unique, opcode in sorted(self._left, key=lambda left: left[0].directory_ns):
+                if left.ino in taken:
                     continue
-                directory, claimed = staged.get(buffered.ino) or (granted[buffered.parent_node], None)
+                directory, claimed = staged.get(left.ino) or (granted[left.parent_node], None)
+                is_claimed = claimed is not None or left.parent_node in shared
+                claimed_ns = max(directory.ctime_ns, left.directory_ns) if is_claimed else None
+                buffered = left._replace(mapped=creators.get(left.parent_node), claimed_ns=claimed_ns)
                 number += 1
-                request = buffered._replace(mapped=creators.get(buffered.parent_node)).request(directory.ino)
-                if claimed is not None and claimed.attributes is not None:
-                    given = m.NewAttributes(
-                        *buffered.attributes, None, buffered.is_closed, claimed.attributes.claimed_ns
-                    )
-                    request = msgspec.structs.replace(claimed, attributes=given)
+                request = buffered.request(directory.ino)
+                if claimed is not None:
+                    request = msgspec.structs.replace(claimed, attributes=request.attributes)
                 inode = empty_file(directory, request, buffered.made_ns)
-                steps.put(
-                    number, RecordedFile(request, None if claimed else buffered.directory_ns, buffered.is_flushed)
-                )
+                steps.put(number, RecordedFile(request, buffered.leased_ns, buffered.is_flushed))
                 steps.leasing((buffered.ino,))
                 self.filled(buffered, inode)
                 self._inherit_request(buffered, inode, unique, opcode)

@@ -46,6 +46,7 @@ class HeldClaims:
         self.inodes: Counter[InodeId] = Counter()  # where held names lead; no zero entries
         self.contested: OrderedDict[_Name, None] = OrderedDict()  # the last names that other clients have asked for
         self.on_added: Callable[[], None] = lambda: None
+        self.before_end: Callable[[Sequence[_Name]], None] = lambda names: None  # may still move these names
         self._in: dict[InodeId, dict[bytes, HeldClaim]] = {}  # the held ones by directory; none is empty
         self._on_ended = on_ended
         self._clock = clock
@@ -96,10 +97,11 @@ class HeldClaims:
         self.end((name,))
 
     def end(self, names: Iterable[_Name]) -> None:
-        if not self.held:
+        if not self.held or not (ending := [name for name in names if name in self.held]):
             return
+        self.before_end(ending)
         existing = []
-        for name in names:
+        for name in ending:
             if (claim := self.held.pop(name, None)) is not None:
                 self.ended[name] = claim
                 del self._in[name[0]][name[1]]

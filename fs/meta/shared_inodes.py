@@ -233,6 +233,7 @@ class SharedInodes:
         self._withdraw(ino)
         if count := self._withheld.pop(ino, 0) + (1 if begins else -1):
             self._withheld[ino] = count
+        self._offer(ino)
 
     def withdraw_all(self) -> None:
         self._withdraw(*self._offered)

@@ -55,7 +55,7 @@ class BufferedRecords:
         """Whether the extension may go on creating files."""
         return True
 
-    def granted(self, node: int, directory: m.Inode) -> None:
+    def granted(self, node: int, directory: m.Inode, *, is_shared: bool) -> None:
         """The extension may create files there, after the next commit of the records."""
 
     def creator(self, node: int, mapped: m.Credentials) -> None:

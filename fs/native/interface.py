@@ -81,10 +81,16 @@ class Buffered(NamedTuple):
     origin_node: int  # the directory from which it was moved; 0: none
     origin_ns: int
     mapped: m.Credentials | None = None  # added by Python: see :meth:`Creates.create_only_for`
+    claimed_ns: int | None = None  # likewise, if its name is claimed: the leader's time when it got the name
+
+    @property
+    def leased_ns(self) -> int | None:
+        """The time that it gives its directory; None if that is shared, so that the leader dates it."""
+        return self.directory_ns if self.claimed_ns is None else None
 
     def request(self, parent: InodeId, data: bytes = b"") -> m.Create:
         """What the file has become. The kernel has allowed it, so the leader need not know the user's groups."""
-        given = m.NewAttributes(*self.attributes, self.directory_ns, self.is_closed)
+        given = m.NewAttributes(*self.attributes, self.leased_ns, self.is_closed, self.claimed_ns)
         who = self.mapped or m.Credentials(self.uid, self.gid, (), self.uid != 0)
         return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, data, attributes=given)
 
@@ -280,13 +286,18 @@ class Creates(Protocol):
         more files in that directory until it is granted again."""
 
     def create_in(
-        self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, kind: int = 0, /
+        self, node: int, names: Sequence[bytes] | None, gid: int, permitted: int, acl: bytes, kind: int = 0, /
     ) -> bool:
         """From now on the extension creates files in this directory. names: all that exist in the directory or may
-        exist. gid: the group that they inherit. permitted: the permission bits of the default access control list,
-        which replace the umask. Either may be NOT_INHERITED. acl: the directory's own list, which the kernel requests
-        before each create. kind: unless it is 0, the extension renames its files to directories of the same kind.
-        False if the table is full, or the directory is granted already."""
+        exist; None if it is shared, and only the names of :meth:`offer_claimed` are free. gid: the group that they
+        inherit. permitted: the permission bits of the default access control list, which replace the umask. Either may
+        be NOT_INHERITED. acl: the directory's own list, which the kernel requests before each create. kind: unless it
+        is 0, the extension renames its files between leased directories of the same kind. False if the table is full,
+        or the directory is granted already."""
+
+    def offer_claimed(self, node: int, name: bytes, /) -> int:
+        """Let the extension give this name in a shared directory to one file, until :meth:`may_exist`. Returns how many
+        names it has used there since the last call."""
 
     def create_only_for(self, node: int, uid: int, gid: int, owner: int, group: int, /) -> None:
         """In this directory, create files only for the caller with this uid (or NO_USER) and gid. They are shown with

@@ -15,7 +15,7 @@ bottom up:
 `commits`           what has to be committed before a request
 `directory_leases`  and `entry_leases` request and release write leases; `claimed_names` those of single names
 `file_changes`      adds records, gives them places in the queue, and makes complete steps of small files
-`native_creates`    drains the files that the native extension has buffered
+`native_creates`    lets the native extension buffer files (`mapped_creators`: for whom), and takes them over
 `local_create`      and `local_names` create files, and change names and attributes
 `local_sizes`       changes the sizes of open files
 `closing`           close(2), and the release of a handle
@@ -194,6 +194,10 @@ class PendingChanges:
     async def make_room(self, directory: InodeId) -> bool:
         """Wait until the native extension can buffer another file in the directory. Returns whether this waited."""
         return await self._native.make_room(directory)
+
+    def offer_missing(self, directory: InodeId, name: bytes) -> None:
+        """A program has not found this name. If it is claimed, the native extension may create a file under it."""
+        self._native.offer((directory, name))
 
     def hold_back_native_creates(self) -> None:
         """Take over the files of the native extension. It creates no more while a late close or a fence lasts."""
@@ -402,6 +406,11 @@ class PendingChanges:
     def leased_inodes(self) -> tuple[InodeId, ...]:
         """The inodes with uncommitted changes, which a new leader has to know."""
         return self._recalls.kept()
+
+    def claimed_names(self) -> list[m.ClaimedName]:
+        """The claims with uncommitted changes, which a new leader has to know."""
+        self._native.revoke(None)
+        return self.claims.reported()
 
     def inherit(self, left: Inherited) -> None:
         """Take over the changes of the mount's previous process, after its locks."""

@@ -105,7 +105,7 @@ class FileChanges:
             core.files.written.add(inode, data)
             core.pages.valid_at(inode.ino, inode.data_version)
         else:
-            inode = self.add(directory, buffered.request(directory.ino), buffered.made_ns, buffered.directory_ns)
+            inode = self.add(directory, buffered.request(directory.ino), buffered.made_ns, buffered.leased_ns)
             if buffered.is_closed or buffered.keeps_place:
                 self._handles.hold(inode.ino)  # for the handle that is released
             if buffered.is_closed and is_solid and 0 < len(data) <= directory.chunk_bytes:

@@ -66,6 +66,12 @@ class LeasedView:
         directory = self.directory_of(name)
         return directory is not None and can_be_made(directory, request.mode, self._metadata.map)
 
+    def free_claim(self, name: Name) -> m.Inode | None:
+        """Return the directory, if this mount may create a file locally under a lasting claim on the name."""
+        claim = self._claims.get(name)
+        is_free = claim is not None and claim.is_lasting and claim.ino is None and name not in self._changing
+        return self.directory_of(name) if is_free and len(self._queue.files) < NEW_FILES_MAX else None
+
     def may_make_in(self, ino: InodeId) -> m.Inode | None:
         """The directory, if this mount may create files in it locally."""
         return self.under_lease(ino) if len(self._queue.files) < NEW_FILES_MAX else None

@@ -1,12 +1,13 @@
 """NativeCreates: lets the native extension create files in some directories (`fs/native/create/creates.h`), and takes
 them over.
 
-In a directory under a write lease of this mount, programs create, write and close files without any Python code. The
-mount takes over such files CLOSE_MS after their close, many at a time. It hands them over in one sequence: the closed
-ones in the order of their closes, then open ones.
+Under a name that is this mount's own, programs create, write and close a file without any Python code. That is any free
+name in a directory under a write lease, and in a shared directory each name whose lookup has brought a claim. The mount
+takes over such files CLOSE_MS after their close, many at a time. The extension hands them over in one sequence: the
+closed ones in the order of their closes, then open ones.
 
 :meth:`NativeCreates.take_over` takes that sequence. The extension calls it before a request that concerns one of its
-files, the queue before it grows (`fs/pending/change_queue.py`), and :meth:`NativeCreates.revoke` before a lease ends.
+files, the queue before it grows (`fs/pending/change_queue.py`), and this class before a lease or a claim ends.
 """
 
 import errno
@@ -16,8 +17,9 @@ import stat
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any, Final, NamedTuple, cast
 
 import msgspec
@@ -26,19 +28,21 @@ import xxhash
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, ShoalError
-from shoalfs.base.ids import InodeId
+from shoalfs.base.ids import InodeId, PoolId
 from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS, NEW_FILES_MAX
 from shoalfs.fs.base.loss_list import Call, Change, Place
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.native.interface import NO_USER, NOT_INHERITED, Buffered, Creates, Part
+from shoalfs.fs.native.interface import NOT_INHERITED, Buffered, Creates, Part
 from shoalfs.fs.pending.closed_files import ClosedFiles
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.file_changes import FileChanges
 from shoalfs.fs.pending.file_record import OPEN, can_be_made
 from shoalfs.fs.pending.leased_view import LeasedView
+from shoalfs.fs.pending.mapped_creators import MappedCreators
 from shoalfs.fs.pending.queue_sender import QueueSender
 from shoalfs.fs.pending.step_effects import is_small
 from shoalfs.mds import messages as m
@@ -76,49 +80,9 @@ def _kind(directory: m.Inode) -> int:
     return xxhash.xxh3_64_intdigest(msgspec.msgpack.encode((blank, _inherited(directory))))
 
 
-class _MappedCreators:
-    """Where ids are mapped, the kernel's permission check is not the leader's. So in each of the ``granted``
-    directories the native extension creates files for one user only, whom Python has checked. ``take`` takes over the
-    files of a directory."""
-
-    def __init__(
-        self, native: Creates, core: Core, granted: dict[int, m.Inode], take: Callable[[InodeId], None]
-    ) -> None:
-        self._native = native
-        self._ids = core.session.ids
-        self._handles = core.handles
-        self._records = core.records.buffered
-        self._granted = granted
-        self._take = take
-        self._last: m.Credentials | None = None  # the user for whom Python has last created a file
-        self._admitted: dict[int, m.Credentials] = {}  # the checked user of each node
-        self.mapped: dict[int, m.Credentials] = {}  # the credentials that each node's files are committed with
-
-    def admit(self, directory: InodeId, who: m.Credentials) -> None:
-        """Let the extension create this user's files in the directory, where the user is creating one now."""
-        if self._ids.maps_ids:
-            self._last, node = who, self._handles.node_of(directory)
-            if node in self._granted and self._admitted.get(node) != who:
-                self._take(directory)
-                self.restrict(node)
-
-    def restrict(self, node: int) -> None:
-        """Let the extension create files in the directory only for the last creator. It must have no files there."""
-        if not self._ids.maps_ids:
-            return
-        who = self._last
-        mapped = None if who is None else self._ids.creator(who, self._granted[node])
-        if who is not None and mapped is not None:
-            self._admitted[node], self.mapped[node] = who, mapped
-            self._records.creator(node, mapped)
-            self._native.create_only_for(node, who.uid, who.gid, mapped.uid, mapped.gid)
-        else:
-            self._admitted.pop(node, None)
-            self._native.create_only_for(node, NO_USER, 0, 0, 0)
-
-    def forget(self, node: int) -> None:
-        self._admitted.pop(node, None)
-        self.mapped.pop(node, None)
+def _rights(directory: m.Inode) -> object:
+    """All of a shared directory that its grant depends on. It may change while no name there is claimed."""
+    return _kind(directory), directory.mode, directory.uid, directory.gid, directory.acl
 
 
 class NativeCreates:
@@ -161,7 +125,14 @@ class NativeCreates:
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
-        self._creators = _MappedCreators(self._native, core, self._granted, self.take_over)
+        self._shared: dict[int, object] = {}  # those of them that are shared, with their rights
+        # Invariant: these are held claims, and include the extension's free names and files in shared directories.
+        self._offered: set[Name] = set()
+        self._unclaimed: set[InodeId] = set()  # shared ones in which claims have ended since the last tick
+        self._claims = core.cache.shared.claims
+        self._claims.before_end = self._withdraw
+        self._metadata = core.metadata
+        self._creators = MappedCreators(self._native, core, self._granted, self.take_over)
         self._rest = trio.CancelScope()  # is cancelled when ticks may have work again
         self._range = 0  # the end of the range of reserved numbers from which the extension last got some
         self._awaited_s: float | None = None  # the sender's last progress, when :meth:`make_room` has waited in vain
@@ -193,8 +164,12 @@ class NativeCreates:
             self._has_lost = False
         if self._granted:
             await self._give_numbers()
-        for directory in [one for one in self._granted.values() if not self._files.writer.can_store(one.pool)]:
-            self.revoke(directory.ino)
+        if unusable := {pool for pool in self._pools() if not self._files.writer.can_store(pool)}:
+            for directory in [one for one in self._granted.values() if one.pool in unusable]:
+                self.revoke(directory.ino)
+        while self._unclaimed:
+            if not self._claims.names_in(ino := self._unclaimed.pop()) and self._handles.node_of(ino) in self._shared:
+                self.revoke(ino)
         if self._must_pause:
             self.revoke(None)
         else:
@@ -224,9 +199,11 @@ class NativeCreates:
 
     def limit(self) -> None:
         """Set aside a part of the reservation for the bytes that the extension accepts."""
-        pools = {directory.pool for directory in self._granted.values()}
-        bytes_max = 0 if self._late or self._files.fence.is_up else self._reservation.spare_bytes(pools) // 2
+        bytes_max = 0 if self._late or self._files.fence.is_up else self._reservation.spare_bytes(self._pools()) // 2
         self._reservation.aside_bytes = self._native.limit_buffered(bytes_max) if self._is_enabled else 0
+
+    def _pools(self) -> set[PoolId]:
+        return set(map(attrgetter("pool"), self._granted.values()))
 
     def _take_due(self) -> None:
         """Commit closed files, as far as earlier ones have left room, and take over those that stay open."""
@@ -238,6 +215,8 @@ class NativeCreates:
         is nearly full: waiting here costs far less than a file that it has no room for. Returns whether this waited."""
         node = self._handles.node_of(directory)
         if node not in self._granted or self._closes.is_held_up():
+            return False
+        if node in self._shared and self._closes.room:  # Python gets all lookups there, crowded or not
             return False
         waits = not self._closes.room and self._awaited_s != self._sender.progressed_s
         if waits:
@@ -259,27 +238,62 @@ class NativeCreates:
         except for the name. If there is no room, a directory whose lease ``is_new`` takes the place of the one that was
         not used for longest."""
         node = self._handles.node_of(directory)
+        if node in self._shared:
+            self.revoke(directory)
         is_full = len(self._granted) == _GRANTS_MAX
-        if not self._is_enabled or node in self._granted or (is_full and not is_new) or self._must_pause:
+        if node in self._granted or (is_full and not is_new):
             return
         inode = self._view.may_make_in(directory)
-        if inode is None or inode.size_bytes > _ENTRIES_MAX or not can_be_made(inode, 0, self._session.map):
-            return
-        if not self._files.writer.can_store(inode.pool):
+        if inode is None or inode.size_bytes > _ENTRIES_MAX or not self._may_create_in(inode):
             return
         if is_full:
             self.revoke(next(iter(self._granted.values())).ino)
         names = self._view.names_in(directory)
         takes_steps = self._directories.takes_steps and self._session.takes_steps and is_small(inode)
         kind = _kind(inode) if takes_steps and not self._session.ids.maps_ids else 0
-        if names is not None and self._native.create_in(node, names, *_inherited(inode), inode.acl, kind):
-            self._granted[node] = inode
-            self._records.granted(node, inode)
-            self._creators.restrict(node)
-            self.limit()
+        if names is not None and self._create_in(node, inode, names, kind):
             self.describe(inode)
-            self._work.set()
-            self._rest.cancel()
+
+    def offer(self, name: Name) -> None:
+        """Let the native extension create a file under a name that a program has found missing, if that is claimed."""
+        if not self._is_enabled or (directory := self._view.free_claim(name)) is None:
+            return
+        node, rights = self._handles.node_of(name[0]), _rights(directory)
+        if node in self._shared and self._shared[node] != rights:
+            self.revoke(name[0])
+        if node not in self._granted and self._may_create_in(directory) and self._create_in(node, directory, None, 0):
+            self._shared[node] = rights
+        if node in self._shared and self._view.name(name) is None:
+            self._offered.add(name)
+            if self._native.offer_claimed(node, name[1]):
+                self._metadata.early.making(name[0])
+
+    def _may_create_in(self, directory: m.Inode) -> bool:
+        if not self._is_enabled or self._must_pause:
+            return False
+        return can_be_made(directory, 0, self._session.map) and self._files.writer.can_store(directory.pool)
+
+    def _create_in(self, node: int, directory: m.Inode, names: list[bytes] | None, kind: int) -> bool:
+        """Grant the directory, as :meth:`Creates.create_in` does."""
+        if not self._native.create_in(node, names, *_inherited(directory), directory.acl, kind):
+            return False
+        self._granted[node] = directory
+        self._records.granted(node, directory, is_shared=names is None)
+        self._creators.restrict(node)
+        self.limit()
+        self._work.set()
+        self._rest.cancel()
+        return True
+
+    def _withdraw(self, names: Sequence[Name]) -> None:
+        """These claims are about to end. Afterwards the extension has neither their names nor files under them."""
+        offered = self._offered.intersection(names)
+        for directory, name in offered:
+            self._native.may_exist(self._handles.node_of(directory), name)
+        for directory in {directory for directory, _ in offered}:
+            self.take_over(directory)
+        self._offered -= offered
+        self._unclaimed.update(directory for directory, _ in names if self._handles.node_of(directory) in self._shared)
 
     def may_exist(self, directory: InodeId, name: bytes) -> None:
         """Python is about to make this name. The native extension notes names in the requests that it passes on, but
@@ -300,6 +314,7 @@ class NativeCreates:
                 self.take_over(self._granted[node].ino)
                 self._native.create_no_more(node)
                 del self._granted[node]
+                self._shared.pop(node, None)
                 self._records.revoked(node)
                 self._creators.forget(node)
         if not self._granted:
@@ -391,15 +406,21 @@ class NativeCreates:
         if not fields:
             return
         granted, mapped, taken = self._granted, self._creators.mapped, 0
-        files = [Buffered._make((*one, mapped.get(one[0]))) for one in fields]
+        files = [Buffered._make((*one, mapped.get(one[0]), None)) for one in fields]
         counts = Counter([buffered.parent_node for buffered in files])
+        shared = [granted[node].ino for node in counts.keys() & self._shared.keys()]
         if not files[0].is_synced or self._native.numbers_left() < _NUMBERS_LEFT:
             self._rest.cancel()
         with self._records.taking([buffered.ino for buffered in files]):
             self._is_taking = True
+            for directory in shared:
+                self._metadata.shared.withhold(directory, begins=True)  # its size is not whole until all are counted
             try:
                 for buffered in files:
-                    self._changes.take_over(granted[buffered.parent_node], buffered)
+                    if buffered.parent_node in self._shared:
+                        self._take_claimed(buffered)
+                    else:
+                        self._changes.take_over(granted[buffered.parent_node], buffered)
                     taken += 1
                 for node, last in {
                     buffered.origin_node: buffered for buffered in files if buffered.origin_node
@@ -411,8 +432,20 @@ class NativeCreates:
                 self._lose(files[taken:])
             finally:
                 self._is_taking = False
+                for directory in shared:
+                    self._metadata.shared.withhold(directory, begins=False)
         for node, count in counts.items():
-            self._directories.made(granted[node].ino, count)
+            if node in self._shared:
+                self._metadata.early.making(granted[node].ino)
+            else:
+                self._directories.made(granted[node].ino, count)
+
+    def _take_claimed(self, buffered: Buffered) -> None:
+        name = (self._granted[buffered.parent_node].ino, buffered.name)
+        claim, age_s = self._claims.held[name], max(0, time.time_ns() - buffered.directory_ns) / 1e9
+        directory = claim.directory_at(max(claim.granted_s, self._metadata.shared.clock() - age_s))
+        self._offered.discard(name)
+        self._changes.take_over(directory, buffered._replace(claimed_ns=directory.mtime_ns))
 
     def _lose(self, files: list[Buffered]) -> None:
         """Drop these files and all that were closed after them, as a crash would, and report that."""

@@ -183,6 +183,7 @@ class WriteRecalls:
 
         Returns as :meth:`_write_back` does, and the file that the client is likely to open next.
         """
+        self._native.take_over(name[0])
         made, ino = self._queue.files.made_in(name[0]), self._claims.name(*name)
         self._claims.asked_for(name)
         try:

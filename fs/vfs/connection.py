@@ -72,7 +72,7 @@ class Dispatcher:
         self.owner = SessionOwner(
             opens=handles.reported,
             writes=lambda: self.parts.pending.leased_inodes() if self.parts else (),
-            claims=lambda: self.parts.pending.claims.reported() if self.parts else (),
+            claims=lambda: self.parts.pending.claimed_names() if self.parts else (),
             ranges=lambda: self.parts.pending.ranges.reported() if self.parts else (),
             shown_ns=lambda: self.parts.core.cache.shared.shown() if self.parts else (),
             take_used=lambda: self.parts.core.metadata.take_used() if self.parts else (),

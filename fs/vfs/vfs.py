@@ -94,7 +94,10 @@ class Vfs:
         inode = await self._metadata.lookup(who, parent, name, with_content=self._scans.expects_opens)
         if inode is None and await self._pending.make_room(parent):
             inode = await self._metadata.lookup(who, parent, name)
-        return None if inode is None else self.attributes.seen(inode)
+        if inode is None:
+            self._pending.offer_missing(parent, name)
+            return None
+        return self.attributes.seen(inode)
 
     async def mknod(
         self, who: m.Credentials, parent: InodeId, name: bytes, mode: int, rdev: int, *, umask: int = 0

@@ -3,6 +3,7 @@
 #include <time.h>
 
 #include "core/session.h"
+#include "create/granted.h"
 
 static uint64_t shared_hash(const struct hash_link *link)
 {
@@ -61,12 +62,24 @@ bool answer_shared_getattr(struct session *session, struct request *request)
     return reply_with(request, &request->reply.attr, sizeof request->reply.attr);
 }
 
+void shared_count_entry(struct session *session, uint64_t node, int change)
+{
+    struct shared_directory *directory = find(session, node);
+
+    if (!directory)
+        return;
+    mutex_lock(&session->records.lock);
+    directory->attr.size += change;
+    mutex_unlock(&session->records.lock);
+}
+
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 static PyObject *offer_shared(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
     struct shared_directory given = {0}, *directory;
+    const struct grant *grant;
     unsigned long long node;
     const char *attributes;
     Py_ssize_t size;
@@ -80,6 +93,8 @@ static PyObject *offer_shared(PyObject *module, PyObject *args)
     given.node = node;
     given.is_bare = is_bare;
     memcpy(&given.attr, attributes, sizeof given.attr);
+    grant = granted_find(&session->creates.grants, node);
+    given.attr.size += grant ? grant->buffered : 0; /* Python does not know of these files */
     directory = malloc(sizeof given);
     if (!directory)
         Py_RETURN_NONE;

@@ -28,4 +28,7 @@ struct shared_directory *shared_find(const struct session *session, const struct
 
 handler answer_shared_getattr;
 
+/* Counts a buffered file in the size of its directory, if that is offered. Only for Python's thread. */
+void shared_count_entry(struct session *session, uint64_t node, int change);
+
 extern PyMethodDef shared_methods[];

@@ -77,8 +77,12 @@ static bool hand_over(struct creates *creates, PyObject *list, struct buffered_f
         return false;
     if (grant)
         grant->small_files = file->closed ? grant->small_files + 1 : 0;
-    if (file->entry)
+    if (grant && grant->is_shared && file->entry) {
+        grant->buffered--;
+        granted_forget(grant, file->entry);
+    } else if (file->entry) {
         file->entry->file = NULL; /* the name stays, and Python answers for it */
+    }
     creates->kept.is_behind = true;
     buffered_files_remove(&creates->files, file);
     return true;

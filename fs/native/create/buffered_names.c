@@ -2,6 +2,7 @@
 
 #include <stdio.h>
 
+#include "cache/shared.h"
 #include "core/reply.h"
 #include "core/session.h"
 #include "create/granted.h"
@@ -12,35 +13,53 @@ static bool parse_name(const char *bytes, size_t size, size_t *length)
     return granted_parse(bytes, size, length) && strcmp(bytes, SNAPSHOTS_NAME) != 0;
 }
 
+void reply_buffered_entry(struct session *session, struct request *request, const struct grant *grant,
+                          const struct buffered_file *file)
+{
+    struct fuse_entry_out *entry = &request->reply.entry;
+    struct fuse_attr attr = {0};
+
+    buffered_file_describe(file, &attr);
+    reply_entry(request, &session->leases, &attr);
+    if (grant->is_shared)
+        split_seconds(0, &entry->entry_valid, &entry->entry_valid_nsec);
+}
+
 bool lookup_here(struct session *session, struct request *request)
 {
     const struct grant *grant = granted_now(session, request, request->header.nodeid);
     const struct buffered_name *name;
-    struct fuse_attr attr = {0};
     size_t length;
 
     if (!grant || !parse_name(request->body, request->size, &length))
         return false;
     name = granted_name(grant, request->body, length);
+    if (!name && grant->is_shared)
+        return false;
     if (!name)
         return !buffered_files_are_crowded(&session->creates.files) && reply_entry(request, &session->leases, NULL);
     if (!name->file || request->header.uid != name->file->uid) /* others may see another owner (fs/vfs/outsiders.py) */
         return false;
-    buffered_file_describe(name->file, &attr);
-    reply_entry(request, &session->leases, &attr);
+    reply_buffered_entry(session, request, grant, name->file);
     split_seconds(0, &request->reply.entry.attr_valid, &request->reply.entry.attr_valid_nsec);
     return true;
 }
 
 /* After a change the kernel would still install an older reply to a GETATTR of the directory (fuse_dir_changed()). */
-void show_in_directory(struct session *session, struct buffered_file *file, int more)
+void show_in_directory(struct session *session, struct grant *grant, struct buffered_file *file, int more)
 {
     struct name_record *absent = name_find(&session->records, file->parent, file->name, file->length);
 
     if (absent && !absent->is_loaded)
         name_remove(&session->records, absent);
-    file->directory_ns =
-        (int64_t)inode_count_entry(&session->records, file->parent, more, (uint64_t)file->directory_ns);
+    if (grant->is_shared) {
+        grant->made++;
+        grant->buffered += more;
+        shared_count_entry(session, file->parent, more);
+    } else {
+        file->directory_ns =
+            (int64_t)inode_count_entry(&session->records, file->parent, more, (uint64_t)file->directory_ns);
+    }
     notify_attributes(&session->device, file->parent);
 }
 
@@ -77,7 +96,7 @@ static bool rename_to(struct session *session, const struct request *request, st
         notify_attributes(&session->device, from->node);
         buffered_files_flush(&session->creates.files, file);
     }
-    show_in_directory(session, file, from != to);
+    show_in_directory(session, to, file, from != to);
     return true;
 }
 
@@ -101,7 +120,7 @@ bool rename_buffered(struct session *session, struct request *request)
     if (session->creates.kept.is_on && session->creates.kept.is_behind)
         return false;
     bytes += length + 1;
-    if (!parse_name(bytes, (size_t)(end - bytes), &length) || granted_name(to, bytes, length))
+    if (!parse_name(bytes, (size_t)(end - bytes), &length) || !granted_is_free(to, bytes, length))
         return false;
     name = granted_note(session, to, bytes, length);
     return name && rename_to(session, request, file, to, name) && reply_with(request, NULL, 0);

@@ -8,8 +8,8 @@ static void may_appear(struct session *session, struct grant *grant, const char 
 {
     size_t length;
 
-    if (grant && !grant->over && granted_parse(bytes, size, &length))
-        granted_note(session, grant, bytes, length);
+    if (grant && granted_parse(bytes, size, &length))
+        granted_may_exist(session, grant, bytes, length);
 }
 
 /* The request refers to this name, and may create it. True: it concerns the file in *node. */
@@ -21,9 +21,9 @@ static bool about_name(struct session *session, struct grant *grant, const char 
 
     if (!grant || !granted_parse(bytes, size, &length))
         return false;
+    if (appears)
+        granted_may_exist(session, grant, bytes, length);
     name = granted_name(grant, bytes, length);
-    if (!name && appears)
-        may_appear(session, grant, bytes, size);
     if (!name || !name->file)
         return false;
     *node = name->file->node;

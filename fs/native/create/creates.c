@@ -29,6 +29,8 @@ bool answer_attribute_here(struct session *session, struct request *request)
 
     if (!grant)
         return deny_attribute_of_buffered(session, request);
+    if (grant->is_shared) /* its rights may change while no name in it is claimed */
+        return false;
     if (!request_argument(request, &asked, sizeof asked) || request->size != sizeof asked + sizeof access_acl)
         return false;
     return !memcmp(request->body + sizeof asked, access_acl, sizeof access_acl) && answer_acl(grant, request, &asked);
@@ -42,13 +44,12 @@ static bool is_plain(const struct fuse_create_in *asked)
     return S_ISREG(asked->mode) || !(asked->mode & S_IFMT);
 }
 
-static bool reply_created(struct session *session, struct request *request, const struct buffered_file *file)
+static bool reply_created(struct session *session, struct request *request, const struct grant *grant,
+                          const struct buffered_file *file)
 {
     struct reply *reply = &request->reply;
-    struct fuse_attr attr = {0};
 
-    buffered_file_describe(file, &attr);
-    reply_entry(request, &session->leases, &attr);
+    reply_buffered_entry(session, request, grant, file);
     reply->open = describe_handle(file);
     return reply_with(request, &reply->entry, sizeof reply->entry + sizeof reply->open);
 }
@@ -116,7 +117,7 @@ bool create_here(struct session *session, struct request *request)
     if (!grant || !admits(grant, &request->header) || !request_argument(request, &asked, sizeof asked))
         return false;
     bytes = request->body + sizeof asked;
-    if (!granted_parse(bytes, request->size - sizeof asked, &length) || granted_name(grant, bytes, length))
+    if (!granted_parse(bytes, request->size - sizeof asked, &length) || !granted_is_free(grant, bytes, length))
         return false;
     file =
         creates->next < creates->end ? add_file(session, grant, &request->header, &asked, bytes, creates->next) : NULL;
@@ -124,8 +125,8 @@ bool create_here(struct session *session, struct request *request)
         return false;
     creates->created++;
     creates->next++;
-    show_in_directory(session, file, 1);
-    return reply_created(session, request, file);
+    show_in_directory(session, grant, file, 1);
+    return reply_created(session, request, grant, file);
 }
 
 void creates_init(struct creates *creates)
@@ -184,14 +185,15 @@ static PyObject *create_in(PyObject *module, PyObject *args)
     if (!grant)
         Py_RETURN_FALSE;
     session->creates.kept.is_behind = true;
-    grant->kind = kind;
+    grant->is_shared = names == Py_None;
+    grant->kind = grant->is_shared ? 0 : kind; /* a rename would leave the kernel with a name that it must not cache */
     grant->gid = gid;
     grant->permitted = permitted;
     grant->acl_size = (size_t)acl_size;
     grant->acl = malloc(grant->acl_size + 1);
     if (grant->acl)
         memcpy(grant->acl, acl, grant->acl_size);
-    if (grant->acl && note_names(session, grant, names))
+    if (grant->acl && (grant->is_shared || note_names(session, grant, names)))
         Py_RETURN_TRUE;
     granted_end(session, grant);
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_False);
@@ -208,9 +210,29 @@ static PyObject *may_exist(PyObject *module, PyObject *args)
     if (!PyArg_ParseTuple(args, "Ky#", &node, &bytes, &length))
         return NULL;
     grant = granted_find(&session->creates.grants, node);
-    if (grant && !grant->over)
-        granted_note(session, grant, bytes, (size_t)length); /* a full table ends the grant */
+    if (grant)
+        granted_may_exist(session, grant, bytes, (size_t)length);
     Py_RETURN_NONE;
+}
+
+static PyObject *offer_claimed(PyObject *module, PyObject *args)
+{
+    struct session *session = session_of(module);
+    unsigned long long node;
+    const char *bytes;
+    Py_ssize_t length;
+    struct grant *grant;
+    uint32_t made = 0;
+
+    if (!PyArg_ParseTuple(args, "Ky#", &node, &bytes, &length))
+        return NULL;
+    grant = granted_find(&session->creates.grants, node);
+    if (grant && grant->is_shared && !grant->over) {
+        granted_note(session, grant, bytes, (size_t)length);
+        made = grant->made;
+        grant->made = 0;
+    }
+    return PyLong_FromUnsignedLong(made);
 }
 
 static PyObject *create_only_for(PyObject *module, PyObject *args)
@@ -264,7 +286,7 @@ static PyObject *describe_granted(PyObject *module, PyObject *args)
         return PyErr_Format(PyExc_ValueError, "attributes: a struct fuse_attr");
     memcpy(&attr, attributes, sizeof attr);
     grant = granted_find(&session->creates.grants, node);
-    if (grant && !grant->over)
+    if (grant && !grant->over && !grant->is_shared)
         inode_offer_attributes(&session->records, node, &attr, PART_GRANTED);
     Py_RETURN_NONE;
 }
@@ -317,6 +339,7 @@ static PyObject *created(PyObject *module, PyObject *Py_UNUSED(args))
 PyMethodDef creates_methods[] = {
     {"create_in", create_in, METH_VARARGS, NULL},
     {"may_exist", may_exist, METH_VARARGS, NULL},
+    {"offer_claimed", offer_claimed, METH_VARARGS, NULL},
     {"create_only_for", create_only_for, METH_VARARGS, NULL},
     {"create_no_more", create_no_more, METH_VARARGS, NULL},
     {"describe", describe_granted, METH_VARARGS, NULL},

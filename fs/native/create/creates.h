@@ -1,8 +1,9 @@
 /*
- * Creates files without a request to Python, in directories under a write lease (fs/pending/local_create.py).
+ * Creates files without a request to Python, under names that are the mount's own (fs/pending/leased_view.py).
  *
- * Python grants such a directory together with every name that exists in it or may exist: any other name does not. So
- * LOOKUP of other names is answered here, and CREATE takes one of the inode numbers that Python has provided.
+ * Python grants a leased directory together with every name that exists in it or may exist: any other name is free, and
+ * its LOOKUP is answered here. In a shared directory Python answers the LOOKUP, and offers the name if that has brought
+ * a claim. The CREATE of a free name takes one of the inode numbers that Python has provided.
  * The file is then a buffer: calls that only read or change its bytes (buffered_bytes.h), its attributes
  * (buffered_requests.h) or its name (buffered_names.h) are answered from it, in any order. Python takes it over
  * (buffered_handover.h) shortly after the close, when the file stays open for long, and before any other request that

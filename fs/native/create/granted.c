@@ -71,6 +71,13 @@ struct buffered_name *granted_name(const struct grant *grant, const char *bytes,
     return NULL;
 }
 
+bool granted_is_free(const struct grant *grant, const char *bytes, size_t length)
+{
+    const struct buffered_name *name = granted_name(grant, bytes, length);
+
+    return grant->is_shared ? name && !name->file : !name;
+}
+
 struct buffered_name *granted_note(struct session *session, struct grant *grant, const char *bytes, size_t length)
 {
     struct buffered_name *name = granted_name(grant, bytes, length);
@@ -87,6 +94,16 @@ struct buffered_name *granted_note(struct session *session, struct grant *grant,
     free(name);
     granted_stop(session, grant);
     return NULL;
+}
+
+void granted_may_exist(struct session *session, struct grant *grant, const char *bytes, size_t length)
+{
+    if (grant->over || !granted_is_free(grant, bytes, length))
+        return;
+    if (grant->is_shared)
+        granted_forget(grant, granted_name(grant, bytes, length));
+    else
+        granted_note(session, grant, bytes, length); /* a full table ends the grant */
 }
 
 void granted_forget(struct grant *grant, struct buffered_name *name)

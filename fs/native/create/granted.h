@@ -1,5 +1,7 @@
-/* Directories in which files are created without a request to Python (creates.h), each with every name that exists in
- * it or may exist. Their attributes are in their records, as PART_GRANTED. Only for Python's thread. */
+/* Directories in which files are created without a request to Python (creates.h). Only for Python's thread.
+ *
+ * A leased one lists every name that exists or may exist, and its attributes are in its record, as PART_GRANTED. A
+ * shared one lists the names that are claimed and free, and those of its buffered files. */
 #pragma once
 
 #include "core/hash_table.h"
@@ -11,7 +13,7 @@ struct session;
 
 struct buffered_name {
     struct hash_link link;
-    struct buffered_file *file; /* the file of this name; NULL: it is not here, ask Python */
+    struct buffered_file *file; /* the file of this name; NULL: it is not here */
     size_t length;
     char bytes[];
 };
@@ -28,6 +30,9 @@ struct grant {
     size_t acl_size;
     uint32_t small_files; /* how many files were closed here since Python last took over an open one */
     bool over; /* no more creates or negative lookups are answered */
+    bool is_shared;
+    uint32_t buffered; /* if it is shared: how many of its files are here */
+    uint32_t made; /* likewise: how many of its free names were used since Python last offered one */
     struct hash_table names;
 };
 
@@ -45,11 +50,17 @@ void granted_end(struct session *session, struct grant *grant);
 /* The name at the start of these bytes, with its length in *length. False: it is not a valid file name. */
 bool granted_parse(const char *bytes, size_t size, size_t *length);
 
-/* NULL: there is no such name in the directory. */
+/* NULL: the name is not listed. */
 struct buffered_name *granted_name(const struct grant *grant, const char *bytes, size_t length);
 
-/* Records that the name exists or may exist. NULL: there is no memory or the table is full, which stops the grant. */
+/* Whether a file here may get this name. */
+bool granted_is_free(const struct grant *grant, const char *bytes, size_t length);
+
+/* Lists the name. NULL: there is no memory or the table is full, which stops the grant. */
 struct buffered_name *granted_note(struct session *session, struct grant *grant, const char *bytes, size_t length);
 
-/* The name of a file here does not exist any more. This frees it. */
+/* Python may make this name, so it is not free any more. */
+void granted_may_exist(struct session *session, struct grant *grant, const char *bytes, size_t length);
+
+/* Removes the name from the list, and frees it. */
 void granted_forget(struct grant *grant, struct buffered_name *name);

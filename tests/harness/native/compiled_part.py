@@ -49,9 +49,18 @@ def with_one_more(directory: bytes, made_ns: int) -> tuple[bytes, int]:
 class Grant:
     """A directory in which files are made."""
 
-    names: set[bytes]
+    names: set[bytes]  # those that may exist; if it is shared, those that are free
+    is_shared: bool
+    gid: int
     attributes: bytes | None = None
     is_over: bool = False
+    made: int = 0
+
+    def is_free(self, name: bytes) -> bool:
+        return (name in self.names) == self.is_shared
+
+    def may_exist(self, name: bytes) -> None:
+        (self.names.discard if self.is_shared else self.names.add)(name)
 
 
 @dataclass
@@ -425,16 +434,26 @@ class CompiledPart:
     def on_buffered(self, take: Callable[[int, bool], None], /) -> None:
         self.take = take
 
-    def create_in(self, node: int, names: Sequence[bytes], gid: int, permitted: int, acl: bytes, kind: int, /) -> bool:
+    def create_in(
+        self, node: int, names: Sequence[bytes] | None, gid: int, permitted: int, acl: bytes, kind: int, /
+    ) -> bool:
         if node in self.granted:
             return False
         self.attributes.pop(node, None)
-        self.granted[node] = Grant(set(names))
+        self.granted[node] = Grant(set(names or ()), names is None, gid)
         return True
+
+    def offer_claimed(self, node: int, name: bytes, /) -> int:
+        grant = self.granted[node]
+        assert grant.is_shared
+        if all((made.parent, made.name) != (node, name) for made in self.made.values()):
+            grant.names.add(name)
+        made, grant.made = grant.made, 0
+        return made
 
     def may_exist(self, node: int, name: bytes, /) -> None:
         if node in self.granted:
-            self.granted[node].names.add(name)
+            self.granted[node].may_exist(name)
 
     def create_no_more(self, node: int, /) -> None:
         self.granted.pop(node, None)
@@ -478,12 +497,13 @@ class CompiledPart:
     def create(self, parent: int, name: bytes, uid: int = 0, flags: int = os.O_RDWR) -> "BufferedFile | None":
         """A new file; None: Python has to be asked."""
         grant = self.granted.get(parent)
-        numbers = [] if grant is None or name in grant.names else self.inodes
+        numbers = self.inodes if grant is not None and grant.is_free(name) else []
         is_full = len(self.made) >= BUFFERED_FILES_MAX or self._buffered_bytes() >= self.limit_bytes
         if not numbers or grant.is_over or not self.believes() or is_full:
             self.give_name(parent, name, appears=True)
             return None
-        grant.names.add(name)
+        grant.may_exist(name)
+        grant.made += 1
         self.names.pop((parent, name), None)
         self.number += 1
         handle, now_ns = self.number - OPENED_NATIVELY | BUFFERED_NATIVELY, time.time_ns()
@@ -520,7 +540,7 @@ class CompiledPart:
     def denies(self, parent: int, name: bytes) -> bool:
         """There is no such name. False: Python has to be asked."""
         grant = self.granted.get(parent)
-        is_free = grant is not None and name not in grant.names
+        is_free = grant is not None and not grant.is_shared and grant.is_free(name)
         if not is_free or grant.is_over or not self.believes():
             self.give_name(parent, name)
             return False
@@ -542,7 +562,7 @@ class CompiledPart:
             if (made.parent, made.name) == (parent, name):
                 self.give(made.node)
         if grant is not None and appears:
-            grant.names.add(name)
+            grant.may_exist(name)
 
 
 class Programs:

@@ -148,6 +148,7 @@ def check_creates(shim, session) -> None:
     _check_bounds(maker)
     shim.create_no_more(DIRECTORY)
     _check_history(maker)
+    _check_claimed_names(maker)
     _check_copies(maker)
     _check_any_calls(maker)
     shim.give_numbers(0, 0)
@@ -246,6 +247,56 @@ def _check_any_calls(maker: Maker) -> None:
     for node in (DIRECTORY, ELSEWHERE):
         shim.create_no_more(node)
     os.close(fd)
+
+
+def _check_claimed_names(maker: Maker) -> None:
+    """In a shared directory only offered names are free, each for one file, and the kernel may cache none."""
+
+    def offer_directory(size: int) -> None:
+        now_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+        shim.withdraw_shared(DIRECTORY)
+        shim.offer_shared(
+            DIRECTORY, directory_attributes(size), True, (time.time_ns(), now_s, now_s, _FOREVER_S), 0, 99
+        )
+
+    def size() -> int:
+        return ATTR.unpack(maker.ask(GETATTR, bytes(16))[1][ATTR_OUT.size :])[1]
+
+    def rename(old: bytes, new: bytes, to: int = DIRECTORY):
+        return maker.ask(RENAME, struct.pack("=Q", to) + b"%s\0%s\0" % (old, new))
+
+    shim = maker.shim
+    shim.give_numbers(FIRST + 6 * COUNT, COUNT)
+    assert shim.create_in(DIRECTORY, None, -1, -1, b"", 9)
+    assert shim.create_in(ELSEWHERE, [], -1, -1, b"", 9)
+    offer_directory(5)
+    assert maker.create(b"not offered") is None
+    assert [shim.offer_claimed(DIRECTORY, name) for name in (b"a", b"b", b"withdrawn", b"mkdir")] == [0] * 4
+    shim.may_exist(DIRECTORY, b"withdrawn")
+    assert maker.ask(MKDIR, bytes(8) + b"mkdir\0") is None
+    assert maker.create(b"withdrawn") is maker.create(b"mkdir") is None
+    assert maker.ask(LOOKUP, b"a\0") is maker.ask(LOOKUP, b"other\0") is None
+    for opcode, body in ((CREATE, create_body(b"a")), (LOOKUP, b"a\0")):
+        node, _, entry_s, _, entry_ns, _ = ENTRY.unpack_from(maker.ask(opcode, body)[1])
+        assert (node, entry_s, entry_ns) == (FIRST + 6 * COUNT, 0, 0)
+    assert rename(b"a", b"b") == (0, b"")
+    assert maker.create(b"a") is None, "it was offered once"
+    assert size() == 6
+    offer_directory(10)
+    assert size() == 11, "Python does not know of the file"
+    assert shim.offer_claimed(DIRECTORY, b"b") == 2
+    maker.taken.clear()
+    assert maker.create(b"b") is None, "it has a file"
+    assert [Buffered(*one).name for one in maker.taken] == [b"b"]
+    offer_directory(11)
+    assert (size(), maker.create(b"b")) == (11, None)
+    for to in (DIRECTORY, ELSEWHERE):
+        shim.offer_claimed(DIRECTORY, b"c")
+        assert maker.create(b"c") is not None
+        assert rename(b"c", b"not offered", to) is None
+    shim.withdraw_shared(DIRECTORY)
+    for node in (DIRECTORY, ELSEWHERE):
+        shim.create_no_more(node)
 
 
 def _check_one_file(maker: Maker) -> None:

@@ -5,7 +5,7 @@ import os
 import socket
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 import trio
@@ -22,6 +22,7 @@ from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
 from shoalfs.fs.native.interface import Buffered
 from shoalfs.fs.pending import closed_files, queue_sender
+from shoalfs.fs.pending.change_queue import ChangeQueue
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.host.mount_attributes import WRITTEN
@@ -80,7 +81,7 @@ async def test_a_claimed_file_that_0_7_0_has_left_in_its_extension_is_committed(
         ino, given = commits.number(), m.NewAttributes(claimed_ns=directory.ctime_ns)
         request = m.Create(ROOT, ROOT_INODE, b"f", 0o640, True, 0, ino, attributes=given)
         Table(held._records, "staged", int, tuple).put_now({ino: (directory, request)})
-    left = Buffered(*[0] * (len(Buffered._fields) - 1))._replace(
+    left = Buffered(*[0] * (len(Buffered._fields) - 2))._replace(
         ino=ino, data=b"closed", is_closed=True, is_flushed=True, attributes=(None, None, None, 5, 7, None)
     )
     async with (
@@ -90,6 +91,32 @@ async def test_a_claimed_file_that_0_7_0_has_left_in_its_extension_is_committed(
         assert await other.read_file(b"f") == b"closed"
         found = await other.vfs.attributes.getattr(ino)
         assert (found.mode & 0o777, found.mtime_ns) == (0o640, 7)
+
+
+async def test_a_claimed_file_that_is_left_in_the_extension_is_committed_under_a_claim(process):
+    async with process(ORDERED) as (held, vfs, _):
+        commits, directory = Inside(held._parts).commits, await vfs.attributes.getattr(ROOT_INODE)
+        await commits.prepare()
+        ino = commits.number()
+        Table(held._records, "granted", int, m.Inode).put_now({5: directory})
+        Table(held._records, "granted shared", int, bool).put_now({5: True})
+    left = Buffered(*[0] * (len(Buffered._fields) - 2))._replace(
+        parent_node=5,
+        name=b"f",
+        ino=ino,
+        data=b"closed",
+        is_closed=True,
+        is_flushed=True,
+        attributes=(None, None, None, 5, 7, None),
+    )
+    with patch.object(ChangeQueue, "add_file", autospec=True, side_effect=ChangeQueue.add_file) as added:
+        async with (
+            process(ORDERED, copies=Mock(keep_buffered=lambda *_: [(0, 0, left)])),
+            process.cluster.client() as other,
+        ):
+            assert await other.read_file(b"f") == b"closed"
+    _, request, directory_ns, *_ = added.call_args.args
+    assert (directory_ns, request.attributes.claimed_ns) == (None, directory.ctime_ns)
 
 
 async def test_a_publisher_learns_of_a_lost_chunk_from_whichever_process_it_asks(process, monkeypatch):
