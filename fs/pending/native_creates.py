@@ -269,7 +269,7 @@ class NativeCreates:
                 self._metadata.early.making(name[0])
 
     def _may_create_in(self, directory: m.Inode) -> bool:
-        if not self._is_enabled or self._must_pause:
+        if not self._is_enabled or self._must_pause or self._session.room.is_store_full:
             return False
         return can_be_made(directory, 0, self._session.map) and self._files.writer.can_store(directory.pool)
 
@@ -304,8 +304,11 @@ class NativeCreates:
 
     def revoke(self, directory: InodeId | None) -> None:
         """Stop the native extension from creating files in the directory (None: anywhere), and take over those that it
-        has created there. In any case it hands over the writes that it has accepted."""
+        has created there. In any case it hands over the writes that it has accepted. It keeps its inode numbers for the
+        next directory, unless all are revoked: the session may have ended then."""
         self._take_gathered()
+        if directory is None:
+            self._drop_numbers()
         if not self._granted:
             return
         nodes = list(self._granted) if directory is None else [self._handles.node_of(directory)]
@@ -318,19 +321,21 @@ class NativeCreates:
                 self._records.revoked(node)
                 self._creators.forget(node)
         if not self._granted:
-            self._native.give_numbers(0, 0)
             self.limit()
-            self._range = 0
 
     def retire_numbers(self, first: int) -> None:
         """The leader will soon refuse the inode numbers below this one. Afterwards the extension has none of them,
         neither unused nor in a file."""
-        if not self._granted:
-            return
         if self._range <= first:
-            self._native.give_numbers(0, 0)
+            self._drop_numbers()
             self._rest.cancel()
-        self._take_files(self._native.take_buffered(0))
+        if self._granted:
+            self._take_files(self._native.take_buffered(0))
+
+    def _drop_numbers(self) -> None:
+        if self._range:
+            self._native.give_numbers(0, 0)
+            self._range = 0
 
     async def _give_numbers(self) -> None:
         """Give the native extension inode numbers of the newest range, before it runs out or they are retired."""
