@@ -19,7 +19,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from operator import attrgetter
 from typing import Any, Final, NamedTuple, cast
 
 import msgspec
@@ -28,7 +27,7 @@ import xxhash
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, ShoalError
-from shoalfs.base.ids import InodeId, PoolId
+from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS, NEW_FILES_MAX
 from shoalfs.fs.base.loss_list import Call, Change, Place
 from shoalfs.fs.base.request_errors import errno_of
@@ -164,7 +163,8 @@ class NativeCreates:
             self._has_lost = False
         if self._granted:
             await self._give_numbers()
-        if unusable := {pool for pool in self._pools() if not self._files.writer.can_store(pool)}:
+        of_each_pool = {directory.pool: directory for directory in self._granted.values()}
+        if unusable := {pool for pool, directory in of_each_pool.items() if not self._can_store_in(directory)}:
             for directory in [one for one in self._granted.values() if one.pool in unusable]:
                 self.revoke(directory.ino)
         while self._unclaimed:
@@ -199,11 +199,9 @@ class NativeCreates:
 
     def limit(self) -> None:
         """Set aside a part of the reservation for the bytes that the extension accepts."""
-        bytes_max = 0 if self._late or self._files.fence.is_up else self._reservation.spare_bytes(self._pools()) // 2
+        pools = {directory.pool for directory in self._granted.values()}
+        bytes_max = 0 if self._late or self._files.fence.is_up else self._reservation.spare_bytes(pools) // 2
         self._reservation.aside_bytes = self._native.limit_buffered(bytes_max) if self._is_enabled else 0
-
-    def _pools(self) -> set[PoolId]:
-        return set(map(attrgetter("pool"), self._granted.values()))
 
     def _take_due(self) -> None:
         """Commit closed files, as far as earlier ones have left room, and take over those that stay open."""
@@ -271,6 +269,9 @@ class NativeCreates:
     def _may_create_in(self, directory: m.Inode) -> bool:
         if not self._is_enabled or self._must_pause or self._session.room.is_store_full:
             return False
+        return self._can_store_in(directory)
+
+    def _can_store_in(self, directory: m.Inode) -> bool:
         return can_be_made(directory, 0, self._session.map) and self._files.writer.can_store(directory.pool)
 
     def _create_in(self, node: int, directory: m.Inode, names: list[bytes] | None, kind: int) -> bool:
@@ -286,7 +287,10 @@ class NativeCreates:
         return True
 
     def _withdraw(self, names: Sequence[Name]) -> None:
-        """These claims are about to end. Afterwards the extension has neither their names nor files under them."""
+        """These claims are about to end. Afterwards the extension has neither their names nor files under them.
+
+        A takeover must end no claim: it could not take the files that the extension still has.
+        """
         offered = self._offered.intersection(names)
         for directory, name in offered:
             self._native.may_exist(self._handles.node_of(directory), name)
