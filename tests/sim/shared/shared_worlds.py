@@ -25,6 +25,13 @@ from sim.names.step_world import Changer, EagerStepWorld
 _NAME_S = 0.25  # all programs fight over one name for so long
 
 
+def _claimed_files(mount: FileMount, directory: int) -> int:
+    """The pending files under claims, in Python and in the extension."""
+    grant = mount.compiled.granted.get(directory)
+    buffered = [made for made in mount.compiled.made.values() if made.parent == directory and grant.is_shared]
+    return mount.queue.files.claimed.get(directory, 0) + len(buffered)
+
+
 class SharedNameWorld(NameWorld):
     """``added`` and ``removed``: how many calls that may change the number of entries have begun, and have done so."""
 
@@ -53,9 +60,9 @@ class SharedNameWorld(NameWorld):
 
     def uncommitted(self, besides: FileMount) -> tuple[int, int]:
         """The entries that other mounts have added and removed under claims, and not committed: the size lacks them."""
-        queues = [mount.queue for mount in self.mounts if mount is not besides]
-        gains = [sum(gain for _, _, gain in entry.claimed) for queue in queues for entry in queue.entries]
-        return gains.count(1) + sum(queue.files.claimed.get(self.directory, 0) for queue in queues), gains.count(-1)
+        others = [mount for mount in self.mounts if mount is not besides]
+        gains = [sum(gain for _, _, gain in entry.claimed) for mount in others for entry in mount.queue.entries]
+        return gains.count(1) + sum(_claimed_files(mount, self.directory) for mount in others), gains.count(-1)
 
     def made(self, call, ino) -> None:
         super().made(call, ino)
@@ -77,7 +84,7 @@ class SharingProgram(NameProgram):
 
     @property
     def has_claims(self) -> bool:
-        return bool(self.mount.queue.files.claimed)
+        return bool(_claimed_files(self.mount, self.world.directory))
 
     async def _step(self) -> None:
         for _ in range(3):
