@@ -82,6 +82,13 @@ class _SteppedFile(Message, frozen=True):
     inode: InodePrefix
 
 
+class _Stepped(msgspec.Struct):
+    """What the steps of one mutation have done."""
+
+    changed: set[InodeId] = msgspec.field(default_factory=set)
+    new_directories: list[InodeId] = msgspec.field(default_factory=list)
+
+
 _stepped_file = msgspec.msgpack.Decoder(_SteppedFile)
 _inode_prefix = msgspec.msgpack.Decoder(InodePrefix)
 _made = msgspec.msgpack.Decoder(_Made)
@@ -137,10 +144,12 @@ class Admission(msgspec.Struct):
         if outcomes is not None:
             self._coherence.sharing.applied(change, self._commands, outcomes)
         if outcomes is not None and change.session:
-            stepped: set[InodeId] = set()
+            stepped = _Stepped()
             leased = self._coherence.lease_outcomes(change, self._commands, outcomes, stepped)
-            if stepped or change.touched.names:
-                directories = self._coherence.lease_directories(change, stepped)
+            if stepped.changed or change.touched.names:
+                directories = self._coherence.lease_directories(change, stepped.changed)
+            if stepped.new_directories:
+                self._coherence.share_new(change, stepped.new_directories)
             self._coherence.turns.applied(change, self._commands, outcomes)
         self._coherence.end(change)
         return leased, directories
@@ -296,7 +305,7 @@ class Coherence:
         )
 
     def lease_outcomes(
-        self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome], stepped: set[InodeId]
+        self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome], stepped: _Stepped
     ) -> tuple[bool, ...]:
         """Grant the session of ``change`` leases on all inodes in the outcomes, except on those that are removed.
         Adds to ``stepped`` what steps have changed."""
@@ -304,7 +313,8 @@ class Coherence:
         for command, outcome in zip(commands, outcomes, strict=True):
             if command.op == m.Op.STEPS and not outcome.code:
                 reply = _stepped.decode(outcome.body)
-                stepped.update(reply.changed)
+                stepped.changed.update(reply.changed)
+                stepped.new_directories += [ino for ino, is_dir in reply.made if is_dir]
                 leased.append(not (reply.made or reply.removed) or self._lease_made(change.session, reply))
                 continue
             inodes = () if outcome.code else inodes_in_reply(command.op, outcome.body)
@@ -348,6 +358,14 @@ class Coherence:
         kernel next requests the directory's times. Also on the inodes of ``stepped``."""
         changed = stepped.union(map(itemgetter(0), change.touched.names))
         return tuple(filter(partial(self.table.lease_inode, change.session, own=change), changed))
+
+    def share_new(self, change: Change, directories: Iterable[InodeId]) -> None:
+        """Share those of the directories that steps have made for which other writers are about to ask.
+
+        One message recalls all their write leases, and no program waits for it.
+        """
+        shared = self.sharing.inherit_stepped(change, directories)
+        self._recall_writes({ino: change.session for ino in shared if self.table.writer(ino) == change.session})
 
     def keep_within(self, total_max: int, sessions_max: int) -> bool:
         """Recall old leases of some sessions, also of idle ones, while all together hold more than ``total_max``.
@@ -504,6 +522,11 @@ class Coherence:
             self.recalls.write_back(writer, ino, self._begin_recall(writer, ino), for_quota)
         return self.write_backs[ino]
 
+    def _recall_writes(self, writers: Mapping[InodeId, SessionId]) -> None:
+        """As :meth:`recall_write` for each inode, with one message to each writer."""
+        new = [(writer, ino) for ino, writer in writers.items() if ino not in self.write_backs]
+        self.recalls.write_back_many([(*one, self._begin_recall(*one)) for one in new])
+
     def _begin_recall(self, writer: SessionId, ino: InodeId) -> Callable[[], None]:
         """Record that the write lease on an inode is being recalled.
 
@@ -582,8 +605,7 @@ class Coherence:
         """Return when no other session caches what ``change`` touches, or keeps written bytes of it. ``or_owed``:
         or is stuck, and has said which names it owes."""
         if len(change.writers) > 1:
-            new = [(writer, ino) for ino, writer in change.writers.items() if ino not in self.write_backs]
-            self.recalls.write_back_many([(*one, self._begin_recall(*one)) for one in new])
+            self._recall_writes(change.writers)
         recalls = {ino: self.recall_write(writer, ino) for ino, writer in change.writers.items()}
         pending = [(one.writer, ino, one.answered if or_owed else one.done) for ino, one in recalls.items()]
         with self.needs.waiting(change.session, lambda: (writer for writer, _, done in pending if not done.is_set())):

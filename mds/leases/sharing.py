@@ -510,9 +510,32 @@ class Sharing:
         with suppress(msgspec.DecodeError):
             made = _entry(outcome.body).inode
             is_new = made.is_dir and _stored(self._admitted[change].txn, made.ino) == made  # or this is a repetition
-            is_guessed = is_new and made.parent in self.inodes and self._subdirectories.guess(made.parent)
-            if is_guessed and (shared := self._share_guessed(made, change.session)) is not None:
+            if is_new and (shared := self._share_new(made, change.session)) is not None:
                 shared.times.may_run = shared.ready.is_set()
+
+    def inherit_stepped(self, change: Change, directories: Iterable[InodeId]) -> list[InodeId]:
+        """As :meth:`_inherit`, for directories that steps have made. Returns those that are now shared.
+
+        Their maker relies on their write leases, so it must have got these first.
+        """
+        txn, inherited = self._admitted[change].txn, []
+        for ino in directories if self.inodes else ():
+            made = _stored(txn, ino)
+            if made is not None and (shared := self._share_new(made, change.session)) is not None:
+                self._nursery.start_soon(self._let_times_run, shared, txn)
+                inherited.append(ino)
+        return inherited
+
+    def _share_new(self, made: m.Inode, session: SessionId) -> Shared | None:
+        if made.ino in self.inodes or made.parent not in self.inodes or not self._subdirectories.guess(made.parent):
+            return None
+        return self._share_guessed(made, session)
+
+    async def _let_times_run(self, shared: Shared, txn: ReadTxn) -> None:
+        """Let the times of a new directory run once its maker has committed all, unless that has set its mtime."""
+        await wait_for(shared.ready)
+        if not self._leases.is_over and (directory := _stored(txn, shared.ino)) is not None:
+            shared.times.may_run |= directory.mtime_ns == directory.ctime_ns
 
     def end(self, change: Change) -> None:
         """End the claims on the names that the mutation has made."""

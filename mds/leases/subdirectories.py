@@ -2,7 +2,7 @@
 
 Ranks that have met in `step-100/` meet again in `step-200/`, and writers that spread their files over `00/` to `ff/`
 meet in all of these. They would have left each one before its own conflicts made it shared. So once sessions have taken
-turns in some subdirectories, the next ones are shared from the start.
+turns in some subdirectories, the next ones are shared from the start, and new ones from their commit.
 """
 
 from collections import OrderedDict
