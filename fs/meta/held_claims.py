@@ -70,6 +70,8 @@ class HeldClaims:
             self.ended.pop(name, None)  # or the leader would not have granted another
             self.held[name] = self._in.setdefault(name[0], {})[name[1]] = claim
             claim.used_s = claim.granted_s
+            if claim.ino is not None:
+                self.inodes[claim.ino] += 1
             if len(self.held) > _HELD_MAX:
                 self.end(list(islice(self.held, _HELD_MAX // 8)))
         else:

@@ -234,6 +234,9 @@ class LeaseCache:
             asking.names.add((directory, name))
         if (directory, name) in self.shared.claims.held:
             self.shared.own_name((directory, name), ino)
+            if name in self._names.get(directory, ()):  # from before the directory was shared
+                del self._names[directory][name]
+                self._names_count -= 1
         elif (names := self._names.get(directory)) is not None:
             self._put_name(directory, names, name, ino)
             self._make_room(directory)

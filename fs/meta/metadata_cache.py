@@ -292,18 +292,19 @@ class MetadataCache:
             return await self.getattr(found.inode.ino)
         return found.inode if found.inode is None else self._listener.view(found.inode)
 
-    async def claim(self, who: m.Credentials, parent: InodeId, name: bytes) -> None:
-        """Request a lasting claim on a name on which no uncommitted change relies. Raises ShoalError."""
+    async def claim(self, who: m.Credentials, parent: InodeId, name: bytes, ino: InodeId | None) -> None:
+        """Request a lasting claim on a name on which no uncommitted change relies, if it leads to ``ino`` (None:
+        nowhere). Raises ShoalError."""
         if not self._may_claim(parent, name):
             return
-        wanted = m.ClaimedName(parent, name, InodeId(0), self.next_serial())
+        wanted = m.ClaimedName(parent, name, ino or InodeId(0), self.next_serial())
         with self._cache.ask() as asking:
             request, sent_s = m.Claim(who, self.session, wanted, spent=self._spent(parent, name)), self._clock()
             reply = (await self.read_in_session(m.CLAIM, request)).body
             self._cache.shared.note(parent, is_shared=reply.is_shared)
             if reply.directory is not None:
                 self._cache.has_quotas = reply.has_quotas
-                claim = HeldClaim(wanted.serial, reply.directory, self._clock(), is_lasting=True)
+                claim = HeldClaim(wanted.serial, reply.directory, self._clock(), is_lasting=True, ino=ino)
                 self._learn_claim(asking, (parent, name), claim, sent_s)
 
     def _may_claim(self, parent: InodeId, name: bytes) -> bool:

@@ -3,7 +3,8 @@
 No mount has the write lease of such a directory. So before it makes a name there, the mount asks the leader whether the
 name is free, which takes no log entry and waits for no other mount. Mostly the lookup before the call has brought that
 claim already (`fs/meta/early_claims.py`). From then on the name is like one under the directory's lease
-(`fs/pending/leased_view.py`), until another client asks for it or it has not changed for _HELD_S.
+(`fs/pending/leased_view.py`), until another client asks for it or it has not changed for _HELD_S. A name that the mount
+has kept from before the sharing is claimed in the same way when it is removed or renamed.
 """
 
 import logging
@@ -44,8 +45,13 @@ class ClaimedNames:
         if name[0] not in shared.claimable or not self._session.takes_steps or shared.name(*name) is not None:
             return
         self._metadata.early.making(name[0])
+        await self.claim(who, name, None)
+
+    async def claim(self, who: m.Credentials, name: Name, ino: InodeId | None) -> None:
+        """Claim a name if it leads to ``ino``, whose write lease this mount has, or (None) nowhere. Raises
+        ShoalError."""
         if name not in self._claims.held and not self._queue.relies_on(name) and self._session.room.keeps_claims:
-            await self._metadata.claim(who, *name)
+            await self._metadata.claim(who, *name, ino)
 
     def name(self, directory: InodeId, name: bytes) -> InodeId | Unknown | None:
         """Return where a claimed name leads, as long as no other client can have changed it."""

@@ -154,8 +154,9 @@ class DirectoryLeases:
         took_s = trio.current_time() - self._last_creates[0]
         return _MADE / max(took_s, _SHORTEST_S) if took_s <= _WITHIN_S else 0.0
 
-    def changed_attributes(self) -> None:
-        """A program sets attributes, where a step could. That needs no directory, but counts for the rate."""
+    def changed_without_lease(self) -> None:
+        """Count for the rate a change that a step could make, and that needs no lease of a directory: one of
+        attributes, or of a name in a shared directory."""
         self._last_creates.append(trio.current_time())
 
     def owns(self, directory: InodeId) -> bool:
@@ -333,7 +334,8 @@ class DirectoryLeases:
     def _give_back(self, directory: InodeId) -> None:
         """Stop creating files locally in the directory, and release the lease unless it has pending files: then a later
         check does. They are committed when they are due, so that closed ones are created with their content."""
-        self._cache.drop_write(directory)
+        if directory in self._cache.writes or directory not in self._cache.shared.leased:
+            self._cache.drop_write(directory)  # in a directory that is shared by now, this would only end the claims
         if directory not in self._queue.files.directories:
             self._own.pop(directory, None)
             self._ungranted.discard(directory)

@@ -170,7 +170,7 @@ class LocalNames:
             losses = self._losses.count
             await self._commits.wait_room()
             self._losses.check_since(losses)
-        if not self._takes(request.who) or not (self._has_leases(name) or await self._lease((name,))):
+        if not self._takes(request.who) or not (self._has_leases(name) or await self._lease(request.who, (name,))):
             return None
         if (pending := self._queue.files.named.get(name)) is not None:
             await self._credits.before_removal(pending)
@@ -247,7 +247,7 @@ class LocalNames:
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if not self._takes(request.who) or request.flags not in (0, m.RenameFlags.NOREPLACE):
             return None
-        if not effects.is_name(request.new_name) or not await self._lease((old, new)):
+        if not effects.is_name(request.new_name) or not await self._lease(request.who, (old, new)):
             return None
         if request.new_parent != request.parent and isinstance(ino := self._view.name(old), int):
             await self._credits.before_rename(InodeId(ino), request.new_parent)
@@ -289,9 +289,18 @@ class LocalNames:
         is_leased = self._is_own(name) and self._view.name(name) in self._cache.writes
         return is_leased and not self._directories.is_wanted(name[0])
 
-    async def _lease(self, names: Sequence[Name]) -> bool:
-        """Request the write leases that a change of these names needs. False: they would be of no use."""
-        directories = dict.fromkeys([name[0] for name in names if not self._view.is_claimed(name)])
+    async def _lease(self, who: m.Credentials, names: Sequence[Name]) -> bool:
+        """Request the write leases and claims that a change of these names needs. False: they would be of no use.
+
+        In a shared directory that is tried only for names which the mount has kept from before. One that it had to
+        look up there is mostly cached by others too, so the requests would be refused.
+        """
+        shared = self._cache.shared.leased
+        unclaimed = [name for name in names if not self._view.is_claimed(name)]
+        directories = dict.fromkeys([name[0] for name in unclaimed if name[0] not in shared])
+        to_claim = [name for name in unclaimed if name[0] not in directories]
+        if to_claim and not self._session.room.keeps_claims:
+            return False
         for directory in directories:
             await self._directories.before_change(directory)
         found = [*map(self._view.name, names)]
@@ -302,7 +311,17 @@ class LocalNames:
             if not all(map(self._is_at_rest, inos)):
                 return False
             await self._entries.ask(needed, names[0][0])
+        for name, ino in zip(names, found, strict=True):
+            if name in to_claim and isinstance(ino, int):
+                self._directories.changed_without_lease()
+                # A claim lets the directory's times run, which a call that fails must not do.
+                if self._cache.writes.issuperset(inos) and not self._has_entries(InodeId(ino)):
+                    await self._claims.claim(who, name, InodeId(ino))
         return True
+
+    def _has_entries(self, ino: InodeId) -> bool:
+        inode = self._view.under_lease(ino)
+        return inode is not None and inode.is_dir and bool(inode.size_bytes)
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
@@ -366,7 +385,7 @@ class LocalNames:
     async def _lease_inode(self, ino: InodeId) -> bool:
         """Request the write lease that a change of attributes needs. Returns whether this mount has it."""
         if ino not in self._cache.writes:
-            self._directories.changed_attributes()
+            self._directories.changed_without_lease()
             if (known := self._cache.inode(ino)) is not None and self._is_at_rest(ino):
                 await self._entries.ask((ino,), known.parent)
         return ino in self._cache.writes

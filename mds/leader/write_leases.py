@@ -100,10 +100,10 @@ class WriteLeases:
         if not self._state.setting(txn, takes_shared_writes) or self._quotas.refused(txn, session, (wanted.parent,)):
             return m.Claimed(None)
         directory = _to_create_in(txn, request.who, wanted.parent)
-        if directory is None or not self._is_free(txn, directory, wanted.name):
+        if directory is None or not self._may_claim(txn, session, directory, wanted):
             return m.Claimed(None)
         if wanted.serial:
-            sharing.changed(shared, session)  # the name will be made, so the times may run
+            sharing.changed(shared, session)  # the name will be changed, so the times may run
             if not (self.leases_partly(txn, session) and sharing.lease_rights(session, directory)):
                 return m.Claimed(None)
             if not self._add_lasting(txn, claims, session, wanted.serial, wanted.name):
@@ -146,15 +146,25 @@ class WriteLeases:
         shown, shares = sharing.shown(txn, directory), sharing.shares_subdirectories(directory.ino)
         return m.LookedUp(None, is_shared=True, claimed_in=shown, has_quotas=is_limited, shares_subdirectories=shares)
 
-    def _is_free(self, txn: ReadTxn, directory: m.Inode, name: bytes) -> bool:
-        """Whether a file could get the name, unless it is claimed."""
+    def _may_claim(self, txn: ReadTxn, session: SessionId, directory: m.Inode, wanted: m.ClaimedName) -> bool:
+        """Whether the name is as the session expects, and could become its own without a recall, unless it is claimed.
+
+        A name that exists must lead to an inode whose write lease the session has, and be in no other session's cache:
+        the commit of a step that removes it recalls no single name.
+        """
+        name, table = (directory.ino, wanted.name), self._coherence.table
         try:
-            dentry.check_name(name)
+            dentry.check_name(wanted.name)
         except PosixError:
             return False
-        if name in _RESERVED or self._coherence.table.blocked(WriteSet({(directory.ino, name)})):
+        if wanted.name in _RESERVED or table.blocked(WriteSet({name})):
             return False
-        return dentry.find(txn, directory, name) is None
+        if not (wanted.serial and wanted.ino):
+            return dentry.find(txn, directory, wanted.name) is None
+        if child_of(txn, *name) != wanted.ino or table.writer(wanted.ino) != session:
+            return False
+        single = self._coherence.sharing.inodes[directory.ino].leases.holders_of(wanted.name)
+        return {*single, *table.name_holders(txn, name)} <= {session}
 
     def needs_recall(self, request: Any) -> bool:
         """Whether :meth:`recall_first` has to precede the answer to this read request."""

@@ -1,6 +1,6 @@
 """The claims in one shared directory. Pure.
 
-A **claim** is one session's right to a name that did not exist when it was granted.
+A **claim** is one session's right to a name: mostly to one that did not exist when it was granted.
 
 A **lasting** claim is the write lease of that name: the session may make, remove and make it again, commits in between
 or not, until it releases the claim or the leader recalls it. Meanwhile only the session knows whether it exists.

@@ -236,6 +236,10 @@ class LeaseTable:
             return holders.union(compact, self._names_holders.get(ino, ()))
         return holders.union(compact) if compact else holders
 
+    def name_holders(self, txn: ReadTxn, name: Name) -> Set[SessionId]:
+        """The sessions whose leases on the names of its directory cover this one."""
+        return self._older.concerned(txn, name, self._names_holders.get(name[0], _UNHELD), only_adds=False)
+
     def has_names(self, session: SessionId, directory: InodeId) -> bool:
         """Whether the session's lease covers all names of the directory, also the missing ones."""
         return session in self._names_holders.get(directory, _UNHELD) and not self._older.has(session, directory)

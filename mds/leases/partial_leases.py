@@ -60,6 +60,9 @@ class PartialLeases:
     def has_name(self, name: bytes) -> bool:
         return name in self._names
 
+    def holders_of(self, name: bytes) -> Collection[SessionId]:
+        return self._names.get(name, ())
+
     def recall_all(self, change: Change) -> None:
         """Have the change recall all these leases, also from its own sender.
 

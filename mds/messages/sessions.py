@@ -295,13 +295,15 @@ class WriteLeased(Message, frozen=True):
 
 
 class Claim(Message, frozen=True):
-    """Request the right to a name that does not exist in a shared directory. The leader never waits for this.
+    """Request the right to a name in a shared directory. The leader never waits for this.
 
     A WRITE_BACK of the directory ends any claim. With a serial in ``claimed`` the claim is a lasting one, which
-    otherwise ends with its release, or with a look at its name. Without, as mounts of 0.8.0 ask, it is for one file
-    that the session creates or, with ``is_rename``, has created under another claim there, and ends with that file's
-    commit. ``unused``: no file will get that number, so its claim in the directory ends first. If it is the number in
-    ``claimed``, that is all.
+    otherwise ends with its release, or with a look at its name. It is granted only if the name leads to the inode in
+    ``claimed`` or, if that is 0, does not exist.
+
+    Without a serial, as mounts of 0.8.0 ask, the claim is on a free name, for one file that the session creates or,
+    with ``is_rename``, has created under another claim there. It ends with that file's commit. ``unused``: no file will
+    get that number, so its claim in the directory ends first. If it is the number in ``claimed``, that is all.
     """
 
     who: Credentials
