@@ -291,6 +291,7 @@ def test_private_files_are_loaded_in_bulk_for_a_user_and_not_for_root(site):
     os.chown(stored, 1000, 1000)
     stored.chmod(0o711)
     put(stored / "of root")
+    time.sleep(0.2)  # a mount that has created a file within 0.1 s counts as busy, and keeps its directory from readers
     before = site.counters()
     assert as_user(1000, lambda: all((here / name).read_bytes() == SMALL for name in names[CALLS:]))
     after = site.counters()
