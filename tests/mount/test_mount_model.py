@@ -179,14 +179,13 @@ def test_random_calls_give_the_same_results_with_tiny_limits(fresh, extensions, 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", FAULTS)
 def test_random_calls_find_an_earlier_fault(fresh, extensions, name):
-    """A seed gives the same calls each time, but timers may fire at other moments. A fault that needs a commit between
-    two calls shows in about every second run."""
+    """A seed gives the same calls each time, but timers may fire at other moments."""
     fault = FAULTS[name]
     if shrunken_run.Setup.of(fault.seed).holder == "" and "takeover" in name:
         pytest.skip("no FUSE_NOTIFY_RESEND")
 
     def search():
-        for _ in range(10):
+        for _ in range(3):
             shrunken_run.run(fault.seed, SEEDS[fault.seed], extensions, fault.plant)
 
     with pytest.raises(Broken, check=lambda verdict: bool(re.search(fault.verdict, str(verdict)))):

@@ -479,7 +479,15 @@ class Passes:
                 yield "pause", pause_ms
                 yield from [("status", user, name) for name in names]
         yield from [("look", chance.choice(self._mounts), name) for name in names]
+        yield from self._watch_sparse(writer, f"{top}/sparse")
         yield "remove_tree", chance.choice(self._mounts), top
+
+    def _watch_sparse(self, mount: int, directory: str) -> Iterator[Call]:
+        """Another mount looks at a new file with holes while it is open: its creation cannot carry its bytes."""
+        yield "mkdir", mount, directory
+        yield (opening := self._program.open(mount, name := f"{directory}/file", os.O_RDWR | os.O_CREAT))
+        yield "write", (file := opening[1]), (0, 5_000, 10_000), 900, file
+        yield from (("stat", file), ("look", (mount + 1) % len(self._mounts), name), ("close", file))
 
     def _save_alone(self, mount: int, name: str) -> Iterator[Call]:
         """One file is saved again and again, before any other mount knows its directory."""
