@@ -61,6 +61,7 @@ GARBAGE_SIZES: Final = Feature("garbage-sizes", 15)
 ABANDONED_FILES: Final = Feature("abandoned-files", 15)
 CLEARTEXT: Final = Feature("cleartext", 15)
 LASTING_CLAIMS: Final = Feature("lasting-claims", 15)
+TRUNCATION_TIMES: Final = Feature("truncation-times", 15)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -99,6 +100,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     ABANDONED_FILES,
     CLEARTEXT,
     LASTING_CLAIMS,
+    TRUNCATION_TIMES,
 )
 
 OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused

@@ -204,6 +204,7 @@ class SetAttr(Message, frozen=True):
 
     ``by_handle``: the caller has the file open for writing (ftruncate), which replaces the permission check for
     ``size_bytes``. Truncation removes inline bytes and extents past the new size; growing adds a hole.
+    ``changed_ns``: as in CommitInline, for a truncation whose call has returned; from cluster version 15 on.
     """
 
     who: Credentials
@@ -215,6 +216,7 @@ class SetAttr(Message, frozen=True):
     atime_ns: int | None = None
     mtime_ns: int | None = None
     by_handle: bool = False
+    changed_ns: int | None = None
 
     @property
     def asks_nothing(self) -> bool:
