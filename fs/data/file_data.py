@@ -63,7 +63,6 @@ log = logging.getLogger("shoal.fs.file_data")
 
 _CLONE_COMMANDS_MAX = 16  # the commands of one call, which no signal interrupts
 _REFUSALS = (errno.EDQUOT, errno.ENOSPC, errno.EFBIG, errno.EPERM, errno.EACCES, errno.EROFS)
-_LATE_NS = 100_000_000  # bytes written longer ago keep their own time, not that of the commit
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,6 +264,12 @@ class FileData(FileView):
             self._services.metadata.keep_times(now)
         return now
 
+    @property
+    def is_dated_here(self) -> bool:
+        """Whether its mtime is that of a write which has returned, and is not committed. It is not if this machine's
+        clock is behind the old mtime."""
+        return bool(self.kept) and self.is_dirty and self.inode.mtime_ns == self._written_ns
+
     def fill(self, data: Buffer, written_ns: int, offset_bytes: int = 0) -> None:
         """Take over what the native extension has accepted, with the time of the write (0: the inode has it). The
         extension bounds its memory, so this waits for none. The caller must not change ``data`` afterwards."""
@@ -353,8 +358,6 @@ class FileData(FileView):
             return
         async with self._exclusive():
             kept = self.kept.count
-            if self._written_ns and self.is_dirty and time.time_ns() - self._written_ns > _LATE_NS:
-                self._services.metadata.keep_times(self.inode)
             if self._appends.cost_bytes:
                 await self._commit_appends()
             self._take(self._dirty.take_all)
@@ -567,7 +570,9 @@ class FileData(FileView):
         return self.inode
 
     def _truncate_later(self, at_ns: int) -> None:
-        self._committer.truncation = SetAttr(ROOT_CREDENTIALS, self.ino, size_bytes=0, mtime_ns=at_ns, by_handle=True)
+        self._committer.truncation = SetAttr(
+            ROOT_CREDENTIALS, self.ino, size_bytes=0, mtime_ns=at_ns, by_handle=True, changed_ns=at_ns
+        )
         self._wrote(at_ns)
 
     def drop_needless_truncation(self) -> None:

@@ -95,9 +95,11 @@ class KeptFile(FileData):
             elif data:
                 self._put(entry.offset_bytes, data, entry.written_ns)
         self.recharge()
-        if entries and (last := entries[-1][0]).offset_bytes == DATED:
-            dated = msgspec.structs.replace(self.committed_inode, mtime_ns=last.written_ns)
-            self._services.metadata.keep_times(super().attributes_set(dated, mtime=True))
+        if not entries:
+            return
+        if (last := entries[-1][0]).offset_bytes == DATED:
+            super().attributes_set(msgspec.structs.replace(self.committed_inode, mtime_ns=last.written_ns), mtime=True)
+        self._services.metadata.keep_times(self.inode)  # no record says whether a program has seen them
 
     def _put(
         self, offset_bytes: int, data: Buffer, written_ns: int, *, is_given: bool = False, is_kept: bool = True

@@ -1,4 +1,4 @@
-"""KeptTimes: the times that programs have seen or set of a file with uncommitted bytes, which its commit must keep.
+"""KeptTimes: the times of a file with uncommitted bytes, which its commit must keep.
 
 `tar` takes a file whose ctime moves for one that has changed. A pending file has these times in its record.
 """
@@ -64,10 +64,21 @@ class KeptTimes:
         self._kept_times_ns.pop(ino, None)
 
     def with_kept_time(self, request: m.CommitInline | m.CommitExtents) -> m.CommitInline | m.CommitExtents:
-        """Add the times that the file has to keep to its commit."""
-        if (kept := self._kept_times_ns.get(request.ino)) is None:
+        """Add the times that the file has to keep to its commit.
+
+        Those of its last write count even if no program has seen them: one may while the commit is on its way. The
+        commit of a clean file is an append whose call still waits, and the leader dates that.
+        """
+        if (file := self._files.peek(request.ino)) is None or not file.is_dirty:
             return request
-        return msgspec.structs.replace(request, written_ns=kept[0], changed_ns=kept[1])
+        mtime_ns, ctime_ns = self._kept_times_ns.get(request.ino, (None, None))
+        if file.is_dated_here:
+            shown = file.inode
+            mtime_ns, ctime_ns = shown.mtime_ns, shown.ctime_ns
+            self._sends_times(shown)
+        if mtime_ns is None:
+            return request
+        return msgspec.structs.replace(request, written_ns=mtime_ns, changed_ns=ctime_ns)
 
     def forget(self, ino: InodeId) -> None:
         """The last handle is closed, and all bytes of the file are committed."""

@@ -23,6 +23,7 @@ import pytest
 from harness.cluster import Cluster, shoal, wait_until
 from harness.faults.held import Held, kill_during_work, needs_resend
 from harness.faults.mirrored import mirrored
+from harness.written_files import WAYS, just_written, moved_times
 from shoalfs.host import processes
 
 MIB = 1 << 20
@@ -233,6 +234,24 @@ def test_times_that_were_set_on_an_open_new_file_survive(held: Held, mnt: Path, 
     os.kill(server, signal.SIGKILL)
     held.wait_serving(takeovers=1)
     assert {(one.st_atime_ns, one.st_mtime_ns) for one in map(os.stat, (mnt / "d").iterdir())} == {(1, 2)}
+
+
+@pytest.mark.parametrize("end", ["fsync", "close", "closed before"])
+def test_times_that_a_program_has_seen_outlast_a_takeover(held: Held, mnt: Path, end: str):
+    moved = {}
+    for takeovers, way in enumerate(WAYS, 1):
+        server = held.status.server
+        with ExitStack() as stack:
+            fd = stack.enter_context(just_written(held.point / way, way))
+            shown = os.fstat(fd)
+            if end == "closed before":
+                stack.close()
+            os.kill(server, signal.SIGKILL)
+            if end == "fsync":
+                os.fsync(fd)
+        moved[way] = moved_times(shown, os.stat(mnt / way))
+        held.wait_serving(takeovers)
+    assert {way: times for way, times in moved.items() if times} == {}
 
 
 def test_closed_files_with_chunks_survive_and_are_not_written_again_once_committed(held: Held, mnt: Path):

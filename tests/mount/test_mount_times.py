@@ -1,10 +1,17 @@
 """When a file was written. What stat has told does not move by itself: make, git and backups go by it."""
 
 import os
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+
+from harness.cluster import Cluster, wait_until
+from harness.waits import waits_for_a_mount
+from harness.written_files import WAYS, just_written, moved_times
+from mount.test_mount_outages import frozen
 
 
 @pytest.mark.parametrize("is_looked_at", [True, False])
@@ -36,6 +43,33 @@ def test_what_was_told_before_the_close_is_so_after_it(mnt: Path):
             told[path] = status(file.fileno())
     time.sleep(0.2)
     assert {path: status(path) for path in told} == told
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_times_that_are_first_seen_during_a_commit_stay(cluster: Cluster, mnt: Path, there: Path, way: str):
+    with ThreadPoolExecutor(2) as pool:
+        task = pool.submit(threading.get_native_id).result()
+        with just_written(mnt / "f", way) as fd:
+            with frozen(cluster, "mds"):
+                synced = pool.submit(os.fsync, fd)
+                wait_until(lambda: synced.done() or waits_for_a_mount(task), "the fsync has begun")
+                time.sleep(0.05)  # makes it likely that the commit has left
+                shown = pool.submit(os.fstat, fd)
+                time.sleep(0.05)  # without a lease the stat waits, too
+            synced.result()
+            assert moved_times(shown.result(), os.stat(there / "f")) == []
+
+
+@pytest.mark.parametrize("way", ["new small", "patched small", "patched large"])
+def test_a_synced_append_moves_the_mtime_of_earlier_writes(mnt: Path, there: Path, way: str):
+    with just_written(mnt / "f", way) as fd:
+        log = os.open(mnt / "f", os.O_WRONLY | os.O_APPEND | os.O_SYNC)
+        os.pwrite(fd, b"again", 0)
+        time.sleep(0.2)
+        before_ns = time.time_ns()
+        os.write(log, b"line")
+        os.close(log)
+        assert os.stat(there / "f").st_mtime_ns >= before_ns
 
 
 def test_what_is_being_written_takes_room(mnt: Path):

@@ -84,7 +84,6 @@ COMPACTION_LIMITS = {  # a small file is compacted within a short pause
 }
 NEVER_S = (3_600.0,)
 PATIENT_LIMITS = {  # no timer commits anything, so a busy machine has the same long queues as an idle one
-    "fs/data/file_data.py": {"_LATE_NS": (0,)},  # and on a fast machine too, each commit counts as a late one
     "fs/data/writeback.py": {"_PERIOD_S": NEVER_S},
     "fs/pending/closed_files.py": {"_PAUSE_S": NEVER_S},
     "fs/pending/directory_leases.py": {"_WITHIN_S": NEVER_S, "_IDLE_S": NEVER_S},

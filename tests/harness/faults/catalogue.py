@@ -121,7 +121,7 @@ FAULTS = {
         ("fs/pending/late_closes.py", "if file.is_dirty:", "if file.is_dirty and file.committed_inode.nlink:"),
     ),
     "a_late_commit_changes_a_ctime_that_was_shown": _fault(
-        41, "ctime has moved", ("fs/pending/kept_times.py", "if has_moved else ctime_ns", "if has_moved else None")
+        41, "ctime has moved", ("fs/pending/kept_times.py", "changed_ns=ctime_ns", "changed_ns=None")
     ),
     "a_late_commit_removes_a_file_capability": _fault(
         41, "'take_capability'", ("fs/vfs/xattrs.py", "if name in _AFTER_WRITES:", "if False:")

@@ -147,6 +147,21 @@ async def test_a_successor_knows_of_which_files_the_kernel_has_an_old_state(proc
             assert (inode.ino in kernel.pages) == is_shared
 
 
+@pytest.mark.parametrize("is_seen", [True, False])
+async def test_a_write_by_a_late_clock_moves_the_mtime_unless_that_may_have_been_seen(process, monkeypatch, is_seen):
+    monkeypatch.setattr("shoalfs.fs.data.file_data.time", Mock(time_ns=lambda: 1))
+    async with process() as (_, vfs, _):
+        inode, number, _ = await vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
+        await vfs.files.write(number, 0, b"x")
+        if is_seen:
+            assert (await vfs.attributes.stat(inode.ino)).mtime_ns == inode.mtime_ns
+        else:
+            await vfs.files.flush(number)
+    async with process() as (_, vfs, _), process.cluster.client() as other:
+        await vfs.files.flush(number)
+        assert ((await other.vfs.attributes.getattr(inode.ino)).mtime_ns == inode.mtime_ns) == is_seen
+
+
 async def test_an_outcome_outlasts_its_slot_and_several_successors(process):
     async with process() as (held, vfs, _):
         with held.requests.answering(10):
