@@ -114,6 +114,7 @@ class Committer:
         self.truncation: SetAttr | None = None  # to no bytes; it precedes all written bytes, and is not committed
         self.may_have_landed = False  # the last append has sent a commit that the metadata service did not refuse
         self.is_landing = False  # the commit of an append is being sent
+        self._sent_units = 0  # how many of the backlog are in the last command
         self._metadata = metadata
         self._writer = writer
         self._contents = contents
@@ -123,6 +124,11 @@ class Committer:
         self._in_flight: dict[Unit, trio.Event] = {}
         self._is_over_quota = False  # the last commit of extents was refused with EDQUOT
         self._has_no_room = False  # the last attempt to store written bytes failed for lack of free space
+
+    @property
+    def leaves_units(self) -> bool:
+        """Whether the backlog has more than the command that is being sent."""
+        return len(self._backlog) > self._sent_units
 
     async def store(self, unit: Unit, *, shift_bytes: int = 0) -> None:
         """Store the unit durably, unless it is stored already. A second caller waits for the first. Cancelled or
@@ -353,7 +359,7 @@ class Committer:
         units = self._backlog.units
         patches = tuple(patches_of(self._backlog.read(0, FILE_SIZE_BYTES_MAX)))
         request = CommitInline(self._contents.inode.ino, patches, replaces=self.truncation is not None)
-        reply = await self._send(Op.COMMIT_INLINE, request, Committed)
+        reply = await self._send(Op.COMMIT_INLINE, request, Committed, len(units))
         self._contents.committed_inline(reply, patches, replaces=request.replaces)
         self.truncation = None
         self._writer.discards.add_units(units)
@@ -380,7 +386,7 @@ class Committer:
     async def _commit_extents(self, units: tuple[Unit, ...], *, for_fsync: bool) -> None:
         """Store and sync the units, link them in the order of writing, and release them: steps 1 to 4 above."""
         if for_fsync and (extent := self._merger.as_inline(units, append=False)) is not None:
-            await self._link(CommitExtents(self._contents.inode.ino, (extent,), ()))
+            await self._link(CommitExtents(self._contents.inode.ino, (extent,), ()), len(units))
             self._backlog.drop(units)
             return
         fill, version = await self._fill()
@@ -402,7 +408,7 @@ class Committer:
                 durable=True,
             )
             with self._noting_refusal(fill, are_cut_again=True):
-                await self._link(request)
+                await self._link(request, len(batch))
             self._backlog.drop(batch)
             self._report(linked)
         if refusal is not None:
@@ -451,10 +457,10 @@ class Committer:
         self._report(linked)
         return base if promote else landed
 
-    async def _link(self, request: CommitExtents) -> int:
+    async def _link(self, request: CommitExtents, units: int = 0) -> int:
         """Link extents, with one request unless they replace very many others. Returns where an append has landed."""
         while True:
-            reply = await self._send(Op.COMMIT_EXTENTS, request, Progress)
+            reply = await self._send(Op.COMMIT_EXTENTS, request, Progress, units)
             linked = reply.linked(request)
             self._contents.committed_extents(reply, linked)
             if linked:
@@ -463,8 +469,9 @@ class Committer:
                 return result.offset_bytes
             request = result.rest
 
-    def _send(self, op: Op, request: CommitInline | CommitExtents, reply: type[R]) -> Awaitable[R]:
-        """Send a commit under the session in which its bytes were written."""
+    def _send(self, op: Op, request: CommitInline | CommitExtents, reply: type[R], units: int = 0) -> Awaitable[R]:
+        """Send a commit of so many ``units`` of the backlog, under the session in which its bytes were written."""
+        self._sent_units = units
         request = msgspec.structs.replace(request, is_promised=self.is_promised, writer=self.opener.uid)
         return self._metadata.mutate(op, request, reply, self.session)
 

@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from weakref import ref
 
+from msgspec.structs import replace
+
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import LayoutConflict, PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import NO_SESSION, ChunkId, SessionId
@@ -63,6 +65,7 @@ log = logging.getLogger("shoal.fs.file_data")
 
 _CLONE_COMMANDS_MAX = 16  # the commands of one call, which no signal interrupts
 _REFUSALS = (errno.EDQUOT, errno.ENOSPC, errno.EFBIG, errno.EPERM, errno.EACCES, errno.EROFS)
+_SKEW_NS_MAX = 100_000_000  # a clock that is further behind would hide changes, so the leader dates them
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +145,8 @@ class FileData(FileView):
         self.is_gathered = False  # the native extension accepts writes to this file, and may have some
         self.dropped: PosixError | None = None  # a new error whenever bytes that were not kept are dropped
         self._written_in = NO_SESSION  # the session under which the file became dirty
+        self._is_clock_behind = False  # the write that made it dirty seemed older than its last change
+        self._written_before_commit_ns = 0  # the time of the last write when the present commit began
         self._appends_waiting = 0  # calls of :meth:`append` in progress
         self._share = Share(services.budget)  # Invariant: it has ``cost_bytes`` when a method here returns
         self._room_bytes = services.budget.bytes_max  # the room for the uncommitted bytes of all files
@@ -251,6 +256,7 @@ class FileData(FileView):
         """Account for a write, and tell write-back that the file is dirty."""
         if not self._share.cost_bytes:
             self._written_in = self._services.metadata.session
+            self._is_clock_behind = 0 < written_ns < self._contents.inode.ctime_ns - _SKEW_NS_MAX
         if is_kept:
             self.kept.add()
         self._written_ns = written_ns
@@ -264,11 +270,19 @@ class FileData(FileView):
             self._services.metadata.keep_times(now)
         return now
 
-    @property
-    def is_dated_here(self) -> bool:
-        """Whether its mtime is that of a write which has returned, and is not committed. It is not if this machine's
-        clock is behind the old mtime."""
-        return bool(self.kept) and self.is_dirty and self.inode.mtime_ns == self._written_ns
+    def dated_for_commit(self) -> Inode | None:
+        """Return :attr:`inode` with the times for the command that is being sent. None: this machine does not date it,
+        because no write has returned since the mtime was set, or because its clock is behind.
+
+        Only the command with the last bytes has the times that programs see. A snapshot may fall between two commands,
+        and a backup would skip the second if both left the same size and mtime.
+        """
+        if not (self.kept and self._written_ns) or self._is_clock_behind:
+            return None
+        if not (self._dirty or self._committer.leaves_units):
+            return self.inode
+        earlier_ns = min(self._written_ns - 1, self._written_before_commit_ns)
+        return replace(self.inode, mtime_ns=earlier_ns, ctime_ns=earlier_ns)
 
     def fill(self, data: Buffer, written_ns: int, offset_bytes: int = 0) -> None:
         """Take over what the native extension has accepted, with the time of the write (0: the inode has it). The
@@ -755,6 +769,7 @@ class FileData(FileView):
 
         def begin() -> None:
             committer.session, committer.is_promised = session or self._written_in, not session and bool(self.kept)
+            self._written_before_commit_ns = self._written_ns
 
         def failed(error: ShoalError) -> None:
             self._failed_under_lock(committer.session, error, of_all=not session)

@@ -81,6 +81,10 @@ class FileView:
         has_bytes = self._dirty.cost_bytes or self.backlog.cost_bytes or self._appends.cost_bytes
         return bool(has_bytes or self._hole.cost_bytes or self._committer.truncation)
 
+    def is_written_after(self, mtime_ns: int) -> bool:
+        """Whether a later write here has replaced this mtime."""
+        return self._written_ns > max(mtime_ns, 0)
+
     @property
     def has_uncommitted_hole(self) -> bool:
         return bool(self._hole.end_bytes)

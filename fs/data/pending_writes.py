@@ -158,8 +158,8 @@ class Backlog:
         self.cost_bytes = 0  # Invariant: the sum of the units' costs
         self.streamed_bytes = 0  # the bytes of the units that were stored ahead of their commit
 
-    def __bool__(self) -> bool:
-        return bool(self._units)
+    def __len__(self) -> int:
+        return len(self._units)
 
     @property
     def units(self) -> tuple[Unit, ...]:

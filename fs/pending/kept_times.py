@@ -72,10 +72,9 @@ class KeptTimes:
         if (file := self._files.peek(request.ino)) is None or not file.is_dirty:
             return request
         mtime_ns, ctime_ns = self._kept_times_ns.get(request.ino, (None, None))
-        if file.is_dated_here:
-            shown = file.inode
-            mtime_ns, ctime_ns = shown.mtime_ns, shown.ctime_ns
-            self._sends_times(shown)
+        if (dated := file.dated_for_commit()) is not None:
+            mtime_ns, ctime_ns = dated.mtime_ns, dated.ctime_ns
+            self._sends_times(dated)
         if mtime_ns is None:
             return request
         return msgspec.structs.replace(request, written_ns=mtime_ns, changed_ns=ctime_ns)
@@ -87,7 +86,9 @@ class KeptTimes:
     def created(self, request: m.Create) -> None:
         """The leader has the file, perhaps without some of its bytes. Their commit keeps an mtime that was set."""
         given = request.attributes
-        if given is not None and given.mtime_ns is not None and self._files.is_dirty(request.ino):
+        if given is None or given.mtime_ns is None or not self._files.is_dirty(request.ino):
+            return
+        if (file := self._files.peek(request.ino)) is None or not file.is_written_after(given.mtime_ns):
             self._kept_times_ns[request.ino] = given.mtime_ns, given.ctime_ns
 
     def session_lost(self) -> None:

@@ -2,6 +2,8 @@
 
 import os
 import time
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -9,6 +11,8 @@ from msgspec.structs import replace
 
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT
+from shoalfs.fs.data.committer import Committer
 from shoalfs.mds.messages import GETATTR, CommitInline, Committed, GetAttr, Op, Patch, SetAttr
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.pending.test_directory_leases import TTL_MS, alone
@@ -131,6 +135,58 @@ async def test_stat_while_a_write_waits_for_memory_does_not_date_it(cluster, mon
             await one.vfs.files.write(number, 0, b"again")
         await one.vfs.files.fsync(number)
         assert (await one.vfs.attributes.getattr(ino)).mtime_ns > told[0] + 10_000_000
+        await one.close(number)
+
+
+@pytest.mark.parametrize("later_bytes", [100_000, CHUNK_BYTES_DEFAULT], ids=["dirty", "taken for a chunk"])
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize("is_kept", [True, False])
+async def test_a_commit_has_no_time_of_a_write_that_it_lacks(cluster, monkeypatch, is_kept, is_new, later_bytes):
+    """A snapshot may have only the first, and a backup of it goes by size and mtime."""
+    async with alone(cluster) as (one, directory):
+        ino, number = await one.make(b"f", directory)
+        if not is_new:
+            await one.vfs.files.fsync(number)
+        await one.vfs.files.write(number, 0, b"1" * later_bytes)
+        await trio.sleep(0.01)
+        file, store, between_ns = one.data_path.peek(ino), Committer._store_in_order, time.time_ns()
+
+        async def store_and_write(self, units):
+            refusal = await store(self, units)
+            await file.write(0, b"2" * later_bytes, is_kept=is_kept)
+            file._take(partial(file._dirty.take_full, CHUNK_BYTES_DEFAULT))
+            return refusal
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Committer, "_store_in_order", store_and_write)
+            await file.flush(durable=False)
+        first, told = file.committed_inode, file.inode
+        await one.vfs.files.fsync(number)
+        assert first.size_bytes == later_bytes
+        assert first.mtime_ns < between_ns < file.committed_inode.mtime_ns
+        if is_kept:
+            assert (file.committed_inode.mtime_ns, file.committed_inode.ctime_ns) == (told.mtime_ns, told.ctime_ns)
+        await one.close(number)
+
+
+@pytest.mark.parametrize("behind_s", [0.05, 5])
+async def test_only_a_clock_that_is_far_behind_leaves_the_times_to_the_leader(cluster, monkeypatch, behind_s):
+    """An incremental backup asks whether the ctime is later than its last run."""
+    async with cluster.client() as one:
+        ino = await one.write_file(b"f", bytes(100_000))
+        before = await one.vfs.attributes.setattr(SetAttr(ROOT, ino, mtime_ns=1))
+        number, _ = await one.vfs.files.open(ROOT, ino, os.O_RDWR)
+        written_ns = before.ctime_ns - int(behind_s * 1e9)
+        monkeypatch.setattr("shoalfs.fs.data.file_data.time", Mock(time_ns=lambda: written_ns))
+        await one.vfs.files.write(number, 0, b"new")
+        await trio.sleep(0.01)
+        commit_ns = time.time_ns()
+        await one.vfs.files.fsync(number)
+        after = await one.vfs.attributes.getattr(ino)
+        if behind_s > 1:
+            assert after.mtime_ns == after.ctime_ns >= commit_ns
+        else:
+            assert after.mtime_ns == written_ns
         await one.close(number)
 
 
