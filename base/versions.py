@@ -61,7 +61,7 @@ GARBAGE_SIZES: Final = Feature("garbage-sizes", 15)
 ABANDONED_FILES: Final = Feature("abandoned-files", 15)
 CLEARTEXT: Final = Feature("cleartext", 15)
 LASTING_CLAIMS: Final = Feature("lasting-claims", 15)
-TRUNCATION_TIMES: Final = Feature("truncation-times", 15)
+LATE_TIMES: Final = Feature("late-times", 15)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -100,7 +100,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     ABANDONED_FILES,
     CLEARTEXT,
     LASTING_CLAIMS,
-    TRUNCATION_TIMES,
+    LATE_TIMES,
 )
 
 OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused

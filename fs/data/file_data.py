@@ -256,12 +256,16 @@ class FileData(FileView):
         """Account for a write, and tell write-back that the file is dirty."""
         if not self._share.cost_bytes:
             self._written_in = self._services.metadata.session
-            self._is_clock_behind = 0 < written_ns < self._contents.inode.ctime_ns - _SKEW_NS_MAX
+            self._is_clock_behind = self._is_far_behind(written_ns)
         if is_kept:
             self.kept.add()
         self._written_ns = written_ns
         self.recharge()
         self._services.wrote(self)
+
+    def _is_far_behind(self, now_ns: int) -> bool:
+        """Whether this machine's clock shows a time well before the file's last change."""
+        return 0 < now_ns < self._contents.inode.ctime_ns - _SKEW_NS_MAX
 
     def shown(self) -> Inode:
         """Return :attr:`inode` for a program, and see to it that the commit keeps its modification time."""
@@ -281,8 +285,9 @@ class FileData(FileView):
             return None
         if not (self._dirty or self._committer.leaves_units):
             return self.inode
-        earlier_ns = min(self._written_ns - 1, self._written_before_commit_ns)
-        return replace(self.inode, mtime_ns=earlier_ns, ctime_ns=earlier_ns)
+        committed = self._contents.inode
+        earlier_ns = min(self._written_ns - 1, self._written_before_commit_ns or committed.mtime_ns)
+        return replace(self.inode, mtime_ns=earlier_ns, ctime_ns=max(earlier_ns, committed.ctime_ns))
 
     def fill(self, data: Buffer, written_ns: int, offset_bytes: int = 0) -> None:
         """Take over what the native extension has accepted, with the time of the write (0: the inode has it). The
@@ -584,8 +589,9 @@ class FileData(FileView):
         return self.inode
 
     def _truncate_later(self, at_ns: int) -> None:
+        changed_ns = None if self._is_far_behind(at_ns) else at_ns
         self._committer.truncation = SetAttr(
-            ROOT_CREDENTIALS, self.ino, size_bytes=0, mtime_ns=at_ns, by_handle=True, changed_ns=at_ns
+            ROOT_CREDENTIALS, self.ino, size_bytes=0, mtime_ns=at_ns, by_handle=True, changed_ns=changed_ns
         )
         self._wrote(at_ns)
 

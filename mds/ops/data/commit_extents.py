@@ -24,8 +24,9 @@ from shoalfs.base.limits import (
     EXTENTS_PER_COMMIT_MAX,
     FILE_SIZE_BYTES_MAX,
     INLINE_BYTES_MAX,
+    TIME_NS_MIN,
 )
-from shoalfs.base.versions import ENTRY_ROWS, INLINE_EXTENTS, TRIM_FIRST, Feature
+from shoalfs.base.versions import ENTRY_ROWS, INLINE_EXTENTS, LATE_TIMES, TRIM_FIRST, Feature
 from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Extent, Inode, Progress, Receipt, Storage
 from shoalfs.mds.model import extents, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
@@ -74,6 +75,9 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progre
         left, left_from_bytes = _link(edit, placed, context.cluster_version)
     elif placed:
         left, left_from_bytes = len(placed), placed[0].offset_bytes
+    written_ns = context.written_ns(request.written_ns)
+    if left and written_ns is not None and LATE_TIMES.is_in(context.cluster_version):
+        written_ns = max(written_ns - 1, TIME_NS_MIN)  # a backup of this state must not pass for the last one
     if left:
         ends = [extent.end_bytes for extent in placed[: len(placed) - left]]
         if left_from_bytes > placed[-left].offset_bytes:
@@ -82,7 +86,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progre
     written = inodes.content_changed(
         inode,
         context.changed_ns(request.changed_ns, inode.ctime_ns),
-        written_ns=context.written_ns(request.written_ns),
+        written_ns=written_ns,
         size_bytes=size_bytes,
         storage=Storage.EXTENTS if placed else inode.storage,
         **edit.settle(context.now_ns),

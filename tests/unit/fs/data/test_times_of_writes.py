@@ -138,6 +138,20 @@ async def test_stat_while_a_write_waits_for_memory_does_not_date_it(cluster, mon
         await one.close(number)
 
 
+async def flush_around(file, monkeypatch, call):
+    """Commit the file, and await ``call()`` when its chunks are stored."""
+    store = Committer._store_in_order
+
+    async def store_and_call(self, units):
+        refusal = await store(self, units)
+        await call()
+        return refusal
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Committer, "_store_in_order", store_and_call)
+        await file.flush(durable=False)
+
+
 @pytest.mark.parametrize("later_bytes", [100_000, CHUNK_BYTES_DEFAULT], ids=["dirty", "taken for a chunk"])
 @pytest.mark.parametrize("is_new", [False, True])
 @pytest.mark.parametrize("is_kept", [True, False])
@@ -149,17 +163,13 @@ async def test_a_commit_has_no_time_of_a_write_that_it_lacks(cluster, monkeypatc
             await one.vfs.files.fsync(number)
         await one.vfs.files.write(number, 0, b"1" * later_bytes)
         await trio.sleep(0.01)
-        file, store, between_ns = one.data_path.peek(ino), Committer._store_in_order, time.time_ns()
+        file, between_ns = one.data_path.peek(ino), time.time_ns()
 
-        async def store_and_write(self, units):
-            refusal = await store(self, units)
+        async def write():
             await file.write(0, b"2" * later_bytes, is_kept=is_kept)
             file._take(partial(file._dirty.take_full, CHUNK_BYTES_DEFAULT))
-            return refusal
 
-        with monkeypatch.context() as patch:
-            patch.setattr(Committer, "_store_in_order", store_and_write)
-            await file.flush(durable=False)
+        await flush_around(file, monkeypatch, write)
         first, told = file.committed_inode, file.inode
         await one.vfs.files.fsync(number)
         assert first.size_bytes == later_bytes
@@ -167,6 +177,59 @@ async def test_a_commit_has_no_time_of_a_write_that_it_lacks(cluster, monkeypatc
         if is_kept:
             assert (file.committed_inode.mtime_ns, file.committed_inode.ctime_ns) == (told.mtime_ns, told.ctime_ns)
         await one.close(number)
+
+
+async def test_attributes_of_a_new_file_keep_their_times_around_a_write_during_its_commit(cluster, monkeypatch):
+    async with alone(cluster) as (one, directory):
+        ino, number = await one.make(b"f", directory)
+        await one.vfs.files.write(number, 0, bytes(100_000))
+        await one.vfs.attributes.setattr(SetAttr(ROOT, ino, mtime_ns=7))
+        file = one.data_path.peek(ino)
+
+        async def write_and_chmod():
+            await one.vfs.files.write(number, 0, b"later")
+            await trio.sleep(0.01)
+            told.append(await one.vfs.attributes.setattr(SetAttr(ROOT, ino, mode=0o600)))
+
+        told = []
+        await flush_around(file, monkeypatch, write_and_chmod)
+        assert file.committed_inode.mtime_ns == 7
+        await one.vfs.files.fsync(number)
+        assert file.committed_inode.mtime_ns == told[0].mtime_ns
+        assert 0 <= file.committed_inode.ctime_ns - told[0].ctime_ns <= 1
+        await one.close(number)
+
+
+async def test_only_the_last_part_of_a_divided_commit_has_its_mtime(cluster, monkeypatch):
+    async with cluster.client() as one:
+        ino = await one.write_file(b"f", bytes(100_000))
+        number, _ = await one.vfs.files.open(ROOT, ino, os.O_RDWR)
+        for offset in range(0, 10_000, 10):
+            await one.vfs.files.write(number, offset, b"x")
+        await one.vfs.files.fsync(number)
+        await one.vfs.files.write(number, 0, b"y" * 100_000)
+        send, told_ns, committed_ns = Committer._send, one.data_path.peek(ino).inode.mtime_ns, []
+
+        async def note(*arguments):
+            reply = await send(*arguments)
+            committed_ns.append(reply.inode.mtime_ns)
+            return reply
+
+        monkeypatch.setattr(Committer, "_send", note)
+        await one.vfs.files.fsync(number)
+        assert max(committed_ns[:-1]) < committed_ns[-1] == told_ns
+        await one.close(number)
+
+
+async def test_the_leader_sets_the_ctime_of_a_truncation_by_a_clock_that_is_far_behind(cluster, monkeypatch):
+    async with alone(cluster) as (one, directory):
+        ino, number = await one.make(b"f", directory)
+        await one.vfs.files.write(number, 0, bytes(100_000))
+        await sync(one, ino, number)
+        monkeypatch.setattr("shoalfs.fs.data.file_data.time", Mock(time_ns=lambda: 1))
+        before_ns = time.time_ns()
+        await sync(one, ino, (await one.vfs.files.open(ROOT, ino, os.O_RDWR | os.O_TRUNC))[0])
+        assert (await one.vfs.attributes.getattr(ino)).ctime_ns >= before_ns
 
 
 @pytest.mark.parametrize("behind_s", [0.05, 5])

@@ -4,7 +4,7 @@ import pytest
 
 from harness.in_process.metadata import ROOT, SECOND_NS, Metadata
 from shoalfs.base.ids import SessionId
-from shoalfs.base.versions import TRUNCATION_TIMES
+from shoalfs.base.versions import LATE_TIMES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import store_format
 from shoalfs.mds.store.context import Context
@@ -20,7 +20,7 @@ def test_it_is_after_the_old_one_and_not_from_the_future(asked_ns, version, ctim
 
 @pytest.mark.parametrize("is_on", [False, True])
 def test_a_late_truncation_keeps_its_ctime_once_all_nodes_can_read_it(monkeypatch, is_on):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", TRUNCATION_TIMES.version - (not is_on))
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", LATE_TIMES.version - (not is_on))
     md = Metadata()
     made = md.create(b"f")
     shown_ns = made.ctime_ns + 5
