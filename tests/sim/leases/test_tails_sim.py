@@ -72,11 +72,11 @@ def a_merge_joins_the_pieces_backwards(patch: pytest.MonkeyPatch) -> None:
 
 
 def an_append_goes_where_its_mount_saw_the_end(patch: pytest.MonkeyPatch) -> None:
-    def placed(self, request, real=Committer._link):
+    def placed(self, request, units=0, real=Committer._link):
         if request.append and request.extents[0].is_inline:
             extent = msgspec.structs.replace(request.extents[0], offset_bytes=self._contents.inode.size_bytes)
             request = msgspec.structs.replace(request, extents=(extent,), append=False)
-        return real(self, request)
+        return real(self, request, units)
 
     patch.setattr(Committer, "_link", placed)
 
