@@ -45,6 +45,7 @@ from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import Backlog, ClosedBytes, Unit, patches_of
 from shoalfs.fs.data.read_merge import join
 from shoalfs.fs.data.reservation import Reservation
+from shoalfs.fs.data.write_times import is_far_behind, mtime_after
 from shoalfs.mds.messages import (
     NOW,
     ROOT_CREDENTIALS,
@@ -65,7 +66,6 @@ log = logging.getLogger("shoal.fs.file_data")
 
 _CLONE_COMMANDS_MAX = 16  # the commands of one call, which no signal interrupts
 _REFUSALS = (errno.EDQUOT, errno.ENOSPC, errno.EFBIG, errno.EPERM, errno.EACCES, errno.EROFS)
-_SKEW_NS_MAX = 100_000_000  # a clock that is further behind would hide changes, so the leader dates them
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,8 +145,6 @@ class FileData(FileView):
         self.is_gathered = False  # the native extension accepts writes to this file, and may have some
         self.dropped: PosixError | None = None  # a new error whenever bytes that were not kept are dropped
         self._written_in = NO_SESSION  # the session under which the file became dirty
-        self._is_clock_behind = False  # the write that made it dirty seemed older than its last change
-        self._written_before_commit_ns = 0  # the time of the last write when the present commit began
         self._appends_waiting = 0  # calls of :meth:`append` in progress
         self._share = Share(services.budget)  # Invariant: it has ``cost_bytes`` when a method here returns
         self._room_bytes = services.budget.bytes_max  # the room for the uncommitted bytes of all files
@@ -254,23 +252,18 @@ class FileData(FileView):
 
     def _wrote(self, written_ns: int, *, is_kept: bool = True) -> None:
         """Account for a write, and tell write-back that the file is dirty."""
-        if not self._share.cost_bytes:
+        if was_clean := not self._share.cost_bytes:
             self._written_in = self._services.metadata.session
-            self._is_clock_behind = self._is_far_behind(written_ns)
         if is_kept:
             self.kept.add()
-        self._written_ns = written_ns
+        self._times.wrote(written_ns, self._contents.inode, was_clean=was_clean)
         self.recharge()
         self._services.wrote(self)
-
-    def _is_far_behind(self, now_ns: int) -> bool:
-        """Whether this machine's clock shows a time well before the file's last change."""
-        return 0 < now_ns < self._contents.inode.ctime_ns - _SKEW_NS_MAX
 
     def shown(self) -> Inode:
         """Return :attr:`inode` for a program, and see to it that the commit keeps its modification time."""
         now = self.inode
-        if not now.size_bytes or (self._written_ns and self.is_dirty):
+        if not now.size_bytes or (self._times.last_ns and self.is_dirty):
             self._services.metadata.keep_times(now)
         return now
 
@@ -278,16 +271,14 @@ class FileData(FileView):
         """Return :attr:`inode` with the times for the command that is being sent. None: this machine does not date it,
         because no write has returned since the mtime was set, or because its clock is behind.
 
-        Only the command with the last bytes has the times that programs see. A snapshot may fall between two commands,
-        and a backup would skip the second if both left the same size and mtime.
+        Only the command with the last bytes has the times that programs see.
         """
-        if not (self.kept and self._written_ns) or self._is_clock_behind:
+        if not (self.kept and self._times.last_ns) or self._times.is_clock_behind:
             return None
         if not (self._dirty or self._committer.leaves_units):
             return self.inode
-        committed = self._contents.inode
-        earlier_ns = min(self._written_ns - 1, self._written_before_commit_ns or committed.mtime_ns)
-        return replace(self.inode, mtime_ns=earlier_ns, ctime_ns=max(earlier_ns, committed.ctime_ns))
+        mtime_ns, ctime_ns = self._times.after_some(self._contents.inode)
+        return replace(self.inode, mtime_ns=mtime_ns, ctime_ns=ctime_ns)
 
     def fill(self, data: Buffer, written_ns: int, offset_bytes: int = 0) -> None:
         """Take over what the native extension has accepted, with the time of the write (0: the inode has it). The
@@ -440,8 +431,8 @@ class FileData(FileView):
             return None
         try:
             if is_new and self._appends:
-                self._put(0, self._appends.take(), self._written_ns, is_given=True)
-            if is_new and (self._written_ns or not self.size_bytes):
+                self._put(0, self._appends.take(), self._times.last_ns, is_given=True)
+            if is_new and (self._times.last_ns or not self.size_bytes):
                 self._services.metadata.keep_times(self.inode)  # or files would be ordered by their commits
             if is_new and self._closes and self._dirty:
                 self._take_back()
@@ -589,9 +580,10 @@ class FileData(FileView):
         return self.inode
 
     def _truncate_later(self, at_ns: int) -> None:
-        changed_ns = None if self._is_far_behind(at_ns) else at_ns
+        committed = self._contents.inode
+        mtime_ns, changed_ns = mtime_after(at_ns, committed), None if is_far_behind(at_ns, committed) else at_ns
         self._committer.truncation = SetAttr(
-            ROOT_CREDENTIALS, self.ino, size_bytes=0, mtime_ns=at_ns, by_handle=True, changed_ns=changed_ns
+            ROOT_CREDENTIALS, self.ino, size_bytes=0, mtime_ns=mtime_ns, by_handle=True, changed_ns=changed_ns
         )
         self._wrote(at_ns)
 
@@ -775,7 +767,7 @@ class FileData(FileView):
 
         def begin() -> None:
             committer.session, committer.is_promised = session or self._written_in, not session and bool(self.kept)
-            self._written_before_commit_ns = self._written_ns
+            self._times.before_commit_ns = self._times.last_ns
 
         def failed(error: ShoalError) -> None:
             self._failed_under_lock(committer.session, error, of_all=not session)

@@ -15,6 +15,7 @@ from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.last_hole import LastHole
 from shoalfs.fs.data.pending_writes import Backlog
 from shoalfs.fs.data.read_merge import gaps_in
+from shoalfs.fs.data.write_times import WriteTimes
 from shoalfs.mds.messages import Extent, Inode
 
 
@@ -33,7 +34,7 @@ class FileView:
         self._dirty = DirtyRanges(contents.inode.chunk_bytes)
         self._appends = Appends(contents, committer)
         self._hole = LastHole()
-        self._written_ns = 0  # time of the last write here, by this machine's clock; 0: as in :attr:`committed_inode`
+        self._times = WriteTimes()
 
     @property
     def inode(self) -> Inode:
@@ -41,11 +42,7 @@ class FileView:
         inode = self._contents.inode
         if not (cost_bytes := self.cost_bytes):
             return inode
-        mtime_ns, ctime_ns = inode.mtime_ns, inode.ctime_ns
-        if self._written_ns:
-            # An mtime after the ctime was set by a program, and is valid until the next write.
-            mtime_ns = max(inode.mtime_ns if inode.mtime_ns <= inode.ctime_ns else 0, self._written_ns)
-            ctime_ns = max(inode.ctime_ns, self._written_ns)
+        mtime_ns, ctime_ns = self._times.after_all(inode)
         size_bytes = self.size_bytes
         used_bytes = min(size_bytes, inode.used_bytes + cost_bytes - self._hole.cost_bytes)
         return msgspec.structs.replace(
@@ -83,7 +80,7 @@ class FileView:
 
     def is_written_after(self, mtime_ns: int) -> bool:
         """Whether a later write here has replaced this mtime."""
-        return self._written_ns > max(mtime_ns, 0)
+        return self._times.last_ns > max(mtime_ns, 0)
 
     @property
     def has_uncommitted_hole(self) -> bool:
@@ -163,7 +160,7 @@ class FileView:
         yet. Returns the current ones."""
         self._contents.learn(inode)
         if mtime:
-            self._written_ns = 0  # the program's time counts
+            self._times.last_ns = 0  # the program's time counts
         return self.inode
 
     def forget(self) -> None:

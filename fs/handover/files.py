@@ -99,6 +99,8 @@ class KeptFile(FileData):
             return
         if (last := entries[-1][0]).offset_bytes == DATED:
             super().attributes_set(msgspec.structs.replace(self.committed_inode, mtime_ns=last.written_ns), mtime=True)
+        else:
+            self._times.last_ns = last.written_ns  # no new write: one that is committed must not raise the mtime again
         self._services.metadata.keep_times(self.inode)  # no record says whether a program has seen them
 
     def _put(
@@ -132,7 +134,7 @@ class KeptFile(FileData):
         """
         count = await super().write(offset_bytes, data, is_kept=is_kept)
         kept = self._kept
-        if self.kept and not kept.journal.add(self.ino, offset_bytes, data, self._written_ns):
+        if self.kept and not kept.journal.add(self.ino, offset_bytes, data, self._times.last_ns):
             await self.flush(durable=False)
         return count
 
@@ -140,7 +142,7 @@ class KeptFile(FileData):
         journal = self._kept.journal
         if not journal.has_room or not super().resize_in_memory(size_bytes):
             return False
-        journal.record(Entry(self.ino, RESIZED - size_bytes, 0, self._written_ns))
+        journal.record(Entry(self.ino, RESIZED - size_bytes, 0, self._times.last_ns))
         return True
 
     def append_in_memory(self, data: Buffer, *, is_new: bool = False) -> bool:
@@ -151,7 +153,7 @@ class KeptFile(FileData):
         if not super().append_in_memory(data, is_new=is_new):
             return False
         ledger.applied(requests.APPEND, b"")
-        journal.record(Entry(self.ino, offset_bytes, len(data), self._written_ns))
+        journal.record(Entry(self.ino, offset_bytes, len(data), self._times.last_ns))
         return True
 
     async def append(self, data: Buffer) -> int:

@@ -253,6 +253,32 @@ async def test_only_a_clock_that_is_far_behind_leaves_the_times_to_the_leader(cl
         await one.close(number)
 
 
+@pytest.mark.parametrize("end", [sync, close])
+@pytest.mark.parametrize("behind_s", [0.05, 5])
+@pytest.mark.parametrize("size_bytes", [10, 100_000])
+@pytest.mark.parametrize("change", ["write", "append", "truncate", "truncate and write"])
+async def test_a_change_raises_the_mtime_although_the_clock_is_behind(
+    cluster, monkeypatch, change, size_bytes, behind_s, end
+):
+    """Or make, git and Python's cache of modules would take the file for unchanged."""
+    async with alone(cluster) as (one, directory):
+        ino, number = await one.make(b"f", directory)
+        await one.vfs.files.write(number, 0, bytes(size_bytes))
+        await sync(one, ino, number)
+        before = (await one.session.read(GETATTR, GetAttr(ino))).body.inode
+        clock = Mock(time_ns=lambda: before.mtime_ns - int(behind_s * 1e9))
+        monkeypatch.setattr("shoalfs.fs.data.file_data.time", clock)
+        flags = {"write": 0, "append": os.O_APPEND}.get(change, os.O_TRUNC)
+        number, _ = await one.vfs.files.open(ROOT, ino, os.O_RDWR | flags)
+        if change != "truncate":
+            await one.vfs.files.write(number, 0, b"y" * size_bytes)
+        told, _ = one.vfs.attributes.for_kernel(await one.vfs.attributes.stat(ino))
+        await end(one, ino, number)
+        await one.commits.commit_queue()
+        after = (await one.session.read(GETATTR, GetAttr(ino))).body.inode
+        assert before.mtime_ns < told.mtime_ns == after.mtime_ns <= after.ctime_ns
+
+
 async def test_files_are_in_the_order_in_which_they_were_written(cluster):
     """Though one is looked at and the others are not, and all are committed together."""
     async with alone(cluster) as (one, directory):

@@ -148,18 +148,19 @@ async def test_a_successor_knows_of_which_files_the_kernel_has_an_old_state(proc
 
 
 @pytest.mark.parametrize("is_seen", [True, False])
-async def test_a_write_by_a_late_clock_moves_the_mtime_unless_that_may_have_been_seen(process, monkeypatch, is_seen):
+async def test_the_leader_dates_a_write_by_a_late_clock_unless_it_may_have_been_seen(process, monkeypatch, is_seen):
     monkeypatch.setattr("shoalfs.fs.data.file_data.time", Mock(time_ns=lambda: 1))
     async with process() as (_, vfs, _):
         inode, number, _ = await vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
         await vfs.files.write(number, 0, b"x")
         if is_seen:
-            assert (await vfs.attributes.stat(inode.ino)).mtime_ns == inode.mtime_ns
+            assert (await vfs.attributes.stat(inode.ino)).mtime_ns == inode.mtime_ns + 1
         else:
             await vfs.files.flush(number)
     async with process() as (_, vfs, _), process.cluster.client() as other:
         await vfs.files.flush(number)
-        assert ((await other.vfs.attributes.getattr(inode.ino)).mtime_ns == inode.mtime_ns) == is_seen
+        later_ns = (await other.vfs.attributes.getattr(inode.ino)).mtime_ns - inode.mtime_ns
+        assert later_ns == 1 if is_seen else later_ns > 1
 
 
 async def test_an_outcome_outlasts_its_slot_and_several_successors(process):
