@@ -14,8 +14,9 @@ from typing import NamedTuple
 
 from bench.calls.rows import Row, fresh
 
-from harness.cluster import COMMAND_S, Cluster, wait_until
+from harness.cluster import COMMAND_S, Cluster
 from harness.commands import run_command
+from harness.waits import wait_until
 
 KINDS = ("mount", "mds", "chunkserver")
 COLUMNS = (*KINDS, "requests")  # the last: to the leader, without those that timers send

@@ -20,9 +20,9 @@ from pathlib import Path
 from bench.metadata.leader import PORT, REQUEST, START_S, WHO, Client, busy_ns, certify, find_leader, start_nodes
 from msgspec.msgpack import decode
 
-from harness.cluster import wait_until
 from harness.daemons.scraping import own_host
 from harness.machine import cgroup
+from harness.waits import wait_until
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import readers as r

@@ -5,8 +5,9 @@ import json
 import random
 from pathlib import Path
 
-from harness.cluster import COMMAND_S, wait_until
+from harness.cluster import COMMAND_S
 from harness.daemons.certified import Certified
+from harness.waits import wait_until
 
 DATA = random.Random(1).randbytes(1 << 20)
 NETWORK = "127.0.0.0/8"

@@ -12,8 +12,9 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from harness.cluster import shoal, wait_until
+from harness.cluster import shoal
 from harness.kubernetes.csi import BLOCK, GIB, SHARED, Site, capability, refused, site_of
+from harness.waits import wait_until
 from shoalfs.csi import encoding
 from shoalfs.csi import messages as m
 from shoalfs.csi.cluster import Cluster

@@ -10,8 +10,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from harness.cluster import COMMAND_S, wait_until
+from harness.cluster import COMMAND_S
 from harness.kubernetes.csi import GIB, Site, refused, site_of
+from harness.waits import wait_until
 from shoalfs.csi import messages as m
 
 _DYING = Path(__file__).parents[1] / "harness/kubernetes/dying_driver.py"

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import COMMAND_S, require_fuse, wait_until
+from harness.cluster import COMMAND_S, require_fuse
 from harness.commands import run_command
 from harness.daemons.scraping import own_host
 from harness.kubernetes.csi import BLOCK, SHARED, Driver, capability, clear_mounts, refused
+from harness.waits import wait_until
 from shoalfs.csi import messages as m
 
 READERS = capability(m.Mode.MULTI_NODE_READER_ONLY)

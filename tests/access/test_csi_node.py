@@ -10,9 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness.cluster import COMMAND_S, wait_until
+from harness.cluster import COMMAND_S
 from harness.frozen import freeze, require_erofs
 from harness.kubernetes.csi import BLOCK, SHARED, capability, refused, site_of
+from harness.waits import wait_until
 from shoalfs.csi import bind_mounts
 from shoalfs.csi import messages as m
 from shoalfs.host import processes

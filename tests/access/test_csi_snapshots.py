@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from harness.cluster import wait_until
 from harness.daemons.stored import describe
 from harness.kubernetes.csi import GIB, SHARED, refused, site_of
+from harness.waits import wait_until
 from shoalfs.csi import messages as m
 
 LARGE = bytes(range(251)) * 4_000

@@ -22,9 +22,10 @@ from pathlib import Path
 import pytest
 
 import shoalfs
-from harness.cluster import shoal, wait_until
+from harness.cluster import shoal
 from harness.frozen import freeze, require_erofs, tree_of
 from harness.users import NOBODY, run_as
+from harness.waits import wait_until
 from shoalfs.__main__ import main
 from shoalfs.cli import mount_helper
 from shoalfs.client.datasets import loop_device, mounting

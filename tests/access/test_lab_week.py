@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import COMMAND_S, Cluster, wait_until
+from harness.cluster import COMMAND_S, Cluster
 from harness.commands import run_command
+from harness.waits import wait_until
 
 PAGE = (Path(__file__).parents[2] / "docs/operations/lab.md").read_text()
 USERS = {"root": 0, "alice": 41_001, "bob": 41_002}

@@ -14,9 +14,10 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
+from harness.cluster import COMMAND_S, require_fuse, shoal
 from harness.daemons.certified import Certified, own_host
 from harness.daemons.scraping import MOUNT_METRICS, value
+from harness.waits import wait_until
 from shoalfs.base.errors import ChunkMissing, ShoalError
 from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.cache.group import Group

@@ -10,9 +10,9 @@ import sys
 import pytest
 
 import shoalfs
-from harness.cluster import wait_until
 from harness.daemons.parts import configuration, running
 from harness.users import run_as
+from harness.waits import wait_until
 
 PRELUDE = "import os, sys, shoalfs\nclient = shoalfs.connect(sys.argv[1])\n"
 

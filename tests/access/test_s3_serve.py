@@ -14,8 +14,9 @@ import trustme
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.scraping import own_host
+from harness.waits import wait_until
 from shoalfs.host import processes
 
 HOST, PORT = own_host(), 19_780  # below those that the kernel gives out

@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import COMMAND_S, Cluster, wait_until
+from harness.cluster import COMMAND_S, Cluster
 from harness.commands import run_command
+from harness.waits import wait_until
 from shoalfs.host import processes
 
 GUIDE = Path(__file__).parents[2] / "docs/guide"

@@ -12,9 +12,9 @@ from urllib.parse import urlsplit
 import pytest
 import trustme
 
-from harness.cluster import shoal, wait_until
+from harness.cluster import shoal
 from harness.commands import start_server
-from harness.waits import sync
+from harness.waits import sync, wait_until
 
 
 def get(address, path, method="GET", context=None, **headers):

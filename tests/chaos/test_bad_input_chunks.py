@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.parts import (
     assert_no_traceback,
     collecting_soon,
@@ -30,6 +30,7 @@ from harness.daemons.parts import (
 )
 from harness.faults.damage import flipped, moved_away, occurrences
 from harness.refusals import failing
+from harness.waits import wait_until
 from shoalfs.base.limits import BLOCK_BYTES, MIB
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.target_dir import TargetDirectory

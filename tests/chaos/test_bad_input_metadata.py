@@ -16,7 +16,7 @@ from random import Random
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.parts import (
     assert_no_traceback,
     configuration,
@@ -29,6 +29,7 @@ from harness.daemons.parts import (
 )
 from harness.faults.damage import damaged_row, flipped, moved_away, replaced
 from harness.refusals import failing
+from harness.waits import wait_until
 from shoalfs.base.ids import InodeId, NodeId
 from shoalfs.mds.raft.journal import create_journal
 from shoalfs.mds.raft.journal_format import decode_header, scan_segment

@@ -21,9 +21,10 @@ import msgspec
 import pytest
 import trio
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.parts import assert_no_traceback, configuration, one_line, write_configuration
 from harness.refusals import failing
+from harness.waits import wait_until
 from harness.workloads import workload
 from harness.workloads.load import Workload
 from shoalfs.base.errors import BadMessage, ChunkNotReserved, PosixError, ShoalError, StaleReceipt

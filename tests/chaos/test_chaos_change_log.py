@@ -14,11 +14,12 @@ from functools import partial
 from pathlib import Path
 
 import shoalfs
-from harness.cluster import require_fuse, wait_until
+from harness.cluster import require_fuse
 from harness.commands import start_server
 from harness.daemons.mds_group import SERVES_S, metadata_group
 from harness.machine.hosts import require_hosts, run
 from harness.users import run_as
+from harness.waits import wait_until
 from harness.workloads.replay import replay
 from shoalfs.host import mountpoint
 

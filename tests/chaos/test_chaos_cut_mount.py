@@ -20,9 +20,10 @@ from typing import Any
 import pytest
 
 from chaos.test_chaos_leases import TTL_S, assert_waited_for_lease
-from harness.cluster import require_fuse, shoal, wait_until
+from harness.cluster import require_fuse, shoal
 from harness.daemons.data_cluster import DataCluster, data_cluster
 from harness.machine.hosts import require_hosts
+from harness.waits import wait_until
 
 PROGRAM = """
 import fcntl, json, os, sys

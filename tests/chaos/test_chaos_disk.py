@@ -16,10 +16,11 @@ from random import Random
 import pytest
 
 from chaos.test_chaos_redundancy import HUNG_S, check_files, files, impatient, is_whole, rows, status
-from harness.cluster import Cluster, require_fuse, wait_until
+from harness.cluster import Cluster, require_fuse
 from harness.daemons.parts import assert_no_traceback, configuration, running
 from harness.machine.hosts import run
 from harness.machine.loops import mount_image
+from harness.waits import wait_until
 from harness.workloads.load import Workload
 from shoalfs.base.limits import MIB
 

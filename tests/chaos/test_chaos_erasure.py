@@ -10,7 +10,8 @@ from random import Random
 import pytest
 
 from chaos.test_chaos_redundancy import HUNG_S, damage, give_up, is_whole, rows
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
+from harness.waits import wait_until
 from shoalfs.base.erasure import is_there
 from shoalfs.base.limits import KIB, MIB
 

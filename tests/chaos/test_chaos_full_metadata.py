@@ -15,11 +15,12 @@ from typing import Any
 
 import pytest
 
-from harness.cluster import require_fuse, shoal, wait_until
+from harness.cluster import require_fuse, shoal
 from harness.kept_logs import keep_logs
 from harness.machine.hosts import run
 from harness.machine.loops import mount_image
 from harness.machine.thin_disk import require_thin_disk
+from harness.waits import wait_until
 from shoalfs.host import mountpoint
 from shoalfs.process.config import render
 

@@ -7,7 +7,8 @@ from contextlib import suppress
 
 import pytest
 
-from harness.cluster import require_fuse, wait_until
+from harness.cluster import require_fuse
+from harness.waits import wait_until
 from harness.workloads.churn import small_cluster
 from shoalfs.base.limits import MIB
 

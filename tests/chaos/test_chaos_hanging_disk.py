@@ -17,9 +17,10 @@ from random import Random
 import pytest
 
 from chaos.test_chaos_redundancy import HUNG_S, check_files, files, give_up, is_whole, rows, status
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.parts import assert_no_traceback, configuration, running, small_disk
 from harness.machine.hosts import run
+from harness.waits import wait_until
 from harness.workloads.load import Workload
 from shoalfs.host import processes
 

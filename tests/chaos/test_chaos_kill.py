@@ -13,9 +13,9 @@ from random import Random
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.refusals import failing
-from harness.waits import sync
+from harness.waits import sync, wait_until
 from harness.workloads.load import Workload
 from harness.workloads.workload import stored_bytes
 

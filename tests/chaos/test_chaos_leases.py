@@ -18,9 +18,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.parts import configuration, running
 from harness.refusals import failing
+from harness.waits import wait_until
 from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.cli.commands import session
 from shoalfs.mds.client.session import SESSION_RENEWALS_PER_TTL

@@ -5,10 +5,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.cluster import require_fuse, wait_until
+from harness.cluster import require_fuse
 from harness.daemons.data_cluster import DataCluster, data_cluster
 from harness.faults.data_nemesis import DataLoad, DataNemesis
 from harness.machine.hosts import require_hosts
+from harness.waits import wait_until
 
 
 @pytest.fixture

@@ -6,7 +6,8 @@ import shutil
 import tomllib
 from pathlib import Path
 
-from harness.cluster import Cluster, shoal, wait_until
+from harness.cluster import Cluster, shoal
+from harness.waits import wait_until
 
 MIB = 1 << 20
 

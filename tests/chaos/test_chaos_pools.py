@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from chaos.test_chaos_redundancy import HUNG_S, is_whole
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.parts import one_line
-from harness.waits import sync
+from harness.waits import sync, wait_until
 from harness.workloads.workload import stored_bytes
 
 

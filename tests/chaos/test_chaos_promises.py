@@ -10,9 +10,10 @@ from contextlib import ExitStack, contextmanager
 from itertools import count
 from pathlib import Path
 
-from harness.cluster import require_fuse, wait_until
+from harness.cluster import require_fuse
 from harness.daemons.data_cluster import data_cluster
 from harness.machine.hosts import require_hosts, run
+from harness.waits import wait_until
 from harness.workloads import promise_programs
 from harness.workloads.promises import violations
 from shoalfs.base.limits import SESSION_TTL_MS

@@ -11,9 +11,10 @@ from random import Random
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.parts import configuration, one_line, running
 from harness.faults.damage import occurrences
+from harness.waits import wait_until
 from harness.workloads.load import Workload
 from harness.workloads.workload import stored_bytes
 from shoalfs.base.ids import TargetId

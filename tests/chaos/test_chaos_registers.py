@@ -20,7 +20,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
+from harness.waits import wait_until
 from sim.raft.check_registers import RegisterCall, is_linearizable
 
 CALLS = 50  # of each program before the fault, and again after it

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import wait_until
 from harness.daemons.mds_group import CLUSTER, Load, MdsGroup, Nemesis, check_all, metadata_group
 from harness.machine.hosts import Host, require_hosts, run
+from harness.waits import wait_until
 
 
 @pytest.fixture(autouse=True, scope="module")

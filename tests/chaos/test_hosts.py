@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import wait_until
 from harness.daemons.parts import small_disk
 from harness.machine.hosts import Host, Hosts, require_hosts, run
+from harness.waits import wait_until
 
 
 @pytest.fixture

@@ -13,10 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons import next_release, previous_release
 from harness.faults.held import Held, needs_resend
 from harness.programs import ROOT
+from harness.waits import wait_until
 from harness.workloads import data_workload, workload
 from harness.workloads.load import Workload
 from harness.workloads.sharing_job import SharingJob, files_in

@@ -10,9 +10,10 @@ from typing import NamedTuple
 
 import pytest
 
-from harness.cluster import require_fuse, shoal, wait_until
+from harness.cluster import require_fuse, shoal
 from harness.daemons.data_cluster import data_cluster
 from harness.machine.hosts import require_hosts
+from harness.waits import wait_until
 
 CHECKPOINT_BYTES = 8 * 162_000
 WAIT_S = 120.0

@@ -14,8 +14,9 @@ from urllib.parse import urlencode
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.scraping import get, own_host, scrape, value
+from harness.waits import wait_until
 from shoalfs.cli.cluster import shipped
 
 DOCS = Path(__file__).parents[2] / "docs"

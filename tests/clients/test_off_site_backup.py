@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 
 import shoalfs
-from harness.cluster import COMMAND_S, Cluster, shoal, wait_until
+from harness.cluster import COMMAND_S, Cluster, shoal
 from harness.daemons.stored import describe
 from harness.s3.swift_server import BUCKET, KEY, SECRET, Swift
+from harness.waits import wait_until
 from shoalfs.cli.cluster import shipped
 from shoalfs.cli.commands.snapshots import backup_device
 from shoalfs.host import mountinfo

@@ -10,8 +10,9 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.scraping import own_host, value
+from harness.waits import wait_until
 from shoalfs.cli.cluster import shipped
 from shoalfs.process.config import render
 

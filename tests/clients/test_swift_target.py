@@ -10,8 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.s3.swift_server import BUCKET, KEY, SECRET, Swift
+from harness.waits import wait_until
 from harness.workloads.workload import stored_bytes
 
 MIB = 1 << 20

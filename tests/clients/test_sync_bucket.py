@@ -9,9 +9,10 @@ import boto3
 import pytest
 from botocore.config import Config
 
-from harness.cluster import shoal, wait_until
+from harness.cluster import shoal
 from harness.commands import start_server
 from harness.s3.swift_server import BUCKET, KEY, SECRET, Swift
+from harness.waits import wait_until
 from harness.workloads.varied_tree import kept, make
 
 

@@ -15,8 +15,8 @@ import torch.distributed.checkpoint as dcp
 from torch.utils.data import DataLoader
 
 import shoalfs
-from harness.cluster import wait_until
 from harness.frozen import freeze
+from harness.waits import wait_until
 from shoalfs.client.sync_client import Client
 from shoalfs.torch import EpochLoader, FileDataset, MountedDataset
 

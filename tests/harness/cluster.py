@@ -13,7 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -62,17 +62,6 @@ def shoal(
     """Run one command, in the network ``netns`` if one is named; returns its exit code and what it printed."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("SHOAL_")}
     return run_command(arguments, env=env, netns=netns, release=release, timeout_s=timeout_s)
-
-
-def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = 30.0) -> None:
-    """Return when ``condition`` holds; fail with ``what`` was expected if it does not in time."""
-    began_s = asked_s = time.monotonic()
-    while not condition():
-        now_s = time.monotonic()
-        assert now_s < began_s + timeout_s, f"not after {timeout_s:g} s: {what}"
-        # A condition that runs a command would take a processor from what it waits for.
-        time.sleep(max(0.02, min(3 * (now_s - asked_s), (now_s - began_s) / 5, 1.0)))
-        asked_s = time.monotonic()
 
 
 class Cluster:

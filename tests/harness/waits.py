@@ -1,10 +1,23 @@
 """States that tests wait for, where a sleep would only make them likely."""
 
 import os
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from shoalfs.base.limits import CONTENDED_READS_MAX
+
+
+def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = 30.0) -> None:
+    """Return when ``condition`` holds; fail with ``what`` was expected if it does not in time."""
+    began_s = asked_s = time.monotonic()
+    while not condition():
+        now_s = time.monotonic()
+        assert now_s < began_s + timeout_s, f"not after {timeout_s:g} s: {what}"
+        # A condition that runs a command would take a processor from what it waits for.
+        time.sleep(max(0.02, min(3 * (now_s - asked_s), (now_s - began_s) / 5, 1.0)))
+        asked_s = time.monotonic()
 
 
 def waits_for_a_mount(task: int) -> bool:

@@ -13,10 +13,11 @@ from pathlib import PurePath
 import pytest
 import trio
 
-from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
+from harness.cluster import COMMAND_S, require_fuse, shoal
 from harness.daemons.certified import Certified
 from harness.posix import libc
 from harness.users import NOBODY, run_as
+from harness.waits import wait_until
 from shoalfs.base.errors import PosixError
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder

@@ -11,11 +11,11 @@ from functools import partial
 
 import pytest
 
-from harness.cluster import COMMAND_S, PATIENT, require_fuse, wait_until
+from harness.cluster import COMMAND_S, PATIENT, require_fuse
 from harness.daemons.certified import Certified
 from harness.faults.held import needs_resend
 from harness.users import NOBODY, run_as
-from harness.waits import until_leased
+from harness.waits import until_leased, wait_until
 from shoalfs.fs.holder import status
 from shoalfs.host.state_dir import StateDir
 

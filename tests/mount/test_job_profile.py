@@ -17,10 +17,10 @@ import msgspec
 import pytest
 import trio
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.frozen import require_erofs
 from harness.users import run_as
-from harness.waits import sync, until_leased
+from harness.waits import sync, until_leased, wait_until
 from shoalfs.base.limits import MIB
 from shoalfs.cli.profile import job, threads
 from shoalfs.fs.base.profile import ATTRIBUTE, END, JOB, LAST, Profile

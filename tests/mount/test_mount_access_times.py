@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
+from harness.waits import wait_until
 from shoalfs.fs.vfs.access_times import ASK_S, SEND_S
 
 DAY_S = 86_400

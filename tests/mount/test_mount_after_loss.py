@@ -12,12 +12,12 @@ from functools import partial
 
 import pytest
 
-from harness.cluster import PATIENT, shoal, wait_until
+from harness.cluster import PATIENT, shoal
 from harness.faults.held import Held, needs_resend
 from harness.machine import cgroup
 from harness.refusals import failing
 from harness.users import run_as
-from harness.waits import sync
+from harness.waits import sync, wait_until
 from shoalfs.base.printable import printable
 from shoalfs.cli.commands import own_status
 from shoalfs.cli.reports import own_mounts

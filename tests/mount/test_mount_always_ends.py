@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, shoal, wait_until
+from harness.cluster import Cluster, shoal
 from harness.faults.held import Held, needs_resend
-from harness.waits import waits_for_a_mount
+from harness.waits import wait_until, waits_for_a_mount
 from shoalfs.base.limits import MIB
 from shoalfs.fs.chunks import read_engine
 from shoalfs.host import mountinfo, processes

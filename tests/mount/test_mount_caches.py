@@ -9,7 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import shoalfs
-from harness.cluster import Cluster, shoal, wait_until
+from harness.cluster import Cluster, shoal
+from harness.waits import wait_until
 from shoalfs.base.limits import KIB, MIB
 
 SIZE, BLOCK = 8 * MIB, 256 * KIB

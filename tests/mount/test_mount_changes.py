@@ -13,8 +13,9 @@ from itertools import takewhile
 import pytest
 
 import shoalfs
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.users import run_as
+from harness.waits import wait_until
 
 USER = 41_000
 

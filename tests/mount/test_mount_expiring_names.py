@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.faults.held import Held, needs_resend
+from harness.waits import wait_until
 from harness.workloads import races
 from mount.test_mount_uncached_names import looked_up_natively
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.faults import faulty_mount
 from harness.refusals import failing
-from harness.waits import sync
+from harness.waits import sync, wait_until
 
 LARGE = os.urandom(300_000)
 

@@ -20,9 +20,10 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from harness.cluster import Cluster, shoal, wait_until
+from harness.cluster import Cluster, shoal
 from harness.faults.held import Held, kill_during_work, needs_resend
 from harness.faults.mirrored import mirrored
+from harness.waits import wait_until
 from harness.written_files import WAYS, just_written, moved_times
 from shoalfs.host import processes
 

@@ -12,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.scraping import own_host, value
 from harness.faults.held import needs_resend
 from harness.machine import cgroup
+from harness.waits import wait_until
 from shoalfs.base.limits import MIB
 
 PAGE = Path(__file__).parents[2] / "docs/operations/teams.md"

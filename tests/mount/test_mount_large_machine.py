@@ -7,9 +7,10 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.faults.held import Held, needs_resend
 from harness.machine import many_processors
+from harness.waits import wait_until
 
 MIB = 1 << 20
 PROGRAM = (many_processors.__file__,)

@@ -5,7 +5,7 @@ import mmap
 import random
 import signal
 
-from harness.cluster import wait_until
+from harness.waits import wait_until
 from shoalfs.host import mountpoint, processes, unmounting
 from shoalfs.host.state_dir import StateDir
 

@@ -9,8 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from harness.cluster import wait_until
-from harness.waits import waits_for_a_mount
+from harness.waits import wait_until, waits_for_a_mount
 
 PROGRAM = """
 import os, sys

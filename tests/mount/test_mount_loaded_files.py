@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
+from harness.waits import wait_until
 from mount.test_mount_native_reads import events, mounted
 from mount.test_mount_remote_reads import repeating
 

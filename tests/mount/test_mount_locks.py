@@ -18,9 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.refusals import failing
-from harness.waits import waits_for_a_mount
+from harness.waits import wait_until, waits_for_a_mount
 from shoalfs.base.limits import LOCK_PARK_MS
 
 SOON_S = LOCK_PARK_MS / 1000 - 1  # less than a request waits at the leader before it is sent again

@@ -5,7 +5,8 @@ import os
 from pathlib import Path
 from random import Random
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
+from harness.waits import wait_until
 
 LINES = 300
 

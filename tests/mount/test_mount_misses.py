@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.daemons.scraping import MOUNT_METRICS
 from harness.faults.held import Held, needs_resend
+from harness.waits import wait_until
 from mount.test_mount_loaded_files import CHANGES, seen
 from mount.test_mount_native_reads import events, mounted
 from mount.test_mount_remote_reads import python_requests

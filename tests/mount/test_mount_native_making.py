@@ -15,9 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.daemons.scraping import MOUNT_METRICS, native_answers
 from harness.posix.trees import assert_same
+from harness.waits import wait_until
 
 
 def own(directory: Path) -> Path:

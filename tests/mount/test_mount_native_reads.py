@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.daemons.scraping import MOUNT_METRICS, native_answers, value
 from harness.faults.damage import flipped, occurrences
 from harness.faults.gated_hashes import Gate
 from harness.faults.held import Held, needs_resend
 from harness.posix.libc import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, fallocate
 from harness.refusals import failing
+from harness.waits import wait_until
 
 MIB = 1 << 20
 SIZE = 20 * MIB + 1234

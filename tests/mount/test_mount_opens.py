@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.daemons.scraping import MOUNT_METRICS, native_answers
 from harness.refusals import failing
+from harness.waits import wait_until
 
 SETTLED_S = 0.2  # a close is reported after 50 ms, and then the file is offered
 

@@ -9,8 +9,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from harness.cluster import shoal, wait_until
+from harness.cluster import shoal
 from harness.refusals import failing
+from harness.waits import wait_until
 
 DATA = bytes(range(256)) * 400
 

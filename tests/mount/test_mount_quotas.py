@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import PATIENT, Cluster, require_fuse, shoal, wait_until
+from harness.cluster import PATIENT, Cluster, require_fuse, shoal
 from harness.users import run_as
-from harness.waits import sync
+from harness.waits import sync, wait_until
 from shoalfs.mds.leader.quota_leases import TIGHT_BYTES
 
 MIB = 1 << 20

@@ -10,10 +10,11 @@ from random import Random
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.posix import libc
 from harness.refusals import failing
 from harness.users import run_as
+from harness.waits import wait_until
 from shoalfs.mds.store.bounds import WIDE_BOUNDS
 
 KEEP, PUNCH, ZERO = libc.FALLOC_FL_KEEP_SIZE, libc.FALLOC_FL_PUNCH_HOLE, libc.FALLOC_FL_ZERO_RANGE

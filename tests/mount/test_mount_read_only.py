@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.refusals import failing
 from harness.users import NOBODY, run_as
+from harness.waits import wait_until
 from mount.test_mount_native_reads import mounted
 from mount.test_mount_remote_reads import python_requests
 

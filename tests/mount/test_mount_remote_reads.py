@@ -11,11 +11,12 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
+from harness.cluster import COMMAND_S, require_fuse, shoal
 from harness.daemons.certified import Certified
 from harness.daemons.scraping import MOUNT_METRICS, native_answers, value
 from harness.faults.damage import flipped, occurrences
 from harness.faults.held import needs_resend
+from harness.waits import wait_until
 from shoalfs.base.erasure import is_there
 
 KIB, MIB = 1 << 10, 1 << 20

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import pytest
 
 from harness import counted_cluster
-from harness.cluster import PATIENT, Cluster, wait_until
+from harness.cluster import PATIENT, Cluster
 from harness.users import run_as
-from harness.waits import sync, until_leased
+from harness.waits import sync, until_leased, wait_until
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
 

@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 import shoalfs
-from harness.cluster import Cluster, shoal, wait_until
+from harness.cluster import Cluster, shoal
 from harness.daemons.stored import describe
 from harness.users import NOBODY, run_as
+from harness.waits import wait_until
 
 LARGE = random.Random(1).randbytes(5_000_000)
 ACL = bytes.fromhex("0200000001000600ffffffff02000400e803000004000400ffffffff10000400ffffffff20000000ffffffff")

@@ -8,8 +8,9 @@ import stat
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.daemons import stored
+from harness.waits import wait_until
 
 
 @pytest.mark.parametrize("release", stored.releases())

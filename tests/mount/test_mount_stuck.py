@@ -8,8 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness.cluster import wait_until
-from harness.waits import sync
+from harness.waits import sync, wait_until
 from mount.test_mount_outages import DATA, frozen, prepared, waits_in_fuse
 
 MAP = """

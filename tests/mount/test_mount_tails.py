@@ -8,8 +8,9 @@ from random import Random
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse, wait_until
+from harness.cluster import Cluster, require_fuse
 from harness.faults.held import Held, needs_resend
+from harness.waits import wait_until
 
 DYING = Path(__file__).parents[1] / "harness/faults/dying_mount.py"
 HEAD = Random(1).randbytes(50_000)

@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-from harness.cluster import Cluster, shoal, wait_until
+from harness.cluster import Cluster, shoal
 from harness.daemons.parts import one_line
 from harness.frozen import freeze
-from harness.waits import sync
+from harness.waits import sync, wait_until
 from harness.workloads.workload import stored_bytes
 from shoalfs.base.limits import CHUNK_BYTES_MAX, MIB
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
-from harness.waits import waits_for_a_mount
+from harness.cluster import Cluster
+from harness.waits import wait_until, waits_for_a_mount
 from harness.written_files import WAYS, just_written, moved_times
 from mount.test_mount_outages import frozen
 

@@ -17,9 +17,9 @@ from random import Random
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.refusals import failing
-from harness.waits import waits_for_a_mount
+from harness.waits import wait_until, waits_for_a_mount
 
 
 @pytest.mark.essential

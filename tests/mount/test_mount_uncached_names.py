@@ -15,8 +15,8 @@ from random import Random
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
-from harness.waits import until_leased
+from harness.cluster import Cluster
+from harness.waits import until_leased, wait_until
 
 LINUX = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 UNCACHED = "entry_timeout_ms=0,receivers=8"

@@ -8,8 +8,8 @@ import sys
 import time
 from pathlib import Path
 
-from harness.cluster import wait_until
 from harness.daemons import audited_mount
+from harness.waits import wait_until
 from mount.test_mount_outages import frozen, prepared, waits_in_fuse
 
 PTRACE_CONT, PTRACE_SEIZE = 7, 0x4206

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, shoal, wait_until
+from harness.cluster import Cluster, shoal
 from harness.faults.held import Held, needs_resend
+from harness.waits import wait_until
 from shoalfs.base.errors import ShoalError
 from shoalfs.cli import umount_helper
 from shoalfs.cli.commands import down, mount

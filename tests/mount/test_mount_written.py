@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.daemons.scraping import MOUNT_METRICS, value
 from harness.refusals import failing
+from harness.waits import wait_until
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS

@@ -18,10 +18,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from harness.cluster import wait_until
 from harness.kubernetes import sidecars
 from harness.kubernetes.kubernetes import IMAGE, WAIT_S, Kubernetes, running
 from harness.kubernetes.node import ADDRESS, NAME
+from harness.waits import wait_until
 
 pytestmark = pytest.mark.release
 

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
 from harness.machine.hosts import require_hosts, run
+from harness.waits import wait_until
 
 pytestmark = pytest.mark.release
 

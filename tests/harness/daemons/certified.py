@@ -14,10 +14,11 @@ from pathlib import Path
 import trio
 
 import shoalfs
-from harness.cluster import COMMAND_S, NEW_CLUSTER, shoal, wait_until
+from harness.cluster import COMMAND_S, NEW_CLUSTER, shoal
 from harness.commands import start_server
 from harness.daemons.scraping import own_host
 from harness.kept_logs import keep_logs
+from harness.waits import wait_until
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.host import mountinfo, mountpoint
 from shoalfs.host.connection import locate

@@ -14,10 +14,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from harness.cluster import NEW_CLUSTER, shoal, wait_until
+from harness.cluster import NEW_CLUSTER, shoal
 from harness.commands import start_server
 from harness.daemons import server_counters
 from harness.machine.hosts import Host, Hosts, run
+from harness.waits import wait_until
 from shoalfs.host import mountpoint
 from shoalfs.process.config import render
 

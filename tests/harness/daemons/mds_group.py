@@ -13,9 +13,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from harness.cluster import shoal, wait_until
+from harness.cluster import shoal
 from harness.in_process.metadata import contents
 from harness.machine.hosts import Host, Hosts
+from harness.waits import wait_until
 from harness.workloads.metadata_load import CLIENTS
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.lmdb_store import LmdbStore

@@ -12,9 +12,10 @@ from typing import Any
 
 import msgspec
 
-from harness.cluster import COMMAND_S, Cluster, shoal, wait_until
+from harness.cluster import COMMAND_S, Cluster, shoal
 from harness.daemons import short_grace_mds
 from harness.machine.loops import mount_image
+from harness.waits import wait_until
 from shoalfs.host.processes import Starting, identity
 from shoalfs.host.state_dir import RunRecord, StateDir
 from shoalfs.process.config import render

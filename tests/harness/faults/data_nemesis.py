@@ -16,9 +16,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from harness.cluster import wait_until
 from harness.daemons.data_cluster import DataCluster
 from harness.machine.hosts import Host
+from harness.waits import wait_until
 from harness.workloads import data_workload
 
 PROGRESS_S = 90.0

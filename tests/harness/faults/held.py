@@ -20,7 +20,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, wait_until
+from harness.cluster import Cluster
+from harness.waits import wait_until
 from shoalfs.fs.holder import status
 from shoalfs.host import mountinfo, mountpoint, processes
 from shoalfs.host.stale_session import end_session

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from harness.cluster import wait_until
 from harness.daemons.data_cluster import MDS_PORT, PORT, READY_S, DataCluster
 from harness.machine.hosts import Host, Hosts
+from harness.waits import wait_until
 
 JOB = Path(__file__).parents[1] / "workloads/outage_job.py"
 SERVERS = 3

@@ -10,11 +10,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from harness import commands
-from harness.cluster import COMMAND_S, Cluster, wait_until
+from harness.cluster import COMMAND_S, Cluster
 from harness.daemons import shrunken
 from harness.faults.held import CAN_RESEND, Held
 from harness.faults.mirrored import mirrored
 from harness.faults.sides import Stage
+from harness.waits import wait_until
 from harness.workloads.churn import small_cluster
 from shoalfs.base.limits import MIB
 from shoalfs.base.versions import NEWEST_VERSION

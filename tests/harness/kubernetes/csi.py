@@ -13,7 +13,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from harness.cluster import COMMAND_S, Cluster, wait_until
+from harness.cluster import COMMAND_S, Cluster
+from harness.waits import wait_until
 from shoalfs.csi import bind_mounts, encoding
 from shoalfs.csi import messages as m
 from shoalfs.host import mountinfo, processes

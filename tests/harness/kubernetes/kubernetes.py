@@ -16,9 +16,10 @@ import pytest
 import trustme
 import yaml
 
-from harness.cluster import require_fuse, wait_until
+from harness.cluster import require_fuse
 from harness.kubernetes import images
 from harness.kubernetes.node import ADDRESS, BRIDGE, LINKS, NAME, NETWORK, PROGRAMS, REPOSITORY, Node, own_cgroups
+from harness.waits import wait_until
 from shoalfs.version import __version__
 
 IMAGE = f"localhost/shoalfs:{__version__}"

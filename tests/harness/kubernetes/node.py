@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from harness.cluster import wait_until
+from harness.waits import wait_until
 
 REPOSITORY = Path(__file__).parents[3]
 NAME = "node-1"

@@ -9,10 +9,10 @@ from typing import Annotated
 
 import grpc
 
-from harness.cluster import wait_until
 from harness.kubernetes.csi import Socket, capability
 from harness.kubernetes.kubernetes import IMAGE, WAIT_S, Kubernetes
 from harness.kubernetes.node import NAME
+from harness.waits import wait_until
 from shoalfs.csi import encoding
 from shoalfs.csi import messages as m
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from harness.cluster import wait_until
+from harness.waits import wait_until
 
 _ROOT = Path("/sys/fs/cgroup")
 

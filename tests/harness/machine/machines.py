@@ -12,9 +12,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from harness.cluster import wait_until
 from harness.commands import run_command
 from harness.machine.hosts import Host, Hosts, run
+from harness.waits import wait_until
 
 KEYS = "/etc/shoalfs/shoal"
 PATIENCE_S = 90.0

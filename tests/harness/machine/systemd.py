@@ -27,9 +27,10 @@ from pathlib import Path
 import pytest
 
 import shoalfs
-from harness.cluster import require_fuse, wait_until
+from harness.cluster import require_fuse
 from harness.machine.hosts import Host, Hosts, require_hosts
 from harness.machine.machines import PATIENCE_S, Machine
+from harness.waits import wait_until
 from shoalfs.host import mountinfo
 
 _SYSTEMD = "/usr/lib/systemd/systemd"

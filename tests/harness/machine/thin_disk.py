@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import wait_until
 from harness.machine.hosts import run
 from harness.machine.loops import mount_image, why_no_loops
+from harness.waits import wait_until
 
 _MIB = 1 << 20
 

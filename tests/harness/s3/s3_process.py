@@ -10,7 +10,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness.cluster import COMMAND_S, Cluster, wait_until
+from harness.cluster import COMMAND_S, Cluster
+from harness.waits import wait_until
 
 
 @dataclass(frozen=True)

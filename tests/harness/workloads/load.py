@@ -6,7 +6,7 @@ import sys
 import time
 from pathlib import Path
 
-from harness.cluster import wait_until
+from harness.waits import wait_until
 from harness.workloads import workload
 
 _PATIENCE_S = 90.0

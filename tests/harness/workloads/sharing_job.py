@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
 
-from harness.cluster import wait_until
+from harness.waits import wait_until
 
 _SIZES = (0, 3_000, 20_457, 200_000, 1_500_000)
 _NAMES = 20

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import shoal, wait_until
+from harness.cluster import shoal
+from harness.waits import wait_until
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.bench import launchers, plan, report
 from shoalfs.cli.bench.crew import open_crew

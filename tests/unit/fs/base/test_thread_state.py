@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import wait_until
+from harness.waits import wait_until
 from shoalfs.fs.base.thread_state import ENDED, Fate, fates_of, reads_of, state_of_own, states_of
 
 

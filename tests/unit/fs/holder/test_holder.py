@@ -5,7 +5,7 @@ import socket
 import subprocess
 import sys
 
-from harness.cluster import wait_until
+from harness.waits import wait_until
 from shoalfs.fs.holder.restart_policy import ENDS_MAX, FAILED_STARTS_MAX, RestartPolicy
 from shoalfs.fs.holder.server import Server
 
