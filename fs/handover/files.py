@@ -99,8 +99,6 @@ class KeptFile(FileData):
             return
         if (last := entries[-1][0]).offset_bytes == DATED:
             super().attributes_set(msgspec.structs.replace(self.committed_inode, mtime_ns=last.written_ns), mtime=True)
-        else:
-            self._times.last_ns = last.written_ns  # no new write: one that is committed must not raise the mtime again
         self._services.metadata.keep_times(self.inode)  # no record says whether a program has seen them
 
     def _put(

@@ -35,7 +35,7 @@ class KeptTimes:
         committed = self._cache.inode(inode.ino)
         if committed is None and (file := self._files.peek(inode.ino)) is not None:
             committed = file.committed_inode  # a claimed or contended file has no lease on its attributes
-        has_moved = committed is not None and inode.ctime_ns > committed.ctime_ns
+        has_moved = committed is not None and inode.ctime_ns > committed.ctime_ns + 1  # a late clock adds one
         self._kept_times_ns[inode.ino] = mtime_ns, inode.ctime_ns if has_moved else ctime_ns
 
     def keep_date(self, ino: InodeId) -> None:

@@ -279,6 +279,20 @@ async def test_a_change_raises_the_mtime_although_the_clock_is_behind(
         assert before.mtime_ns < told.mtime_ns == after.mtime_ns <= after.ctime_ns
 
 
+async def test_the_leader_sets_the_ctime_after_a_close_by_a_clock_that_is_far_behind(cluster, monkeypatch):
+    async with alone(cluster) as (one, directory):
+        ino, number = await one.make(b"f", directory)
+        await one.vfs.files.write(number, 0, bytes(100_000))
+        await sync(one, ino, number)
+        monkeypatch.setattr("shoalfs.fs.data.file_data.time", Mock(time_ns=lambda: 1))
+        before_ns = time.time_ns()
+        number, _ = await one.vfs.files.open(ROOT, ino, os.O_RDWR)
+        await one.vfs.files.write(number, 0, b"new")
+        await one.close(number)
+        await one.commits.commit_queue()
+        assert (await one.session.read(GETATTR, GetAttr(ino))).body.inode.ctime_ns >= before_ns
+
+
 async def test_files_are_in_the_order_in_which_they_were_written(cluster):
     """Though one is looked at and the others are not, and all are committed together."""
     async with alone(cluster) as (one, directory):

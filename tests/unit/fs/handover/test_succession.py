@@ -163,6 +163,29 @@ async def test_the_leader_dates_a_write_by_a_late_clock_unless_it_may_have_been_
         assert later_ns == 1 if is_seen else later_ns > 1
 
 
+@pytest.mark.parametrize("change", ["write", "gathered write", "truncation"])
+async def test_a_successor_keeps_the_mtime_that_a_late_clock_has_raised(process, monkeypatch, change):
+    async with process() as (held, vfs, files):
+        inode, number, _ = await vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
+        await vfs.files.write(number, 0, b"old")
+        await vfs.files.fsync(number)
+        before_ns = (await vfs.attributes.stat(inode.ino)).mtime_ns
+        late_ns, file = before_ns - 50_000_000, files.find(inode.ino)
+        monkeypatch.setattr("shoalfs.fs.data.file_data.time", Mock(time_ns=lambda: late_ns))
+        if change == "write":
+            await vfs.files.write(number, 0, b"new")
+        elif change == "truncation":
+            await file.setattr(m.SetAttr(ROOT, inode.ino, size_bytes=0), may_wait=True)
+        else:
+            file.fill(b"new", late_ns)
+            held.files.journal.add(inode.ino, 0, b"new", late_ns)  # the extension records its own clock
+        assert (await vfs.attributes.stat(inode.ino)).mtime_ns == before_ns + 1
+    async with process() as (_, vfs, _), process.cluster.client() as other:
+        assert (await vfs.attributes.stat(inode.ino)).mtime_ns == before_ns + 1
+        await vfs.files.fsync(number)
+        assert (await other.vfs.attributes.getattr(inode.ino)).mtime_ns == before_ns + 1
+
+
 async def test_an_outcome_outlasts_its_slot_and_several_successors(process):
     async with process() as (held, vfs, _):
         with held.requests.answering(10):
