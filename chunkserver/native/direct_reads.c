@@ -6,16 +6,16 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+static_assert(sizeof(aio_context_t) == sizeof(void *), "a context is kept as a pointer");
+
 static pthread_once_t once = PTHREAD_ONCE_INIT;
-static pthread_key_t context_key; /* its value is the address of ``own_context``, while the thread has one */
+static pthread_key_t context_key; /* its value is the thread's context, which is never 0 */
 static bool has_key;
-static _Thread_local aio_context_t own_context;
 
 /* Waits for reads that are under way. */
 static void destroy_context(void *context)
 {
-    syscall(SYS_io_destroy, *(aio_context_t *)context);
-    *(aio_context_t *)context = 0;
+    syscall(SYS_io_destroy, (aio_context_t)context);
 }
 
 static void create_key(void)
@@ -23,15 +23,27 @@ static void create_key(void)
     has_key = !pthread_key_create(&context_key, destroy_context);
 }
 
+/* Returns this thread's context, or NULL if it can have none. */
+static void *own_context(void)
+{
+    void *context;
+
+    pthread_once(&once, create_key);
+    if (!has_key)
+        return NULL;
+    if ((context = pthread_getspecific(context_key)) || syscall(SYS_io_setup, DIRECT_READS_MAX, &context))
+        return context;
+    if (!pthread_setspecific(context_key, context))
+        return context;
+    destroy_context(context);
+    return NULL;
+}
+
 bool direct_reads_begin(struct direct_reads *reads)
 {
-    pthread_once(&once, create_key);
-    if (has_key && !own_context && !syscall(SYS_io_setup, DIRECT_READS_MAX, &own_context) &&
-        pthread_setspecific(context_key, &own_context))
-        destroy_context(&own_context);
-    reads->context = own_context;
+    reads->context = (aio_context_t)own_context();
     reads->count = reads->submitted = reads->under_way = 0;
-    return own_context;
+    return reads->context;
 }
 
 void direct_reads_add(struct direct_reads *reads, void *buffer, size_t size, uint64_t position, bool *is_complete)
@@ -67,7 +79,8 @@ void direct_reads_wait(struct direct_reads *reads)
         long count = syscall(SYS_io_getevents, reads->context, reads->under_way, reads->under_way, events, NULL);
 
         if (count < 0 && errno != EINTR) {
-            destroy_context(&own_context);
+            destroy_context(pthread_getspecific(context_key));
+            pthread_setspecific(context_key, NULL);
             return;
         }
         for (long at = 0; at < count; at++, reads->under_way--)
