@@ -29,7 +29,8 @@ exec cat
 """
 # The time, an inode's number in the trash, and the room on this machine's disk.
 VARYING = re.compile(r"^[\d-]{10} [\d:]{8}|\d+(?= +(alice|bob) +/)|[\d.]+ \w+(?= free$)", re.MULTILINE)
-REPORTS = ("shoal status", "shoal du", "shoal quota list")  # their counters may be some seconds late
+# Their counters may be some seconds late. `limit set` says so if it has not heard of a job of the user yet.
+REPORTS = ("shoal status", "shoal du", "shoal quota list", "shoal limit set")
 ERRORS = ("dd: ", "shoal: ")
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
