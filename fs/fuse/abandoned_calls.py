@@ -115,7 +115,8 @@ class AbandonedCalls:
     """Ends a program's wait for a request, without ending the request.
 
     :meth:`run` must be running. ``limit_s`` 0: none. ``drop_caches``: of the mount and of the kernel. ``interrupt``
-    gets the number of a SETLKW, and ends its wait.
+    gets the number of a SETLKW, and ends its wait. ``write_failed`` gets the node of each write(2) that fails, here or
+    in its handler, before the reply.
     """
 
     def __init__(
@@ -127,6 +128,7 @@ class AbandonedCalls:
         limit_s: float,
         drop_caches: Callable[[], object],
         interrupt: Callable[[int], object],
+        write_failed: Callable[[int], object],
         fates: Callable[[Collection[int]], Awaitable[Mapping[int, Fate]]] = fates_of,
     ) -> None:
         self._shim = shim
@@ -136,6 +138,7 @@ class AbandonedCalls:
         self._limit_s = limit_s or inf
         self._drop_caches = drop_caches
         self._interrupt = interrupt
+        self._write_failed = write_failed
         self._fates = fates
         self._calls: dict[_Key, str] = {}  # all calls that are in a handler, with its name
         # For each call that waits: since when, and the last look at /proc.
@@ -171,6 +174,10 @@ class AbandonedCalls:
                 if fence.is_up and _is_fenceable(name, request := request_of(key)):
                     await self._before_handler(name, key, partial(fence.admit, request.pid, request.uid))
                 result = await handler(*arguments)
+            except pyfuse3.FUSEError:
+                if name == "write" and wire.write_flags((request := request_of(key)).body) is not None:
+                    self._write_failed(request.ino)
+                raise
             finally:
                 del calls[key]
                 if type(key) is bytes:

@@ -402,7 +402,14 @@ def _handlers(
     limit_s, core = options.table.outage_limit_ms / 1000, parts.core
     late, fence = parts.pending.late, core.files.fence
     abandoned = AbandonedCalls(
-        loader.shim, late, fence, core.session.outages, limit_s, core.metadata.drop_everything, native.interrupt
+        loader.shim,
+        late,
+        fence,
+        core.session.outages,
+        limit_s,
+        core.metadata.drop_everything,
+        native.interrupt,
+        lambda node: core.changing.write_failed(root.to_inode(node)),
     )
     abandoned.watch(operations, native.handlers)
     nursery.start_soon(abandoned.run)

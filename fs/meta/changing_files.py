@@ -73,7 +73,6 @@ class Write:
 
     offset_bytes: int
     data: Buffer
-    is_read: bool = False  # a READ has got its bytes
 
 
 def with_writes(offset_bytes: int, data: Buffer, writes: list[Write]) -> Buffer:
@@ -82,7 +81,7 @@ def with_writes(offset_bytes: int, data: Buffer, writes: list[Write]) -> Buffer:
         start = max(offset_bytes, write.offset_bytes)
         end = min(offset_bytes + len(data), write.offset_bytes + len(write.data))
         if start < end:
-            data, write.is_read = bytearray(data), True
+            data = bytearray(data)
             part = memoryview(write.data)[start - write.offset_bytes : end - write.offset_bytes]
             data[start - offset_bytes : end - offset_bytes] = part
     return data
@@ -228,13 +227,19 @@ class ChangingFiles:
         self._writes[ino] = write = Write(offset_bytes, data)
         try:
             yield
-        except BaseException:
-            if write.is_read:
-                self.recalled(ino, None)
-            raise
         finally:
             if self._writes.get(ino) is write:
                 del self._writes[ino]
+
+    def write_failed(self, ino: InodeId) -> None:
+        """Have the pages dropped after a write(2) has failed. A READ may have got its bytes, and since Linux 7.3 the
+        kernel also keeps those that it has copied itself (fuse_send_write_pages() in fs/fuse/file.c)."""
+        if self._handles.is_held(ino):
+            self._pageless.discard(ino)
+            self.watch(ino)
+            self._drop_pages(ino)
+        else:
+            self.kernel.forget_pages(ino)
 
     def writes(self, ino: InodeId) -> list[Write]:
         """The file's WRITEs in progress, for :func:`with_writes`."""

@@ -88,6 +88,27 @@ def test_a_user_who_lost_a_file_changes_nothing_until_that_is_acknowledged(clust
     assert session_of(cluster)["fenced"] == []
 
 
+@pytest.mark.parametrize("flags", [os.O_RDWR, os.O_WRONLY], ids=["read and written", "only written"])
+@pytest.mark.parametrize("size_bytes", [8, 8_192])
+def test_the_bytes_of_a_fenced_write_cannot_be_read(cluster, here, flags, size_bytes):
+    """The kernel puts them into its pages first, and since Linux 7.3 it leaves them there."""
+    old = here / "old"
+    run_as(partial(save, old), ALICE)
+    sync(here)
+    run_as(partial(save, here / "part"), ALICE)
+    lose(cluster)
+
+    def write_and_read():
+        for _ in range(50):
+            fd = os.open(old, flags)
+            assert failing(os.pwrite, fd, b"x" * size_bytes, 0) == errno.EIO
+            assert flags == os.O_WRONLY or os.pread(fd, 8, 0) == b"datadata"
+            os.close(fd)
+            assert old.read_text() == TEXT
+
+    run_as(write_and_read, ALICE)
+
+
 def lost_of(uid, directory):
     """What that user gets by asking there: each call with its paths."""
 

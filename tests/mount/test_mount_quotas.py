@@ -70,6 +70,20 @@ def fill(directory: Path, most: int) -> int:
     raise AssertionError(f"{most} files were accepted")
 
 
+@pytest.mark.parametrize("flags", [0, os.O_SYNC])
+def test_the_bytes_of_a_refused_write_cannot_be_read(limited, top, flags):
+    """The kernel puts them into its pages first, and since Linux 7.3 it leaves them there."""
+    quota(limited, "set", top, "--size", "1MiB")
+    with os.fdopen(os.open(top / "sparse", os.O_RDWR | os.O_CREAT | flags), "r+b", 0) as file:
+        file.truncate(4 * MIB)
+        file.write(b"x" * MIB)
+        os.fsync(file)
+        for _ in range(20):
+            with refused():
+                os.pwrite(file.fileno(), b"y" * 10_000, 2 * MIB)
+            assert os.pread(file.fileno(), 10_000, 2 * MIB) == bytes(10_000)
+
+
 @pytest.mark.essential
 def test_writer_beyond_the_size_gets_edquot_and_the_file_has_what_fitted(limited, top):
     quota(limited, "set", top, "--size", "10MiB")

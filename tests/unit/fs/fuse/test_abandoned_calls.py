@@ -17,6 +17,7 @@ from shoalfs.mds.client.outages import Outages
 
 FILE, OTHER = 5, 6
 KILLED, EXITING, LIVING = 1, 2, 3  # threads
+REFUSED = "refused"  # the argument of a handler that fails
 FATES = {KILLED: Fate.KILLED, EXITING: Fate.EXITS, LIVING: Fate.RUNS}
 
 
@@ -31,9 +32,18 @@ class Mount:
         self.outages, self.back = Outages(trio.current_time, is_hard=True), trio.Event()
         self.replies, self.ended, self.drops, self._unique, self._nursery = [], [], [], 0, nursery
         self.interrupted, self.native = [], {Opcode.SETLKW: lambda request: self.back.wait()}
+        self.failed_writes = []
         late = SimpleNamespace(files=(), add_abandoned=lambda handle: None)
         calls = AbandonedCalls(
-            self, late, LossFence(), self.outages, limit_s, lambda: self.drops.append(1), self.interrupted.append, fates
+            self,
+            late,
+            LossFence(),
+            self.outages,
+            limit_s,
+            lambda: self.drops.append(1),
+            self.interrupted.append,
+            self.failed_writes.append,
+            fates,
         )
         calls.watch(self, self.native)
         nursery.start_soon(calls.run)
@@ -47,6 +57,8 @@ class Mount:
             if waits is True:
                 await self.back.wait()
                 await trio.sleep(1)
+            elif waits is REFUSED:
+                raise pyfuse3.FUSEError(errno.ENOSPC)
             self.ended.append((name, node))
             return SimpleNamespace(fh=77)
 
@@ -61,9 +73,9 @@ class Mount:
     def reply(self, unique, failure, body):
         self.replies.append(failure)
 
-    async def ask(self, name, node, thread, waits=False):
+    async def ask(self, name, node, thread, waits=False, body=bytes(40)):
         self._unique += 2
-        self._current = struct.pack("=IIQQIII4x", 64, 0, self._unique, node, 0, 0, thread) + bytes(24)
+        self._current = struct.pack("=IIQQIII4x", 40 + len(body), 0, self._unique, node, 0, 0, thread) + body
         await getattr(self, name)(waits)
 
     async def begin(self, *request):
@@ -82,6 +94,16 @@ async def test_later_changes_and_the_last_close_wait_for_the_write_of_a_killed_p
     await trio.sleep(10)
     assert mount.ended[2] == ("write", FILE)
     assert (set(mount.ended[3:]), mount.drops) == ({("setattr", FILE), ("release", FILE)}, [1])
+
+
+async def test_only_a_write_of_a_program_that_fails_has_its_pages_dropped(nursery, autojump_clock):
+    mount = Mount(nursery)
+    await mount.ask("write", OTHER, LIVING)
+    of_pages = struct.pack("=20xI16x", 1)  # FUSE_WRITE_CACHE in struct fuse_write_in
+    for name, node, body in (("write", FILE, bytes(40)), ("write", OTHER, of_pages), ("setattr", OTHER, bytes(40))):
+        with pytest.raises(pyfuse3.FUSEError):
+            await mount.ask(name, node, LIVING, REFUSED, body)
+    assert mount.failed_writes == [FILE]
 
 
 async def test_file_that_a_killed_program_was_opening_is_closed(nursery, autojump_clock):

@@ -428,6 +428,8 @@ async def test_read_gets_the_bytes_of_a_write_that_waits_for_its_lease(pair, mon
     async def write():
         with pytest.raises(PosixError) if fails else nullcontext():
             await one.pwrite(200, b"new")
+        if fails:
+            one.client.vfs.files.writes._changing.write_failed(one.file.ino)  # as the FUSE layer does
 
     monkeypatch.setattr(ranges, "note_write", lambda *_: False)
     monkeypatch.setattr(ranges, "request", waiting)
