@@ -115,8 +115,9 @@ class AbandonedCalls:
     """Ends a program's wait for a request, without ending the request.
 
     :meth:`run` must be running. ``limit_s`` 0: none. ``drop_caches``: of the mount and of the kernel. ``interrupt``
-    gets the number of a SETLKW, and ends its wait. ``write_failed`` gets the node of each write(2) that fails, here or
-    in its handler, before the reply.
+    gets the number of a SETLKW, and ends its wait. ``forget_range`` gets the node, offset and length of each write(2)
+    that fails, here or in its handler. A READ may have got its bytes, and since Linux 7.3 the kernel also keeps those
+    that it has copied into its pages (fuse_send_write_pages() in fs/fuse/file.c).
     """
 
     def __init__(
@@ -128,7 +129,7 @@ class AbandonedCalls:
         limit_s: float,
         drop_caches: Callable[[], object],
         interrupt: Callable[[int], object],
-        write_failed: Callable[[int], object],
+        forget_range: Callable[[int, int, int], object],
         fates: Callable[[Collection[int]], Awaitable[Mapping[int, Fate]]] = fates_of,
     ) -> None:
         self._shim = shim
@@ -138,7 +139,7 @@ class AbandonedCalls:
         self._limit_s = limit_s or inf
         self._drop_caches = drop_caches
         self._interrupt = interrupt
-        self._write_failed = write_failed
+        self._forget_range = forget_range
         self._fates = fates
         self._calls: dict[_Key, str] = {}  # all calls that are in a handler, with its name
         # For each call that waits: since when, and the last look at /proc.
@@ -176,7 +177,7 @@ class AbandonedCalls:
                 result = await handler(*arguments)
             except pyfuse3.FUSEError:
                 if name == "write" and wire.write_flags((request := request_of(key)).body) is not None:
-                    self._write_failed(request.ino)
+                    self._forget_range(request.ino, *wire.write_range(request.body))
                 raise
             finally:
                 del calls[key]

@@ -60,6 +60,7 @@ _INC_EPOCH: Final = 8  # FUSE_NOTIFY_INC_EPOCH
 _PAGES_S: Final = 1.0
 _POLL_S: Final = 0.002
 _BLOCKED_POLLS: Final = 2  # a single poll may meet the thread at another lock
+_RANGES_MAX: Final = 64  # of one file; beyond that, all its pages are dropped
 _THREADS: Final = 16  # threads that drop pages; each may wait for one file that is being read
 _REQUEST: Final = struct.Struct("=IIQ")  # the beginning of struct fuse_in_header: length, opcode, number
 _HEADERS_BYTES_MAX: Final = 64 * KIB  # the headers of a request
@@ -94,6 +95,8 @@ class KernelCache:
         # Inodes whose pages are to be dropped, with an event for the end. At most one thread handles an inode: several
         # would wait for the same page.
         self._stale: OrderedDict[InodeId, trio.Event] = OrderedDict()
+        # Offsets and lengths, for those of them of which only some pages are stale.
+        self._stale_ranges: dict[InodeId, set[tuple[int, int]]] = {}
         self._dropping: dict[InodeId, trio.Event] = {}
         self.stale_tables: tuple[Container[InodeId], ...] = (self._stale, self._dropping)
         self._late: dict[InodeId, Pause] = {}  # inodes whose drop a READ has held up for too long
@@ -187,10 +190,19 @@ class KernelCache:
 
     def forget_pages(self, ino: InodeId) -> None:
         """Make the kernel request attributes and pages of ``ino`` again, soon."""
+        self._stale_ranges.pop(ino, None)
         if ino not in self._stale:
             self._on_forgetting(ino)
             self._stale[ino] = trio.Event()
             wake(self._idle, 1)
+
+    def forget_range(self, ino: InodeId, offset_bytes: int, length_bytes: int) -> None:
+        """As :meth:`forget_pages`, for these bytes. The stores of a mapping to other pages are not written back, which
+        might be refused now."""
+        ranges = self._stale_ranges.get(ino) if ino in self._stale else set()
+        self.forget_pages(ino)
+        if ranges is not None and len(ranges) < _RANGES_MAX:
+            self._stale_ranges[ino] = ranges | {(offset_bytes, length_bytes)}
 
     def forget_attributes(self, ino: InodeId) -> bool:
         """Make the kernel request the attributes of ``ino``, including the size, again before their next use. Takes no
@@ -306,13 +318,15 @@ class KernelCache:
                 await park(self._idle)
                 continue
             self._dropping[ino] = dropped = self._stale.pop(ino)
+            ranges = self._stale_ranges.pop(ino, {(0, 0)})
             try:
                 await self._wait_for_reads(ino)
                 while ino in self._late and self._late[ino].poll():
                     await trio.sleep(reads_in_progress.POLL_S)
                     await self._wait_for_reads(ino)
                 self._notified.add(ino)
-                await self._in_thread(self._forget, self._node_of(ino), 0)
+                for offset_bytes, length_bytes in sorted(ranges):
+                    await self._in_thread(self._forget, self._node_of(ino), offset_bytes, length_bytes)
                 self._notified.discard(ino)
                 await self.last_pages.wait(ino)
             finally:

@@ -409,7 +409,7 @@ def _handlers(
         limit_s,
         core.metadata.drop_everything,
         native.interrupt,
-        lambda node: core.changing.write_failed(root.to_inode(node)),
+        lambda node, offset_bytes, length_bytes: kernel.forget_range(root.to_inode(node), offset_bytes, length_bytes),
     )
     abandoned.watch(operations, native.handlers)
     nursery.start_soon(abandoned.run)

@@ -231,16 +231,6 @@ class ChangingFiles:
             if self._writes.get(ino) is write:
                 del self._writes[ino]
 
-    def write_failed(self, ino: InodeId) -> None:
-        """Have the pages dropped after a write(2) has failed. A READ may have got its bytes, and since Linux 7.3 the
-        kernel also keeps those that it has copied itself (fuse_send_write_pages() in fs/fuse/file.c)."""
-        if self._handles.is_held(ino):
-            self._pageless.discard(ino)
-            self.watch(ino)
-            self._drop_pages(ino)
-        else:
-            self.kernel.forget_pages(ino)
-
     def writes(self, ino: InodeId) -> list[Write]:
         """The file's WRITEs in progress, for :func:`with_writes`."""
         return [self._writes[ino]] if ino in self._writes else []

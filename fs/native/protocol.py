@@ -216,6 +216,12 @@ def write_flags(body: bytes) -> int | None:
     return None if kind & _WRITE_CACHE else flags
 
 
+def write_range(body: bytes) -> tuple[int, int]:
+    """The offset and the length of a WRITE, which begins as a READ does."""
+    _, offset_bytes, length_bytes = _unpack(_READ, body)
+    return offset_bytes, length_bytes
+
+
 def fills_pages(body: bytes) -> bool:
     """Whether the reply to this READ goes into the page cache."""
     return not _unpack(_READ_TAIL, body)[0] & _READ_LOCKOWNER

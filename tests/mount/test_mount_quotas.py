@@ -3,6 +3,7 @@ mere existence of any, would change what other tests see."""
 
 import errno
 import json
+import mmap
 import os
 import random
 import shutil
@@ -82,6 +83,25 @@ def test_the_bytes_of_a_refused_write_cannot_be_read(limited, top, flags):
             with refused():
                 os.pwrite(file.fileno(), b"y" * 10_000, 2 * MIB)
             assert os.pread(file.fileno(), 10_000, 2 * MIB) == bytes(10_000)
+
+
+def test_a_refused_write_does_not_cost_the_stores_to_other_pages(limited, top):
+    quota(limited, "set", top, "--size", "1MiB")
+    with (top / "sparse").open("w+b", 0) as file:
+        file.truncate(4 * MIB)
+        file.write(b"x" * MIB)
+        os.fsync(file)
+        with mmap.mmap(file.fileno(), 0) as mapped:
+            mapped[3 * MIB : 3 * MIB + 5] = b"store"
+            with refused():
+                os.pwrite(file.fileno(), b"y" * 10_000, 2 * MIB)
+            assert os.pread(file.fileno(), 10_000, 2 * MIB) == bytes(10_000)
+            assert mapped[3 * MIB : 3 * MIB + 5] == b"store"
+            quota(limited, "set", top, "--size", "100MiB")
+            mapped.flush()
+    kept = (limited.mount("second") / top.name / "sparse").read_bytes()
+    limited.umount("second")
+    assert kept[3 * MIB : 3 * MIB + 5] == b"store"
 
 
 @pytest.mark.essential

@@ -42,7 +42,7 @@ class Mount:
             limit_s,
             lambda: self.drops.append(1),
             self.interrupted.append,
-            self.failed_writes.append,
+            lambda *where: self.failed_writes.append(where),
             fates,
         )
         calls.watch(self, self.native)
@@ -99,11 +99,12 @@ async def test_later_changes_and_the_last_close_wait_for_the_write_of_a_killed_p
 async def test_only_a_write_of_a_program_that_fails_has_its_pages_dropped(nursery, autojump_clock):
     mount = Mount(nursery)
     await mount.ask("write", OTHER, LIVING)
+    of_program = struct.pack("=8xQI20x", 4_000, 200)
     of_pages = struct.pack("=20xI16x", 1)  # FUSE_WRITE_CACHE in struct fuse_write_in
-    for name, node, body in (("write", FILE, bytes(40)), ("write", OTHER, of_pages), ("setattr", OTHER, bytes(40))):
+    for name, node, body in (("write", FILE, of_program), ("write", OTHER, of_pages), ("setattr", OTHER, bytes(40))):
         with pytest.raises(pyfuse3.FUSEError):
             await mount.ask(name, node, LIVING, REFUSED, body)
-    assert mount.failed_writes == [FILE]
+    assert mount.failed_writes == [(FILE, 4_000, 200)]
 
 
 async def test_file_that_a_killed_program_was_opening_is_closed(nursery, autojump_clock):

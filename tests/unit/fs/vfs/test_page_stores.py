@@ -415,7 +415,7 @@ def test_bytes_that_another_session_is_committing_are_not_leased():
 
 @pytest.mark.parametrize("fails", [False, True])
 async def test_read_gets_the_bytes_of_a_write_that_waits_for_its_lease(pair, monkeypatch, fails):
-    """Programs may have seen them in a page that was dropped since."""
+    """Programs may have seen them in a page that was dropped since. For a failure see also test_abandoned_calls.py."""
     one, _ = await opened(pair)
     ranges, waits, go_on = one.client.pending.ranges, trio.Event(), trio.Event()
 
@@ -428,8 +428,6 @@ async def test_read_gets_the_bytes_of_a_write_that_waits_for_its_lease(pair, mon
     async def write():
         with pytest.raises(PosixError) if fails else nullcontext():
             await one.pwrite(200, b"new")
-        if fails:
-            one.client.vfs.files.writes._changing.write_failed(one.file.ino)  # as the FUSE layer does
 
     monkeypatch.setattr(ranges, "note_write", lambda *_: False)
     monkeypatch.setattr(ranges, "request", waiting)
@@ -437,10 +435,8 @@ async def test_read_gets_the_bytes_of_a_write_that_waits_for_its_lease(pair, mon
         nursery.start_soon(write)
         await waits.wait()
         assert await one.fault() == OLD[:200] + b"new" + OLD[203:]
-        one.client.kernel.pages.clear()
         go_on.set()
     assert (await one.fault())[200:203] == (OLD[200:203] if fails else b"new")
-    assert not fails or one.file.ino in one.client.kernel.pages
 
 
 async def test_stores_beyond_an_outdated_size_are_kept_without_a_lease(pair, monkeypatch):
