@@ -61,6 +61,25 @@ async def drop(kernel, ino):
     await kernel.wait_for_pages(ino)
 
 
+async def test_ranges_are_dropped_alone_unless_all_pages_are_stale(full_pipe, nursery):
+    reading, writing = full_pipe
+    kernel = KernelCache()
+    kernel.attach(writing, int)
+    kernel.forget_range(1, 8_192, 5)
+    kernel.forget_range(1, 0, 7)
+    kernel.forget_range(2, 0, 7)
+    kernel.forget_pages(2)
+    kernel.forget_pages(3)
+    kernel.forget_range(3, 0, 7)
+    for number in range(MANY):
+        kernel.forget_range(4, number, 1)
+    nursery.start_soon(kernel.run)
+    for ino in (1, 2, 3, 4):
+        await kernel.wait_for_pages(ino)
+    sent = sorted(one[3:] for one in struct.iter_unpack("=IiQQqq", os.read(reading, MIB)))
+    assert sent == [(1, 0, 7), (1, 8_192, 5), (2, 0, 0), (3, 0, 0), (4, 0, 0)]
+
+
 async def test_pages_that_are_locked_keep_nothing_else_waiting(full_pipe, nursery):
     reading, writing = full_pipe
     kernel = KernelCache()
