@@ -302,8 +302,8 @@ class KernelCache:
         return Reading(self._reads, ino, range(offset_bytes, offset_bytes + size_bytes))
 
     def may_ignore_short_reads(self, ino: InodeId) -> bool:
-        """Whether pages are being dropped. That lasts until all READs are answered that the kernel had made before,
-        even those that had not arrived here."""
+        """Whether pages are being dropped. That lasts until all READs of these pages are answered that the kernel had
+        made before, even those that had not arrived here."""
         return ino in self._notified
 
     def refuse_read(self, ino: InodeId, start: int, end: int) -> None:

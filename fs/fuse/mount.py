@@ -401,6 +401,12 @@ def _handlers(
     )
     limit_s, core = options.table.outage_limit_ms / 1000, parts.core
     late, fence = parts.pending.late, core.files.fence
+
+    def forget_range(node: int, offset_bytes: int, length_bytes: int) -> None:
+        if core.handles.is_held(ino := root.to_inode(node)):
+            core.changing.watch(ino)  # so that a successor drops the pages, if this process ends before it has
+        kernel.forget_range(ino, offset_bytes, length_bytes)
+
     abandoned = AbandonedCalls(
         loader.shim,
         late,
@@ -409,7 +415,7 @@ def _handlers(
         limit_s,
         core.metadata.drop_everything,
         native.interrupt,
-        lambda node, offset_bytes, length_bytes: kernel.forget_range(root.to_inode(node), offset_bytes, length_bytes),
+        forget_range,
     )
     abandoned.watch(operations, native.handlers)
     nursery.start_soon(abandoned.run)
