@@ -55,7 +55,7 @@ class Contended(msgspec.Struct, frozen=True):
 
 
 class SlowFile(msgspec.Struct, frozen=True):
-    """A file on which much time was spent. ``path`` begins at the mount's root; None if the mount knows no name."""
+    """A file on which much time was spent. ``path`` begins at the mount's root; None if no name was found."""
 
     ino: int
     path: bytes | None

@@ -38,11 +38,11 @@ from shoalfs.fs.base.profile import (
 )
 from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.binding import loader, pyfuse3
-from shoalfs.fs.fuse.contended_files import ask_contended
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.job_load import JobLoad
 from shoalfs.fs.fuse.job_threads import JobThreads
 from shoalfs.fs.fuse.raw_handlers import Handler
+from shoalfs.fs.fuse.slow_files import ask_about
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.protocol import Opcode, Request
 from shoalfs.fs.vfs.connection import Dispatcher
@@ -216,7 +216,7 @@ class Profiler:
         slowest = recording.slowest(FILES_SHOWN_MAX if with_files else 0)
         paths = await self._paths_for(slowest, is_owner=is_owner)
         unnamed = slowest.keys() - paths.keys()
-        contended, named = await ask_contended(
+        contended, named = await ask_about(
             self._ask, slowest, unnamed, now.at_s - began.at_s, self._root.ino, is_owner=is_owner
         )
         paths |= {ino: path for ino, path in named.items() if len(path) < _PATH_BYTES_MAX}

@@ -84,6 +84,19 @@ def test_profile_has_each_part_and_names_the_files(mount):
     assert [row["total_ms"] for row in told["files"]] == sorted((r["total_ms"] for r in told["files"]), reverse=True)
 
 
+def test_file_is_named_although_another_mount_has_changed_its_directory(mount, mnt):
+    point = mount()
+    (point / "first").mkdir()
+
+    def work():
+        write(point / "first" / "file")
+        (mnt / "first").rename(mnt / "second")
+
+    told = json.loads(profiled(point, work, "-o", "json"))
+    (file,) = (row for row in told["files"] if row["ino"] == (point / "second" / "file").stat().st_ino)
+    assert file["path"] == str(point / "second" / "file")
+
+
 def test_table_has_paths_without_control_characters(mount):
     point = mount()
     shown = profiled(point, lambda: (write(point / "red\x1b[31m"), os.listdir(point), os.statvfs(point)))
