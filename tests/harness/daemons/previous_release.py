@@ -9,7 +9,7 @@ import pytest
 
 from harness.programs import ROOT
 
-RELEASE, CLUSTER_VERSION, COMMIT = "0.8.0", 14, "89cb02283b53e8e97ff19b61e432425997e9167a"
+RELEASE, CLUSTER_VERSION, COMMIT = "0.9.0", 15, "1108b563eb01df55c952a93e8b1dfd7b702f7ef6"
 
 
 def install() -> str:
