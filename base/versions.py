@@ -62,6 +62,7 @@ ABANDONED_FILES: Final = Feature("abandoned-files", 15)
 CLEARTEXT: Final = Feature("cleartext", 15)
 LASTING_CLAIMS: Final = Feature("lasting-claims", 15)
 LATE_TIMES: Final = Feature("late-times", 15)
+REMOVALS: Final = Feature("removals", 16)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -101,6 +102,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     CLEARTEXT,
     LASTING_CLAIMS,
     LATE_TIMES,
+    REMOVALS,
 )
 
 OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused
