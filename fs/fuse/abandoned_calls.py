@@ -12,6 +12,10 @@ unknown, and that commit may have the writes of other programs. So an abandoned 
 * a handle that it has opened is closed, because the kernel does not know it;
 * after a change the kernel's caches are dropped, because the kernel took it for failed.
 
+**A WRITE of mapped pages has no caller.** It may name the thread that began the write-back, but has the stores of all
+who map the file. So only a limit abandons it, and it is never refused. The kernel then takes its pages for clean, and
+munmap(2) returns. So READs of these pages wait for it, and so does every call that must follow a close.
+
 Callers are found by looking at /proc. FUSE_INTERRUPT would not do: it comes for any signal, only for the first one, and
 not for the FLUSH with which a killed process closes its files. A caller may outlive a signal that looked fatal. So a
 change is answered with EIO, never with EINTR, after which programs repeat a call.
@@ -22,7 +26,7 @@ import logging
 import os
 import struct
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, Never
@@ -79,6 +83,7 @@ class _Abandoned(NamedTuple):
     is_change: bool
     is_ordered: bool  # later requests of _IN_TURN wait for it
     ended: trio.Event
+    pages: range | None  # the bytes of a WRITE of mapped pages
 
 
 def request_of(key: _Key) -> wire.Request:
@@ -98,12 +103,18 @@ def _is_change(name: str, request: wire.Request) -> bool:
     return name in _CHANGES or (name == "open" and bool(struct.unpack_from("=I", request.body)[0] & os.O_TRUNC))
 
 
-def _is_fenceable(name: str, request: wire.Request) -> bool:
-    """Whether a fence applies to the request.
+def _is_pages(name: str, request: wire.Request) -> bool:
+    return name == "write" and wire.write_flags(request.body) is None
 
-    Pages that the kernel writes back are exempt: they name no caller, and may have the stores of any.
-    """
-    return _is_change(name, request) and (name != "write" or wire.write_flags(request.body) is not None)
+
+def _is_fenceable(name: str, request: wire.Request) -> bool:
+    return _is_change(name, request) and not _is_pages(name, request)
+
+
+def _bytes_of(request: wire.Request) -> range:
+    """The range of a READ or WRITE."""
+    offset_bytes, length_bytes = wire.write_range(request.body)
+    return range(offset_bytes, offset_bytes + length_bytes)
 
 
 def _is_no_second_reply(record: logging.LogRecord) -> bool:
@@ -190,18 +201,33 @@ class AbandonedCalls:
         return handle
 
     async def _wait_for_turn(self, name: str, key: _Key) -> None:
-        is_last_close = name in _LAST_CLOSES
-        is_refusable = self._limit_s < inf and not is_last_close and name != "flush"
+        request = request_of(key)
+        is_pages = _is_pages(name, request)
+        is_refusable = self._limit_s < inf and not (is_pages or name in _LAST_CLOSES or name == "flush")
         if is_refusable and len(self._abandoned) >= ABANDONED_MAX and self._outages.lasting():
             raise pyfuse3.FUSEError(errno.EIO) if isinstance(key, bytes) else PosixError(errno.EIO)
-        if not (is_last_close or name in _IN_TURN):
+        if not (earlier := [one for one in self._abandoned.values() if self._follows(name, request, one)]):
             return
-        nodes = _nodes(name, request_of(key))
-        earlier = [one for one in self._abandoned.values() if (one.is_ordered or is_last_close) and one.nodes & nodes]
-        for one in earlier:
-            await one.ended.wait()
-        if earlier and isinstance(key, bytes):
+        with self._late.pages_waiting(wire.handle(request.body)) if is_pages else nullcontext():
+            for one in earlier:
+                await one.ended.wait()
+        if isinstance(key, bytes):
             self._shim.resume(key)
+
+    def _follows(self, name: str, request: wire.Request, earlier: _Abandoned) -> bool:
+        """Whether a request that arrives now has to wait for an abandoned one."""
+        if earlier.nodes & _nodes(name, request):
+            if name == "read" and earlier.pages is not None:
+                wanted = _bytes_of(request)
+                return wanted.start < earlier.pages.stop and earlier.pages.start < wanted.stop
+            return name in _LAST_CLOSES or (earlier.is_ordered and name in _IN_TURN)
+        if earlier.pages is None:
+            return False
+        if name == "write":
+            return bool((wire.write_flags(request.body) or 0) & os.O_DSYNC)
+        if name == "flush":
+            return self._late.is_writer(wire.handle(request.body))
+        return _is_change(name, request) or name in ("fsync", "fsyncdir", "setlk")
 
     def changing_users(self) -> set[int]:
         """The users with a change in a handler."""
@@ -255,14 +281,17 @@ class AbandonedCalls:
             await self._release(struct.unpack_from("=Q", release, _HEADER.size)[0])
 
     def _due(self, now_s: float) -> dict[_Key, int]:
-        """The requests that were there at the last look, too, each with its thread."""
+        """The requests that were there at the last look, too, each with its caller's thread, or 0."""
         before, self._seen, due = self._seen, {}, {}
         for key, name in self._calls.items():
             if key in self._abandoned or name in _LAST_CLOSES:
                 continue
             since_s, looked_s = self._seen[key] = before.get(key, (now_s, -inf))
             if key in before and now_s - looked_s >= _LOOK_S / 2:
-                self._seen[key], due[key] = (since_s, now_s), request_of(key).pid
+                request = request_of(key)
+                if _is_pages(name, request) and len(self._abandoned) >= ABANDONED_MAX:
+                    continue  # it waits, and the kernel sends no more than its max_background
+                self._seen[key], due[key] = (since_s, now_s), 0 if _is_pages(name, request) else request.pid
         return due
 
     async def _look(self) -> bool:
@@ -289,7 +318,8 @@ class AbandonedCalls:
             return
         request = request_of(key)
         is_change = _is_change(name, request)
-        self._abandoned[key] = _Abandoned(_nodes(name, request), is_change, is_change or name in _LOCKING, trio.Event())
+        is_ordered, pages = is_change or name in _LOCKING, _bytes_of(request) if _is_pages(name, request) else None
+        self._abandoned[key] = _Abandoned(_nodes(name, request), is_change, is_ordered, trio.Event(), pages)
         if name == "setlkw":
             self._interrupt(request.unique)  # the unlock that it waits for would wait for it
         elif name == "flush":

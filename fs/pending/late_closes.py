@@ -15,6 +15,7 @@ import logging
 import mmap
 from collections import Counter
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
@@ -70,12 +71,21 @@ class LateCloses:
 
     def add_abandoned(self, number: int) -> None:
         """A program goes on, or ends, although its close of this handle is still waiting."""
-        if self._handles.has(number) and (handle := self._handles.file(number)).write:
-            self.add(handle.file)
+        if self.is_writer(number):
+            self.add(self._handles.file(number).file)
+
+    def is_writer(self, number: int) -> bool:
+        return self._handles.has(number) and self._handles.file(number).write
+
+    def pages_waiting(self, number: int) -> AbstractContextManager[None]:
+        """Return a context within which a WRITE of pages counts as in progress, although its handler has not begun."""
+        self.add(file := self._handles.file(number).file)
+        return self._mappings.writing(file.ino)
 
     def discard(self, file: FileData) -> None:
-        """The file's writes are committed or lost, or have a place in the queue."""
-        self._writes.pop(file, None)
+        """The file's writes are committed or lost, or have a place in the queue. It stays while pages are coming."""
+        if not self._mappings.is_writing(file.ino):
+            self._writes.pop(file, None)
 
     async def wait(self, besides: FileData | None = None) -> None:
         """Commit all that was added so far. Raises ShoalError: then the caller must not make its change."""
@@ -84,7 +94,7 @@ class LateCloses:
                 await self._wait_for_pages(file)
             if (count := self._writes.get(file)) is not None:
                 await self._commit(file, count)
-            if self._writes.get(file) == count and not self._mappings.is_writing(file.ino):
+            if self._writes.get(file) == count:
                 self.discard(file)
 
     async def _commit(self, file: FileData, count: int) -> None:

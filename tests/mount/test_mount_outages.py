@@ -1,13 +1,16 @@
 """A mount waits for servers that are away: it says so, its programs can be killed, and a limit ends their calls."""
 
 import errno
+import mmap
 import os
 import signal
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+
+import pytest
 
 from harness.cluster import shoal
 from harness.refusals import failing
@@ -21,6 +24,7 @@ os.chdir(sys.argv[1])
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup(1)
 signal.signal(signal.SIGUSR1, lambda *_: None)
 log = os.open("log", os.O_WRONLY | os.O_APPEND)
+{}
 print(flush=True)
 sys.stdin.readline()
 """
@@ -38,10 +42,10 @@ def frozen(cluster, prefix):
             os.kill(pid, signal.SIGCONT)
 
 
-def prepared(directory, code):
+def prepared(directory, code, before=""):
     """A program that runs the code once it gets a line."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    program = subprocess.Popen([sys.executable, "-c", PROGRAM + code, directory], bufsize=0, **pipes)
+    program = subprocess.Popen([sys.executable, "-c", PROGRAM.format(before) + code, directory], bufsize=0, **pipes)
     assert program.stdout.readline() == b"\n"
     return program
 
@@ -134,4 +138,43 @@ def test_calls_wait_for_chunkservers_or_end_at_the_limit_and_keep_their_bytes(fr
         wait_until(lambda: "is waiting" not in str(fresh.status()["notes"]), "no mount waits")
     assert (hard / "new").read_bytes() == DATA
     fresh.umount("hard")
+    fresh.umount("soft")
+
+
+@pytest.mark.long
+def test_killed_worker_costs_its_parent_no_store_to_a_mapping(fresh):
+    """Its exit writes the parent's page back, and from Linux 7.3 on that WRITE names it."""
+    fresh.up()
+    point = fresh.mount("waiting")
+    (fresh.point / "log").write_bytes(DATA)
+    with fresh.unhung(), open(point / "log", "r+b") as file, mmap.mmap(file.fileno(), 0) as view:
+        worker = prepared(point, "", before="import mmap; view = mmap.mmap(os.open('log', os.O_RDWR), 0)")
+        assert view[:5] == DATA[:5]
+        with frozen(fresh, "mds"):  # the page needs a lease
+            view[:5] = b"first"
+            worker.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                worker.wait(2)  # the mount looks for killed programs twice in a second
+        worker.communicate()
+        view.flush()
+    assert (fresh.point / "log").read_bytes() == b"first" + DATA[5:]
+    fresh.umount("waiting")
+
+
+@pytest.mark.long
+def test_page_that_the_limit_has_abandoned_is_not_read_without_its_stores(fresh):
+    fresh.up()
+    point = fresh.mount("soft", "outage_limit_ms=1000")
+    (fresh.point / "log").write_bytes(DATA)
+    with fresh.unhung(), open(point / "log", "r+b", buffering=0) as file, mmap.mmap(file.fileno(), 0) as view:
+        assert view[:] == DATA
+        with frozen(fresh, "mds"):
+            view[:5] = b"first"
+            assert failing(view.flush) == errno.EIO
+            view.madvise(mmap.MADV_DONTNEED)
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            with suppress(OSError):
+                assert os.pread(file.fileno(), 5, 0) == b"first"
+        wait_until(lambda: (fresh.point / "log").read_bytes() == b"first" + DATA[5:], "the page has arrived")
+        assert view[:5] == b"first"
     fresh.umount("soft")

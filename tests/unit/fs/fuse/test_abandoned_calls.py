@@ -1,7 +1,9 @@
 """A request whose caller has been answered early goes on, in its place among the changes of its inode."""
 
 import errno
+import os
 import struct
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -21,6 +23,11 @@ REFUSED = "refused"  # the argument of a handler that fails
 FATES = {KILLED: Fate.KILLED, EXITING: Fate.EXITS, LIVING: Fate.RUNS}
 
 
+def pages(offset_bytes=0, length_bytes=4_096):
+    """The body of a WRITE of mapped pages, or of a READ."""
+    return struct.pack("=8xQII16x", offset_bytes, length_bytes, 1)  # FUSE_WRITE_CACHE
+
+
 async def fates(threads):
     return FATES
 
@@ -33,7 +40,7 @@ class Mount:
         self.replies, self.ended, self.drops, self._unique, self._nursery = [], [], [], 0, nursery
         self.interrupted, self.native = [], {Opcode.SETLKW: lambda request: self.back.wait()}
         self.failed_writes = []
-        late = SimpleNamespace(files=(), add_abandoned=lambda handle: None)
+        late = SimpleNamespace(files=(), add_abandoned=id, is_writer=bool, pages_waiting=nullcontext)
         calls = AbandonedCalls(
             self,
             late,
@@ -96,12 +103,47 @@ async def test_later_changes_and_the_last_close_wait_for_the_write_of_a_killed_p
     assert (set(mount.ended[3:]), mount.drops) == ({("setattr", FILE), ("release", FILE)}, [1])
 
 
+@pytest.mark.parametrize("thread", [KILLED, EXITING])
+async def test_pages_are_not_abandoned_with_the_thread_that_began_their_write_back(nursery, autojump_clock, thread):
+    mount = Mount(nursery)
+    with mount.outages.waiting("a server"):
+        await mount.begin("write", FILE, thread, True, pages())
+    assert not mount.replies
+
+
+@pytest.mark.parametrize(
+    ("name", "node", "body", "waits"),
+    [
+        ("read", FILE, pages(0, 8_192), True),
+        ("read", FILE, pages(0, 4_096), False),
+        ("read", OTHER, pages(0, 8_192), False),
+        ("create", OTHER, bytes(40), True),
+        ("flush", OTHER, struct.pack("=Q32x", 1), True),
+        ("flush", OTHER, bytes(40), False),  # of a reader
+        ("write", OTHER, struct.pack("=32xI4x", os.O_SYNC), True),
+        ("write", OTHER, bytes(40), False),
+    ],
+)
+async def test_reads_and_markers_wait_for_pages_that_a_limit_has_abandoned(
+    nursery, autojump_clock, name, node, body, waits
+):
+    mount = Mount(nursery, 5)
+    with mount.outages.waiting("a server"):
+        await mount.begin("write", FILE, LIVING, True, pages(4_096))
+    assert mount.replies == [errno.EIO]
+    await mount.begin(name, node, LIVING, False, body)
+    assert mount.ended == [(name, node)] * (not waits)
+    mount.back.set()
+    await trio.sleep(10)
+    assert mount.ended.index(("write", FILE)) == (not waits)
+    assert len(mount.ended) == 2
+
+
 async def test_only_a_write_of_a_program_that_fails_has_its_pages_dropped(nursery, autojump_clock):
     mount = Mount(nursery)
     await mount.ask("write", OTHER, LIVING)
     of_program = struct.pack("=8xQI20x", 4_000, 200)
-    of_pages = struct.pack("=20xI16x", 1)  # FUSE_WRITE_CACHE in struct fuse_write_in
-    for name, node, body in (("write", FILE, of_program), ("write", OTHER, of_pages), ("setattr", OTHER, bytes(40))):
+    for name, node, body in (("write", FILE, of_program), ("write", OTHER, pages()), ("setattr", OTHER, bytes(40))):
         with pytest.raises(pyfuse3.FUSEError):
             await mount.ask(name, node, LIVING, REFUSED, body)
     assert mount.failed_writes == [(FILE, 4_000, 200)]
@@ -143,3 +185,5 @@ async def test_program_that_retries_after_the_limit_cannot_take_all_workers(nurs
             await mount.begin("read", FILE, LIVING, True)
         with pytest.raises(pyfuse3.FUSEError):
             await mount.ask("read", FILE, LIVING, True)
+        await mount.begin("write", FILE, LIVING, True, pages())  # a refusal would lose stores
+    assert len(mount.replies) == 2
