@@ -1,7 +1,6 @@
 """The container images, booted by QEMU: with Debian 11's Linux 5.10, and on ARM64 with pages of 16 KiB."""
 
 import json
-import lzma
 import random
 import shutil
 import subprocess
@@ -10,9 +9,9 @@ from pathlib import Path
 
 import pytest
 from release.inputs import PROCESSORS, PYTHON
-from release.pinning import private_apt
 
 from harness.machine.clean_trees import KEPT, package
+from harness.machine.kernels import add_modules, kernel, output
 from harness.workloads import races
 from shoalfs.base import erasure
 
@@ -22,40 +21,6 @@ GUESTS = {
 }
 # The guest's time follows its instructions, so its timeouts hold on a busy machine.
 QEMU = "-smp 1 -icount shift=0,sleep=off -m 3072 -nodefaults -display none -serial stdio -no-reboot -nic none"
-
-
-def output(*command, **options) -> str:
-    return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, **options).stdout
-
-
-def kernel(processor: str, suite: str, name: str) -> Path:
-    """Unpacked once, with busybox."""
-    place = KEPT / f"{suite}-{name}"
-    if not (place / "complete").exists():
-        shutil.rmtree(place, ignore_errors=True)
-        place.mkdir(parents=True)
-        apt = private_apt(PROCESSORS[processor], suite)
-        image = output("apt-cache", *apt[2:], "depends", name).partition("Depends: ")[2].split()[0]
-        output(*apt, "download", image, "busybox-static", cwd=place)
-        (place / "usr/lib").mkdir(parents=True)
-        for one in place.glob("*.deb"):
-            output("dpkg-deb", "-x", one, place)
-            one.unlink()
-        if not (place / "lib").exists():
-            (place / "lib").symlink_to("usr/lib")
-        output("depmod", "-b", place, next((place / "lib/modules").iterdir()).name)
-        (place / "complete").touch()
-    return place
-
-
-def add_modules(unpacked: Path, place: Path) -> None:
-    place.mkdir()
-    release = next((unpacked / "lib/modules").iterdir()).name
-    plan = output("modprobe", "-d", unpacked, "-S", release, "--show-depends", "-a", "fuse", "erofs", "loop")
-    files = dict.fromkeys(Path(line.split()[1]) for line in plan.splitlines() if line.startswith("insmod"))
-    for number, file in enumerate(files):
-        content = file.read_bytes()
-        (place / f"{number:02}.ko").write_bytes(lzma.decompress(content) if file.suffix == ".xz" else content)
 
 
 def add_client(processor: str, root: Path) -> None:
@@ -75,13 +40,13 @@ def test_job_in_guest(guest: str, tmp_path: Path):
     with tarfile.open(image := package(f"*-image-{PROCESSORS[processor].debian}.tar")) as archive:
         (layer,) = json.load(archive.extractfile("manifest.json"))[0]["Layers"]
     output("sh", "-c", 'tar -xOf "$0" "$1" | tar -xz', image, layer, cwd=root)
-    add_modules(unpacked, root / "modules")
+    add_modules(unpacked, root / "modules", "fuse", "erofs", "loop")
     shutil.copy(next(unpacked.glob("**/bin/busybox")), root / "usr/bin")
     add_client(processor, root)
     shutil.copy(races.__file__, root)
     shutil.copy(Path(__file__).with_name("guest_init"), root / "init")
     output("sh", "-c", "find . | cpio -o -H newc --quiet >../initramfs", cwd=root)
-    boot = ["-kernel", next(unpacked.glob("boot/vmlinuz-*")), "-initrd", tmp_path / "initramfs"]
+    boot = ["-kernel", unpacked / "vmlinuz", "-initrd", tmp_path / "initramfs"]
     boot += ["-append", f"console={console} quiet panic=-1"]
     with (log := KEPT / f"{processor}.console").open("w") as file:
         qemu = [f"qemu-system-{processor}", *machine.split(), *QEMU.split(), *boot]
