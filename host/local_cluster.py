@@ -12,7 +12,7 @@ from shoalfs.host.state_dir import ClusterRecord, StateDir
 from shoalfs.process.config import Address, HostPort
 
 MDS_CHOICES = (1, 3)
-MODES = {"names": ("ordered", "durable"), "close": ("ordered", "commit", "durable")}  # of the mount
+MODES = {"names": ("ordered", "durable"), "close": ("ordered", "early", "commit", "durable")}  # of the mount
 NODES_MAX = 16  # chunkservers on one machine; more would only share the same disks
 MOUNT = "mount"
 

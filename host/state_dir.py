@@ -33,6 +33,7 @@ import msgspec
 from shoalfs.base.errors import UserError
 from shoalfs.host.processes import Identity, Starting
 from shoalfs.process import system
+from shoalfs.process.config import MountTable
 from shoalfs.process.new_file import new_file
 
 KINDS: Final = ("mds", "chunkserver", "mount", "s3", "tier", "ui")  # in the order in which they are started
@@ -53,8 +54,8 @@ class ClusterRecord(msgspec.Struct, frozen=True):
     target_bytes: int  # size of each target: all share one disk, and together they have what was free on it
     made_points: tuple[str, ...] = ()  # mount points that `up --mkdir` created; a purge removes those that are empty
     metrics: str = ""  # HOST:PORT of the first process; empty: none. This one can be changed
-    names: str = "durable"  # as in [mount], for the mounts on this machine; likewise. New clusters have "ordered"
-    close: str = "commit"  # as ``names``
+    names: str = MountTable().names  # for the mounts on this machine; likewise
+    close: str = MountTable().close  # as ``names``
 
 
 class RunRecord(msgspec.Struct, frozen=True):

@@ -276,17 +276,14 @@ class MountTable(_Table, frozen=True, kw_only=True):
     replication: Literal["fanout", "chain"] = "fanout"
     """`fanout`: the mount sends each copy of a chunk itself. `chain`: the mount sends one copy, and the chunkservers
     forward it. Use `chain` if the mount's network link is slower than the links between the servers."""
-    close: Literal["commit", "ordered", "durable"] = "commit"
-    """`durable`: close returns when the file is on disk, as after fsync. `commit`: close returns when the servers have
-    the data; only new files that come in quick succession follow in batches. `ordered`: no close of a small change
-    waits, as on a local filesystem; it needs `names = "ordered"`. Other mounts always see the data
-    (docs/reference/durability.md). The default is for a file written by hand: `shoal up` and `shoal cluster` write
-    `ordered` for a new cluster."""
-    names: Literal["durable", "ordered"] = "durable"
-    """`durable`: mkdir, unlink, rename and similar calls return when the change is on disk. `ordered`: in directories
-    that no other client uses they return at once, and the changes reach the disk in order, at the next fsync or
-    about 50 ms later (docs/reference/posix.md). `close = "durable"` implies `durable`. The default is for a file
-    written by hand: `shoal up` and `shoal cluster` write `ordered` for a new cluster."""
+    close: Literal["ordered", "early", "commit", "durable"] = "ordered"
+    """`ordered`: close returns when the file is on disk, but in a burst of small files the commits follow in batches.
+    `early`: no close of a small change waits, and no change of names, as on a local filesystem. `commit`: only new
+    files, eight a second or more, follow in batches. `durable`: nothing does. `ordered` and `early` need
+    `names = "ordered"`. Other mounts always see the data (docs/reference/durability.md)."""
+    names: Literal["ordered", "durable"] = "ordered"
+    """`ordered`: mkdir, unlink, rename and similar calls return when the change is on disk, but in a burst the changes
+    follow in their order, about 50 ms later. `durable`: each call waits. `close = "durable"` implies `durable`."""
     allow_other: bool | None = None
     """Allow other users of the machine to access the mount. Not set: allowed if root mounts it."""
     read_only: bool = False

@@ -98,7 +98,6 @@ class Installation:
         return {
             "cluster": {"id": cluster_id, "name": self.name, "directory": str(files.directory)},
             "tls": {"ca": str(files.ca), "cert": str(files.cert), "key": str(files.key)},
-            "mount": {"names": "ordered", "close": "ordered"},
         }
 
     def mds_table(self, options: MachineOptions, host: str) -> dict[str, Any]:

@@ -59,15 +59,15 @@ NamesOption = Annotated[
     str | None,
     typer.Option(
         metavar="WHEN",
-        help="The mount option `names`, which sets when directory changes reach the disk: ordered (default for "
-        "a new cluster) or durable.",
+        help="The mount option `names`, which sets when directory changes reach the disk: ordered (default) or "
+        "durable.",
     ),
 ]
 CloseOption = Annotated[
     str | None,
     typer.Option(
         metavar="WHEN",
-        help="The mount option `close`, which sets what closing a file waits for: ordered (default for a new cluster), "
+        help="The mount option `close`, which sets what closing a file waits for: ordered (default), early, "
         "commit or durable.",
     ),
 ]
@@ -200,8 +200,6 @@ def settle(
             nodes=nodes,
             replicas=min(2, nodes) if replicas is None else replicas,
             target_bytes=_share(where, max(1, nodes)),
-            names="ordered",
-            close="ordered",
         )
         local_cluster.check(wanted)
         return wanted

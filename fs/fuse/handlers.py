@@ -22,6 +22,7 @@ from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.binding import loader, pyfuse3
+from shoalfs.fs.fuse.bursts import Bursts
 from shoalfs.fs.fuse.credentials import CredentialsCache, overrides_permissions
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS
@@ -104,12 +105,14 @@ class Operations(pyfuse3.Operations):
         *,
         always: int = 0,
         reports: UserReports | None = None,
+        bursts: Bursts | None = None,
     ) -> None:
         """Bind the handlers to a mount's parts. Every file is opened with the flags in ``always``."""
         super().__init__()
         self._reading = kernel.reading
         self._always = always
         self._reports = reports
+        self._bursts = bursts or Bursts()
         self.begun = trio.Event()  # the kernel has sent INIT
         self.init_body = b""  # the body of INIT
         self._kernel = kernel
@@ -270,6 +273,8 @@ class Operations(pyfuse3.Operations):
             by_handle=fh is not None,
         )
         changed = await self._vfs.attributes.setattr(request, fh if fields.update_size else None)
+        if fh is None or not fields.update_size:  # ftruncate(2) counts as a write
+            await self._bursts.changed(ctx.pid, changed.ino)
         if not fields.update_size:  # during a truncation the kernel writes no dirty page back, so it cannot drop one
             await self._vfs.attributes.before_unconditional_reply(changed.ino)
         seen, left_s = self._vfs.attributes.for_kernel(changed)
@@ -290,6 +295,7 @@ class Operations(pyfuse3.Operations):
     @_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         inode = await self._vfs.mkdir(await self._who(ctx), self._ino(parent), name, mode & 0o7777, umask=ctx.umask)
+        await self._bursts.changed(ctx.pid, self._ino(parent))
         return self._pack_new_entry(ctx, parent, name, inode)
 
     @_handler
@@ -297,6 +303,7 @@ class Operations(pyfuse3.Operations):
         self, parent: int, name: bytes, target: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         inode = await self._vfs.symlink(await self._who(ctx), self._ino(parent), name, target)
+        await self._bursts.changed(ctx.pid, self._ino(parent))
         return self._pack_new_entry(ctx, parent, name, inode)
 
     @_handler
@@ -304,6 +311,7 @@ class Operations(pyfuse3.Operations):
         self, inode: int, new_parent: int, new_name: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         linked = await self._vfs.link(await self._who(ctx), self._ino(inode), self._ino(new_parent), new_name)
+        await self._bursts.changed(ctx.pid, self._ino(new_parent))
         await self._vfs.attributes.before_unconditional_reply(linked.ino)
         attributes = self._pack_new_entry(ctx, new_parent, new_name, linked)
         attributes.attr_timeout = 0.0  # the kernel would cache the attributes even after a later change on this mount
@@ -312,11 +320,13 @@ class Operations(pyfuse3.Operations):
     @_handler
     async def unlink(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         await self._vfs.unlink(await self._who(ctx), self._ino(parent), name)
+        await self._bursts.changed(ctx.pid, self._ino(parent))
         self._vfs.changed(self._ino(parent))
 
     @_handler
     async def rmdir(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
         await self._vfs.rmdir(await self._who(ctx), self._ino(parent), name)
+        await self._bursts.changed(ctx.pid, self._ino(parent))
         self._vfs.changed(self._ino(parent))
 
     @_handler
@@ -332,6 +342,7 @@ class Operations(pyfuse3.Operations):
         """Rename, and see to it that the entry which the kernel moves does not outlast a lease."""
         old, new = (self._ino(parent_old), name_old), (self._ino(parent_new), name_new)
         moved = await self._vfs.rename(await self._who(ctx), *old, *new, flags)
+        await self._bursts.changed(ctx.pid, new[0])
         if (expiring := self._vfs.replies.names).timeout_s:
             if flags & pyfuse3.RENAME_EXCHANGE:
                 await expiring.wait_out([old, new], _MOVED_S, holds_lock=True)
@@ -410,7 +421,9 @@ class Operations(pyfuse3.Operations):
         """Handle close(2). The kernel sends FLUSH for each descriptor, and the program gets its error."""
         current = _current()
         try:
-            await self._vfs.files.flush(fh)
+            if self._vfs.files.is_writer(fh):
+                await self._vfs.files.flush(fh, may_queue=self._bursts.has(current[4]))
+                self._bursts.count(current[4])
             await self._written.keep(fh)
         finally:
             await self._locks.closed(self._ino(current[2]), wire.flush_owner(current[3]))

@@ -38,6 +38,7 @@ from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.fuse import abort_helper, metrics, name_caching, outage_log, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
 from shoalfs.fs.fuse.binding import loader, pyfuse3
+from shoalfs.fs.fuse.bursts import WAITING_CALLS, ThreadBursts
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.image_memory import ImageMemory
@@ -149,13 +150,14 @@ class MountOptions:
 
     @property
     def of_parts(self) -> PartOptions:
+        ordered_names, ordered_close = self.table.names == "ordered", self.table.close in ("ordered", "early")
         return PartOptions(
             self.budget,
             self.table.replication,
             durable_close=self.table.close == "durable" or self.table.sync,
-            ordered_names=self.table.names == "ordered",
-            ordered_close=self.table.close == "ordered",
-            creates_locally=not self.is_held or self.table.close == self.table.names == "ordered",
+            ordered_names=ordered_names,
+            ordered_close=ordered_close,
+            creates_locally=not self.is_held or (ordered_close and ordered_names),
             notes_reads=not (self.table.no_atime or self.table.read_only),
             is_read_only=self.table.read_only,
         )
@@ -316,7 +318,7 @@ class _Mount:
 class _Handlers(NamedTuple):
     operations: Operations  # handles the requests that pyfuse3 knows
     native: NativeOps  # handles the requests that the native extension passes on
-    make_prompt: Callable[[Callable[[], None]], PromptOps] | None  # takes ``make_way``. None: there are no bursts
+    make_prompt: Callable[[Callable[[], None]], PromptOps] | None  # takes ``make_way``. None: each request gets a task
 
 
 async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
@@ -389,15 +391,16 @@ def _handlers(
     timeouts = name_caching.timeouts(options.table)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
+    bursts = ThreadBursts(loader.shim, parts.pending, 0 if options.table.close == "early" else WAITING_CALLS)
     operations = Operations(
-        vfs, locks, credentials, kernel, root, timeouts, mapped, written, always=always, reports=reports
+        vfs, locks, credentials, kernel, root, timeouts, mapped, written, always=always, reports=reports, bursts=bursts
     )
     shared = None if (mount.before or options.table).no_lock else locks
     usage = partial(vfs.statfs, only_pool=True)
     ranges = FileRanges(mount.handles, usage, vfs.attributes.getattr, mapped, parts.pending.sizes)
     last = parts.pending.end_native_creates
     native = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
-        loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, last=last, always=always
+        loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, last=last, always=always, bursts=bursts
     )
     limit_s, core = options.table.outage_limit_ms / 1000, parts.core
     late, fence = parts.pending.late, core.files.fence
@@ -428,7 +431,7 @@ def _handlers(
     if mount.held is not None:
         takeover.record_requests(mount.held, operations, native, vfs.listings)
     timed = metrics.time_prompt if REGISTRY.is_timing else None
-    make_prompt = partial(PromptOps, loader.shim, vfs, fence, credentials, pages, root, timed)
+    make_prompt = partial(PromptOps, loader.shim, vfs, fence, bursts, credentials, pages, root, timed)
     return _Handlers(operations, native, make_prompt if mount.held is None else None)
 
 
@@ -564,6 +567,8 @@ async def _complete_mount(options: MountOptions) -> None:
     _set_read_ahead(options.mountpoint)
     for limit in kernel_limits.limits_of(os.uname().release):
         log.info("before Linux %s: %s", limit.before, limit.cost)
+    if not (loader.shim.granted() or 0) & InitFlags.HAS_SYNCFS:
+        log.info("sync and syncfs do not reach this mount: that takes root, and FUSE protocol 7.47")
     if options.table.no_symfollow:
         await _forbid_symlinks(options)
     await _register(options.mountpoint)

@@ -4,7 +4,7 @@ rm(1) sends a request for each file and nine for each directory. From memory, an
 through pyfuse3 and trio does. So these handlers never wait: each reply fetches the next request, until one needs
 something else. That one goes to the ordinary handlers, which can answer all of these, too.
 
-No other Python code runs during such a **burst**, and the native extension creates nothing. So unlinks form runs
+No other Python code runs during such a **series**, and the native extension creates nothing. So unlinks form runs
 (`fs/pending/unlink_run.py`), and a listing that is requested again at once gets the same reply.
 """
 
@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.base.root import Root
+from shoalfs.fs.fuse.bursts import Bursts
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Part
 from shoalfs.fs.native import protocol as wire
@@ -23,7 +24,7 @@ from shoalfs.fs.native.protocol import Opcode
 from shoalfs.fs.vfs.directory_stream import Listing
 from shoalfs.fs.vfs.vfs import Vfs
 
-BURST_S: Final = 0.002  # of one burst or several; then other tasks get a turn
+SERIES_S: Final = 0.002  # of one series or several; then other tasks get a turn
 
 _UNLINK: Final = int(Opcode.UNLINK)
 _NO_NAMES: Final = b"\x90"  # an empty list in msgpack
@@ -47,6 +48,7 @@ class PromptOps:
         shim: Shim,
         vfs: Vfs,
         fence: LossFence,
+        bursts: Bursts,
         credentials: CredentialsCache,
         pages: DirectoryPages,
         root: Root,
@@ -58,6 +60,7 @@ class PromptOps:
         self._who = credentials.cached
         self._late = vfs.files.late.files  # changes have to wait for these
         self._fence = fence
+        self._bursts = bursts
         self._pages = pages
         self._ino = root.to_inode
         self._timed = timed
@@ -69,11 +72,11 @@ class PromptOps:
         }
         self.opcodes: Final = frozenset({_UNLINK, *self._handlers})
         self._make_way = make_way
-        self._left_s = BURST_S
-        self._listed: _Listed | None = None  # None between bursts
+        self._left_s = SERIES_S
+        self._listed: _Listed | None = None  # None between two series
 
     def answer(self, first: RawRequest) -> bool:
-        """Begin a burst. Returns whether ``first`` was answered."""
+        """Begin a series. Returns whether ``first`` was answered."""
         request: RawRequest | None = first
         until_s = perf_counter() + self._left_s
         while request is not None:
@@ -82,7 +85,7 @@ class PromptOps:
                 break
         self._listed, self._left_s = None, until_s - perf_counter()
         if self._left_s <= 0:
-            self._left_s = BURST_S
+            self._left_s = SERIES_S
             self._make_way()
         return request is not first
 
@@ -105,14 +108,14 @@ class PromptOps:
         _, _, node, uid, gid, pid, _ = first
         self._listed = None
         who = self._who(pid, uid, gid)
-        if who is None or self._late or self._fence.is_up:
+        if who is None or not self._may_change(pid):
             return first
         if (run := self._vfs.begin_unlinks(who, self._ino(node))) is None:
             return first
         request: RawRequest | None = first
-        unlink, reply, timed, place = run.unlink, self._shim.reply_and_peek, self._timed, first[2:5]
+        unlink, reply, timed, place = run.unlink, self._shim.reply_and_peek, self._timed, first[2:6]
         try:
-            while request is not None and request[0] == _UNLINK and request[2:5] == place:
+            while request is not None and request[0] == _UNLINK and request[2:6] == place:
                 began_s = perf_counter()
                 if (began_s > until_s and request is not first) or (at_ns := unlink(request[-1][:-1])) is None:
                     break
@@ -121,7 +124,12 @@ class PromptOps:
                 request = reply(request[1], b"", node, at_ns)
         finally:
             self._vfs.files.forget_removed(*run.end())
+        self._bursts.count(pid)
         return request
+
+    def _may_change(self, thread: int) -> bool:
+        """Whether a change of this thread has nothing to wait for."""
+        return not (self._late or self._fence.is_up) and self._bursts.has(thread)
 
     def _opendir(self, request: RawRequest) -> bytes | None:
         _, _, node, uid, gid, pid, body = request
@@ -136,9 +144,12 @@ class PromptOps:
     def _rmdir(self, request: RawRequest) -> bytes | None:
         _, _, node, uid, gid, pid, body = request
         self._listed = None
-        if self._late or self._fence.is_up or (who := self._who(pid, uid, gid)) is None:
+        if not self._may_change(pid) or (who := self._who(pid, uid, gid)) is None:
             return None
-        return b"" if self._vfs.rmdir_now(who, self._ino(node), body[:-1]) else None
+        if not self._vfs.rmdir_now(who, self._ino(node), body[:-1]):
+            return None
+        self._bursts.count(pid)
+        return b""
 
     def _readdirplus(self, request: RawRequest) -> bytes | None:
         thread, (handle, cookie, size_bytes) = request[-2], wire.readdirplus(request[-1])

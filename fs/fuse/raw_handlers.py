@@ -18,6 +18,7 @@ from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base import fetch_ioctl
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.base.root import Root
+from shoalfs.fs.fuse.bursts import Bursts
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
@@ -42,6 +43,7 @@ _FLAGS: Final = (
     | InitFlags.DONT_MASK  # the umask is separate from the mode, because a default access control list replaces it
     | InitFlags.DIRECT_IO_ALLOW_MMAP  # for files that are open with O_APPEND (Linux 6.6)
     | InitFlags.PARALLEL_DIROPS  # otherwise one slow lookup delays all others in its directory
+    | InitFlags.HAS_SYNCFS
 )
 _LOCK_FLAGS: Final = InitFlags.POSIX_LOCKS | InitFlags.FLOCK_LOCKS
 _BACKGROUND_MAX: Final = 768  # reads into the page cache at a time; fewer than the mount has workers
@@ -70,10 +72,12 @@ class NativeOps:
         *,
         last: Callable[[], None] = lambda: None,
         always: int = 0,
+        bursts: Bursts | None = None,
     ) -> None:
         self._shim = shim
         self._last = last
         self._always = always
+        self._bursts = bursts or Bursts()
         self._vfs = vfs
         self._locks = locks
         self._ranges = ranges
@@ -84,6 +88,7 @@ class NativeOps:
         self._handlers: dict[int, Handler] = {
             Opcode.STATX: self._statx,
             Opcode.STATFS: self._statfs,
+            Opcode.SYNCFS: self._syncfs,
             Opcode.SETXATTR: self._setxattr,
             Opcode.FALLOCATE: self._fallocate,
             Opcode.LSEEK: self._lseek,
@@ -197,6 +202,10 @@ class NativeOps:
         """Answer STATFS. pyfuse3 does not say for which inode, and that decides which pool and quotas apply."""
         return wire.statfs(await self._vfs.statfs(self._ino(request.ino)))
 
+    async def _syncfs(self, request: wire.Request) -> bytes:
+        await self._vfs.syncfs()
+        return b""
+
     # --- directories -------------------------------------------------------------------------------------------------
 
     async def _readdir(self, request: wire.Request) -> bytes:
@@ -260,6 +269,7 @@ class NativeOps:
     async def _setxattr(self, request: wire.Request) -> bytes:
         asked = wire.setxattr(request.body)
         await self._vfs.xattrs.set(await self._who(request), self._ino(request.ino), *asked)
+        await self._bursts.changed(request.pid, self._ino(request.ino))
         self._vfs.attributes_changed(self._ino(request.ino))
         return b""
 

@@ -346,6 +346,19 @@ class BufferedCopies(Protocol):
         """The files that were taken over, and the directories that were granted, are recorded for a successor."""
 
 
+class BurstCounts(Protocol):
+    """The level of each thread's closes and changes of names (``bursts.h``)."""
+
+    def define_bursts(self, threshold: float, falls_per_s: float, /) -> None:
+        """From now on the extension passes on the closes and changes of a thread whose level is lower."""
+
+    def is_in_burst(self, thread: int, /) -> bool:
+        """Whether its level has reached the threshold."""
+
+    def count_in_burst(self, thread: int, /) -> None:
+        """Raise its level by one. It has not fallen since :meth:`is_in_burst`."""
+
+
 class Tables(Records, Threads, Protocol):
     """What is answered without Python because it was offered before."""
 
@@ -385,7 +398,7 @@ class Gathering(Protocol):
         """
 
 
-class Shim(Tables, Active, BufferedCopies, Reads, ReaderLinks, Gathering, Metering, Protocol):
+class Shim(Tables, Active, BufferedCopies, BurstCounts, Reads, ReaderLinks, Gathering, Metering, Protocol):
     """The whole extension: its parts, and the functions of ``fuse_shim.c`` and ``entries.c``."""
 
     def install(

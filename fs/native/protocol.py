@@ -1,6 +1,6 @@
 """The FUSE messages that pyfuse3 does not know, between bytes and values. Pure.
 
-Layouts are those of Linux's include/uapi/linux/fuse.h, protocol 7.45, in the machine's byte order. Requests may be
+Layouts are those of Linux's include/uapi/linux/fuse.h, protocol 7.47, in the machine's byte order. Requests may be
 longer than what is read of them here (the kernel adds at the end); shorter ones are refused.
 """
 
@@ -43,6 +43,7 @@ class Opcode(enum.IntEnum):
     READDIRPLUS = 44
     LSEEK = 46
     COPY_FILE_RANGE = 47
+    SYNCFS = 50
     TMPFILE = 51
     STATX = 52
     COPY_FILE_RANGE_64 = 53
@@ -60,6 +61,7 @@ class InitFlags(enum.IntFlag):
     HANDLE_KILLPRIV_V2 = 1 << 28
     DIRECT_IO_ALLOW_MMAP = 1 << 36
     REQUEST_TIMEOUT = 1 << 42  # the extension asks for FUSE_TIMEOUT_S_MAX
+    HAS_SYNCFS = 1 << 44  # offered only to a process with CAP_SYS_ADMIN
 
 
 class Request(NamedTuple):

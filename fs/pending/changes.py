@@ -33,6 +33,7 @@ Three of them are also needed by parts below them, which reach them through the 
 * `write_recalls` gives leases back when `queue_sender` finds that it is stuck.
 """
 
+import errno
 import math
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
@@ -40,7 +41,7 @@ from typing import Final, NamedTuple
 import trio
 from msgspec.structs import replace
 
-from shoalfs.base.errors import SessionGone, ShoalError
+from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
@@ -115,6 +116,7 @@ class PendingChanges:
         self._core = core
         self._records = core.records
         self._modes = modes
+        self._reported_lost = 0  # as in :attr:`counts`, at the last syncfs
         self.is_eager = modes.is_eager
         self._take_gathered = extension.take_gathered
         self._sender = sender = QueueSender(core, self._calls_of_sender())
@@ -353,6 +355,40 @@ class PendingChanges:
     async def commit_closed(self) -> None:
         """Commit all changes of names and all closed files."""
         await self._commits.commit_queue()
+
+    async def commit_change(self, ino: InodeId) -> None:
+        """Wait for the commit of a change that was just made to the inode, or to names in it. Raises if it is lost.
+
+        A refusal for now does not end the wait: the change stays in the queue, so its call must not fail.
+        """
+        queue, sender = self._queue, self._sender
+        if not (self.has_changed(ino) or (ino in queue.files and queue.files[ino].is_promised)):
+            return
+        losses, last = sender.losses.count, queue.end()
+        while queue.has_up_to(last):
+            try:
+                await sender.wait_committed(last)
+            except ShoalError:
+                if sender.has_ended:
+                    raise
+        sender.losses.check_since(losses)
+
+    def record(self) -> None:
+        """A call is about to return: a successor must know all changes so far."""
+        self._records.commit()
+
+    async def sync_all(self) -> None:
+        """Commit all that calls have changed so far, as syncfs(2) has to. As in Linux, it raises once for a loss."""
+        self.drain(None)
+        self._native.hold_back()
+        failures = await self._core.files.commit_kept()
+        await self._commits.commit_these(self._queue.files)
+        await self._commits.commit_queue()
+        reported, self._reported_lost = self._reported_lost, self.counts.lost
+        if failures:
+            raise failures[0][1]
+        if reported != self._reported_lost:
+            raise PosixError(errno.EIO, "earlier changes are lost: see the mount's log")
 
     async def commit_written(self) -> None:
         """Commit the queue up to its last close of an older file, which a lock may have protected."""

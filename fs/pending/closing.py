@@ -34,11 +34,11 @@ class Closing:
         self._late = closes.late
         self._files = files
 
-    async def close(self, file: FileData) -> None:
+    async def close(self, file: FileData, *, may_queue: bool = True) -> None:
         """Handle close(2) of a writer: commit what was written, or raise the error.
 
-        If no other client can see the file before its commit, this may return as soon as the file is in the queue
-        (`fs/pending/closed_files.py`).
+        With ``may_queue``, and if no other client can see the file before its commit, this may return as soon as the
+        file is in the queue (`fs/pending/closed_files.py`).
         """
         if not (self._has_changes(file) or self._modes.durable_close):
             return
@@ -49,7 +49,7 @@ class Closing:
         try:
             if self._late.files:
                 await self._late.wait(besides=file)
-            while (decided := self._files.close(file)) is Close.NO_ROOM:
+            while (decided := self._files.close(file) if may_queue else Close.WAITS) is Close.NO_ROOM:
                 await self._closes.wait_room()
             if decided is Close.QUEUED:
                 self._late.discard(file)

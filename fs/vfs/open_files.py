@@ -341,14 +341,17 @@ class OpenFiles:
         """Write through a handle: see :meth:`FileWrites.write`."""
         return await self.writes.write(number, offset_bytes, data)
 
-    async def flush(self, number: int) -> None:
+    def is_writer(self, number: int) -> bool:
+        return self._handles.has(number) and self._handles.file(number).write
+
+    async def flush(self, number: int, *, may_queue: bool = True) -> None:
         """Handle close(2) of any descriptor: commit what was written, or queue it. Raises the error of the writes."""
         if number >= OPENED_NATIVELY and not self._handles.has(number):
             return  # nothing was done with the handle
         handle = self._handles.file(number)
         if handle.write:  # the writers get the errors of their writes
             handle.was_closed = True
-            await self._pending.closing.close(handle.file)
+            await self._pending.closing.close(handle.file, may_queue=may_queue)
             handle.check_locks()
 
     async def fsync(self, number: int) -> None:

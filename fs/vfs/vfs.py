@@ -366,6 +366,10 @@ class Vfs:
         listing = self.listings.get(number)
         await self._pending.sync_directory(listing, listing.ino)
 
+    async def syncfs(self) -> None:
+        """Commit all writes, closes and changes of names that have returned."""
+        await self._pending.sync_all()
+
     # --- files -------------------------------------------------------------------------------------------------------
 
     async def create(

@@ -1,7 +1,6 @@
 """`names = "ordered"`: changes of names return before they are on disk. What others see, and what a killed mount
 leaves."""
 
-import json
 import os
 import shutil
 import subprocess
@@ -118,8 +117,7 @@ def test_a_cluster_keeps_durable_names_until_its_operator_changes_that(fresh: Cl
     assert commands_for_directories(fresh, fresh.mount("durable", "names=durable") / "durable") >= COUNT
     fresh.umount("durable")
     fresh.down()
-    record = fresh.state / "cluster.json"
-    record.write_text(json.dumps({key: one for key, one in json.loads(record.read_text()).items() if key != "names"}))
+    fresh.run("up", "--no-mount", "--state", fresh.state, "-d", "--names", "durable")
     fresh.up()
     assert commands_for_directories(fresh, fresh.point / "as before") >= COUNT
     fresh.down()

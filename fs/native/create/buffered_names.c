@@ -119,6 +119,8 @@ bool rename_buffered(struct session *session, struct request *request)
         return false;
     if (session->creates.kept.is_on && session->creates.kept.is_behind)
         return false;
+    if (!is_in_burst(&session->creates.bursts, request->header.pid, request->now_s))
+        return false;
     bytes += length + 1;
     if (!parse_name(bytes, (size_t)(end - bytes), &length) || !granted_is_free(to, bytes, length))
         return false;

@@ -94,6 +94,8 @@ bool set_buffered(struct session *session, struct request *request)
         return resize_buffered(session, file, asked.fh, asked.size) && describe_buffered(session, request);
     if (buffered_files_is_passed(file) || !may_set(&request->header, file, &asked))
         return false;
+    if (file->flushed && !is_in_burst(&session->creates.bursts, request->header.pid, request->now_s))
+        return false;
     changed = *file;
     set_attributes(&changed, &asked);
     return keep_changed(&session->creates.kept, file, &changed) && describe_buffered(session, request);
@@ -179,6 +181,10 @@ bool close_buffered(struct session *session, struct request *request)
         if (!keep_file(&session->creates.kept, file))
             return file->closed = false;
         file->was_read = false;
+    } else if ((file->flags & O_ACCMODE) != O_RDONLY) {
+        if (!is_in_burst(&session->creates.bursts, request->header.pid, request->now_s))
+            return false;
+        count_in_burst(&session->creates.bursts, request->header.pid, request->now_s);
     }
     buffered_files_flush(&session->creates.files, file);
     return reply_with(request, NULL, 0);

@@ -117,7 +117,7 @@ def test_a_wrong_key_is_answered_with_the_nearest(tables, line):
     [
         ({"mount": {"attr_timeout_ms": 1.5}}, "mount.attr_timeout_ms: expected int, got float"),
         ({"mount": {"attr_timeout_ms": -1}}, "mount.attr_timeout_ms: expected int >= 0"),
-        ({"mount": {"close": "never"}}, "mount.close: expected one of commit, durable, ordered, got 'never'"),
+        ({"mount": {"close": "never"}}, "mount.close: expected one of commit, durable, early, ordered, got 'never'"),
         ({"net": {"transport": 5}}, "net.transport: expected one of auto, rdma, tcp, got 5"),
         ({"cluster": {"id": "xyz"}}, "cluster: id: expected 32 hex digits, got 'xyz'"),
         ({"mount": 3}, "mount: expected a table, got int"),
@@ -191,7 +191,7 @@ def test_flags_win_over_the_file_and_the_file_over_the_defaults(tmp_path):
     config = load(str(path), {"mount.attr_timeout_ms": 9, "mount.entry_timeout_ms": None, "mds.node": 3})
     assert config.mount.attr_timeout_ms == 9
     assert config.mount.entry_timeout_ms == 6
-    assert config.mount.close == "commit"
+    assert config.mount.close == "ordered"
     assert config.mds.node == 3
 
 
