@@ -17,8 +17,11 @@ _AMOUNT: Final = re.compile(rf"({_NUMBER})\s*([A-Za-z]*)")
 _GROUPED: Final = re.compile(r"[1-9]\d{0,2}([,_])\d{3}(?:\1\d{3})*")
 _POWER_OF_TEN: Final = re.compile(rf"{_NUMBER}e\+?\d{{1,2}}")
 _POINTS: Final = re.compile(r"[1-9]\d*(?:\.\d{3})+")  # as between thousands
+_ONE_POINT: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")  # 2.000 is two, or two thousand
 _WITHOUT_UNIT: Final = re.compile(r"[1-9]\d{0,2}\.\d+")  # 1.5, and what TOML makes of 100.000
 _TWO_MEANINGS: Final = "a point may separate thousands or decimals: leave it out, or add a unit"
+_TWO_WITH_UNIT: Final = "a point may separate thousands or decimals: leave it out, or write at most two decimals"
+_MONTHS: Final = "write min for minutes, and months as days"
 _BITS: Final = re.compile(r"[KMGTP]b|(?i:[kmgtp]i?)b\s*/|(?i:bit)|bps")  # as links are rated
 _PER_S: Final = re.compile(r"\s*/\s*s(?:ec)?$", re.IGNORECASE)
 _AMOUNTS: Final = re.compile(rf"(?:{_NUMBER}\s*[A-Za-z]+\s*)+")
@@ -60,6 +63,8 @@ def _amount(text: str, units: Mapping[str, int], expected: str) -> Fraction:
         raise _refused(text, expected, _TWO_MEANINGS)
     if (found := _AMOUNT.fullmatch(typed)) is None or found[2] not in units:
         raise _refused(text, expected, "write decimals with a point, and thousands without a comma" * ("," in typed))
+    if _ONE_POINT.fullmatch(found[1]):
+        raise _refused(text, expected, _TWO_WITH_UNIT)
     return Fraction(found[1]) * units[found[2]]
 
 
@@ -107,8 +112,11 @@ def _without_per_s(text: str) -> str:
     return _PER_S.sub("", text.strip()) if len(text) <= _CHARS_MAX else text
 
 
-def duration_ms(text: str) -> int:
-    """One amount, or several with the largest unit first. Only 0 needs no unit."""
+def duration_ms(text: str, *, may_be_months: bool = False) -> int:
+    """One amount, or several with the largest unit first. Only 0 needs no unit.
+
+    ``may_be_months``: the value is often that long, so ``m`` stands for minutes only after a smaller unit than years.
+    """
     expected, typed = "a duration like 90s, 30min, 1h30m, 7d or 1w", text.strip() if len(text) <= _CHARS_MAX else ""
     if typed == "0":
         return 0
@@ -116,23 +124,35 @@ def duration_ms(text: str) -> int:
         raise _refused(text, expected, "each number needs a unit" * typed[-1:].isdecimal())
     total, last_ms = Fraction(), 1 << 62
     for number, unit in _AMOUNT.findall(typed):
-        if unit == "M" or unit.lower() in ("mo", "month", "months"):
-            raise _refused(text, expected, "write min for minutes, and months as days")
+        is_unclear = unit == "m" and (last_ms == _MILLISECONDS["y"] or (may_be_months and not total))
+        if is_unclear or unit == "M" or unit.lower() in ("mo", "month", "months"):
+            raise _refused(text, expected, _MONTHS)
         if not 0 < (unit_ms := _MILLISECONDS.get(unit.lower(), 0)) < last_ms:
             raise _refused(text, expected, "begin with the largest unit, and use each once" * bool(unit_ms))
         if unit_ms == 1 and _POINTS.fullmatch(number):
             raise _refused(text, expected, "write milliseconds without a point")
+        if _ONE_POINT.fullmatch(number):
+            raise _refused(text, expected, _TWO_WITH_UNIT)
         total, last_ms = total + Fraction(number) * unit_ms, unit_ms
     if total.denominator != 1 or total >= 1 << 62:
         raise _refused(text, expected)
     return int(total)
 
 
-def duration_s(text: str) -> int:
-    seconds, rest_ms = divmod(duration_ms(text), 1_000)
+def duration_s(text: str, *, may_be_months: bool = False) -> int:
+    seconds, rest_ms = divmod(duration_ms(text, may_be_months=may_be_months), 1_000)
     if rest_ms:
         raise _refused(text, "whole seconds")
     return seconds
+
+
+def retention_ms(text: str) -> int:
+    """How long something is kept. Three minutes in place of three months would lose it, so ``3m`` is refused."""
+    return duration_ms(text, may_be_months=True)
+
+
+def retention_s(text: str) -> int:
+    return duration_s(text, may_be_months=True)
 
 
 def past_time(text: str, now: datetime) -> datetime:

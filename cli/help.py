@@ -1,4 +1,7 @@
-"""The classes of all commands. Their help shows arguments and options as they are typed, without Python's types."""
+"""The classes of all commands. Their help shows arguments and options as they are typed, without Python's types.
+
+They refuse an empty name of a place or an owner: it comes from an unset variable, and would stand for the default.
+"""
 
 import re
 from typing import Any, Final
@@ -8,6 +11,9 @@ from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 from shoalfs.base.errors import UserError
 
 _TYPE: Final = re.compile(r" <([^>]*)>$")
+_NEVER_EMPTY: Final = re.compile(
+    r"\b(BUCKET|CLUSTER|DIR|FILE|GROUP|ID|MNT|NAME|NEW|PATH|PATTERN|SOURCE|TARGET|URL|USER)\b"
+)
 _SYNONYMS: Final = {"delete": "remove", "rm": "remove", "ls": "list"}  # in a group that has only the latter
 _GUESSES: Final = {
     "df": "use `df -h MNT` for the free space, `shoal du PATH` for a directory, or `shoal status` for the pools",
@@ -21,6 +27,17 @@ _GUESSES: Final = {
 
 
 class Command(TyperCommand):
+    def invoke(self, ctx: Any) -> Any:
+        for one in self.params:
+            value = ctx.params.get(one.name)
+            is_empty = "" in value if isinstance(value, list | tuple) else value == ""
+            is_guarded = one.name == "mds" or _NEVER_EMPTY.search(one.metavar or "")
+            if is_empty and is_guarded and ctx.get_parameter_source(one.name).name == "COMMANDLINE":
+                name = one.opts[0] if isinstance(one, TyperOption) else one.metavar
+                command = ctx.command_path.partition(" ")[2]
+                raise UserError(f"{command}: {name} is empty, as from a variable that is not set: give a value")
+        return super().invoke(ctx)
+
     def format_options(self, ctx: Any, formatter: Any) -> None:
         _format_parameters(self, ctx, formatter)
 

@@ -38,10 +38,10 @@ def parsed(option: str, text: str, parse: Callable[[str], T]) -> T:
         raise UserError(f"{option}: {error}") from error
 
 
-def period_s(option: str, text: str) -> int:
+def period_s(option: str, text: str, parse: Callable[[str], int] = values.duration_s) -> int:
     """A duration that cannot be 0. Raises UserError."""
-    if not 0 < (seconds := parsed(option, text, values.duration_s)) < 10**8 * 86_400:
-        raise UserError(f"{option} {text}: out of range: give a duration such as 15m")
+    if not 0 < (seconds := parsed(option, text, parse)) < 10**8 * 86_400:
+        raise UserError(f"{option} {text}: out of range: give a duration such as 15min")
     return seconds
 
 

@@ -377,10 +377,15 @@ class AsyncClient:
             await self._vfs.rmdir(self.user, place.parent.ino, place.name)
 
     async def remove_tree(self, path: Path) -> None:
-        """Remove a directory with everything in it. Raises NotADirectoryError for a symlink, also to a directory."""
+        """Remove a directory with everything in it. Raises NotADirectoryError for a symlink, also to a directory.
+
+        It refuses the root, ``.`` and ``..`` before it removes anything, because an empty variable leads there.
+        """
         root = os.fsencode(path).rstrip(b"/")
+        if os.path.basename(root) in (b"", b".", b".."):
+            raise OSError(errno.EBUSY, "the root, . and .. are not removed: give the directory's name", path)
         with suppress(FileNotFoundError):
-            if (await self.stat(root or b"/", follow_symlinks=False)).is_symlink:
+            if (await self.stat(root, follow_symlinks=False)).is_symlink:
                 raise NotADirectoryError(errno.ENOTDIR, "a symlink: remove it with unlink", path)
         directories = []
         async with aclosing(self.walk(root)) as tree:

@@ -31,8 +31,9 @@ class MountPaths:
 
 
 def client_path(path: str) -> str:
-    """The path of a ``shoal://`` URL; any other path as it is."""
-    return "/" + path.removeprefix("shoal://") if isinstance(path, str) and path.startswith("shoal://") else path
+    """The path of a ``shoal://`` URL, also with the one slash that pathlib leaves of it; any other path as it is."""
+    is_url = isinstance(path, str) and path.startswith("shoal:/")
+    return "/" + path.removeprefix("shoal:/").removeprefix("/") if is_url else path
 
 
 def _are_nested(one: str, other: str) -> bool:

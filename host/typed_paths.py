@@ -4,6 +4,8 @@
 2. A path of this machine that leads into a mount of shoalfs is that file, in the cluster of that mount.
 3. Any other absolute path is *bare*, and is read as in 1. Commands that could be meant for a file of this machine, and
    would change files, refuse it: a mount that is missing or a variable that is empty must not lead to other files.
+
+Two slips are refused: a place elsewhere that would pass for a relative path, and a root that an empty variable leaves.
 """
 
 import errno
@@ -22,6 +24,8 @@ SCHEME: Final = "shoal://"
 HELP: Final = "in a mount, or in the cluster as shoal://a/b or /a/b"
 HELP_NOT_BARE: Final = "in a mount, or in the cluster as shoal://a/b"
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9]*://")
+_MISTYPED_URL: Final = re.compile(r"(shoal|s3|gs|az)(?::|//)/*(.*)", re.IGNORECASE | re.DOTALL)
+_ON_HOST: Final = re.compile(r"(?:[\w.-]+@)?(?:[A-Za-z][\w.-]*|\d+(?:\.\d+){3}|\[[\w:.%]+\]):(?!\d)")  # 10:30 is a time
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +60,7 @@ def read_path(text: str, *, follow: bool = True, may_be_bare: bool = True) -> Ty
         return TypedPath(text, _from_root(text.removeprefix(SCHEME)))
     if _URL.match(text):
         raise UserError(f"{text}: this command takes no such URL: name a path {HELP_NOT_BARE}")
+    check_local(text)
     above, name = os.path.split(text)
     is_whole = follow or name in ("", ".", "..")
     found = _in_mount(text, os.path.realpath(text) if is_whole else os.path.join(os.path.realpath(above), name))
@@ -67,6 +72,33 @@ def read_path(text: str, *, follow: bool = True, may_be_bare: bool = True) -> Ty
         return TypedPath(text, _from_root(text))
     url = SCHEME + (_from_root(text)[1:] if text.startswith("/") else "PATH")
     raise UserError(f"{text}: not in a mount of shoalfs: name a path in one, or one of the cluster as {url}")
+
+
+def check_local(text: str, *, is_target: bool = False) -> None:
+    """Raise UserError if a relative path was probably meant as a place elsewhere, as ``shoal:/x`` and ``host:/x`` are.
+
+    ``is_target``: the command would create it. Then ``host:x`` counts too, unless a file has that name.
+    """
+    first, escape = text.partition("/")[0], f"for a file of that name here, write ./{text}"
+    if found := _MISTYPED_URL.fullmatch(text):
+        raise UserError(f"{text}: not a URL: write {found[1].lower()}://{found[2]}; {escape}")
+    if first.endswith(":") or (is_target and _ON_HOST.match(first) and not os.path.lexists(first)):
+        raise UserError(f"{text}: other machines cannot be named so: use a mount, or {SCHEME}PATH; {escape}")
+    if first == "~" and not os.path.lexists(first):
+        raise UserError(f"{text}: the shell has not expanded the ~: write $HOME instead")
+
+
+def check_not_root(command: str, text: str, *, or_mount_point: bool = True) -> None:
+    """Raise UserError if ``text`` is what ``"$DIR/"``, ``"shoal://$DIR"`` or ``"$MNT/$DIR"`` give without the variable.
+
+    It is for commands that remove or overwrite. A root that is meant has a dot behind it, which no variable leaves.
+    """
+    if not text.endswith("/"):
+        return
+    is_root = not text.removeprefix(SCHEME).strip("/")
+    if is_root or (or_mount_point and mountinfo.mounted_at(os.path.realpath(text), mountinfo.mounts()) is not None):
+        remedy = f"if you mean all of it, write {text}."
+        raise UserError(f"{command}: {text} is the top of a filesystem, as an empty variable would leave it; {remedy}")
 
 
 def read_mounted(text: str) -> tuple[mountinfo.Mount, str]:

@@ -157,7 +157,7 @@ def on(
     state: StateOption = None,
 ) -> None:
     """Turn the change log on, or set its retention. Returns when the names that exist are indexed."""
-    keep_s = 0 if keep is None else period_s("--keep", keep)
+    keep_s = 0 if keep is None else period_s("--keep", keep, values.retention_s)
     keep_bytes = 0 if size is None else parsed("--size", size, values.size_bytes)
     if size is not None and not KEEP_BYTES_MIN <= keep_bytes <= _KEEP_BYTES_MAX:
         raise UserError(f"--size {size}: expected 1MiB to 1TiB")

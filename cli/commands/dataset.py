@@ -39,7 +39,7 @@ from shoalfs.client.datasets.writer import Written, open_writer
 from shoalfs.client.mounted.inner_mounts import InnerMounts
 from shoalfs.client.mounted.system_calls import closed_after, syncfs
 from shoalfs.client.transfer.places import Access
-from shoalfs.host import mountinfo, mountpoint, shutdown_order
+from shoalfs.host import mountinfo, mountpoint, shutdown_order, typed_paths
 from shoalfs.host.mount_options import parse_options
 from shoalfs.host.usable_mounts import MOUNT_ENV
 from shoalfs.process import umask
@@ -136,6 +136,10 @@ def create(
     if full and base:
         raise UserError("dataset create: --full and --from exclude each other: leave one out")
     access = Access(endpoint=endpoint or "", region=region or "", credentials_file=credentials_file or "")
+    for place in places:
+        if "://" not in place:
+            typed_paths.check_local(place)
+        typed_paths.check_not_root("dataset create", place, or_mount_point=False)
     inner = InnerMounts(places)
 
     async def work(client: AsyncClient) -> Written:
@@ -339,6 +343,9 @@ def export_version(
     """Copy the files of a version out, and verify them. TARGET appears when it is complete."""
     from shoalfs.client.datasets import export
 
+    if "://" in target:
+        raise UserError(f"dataset export: {target}: name a path of this machine, or pipe `-` into `shoal sync - URL`")
+    typed_paths.check_local(target)
     if target != "-" and os.path.lexists(target):
         raise UserError(f"dataset export: {target}: exists: name a new directory or archive")
     if not os.path.isdir(os.path.dirname(os.path.abspath(target))):

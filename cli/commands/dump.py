@@ -10,6 +10,7 @@ import typer
 from shoalfs.base.errors import UserError
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.readable import size
+from shoalfs.host import typed_paths
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.mds.messages import OPEN_DUMP, READ_DUMP, OpenDump, ReadDump
 from shoalfs.process.new_file import new_file
@@ -24,6 +25,7 @@ def dump(
 ) -> None:
     """Back up all metadata: names, attributes, small files, and where the chunks of large files are. `shoal load`
     restores it. FILE appears when it is complete and on disk."""
+    typed_paths.check_local(file)
     reach = locate(mds, config, state)
     if file == "-":
         call(reach, partial(fetch, into=sys.stdout.buffer))

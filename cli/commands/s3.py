@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from shoalfs.s3.keys import AccessKey
 
 LISTEN: Final = "127.0.0.1:9000"
-_EXTRA: Final = ("awscrt", "multipart")  # what only the extra [s3] installs
 _COLUMNS: Final = {
     "access_key_id": "access key",
     "user": "user",
@@ -80,16 +79,10 @@ def serve(
     """Serve the subdirectories of DIR as S3 buckets, until interrupted."""
     if (tls_cert is None) is not (tls_key is None):
         raise UserError("--tls-cert and --tls-key must be given together")
-    try:
-        from shoalfs.mds.client.machine_upkeep import with_upkeep
-        from shoalfs.s3 import served, service
-        from shoalfs.s3.http.tls import ServerCertificate
-    except ModuleNotFoundError as error:
-        if error.name not in _EXTRA:
-            raise
-        raise UserError(
-            f"s3 serve: the Python package {error.name} is missing: pip install {' '.join(_EXTRA)}"
-        ) from error
+    from shoalfs.mds.client.machine_upkeep import with_upkeep
+    from shoalfs.s3 import served, service
+    from shoalfs.s3.http.tls import ServerCertificate
+
     service.parse_listen(listen)
     certificate = None if tls_cert is None or tls_key is None else ServerCertificate(tls_cert, tls_key)
     place = served.find(directory, mds, config, state)

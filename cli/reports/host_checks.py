@@ -55,6 +55,9 @@ class Machine(Protocol):
     def fuse_device(self) -> str:
         """Whether /dev/fuse can be opened."""
 
+    def user_name(self) -> str:
+        """Whether this user has the name that fusermount3 needs."""
+
     def mount_right(self) -> str:
         """Whether this process, or a setuid fusermount3 that it starts, can have the capability to mount."""
 
@@ -253,6 +256,11 @@ def _mounting(machine: Machine) -> Iterator[Line]:
         yield Line(Mark.OK, "fusermount3", "installed")
     else:
         yield Line(Mark.WRONG, "fusermount3", "not on PATH", machine.install(FUSE))
+    if trouble := machine.user_name():
+        remedy = (
+            "add the user to /etc/passwd; for a container, bind that file into it, or use podman's --userns=keep-id"
+        )
+        yield Line(Mark.WRONG, "user", trouble, remedy)
     install = f"{READY_MADE}; or: {machine.install(compiler())}; {AGAIN}"
     if trouble := machine.native_extension():
         yield Line(Mark.WRONG, "native extension", trouble, install)

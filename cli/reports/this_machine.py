@@ -1,11 +1,13 @@
 """ThisMachine: what `shoal doctor` finds out about this machine."""
 
 import os
+import pwd
 import resource
 import shutil
 import socket
+import stat
 from collections.abc import Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import datetime
 from typing import Final
 
@@ -43,9 +45,18 @@ class ThisMachine:
     def fuse_device(self) -> str:
         return _cannot_open(_FUSE)
 
+    def user_name(self) -> str:
+        """A process with CAP_SYS_ADMIN mounts without fusermount3, and one that is not set-user-id is a proxy."""
+        with suppress(KeyError):
+            pwd.getpwuid(os.getuid())
+            return ""
+        helper = shutil.which("fusermount3")
+        if int(_own_status()["CapEff"], 16) & _CAP_SYS_ADMIN or not (helper and os.stat(helper).st_mode & stat.S_ISUID):
+            return ""
+        return f"user {os.getuid()} has no name, and fusermount3 mounts only for users that have one"
+
     def mount_right(self) -> str:
-        with open("/proc/self/status", encoding="ascii", errors="replace") as file:
-            status = {key: value.strip() for key, _, value in (line.partition(":") for line in file)}
+        status = _own_status()
         if int(status["CapEff"], 16) & _CAP_SYS_ADMIN:
             return ""
         if not int(status["CapBnd"], 16) & _CAP_SYS_ADMIN:
@@ -233,6 +244,11 @@ def _way_out(family: int, place: tuple[object, ...]) -> str:
             return ""
         ip = str(sock.getsockname()[0])
     return "" if ip.startswith("127.") or ip == "::1" else ip
+
+
+def _own_status() -> dict[str, str]:
+    with open("/proc/self/status", encoding="ascii", errors="replace") as file:
+        return {key: value.strip() for key, _, value in (line.partition(":") for line in file)}
 
 
 def require_fuse() -> None:

@@ -82,7 +82,7 @@ class ShoalFileSystem(AbstractFileSystem):
         if isinstance(path, list):
             return [cls._strip_protocol(one) for one in path]
         path = stringify_path(path)
-        for prefix in ("shoal://", "shoal::"):
+        for prefix in ("shoal:/", "shoal::"):  # pathlib leaves one slash of the two
             path = path.removeprefix(prefix)
         return "/" + path.strip("/")
 
@@ -204,6 +204,8 @@ class ShoalFileSystem(AbstractFileSystem):
     def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
         """A directory is removed with everything in it if ``recursive``. What is deeper than ``maxdepth`` stays, with
         the directories above it."""
+        if "/" in self._strip_protocol(_as_list(path)):
+            raise OSError(errno.EBUSY, "the root is not removed: check the path, or name what is in it with /*", path)
         for one in reversed(self.expand_path(path, maxdepth=maxdepth)):
             if not recursive or not self.client.stat(one, follow_symlinks=False).is_dir:
                 self.client.unlink(one)

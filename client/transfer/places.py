@@ -15,7 +15,6 @@ from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.connect import connect_async
 from shoalfs.client.errors import os_errors
-from shoalfs.client.mount_paths import client_path
 from shoalfs.client.mounted.client import MountClient, local_path
 from shoalfs.client.mounted.inner_mounts import InnerMounts
 from shoalfs.client.mounted.system_calls import in_thread
@@ -26,7 +25,7 @@ from shoalfs.client.transfer.entries import Filesystem, Source, Target
 from shoalfs.client.transfer.local import LocalTree
 from shoalfs.client.transfer.report import Options, Report
 from shoalfs.client.transfer.top_directory import protect_top
-from shoalfs.host import mountinfo
+from shoalfs.host import mountinfo, typed_paths
 
 SCHEMES: Final = ("s3://", "gs://", "az://")
 
@@ -66,6 +65,7 @@ async def opened(
     """Creates the target's directory. Raises UserError and OSError."""
     if target == "-" or is_archive(target):
         raise UserError(f"sync: {target}: the target must be a directory or a bucket")
+    _check_typed(sources, target, deletes=options.deletes)
     inner = InnerMounts([*sources, target])
     async with AsyncExitStack() as stack:
         source: Source
@@ -99,6 +99,18 @@ async def opened(
         inner.check()
         yield source, place.tree
     inner.check()
+
+
+def _check_typed(sources: Sequence[str], target: str, *, deletes: bool) -> None:
+    """Refuse the slips that would copy or delete in another place than the user means. Raises UserError."""
+    for text in (*sources, target):
+        if "://" not in text:
+            typed_paths.check_local(text, is_target=text is target)
+        if text is target or "://" not in text:
+            typed_paths.check_not_root("sync", text, or_mount_point=deletes and text is target)
+    if deletes and target.startswith(SCHEMES) and target.endswith("/") and target.rstrip("/").count("/") == 2:
+        remedy = f"if you mean all of it, write {target.rstrip('/')}"
+        raise UserError(f"sync: {target} is a whole bucket, as an empty variable would leave it; {remedy}")
 
 
 async def _create(place: Place) -> bool:
@@ -142,7 +154,7 @@ async def _open(stack: AsyncExitStack, text: str, access: Access) -> Place:
         return Place(open_bucket(text, access), {f"{text.rstrip('/')}/"})
     names = set[str]()
     if text.startswith("shoal://"):
-        path = "/" + client_path(text).strip("/")
+        path = typed_paths.read_path(text).path
         connecting = connect_async(access.cluster, config=access.config, state=access.state, label="sync")
     elif "://" in text or not text:
         raise UserError(f"sync: {text.partition(':')[0]!r}: expected a path, or shoal://, s3://, gs:// or az://")

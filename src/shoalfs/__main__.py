@@ -37,6 +37,9 @@ _NEXT: Final[dict[type[errors.ShoalError], str]] = {
 }
 """Remedies for errors whose message has none."""
 
+_EXTRAS: Final = {"awscrt": "s3", "multipart": "s3", "obstore": "objects", "grpc": "csi", "google": "csi"}
+"""The modules that only an extra installs, with its name."""
+
 app = typer.Typer(
     name="shoal",
     cls=Sections,
@@ -154,6 +157,8 @@ def _answer(error: BaseException) -> tuple[int, str] | None:
     if isinstance(error, errors.ShoalError):
         remedy = _NEXT.get(type(error))
         return 1, f"shoal: {error}: {remedy}" if remedy else f"shoal: {error}"
+    if isinstance(error, ModuleNotFoundError) and (extra := _EXTRAS.get((error.name or "").partition(".")[0])):
+        return 2, f"shoal: the Python module {error.name} is missing: pip install 'shoalfs[{extra}]'"
     if isinstance(error, OSError):
         where = f": {os.fsdecode(error.filename)}" if error.filename is not None else ""
         return 1, f"shoal: {error.strerror or error}{where}"

@@ -43,6 +43,7 @@ def set_(
 ) -> None:
     """Make a directory a scratch directory. Files that are removed below it skip the trash and the mass-deletion limit,
     and their space is free within seconds."""
+    typed_paths.check_not_root("scratch set", path)
     size_bytes = 0 if evict_above is None else _cache_bytes(evict_above)
     subject = at_path(path)
 

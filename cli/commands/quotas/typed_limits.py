@@ -14,7 +14,7 @@ _OPTIONS: Final[Mapping[str, tuple[str, Callable[[str], int]]]] = {
     "--files": ("files", values.count),
     "--soft-size": ("soft_size_bytes", values.size_bytes),
     "--soft-files": ("soft_files", values.count),
-    "--grace": ("grace_ms", values.duration_ms),
+    "--grace": ("grace_ms", values.retention_ms),
 }
 _TIME_UNITS: Final = (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000), ("ms", 1))
 

@@ -163,6 +163,8 @@ def restore(
 ) -> None:
     """Restore a backup from the repository that RESTIC_REPOSITORY names: files, owners, ACLs, links and quotas. Needs
     root, and an operator's rights. Exit code 1 if anything is missing."""
+    if overwrite:
+        typed_paths.check_not_root("backup restore", target)
     _, real = typed_paths.read_mounted(target)
     reach, path = find(real, mds, config, state)
     ask(reach, f"backup restore: {target}", lambda snapshots: snapshots.directory(path))

@@ -12,6 +12,7 @@ from shoalfs.cli.commands.snapshots.operating import DirectoryArgument, ask, fin
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, period_s
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.readable import duration, period
+from shoalfs.host import typed_paths
 from shoalfs.host.connection import locate
 from shoalfs.mds.client.snapshots import SnapshotClient
 from shoalfs.mds.messages import SNAPSHOTS_MAX, Schedule, ScheduleStatus
@@ -59,6 +60,9 @@ def set_(
 
     async def work(snapshots: SnapshotClient) -> None:
         root = await snapshots.directory(path)
+        present = [one.schedule for one in await snapshots.schedules()]
+        if any(one.name in named and named[one.name][1] < one.keep for one in present):  # snapshots would be removed
+            typed_paths.check_not_root("snapshot schedule set", directory)
         for name, (every_s, count) in named.items():
             await snapshots.set_schedule(Schedule(name, root, path, every_s, count))
             say(f"schedule {name}: a snapshot of {directory} every {period(1000 * every_s)}, the last {count} stay")

@@ -166,6 +166,8 @@ def restore(
     from shoalfs.client.history.versions import version_in
     from shoalfs.client.transfer.report import Report
 
+    if replace or delete:
+        typed_paths.check_not_root("snapshot restore", path if to is None else to)
     place, began_s = _place(path), time.monotonic()
     # A path of this machine must not be taken for one in the cluster.
     is_local = to is not None and os.path.dirname(to) != "/" and os.path.isdir(os.path.dirname(to))

@@ -88,7 +88,7 @@ def set_policy(
         ino=0,
         path="",
         pool=to,
-        after_s=parsed("--after", after, values.duration_s),
+        after_s=parsed("--after", after, values.retention_s),
         use=use,  # type: ignore[arg-type]
         size_bytes_min=parsed("--min-size", min_size, values.size_bytes),
         match=match,

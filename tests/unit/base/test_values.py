@@ -26,6 +26,7 @@ MEANINGS = {
     values.duration_ms: {"0": 0, "250ms": 250, "1.5s": 1_500, "1s 5ms": 1_005},
     values.duration_s: {"30min": 1_800, "30m": 1_800, "1w": 604_800, "2 days": 172_800, "1h30m": 5_400, "12H": 43_200}
     | {"7D": 604_800, "1d12h": 129_600, "30mins": 1_800, "1y": 365 * 86_400},
+    values.retention_s: {"3min": 180, "1h30m": 5_400, "90d": 90 * 86_400, "1y6min": 365 * 86_400 + 360, "0": 0},
     past_time: {"today": 12, "8:30": 3.5, "15:00": 21, "yesterday 8:00": 28, "30min": 0.5, "20270131": 12}
     | {"Today": 12, "2h ago": 2, "2027-01-31 8:00": 4, "2027-01-31_08:30": 3.5, "20270131-083000": 3.5},
 }
@@ -43,10 +44,28 @@ REFUSED = {
         "100.0",
         "1,500G",
         "1e999",
+        "2.000GB",
+        "1.500 G",
     ],
     values.bytes_per_s: ["10Gb/s", "1Gbit/s", "1M/h", "10gb/s", "1Gib/s", "100Mbps"],
-    values.count: ["1.5", "1KiB", "250.000", "1.000.000", "1,00", "0,500"],
-    values.duration_s: ["7", "d", "-1d", "1M", "500ms", "none", "9" * 30 + "w", "1h30", "30m1h", "1h1h", "30.000ms"],
+    values.count: ["1.5", "1KiB", "250.000", "1.000.000", "1,00", "0,500", "1.500k"],
+    values.duration_s: [
+        "7",
+        "d",
+        "-1d",
+        "1M",
+        "500ms",
+        "none",
+        "9" * 30 + "w",
+        "1h30",
+        "30m1h",
+        "1h1h",
+        "30.000ms",
+        "1y6m",
+        "1y 6m",
+        "1.000h",
+    ],
+    values.retention_s: ["3m", "3 m", "1y6m", "6m30s"],
     past_time: ["", "25:00", "today 15:00", "2027-02-01", "999999999w", "soon", "1799012301234", "1799012301", "0"]
     + [f"2026-01-03{rest}" for rest in ("_08-15", "T08-10", " 08.15", "T08:15.5", "+02:00", "_08:15-10")],
 }
@@ -76,9 +95,10 @@ def test_numbers_in_any_convention_are_taken_as_meant_or_refused():
         text = f"{number:,}".replace(",", chance.choice(["", ",", ".", "_", " ", "'", "\N{NARROW NO-BREAK SPACE}"]))
         parse, unit = chance.choice(
             [(values.count, ""), (values.size_bytes, ""), (values.size_bytes, " B"), (values.duration_ms, "ms")]
+            + [(values.size_bytes, "GB"), (values.count, "k"), (values.duration_s, "h")] * (number < 10**6)
         )
         with contextlib.suppress(ValueError):
-            assert parse(text + unit) == number, text
+            assert parse(text + unit) == number * parse(f"1{unit}"), text
             taken += 1
     assert taken > 1_000
 

@@ -4,7 +4,7 @@ import pytest
 
 from shoalfs.base.errors import UserError
 from shoalfs.host import mountinfo
-from shoalfs.host.typed_paths import read_mounted, read_path
+from shoalfs.host.typed_paths import check_local, check_not_root, read_mounted, read_path
 
 
 @pytest.fixture
@@ -57,3 +57,30 @@ def test_command_that_needs_a_mount_takes_nothing_else(mount):
     for text in "shoal://deep", "/deep", "":
         with pytest.raises(UserError, match="not in a mount of shoalfs"):
             read_mounted(text)
+
+
+@pytest.mark.parametrize("text", ["shoal:/x", "shoal:x", "shoal//x", "s3:/bucket", "gpu7:/x", "me@gpu7:", "~/x"])
+def test_place_elsewhere_is_no_relative_path_in_a_mount(mount, monkeypatch, text):
+    monkeypatch.chdir(mount.point)
+    with pytest.raises(UserError, match="write"):
+        read_path(text)
+    assert read_path(f"./{text}").of_client == "/" + text.replace("//", "/")
+
+
+def test_new_target_with_a_host_is_refused_and_one_with_a_time_is_not(mount, tmp_path):
+    for text in "gpu7:data", "me@10.0.0.1:data/x", "[::1]:data":
+        check_local(text)
+        with pytest.raises(UserError, match="other machines"):
+            check_local(text, is_target=True)
+    (tmp_path / "images:v1").mkdir()
+    for text in "run-2027-01-31T08:15", "images:v1/x", "a/b:c", "/gpu7:/x":
+        check_local(text, is_target=True)
+
+
+def test_root_is_refused_only_as_an_empty_variable_leaves_it(mount):
+    for text in "/", "//", "shoal://", "shoal:///", f"{mount.point}/", "mnt//":
+        with pytest.raises(UserError, match="empty variable"):
+            check_not_root("rm", text)
+        check_not_root("rm", f"{text}.")
+    for text in mount.point, "mnt/deep/", "shoal://a/":
+        check_not_root("rm", text)

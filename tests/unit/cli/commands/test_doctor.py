@@ -68,6 +68,9 @@ class Fake:
     def fuse_device(self):
         return self.fuse
 
+    def user_name(self):
+        return ""
+
     def mount_right(self):
         return self.right
 
