@@ -123,7 +123,8 @@ exact bytes. In the lists of keys below, a key without a type has a number, and 
 ## Values
 
 Options, mount options and keys of the configuration take the same notations. What has two likely meanings is refused:
-`250.000`, `1,5G`, `10gb/s`, the duration `1M`, the time `08-15`.
+`2.000GB`, `1,5G`, `10gb/s`, the durations `1M` and `1y6m`, the time `08-15`. Where a duration says how long something
+is kept, `3m` is refused too: write `3min` or `90d`.
 
 | kind | examples | |
 |---|---|---|
@@ -146,6 +147,14 @@ Options, mount options and keys of the configuration take the same notations. Wh
 So `rm`, `clone` and `publish` refuse `/a/b`, and `sync`, `dataset create` and `bench` take the local directory. Where a
 mount point has the name of a directory of the cluster, write `shoal://` for the latter. `profile`, `pool use`,
 `warmup --cache` and `backup restore` need a mount. The `--path` of a grant is always one of the cluster.
+
+Commands refuse these slips:
+
+| typed | if you mean it |
+|---|---|
+| `shoal:/a`, `s3:/bucket`, `host:/a`, a quoted `~/a` | write `./host:/a` for a local file of that name |
+| an empty path, name or pattern, as in `--state "$UNSET"` | leave the option out |
+| `/`, `shoal://` or `MNT/`, as an empty variable leaves them, where files would be lost | add a dot: `shoal://.` |
 
 ## Options of all commands
 
