@@ -28,6 +28,12 @@ static bool may_change(const struct buffered_file *file, uint64_t handle, uint64
            size <= BUFFERED_BYTES_MAX;
 }
 
+/* A change makes the file count as open again. That must not take back a close which has promised bytes. */
+static bool would_undo_close(const struct buffered_file *file)
+{
+    return file->flushed && !file->flushed_empty && !file->keeps_place;
+}
+
 static bool may_write(const struct buffered_file *file, const struct fuse_write_in *asked)
 {
     size_t end = asked->offset + asked->size;
@@ -39,6 +45,8 @@ static bool may_write(const struct buffered_file *file, const struct fuse_write_
     /* Before Linux 6.16, munmap(2) does not wait for the pages. They come in order, so none follows the last. */
     if (asked->write_flags & FUSE_WRITE_CACHE)
         return end == file->size;
+    if (would_undo_close(file))
+        return false;
     if (file->was_read)
         return false; /* that READ may have put old bytes into the pages of this write: see ChangingFiles.written() */
     return !(asked->flags & O_APPEND) || asked->offset == file->size;
@@ -67,6 +75,7 @@ bool write_buffered(struct session *session, struct request *request)
     if (asked.offset > file->size)
         memset(file->data + file->size, 0, asked.offset - file->size);
     changed = *file;
+    changed.was_flushed = false;
     extend_run(&changed, asked.offset, asked.offset + asked.size);
     if (asked.flags & O_APPEND) {
         changed.unique = request->header.unique;
@@ -89,9 +98,11 @@ bool resize_buffered(struct session *session, struct buffered_file *file, uint64
 {
     struct buffered_file changed;
 
-    if (!may_change(file, handle, 0, size) || !buffered_files_reserve(&session->creates.files, file, size))
+    if (!may_change(file, handle, 0, size) || would_undo_close(file) ||
+        !buffered_files_reserve(&session->creates.files, file, size))
         return false;
     changed = *file;
+    changed.was_flushed = false;
     buffered_file_resize(&changed, size);
     if (!keep_changed(&session->creates.kept, file, &changed))
         return false;

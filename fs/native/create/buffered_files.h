@@ -45,7 +45,7 @@ struct buffered_file {
     uint32_t set_mode, set_uid, set_gid;
     int64_t set_atime_ns, set_mtime_ns;
     int64_t changed_ns; /* when one was set last; 0: never */
-    bool unused;
+    bool was_flushed; /* as ``flushed``, for a successor; it is set before the reply to the close */
     size_t size; /* the length of ``data`` */
     size_t length;
     char name[NAME_MAX]; /* not NUL-terminated */

@@ -169,23 +169,25 @@ bool open_buffered(struct session *session, struct request *request)
 
 bool close_buffered(struct session *session, struct request *request)
 {
-    struct buffered_file *file = buffered_files_find(&session->creates.files, request->header.nodeid);
+    struct buffered_file *file = buffered_files_find(&session->creates.files, request->header.nodeid), changed;
     uint64_t handle; /* the first field of FLUSH and RELEASE */
 
     if (!file || !request_argument(request, &handle, sizeof handle))
         return false;
     if (handle != file->handle || file->closed)
         return false;
+    changed = *file;
+    changed.was_flushed = true;
     if (request->header.opcode == FUSE_RELEASE) {
-        file->closed = true;
-        if (!keep_file(&session->creates.kept, file))
-            return file->closed = false;
-        file->was_read = false;
+        changed.closed = true;
+        changed.was_read = false;
     } else if ((file->flags & O_ACCMODE) != O_RDONLY) {
         if (!is_in_burst(&session->creates.bursts, request->header.pid, request->now_s))
             return false;
         count_in_burst(&session->creates.bursts, request->header.pid, request->now_s);
     }
+    if (!keep_changed(&session->creates.kept, file, &changed))
+        return false;
     buffered_files_flush(&session->creates.files, file);
     return reply_with(request, NULL, 0);
 }

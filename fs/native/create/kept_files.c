@@ -124,6 +124,7 @@ static bool append_left(struct kept_files *kept, size_t slot, struct buffered_fi
                             (unsigned long long)file->node);
     kept->slots[slot].has_copy = true;
     kept->slots[slot].node = 0;
+    file->flushed = file->was_flushed;
     one = Py_BuildValue("KIN", (unsigned long long)file->unique, file->opcode ? file->opcode : FUSE_CREATE,
                         buffered_tuple(file));
     is_appended = one && !PyList_Append(list, one);

@@ -182,11 +182,11 @@ def _check_copies(maker: Maker) -> None:
     shim.buffered_recorded()
     wake = os.eventfd(0, os.EFD_NONBLOCK)
     assert shim.wake_at_close(wake)
-    for name, data, closes in (b"n" * 255, bytes(range(250)) * 40, True), (b"open", b"short", False):
+    for name, data, close in (b"n" * 255, bytes(range(250)) * 40, RELEASE), (b"dup", b"x", FLUSH), (b"open", b"y", 0):
         node, handle, _ = maker.create(name)
         assert maker.ask(WRITE, write_body(handle, 0, data), node)
         assert maker.ask(SETATTR, set_body(mode=0o600), node)
-        assert not closes or maker.ask(RELEASE, close_body(handle), node)
+        assert not close or maker.ask(close, close_body(handle), node)
     assert (os.eventfd_read(wake), shim.wake_at_close(-1)) == (1, False)
     os.close(wake)
     taken = shim.take_buffered(ALL)

@@ -20,7 +20,7 @@ async def test_it_commits_closed_files_open_files_and_names(mounts):  # noqa: F8
         assert one.pending.counts.entries
         assert one.pending.counts.files == 3
         await one.vfs.syncfs()
-        assert (one.pending.counts.entries, one.pending.counts.files, one.files.dirty_bytes) == (0, 0, 0)
+        assert (one.pending.counts.entries, one.pending.counts.files, one.data_path.dirty_bytes) == (0, 0, 0)
 
 
 async def test_it_reports_a_loss_once(mounts):  # noqa: F811 - that fixture
