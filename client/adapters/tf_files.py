@@ -4,9 +4,10 @@ import atexit
 import os
 import random
 import time
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import chain, count
+from itertools import chain, count, repeat
 from typing import Any, Final, TypeVar
 
 from shoalfs.client.adapters.clients import explained, missing, shared_client
@@ -27,6 +28,10 @@ except ImportError as error:
 T = TypeVar("T")
 
 _RETURN_S: Final = 0.2  # for TensorFlow's own Python code, which runs after a generator has yielded
+_SAME_ORDER: Final = (
+    "file_dataset gives the same order in each iteration, so that take and skip divide its files: pass reshuffle=True "
+    "for a new order each time, or reshuffle=False to keep this one"
+)
 
 
 class _ExitGuard:
@@ -66,9 +71,10 @@ def file_dataset(
     paths: Sequence[str],
     *,
     shuffle: bool = True,
+    reshuffle: bool | None = None,
     seed: int = 0,
     epoch: int = 0,
-    rank: int = 0,
+    rank: int | None = None,
     ranks: int = 1,
     read_together: int = 256,
     target: Target = None,
@@ -80,9 +86,12 @@ def file_dataset(
 ) -> Any:
     """Return a tf.data.Dataset of pairs: the path and the bytes of each file, both as string tensors.
 
-    Each iteration is an epoch of its own, from number ``epoch`` on, shuffled by ``seed`` and that number. Each of
-    ``ranks`` gets as many files as the others, and the same ones in every epoch: the ranks cannot agree on the number
-    of the epoch, since any may iterate more often than the others. ``read_together`` files are read with one call.
+    The order depends on ``seed`` and ``epoch``. It is the same in each iteration, because ``take``, ``skip`` and
+    distribution strategies divide a dataset by position. With ``reshuffle`` each iteration is the next epoch instead.
+
+    Each of ``ranks`` gets as many files as the others, and the same ones in every epoch: the ranks cannot agree on the
+    number of the epoch, since any may iterate more often than the others. A strategy does not divide a rank's files
+    again. ``read_together`` files are read with one call.
 
     ``target``, ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. ``paths`` may be the
     ``files()`` of :func:`shoalfs.open_dataset`; then ``window_bytes`` is as for EpochLoader. A file that cannot be read
@@ -94,8 +103,11 @@ def file_dataset(
     >>> list(file_dataset(["/cat.txt"]).as_numpy_iterator())
     [(b'/cat.txt', b'meow')]
     """
-    share = Share(len(paths), read_together, rank, ranks)
-    groups, epochs = groups_for(paths, window_bytes, shuffle=shuffle), count(epoch)
+    if rank is None and ranks > 1:
+        raise ValueError(f"ranks={ranks} without rank: all would read the same part: pass rank=, too")
+    share = Share(len(paths), read_together, rank or 0, ranks)
+    groups, epochs = groups_for(paths, window_bytes, shuffle=shuffle), count(epoch) if reshuffle else repeat(epoch)
+    finished = count(1)
     windows = None if groups is None else WindowOrder(groups, share, 1, window_bytes)
     new_reader: Callable[[], FrozenBatches | _LiveBatches]
     if isinstance(paths, Files):
@@ -117,10 +129,26 @@ def file_dataset(
             found = _read(reader, batch, [paths[number] for number in batch])
             ahead.expect(batch.coming)
             yield found
+        if next(finished) == 2 and shuffle and reshuffle is None:
+            warnings.warn(_SAME_ORDER, stacklevel=1)
 
     strings = tf.TensorSpec([None], tf.string)
     source = tf.data.Dataset.from_generator(lambda: _exit_guard.guarded(batches()), output_signature=(strings,) * 3)
-    return source.unbatch().apply(tf.data.experimental.assert_cardinality(share.size)).map(_checked)
+    source = source.unbatch().apply(tf.data.experimental.assert_cardinality(share.size)).map(_checked)
+    return source.with_options(_sharding(ranks, is_order_fixed=not (shuffle and reshuffle)))
+
+
+def _sharding(ranks: int, *, is_order_fixed: bool) -> Any:
+    """The options that say how a strategy with several workers may divide the dataset.
+
+    By default each worker reads all of it, and keeps some positions. That is right only if all have the same order.
+    """
+    options, policy = tf.data.Options(), tf.data.experimental.AutoShardPolicy
+    if ranks > 1:
+        options.experimental_distribute.auto_shard_policy = policy.OFF
+    elif not is_order_fixed:
+        options.experimental_distribute.auto_shard_policy = policy.FILE  # which a strategy refuses for a generator
+    return options
 
 
 def _batches(share: Share, to_ranks: Shuffle, in_rank: Shuffle) -> Iterator[list[int]]:

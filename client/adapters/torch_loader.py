@@ -34,6 +34,7 @@ _REBUILT: Final = (
     "wrong samples: iterate the EpochLoader itself, or give the library a plain DataLoader of the same dataset"
 )
 _OF_VERSION: Final = " of version "
+_DIVIDED_IN: Final = ", divided in epoch "
 _BY_CHUNKS: Final = (
     "this epoch was begun by shoalfs 0.3.0, and is finished in its order, which mixes files that are sorted by class "
     "poorly; later epochs are well mixed"
@@ -46,7 +47,11 @@ _OWN_ORDER: Final = (
 
 class _Order:
     """The batches of the current epoch, and where the program is. ``rank``, ``ranks`` None: those of torch.distributed,
-    which may be initialized after the loader was made."""
+    which may be initialized after the loader was made.
+
+    The files are divided among the ranks anew only in an epoch that the program has named. A rank that counts epochs
+    itself may be ahead of the others, because it alone has iterated; it keeps its files, and changes their order.
+    """
 
     def __init__(
         self, whole: Share, rank: int | None, ranks: int | None, seed: int, workers: int, *, shuffle: bool
@@ -60,6 +65,7 @@ class _Order:
         self.reached = self.begin  # after the batch that the program got last
         self.next = self.begin  # where the next iteration begins
         self.is_resumed = False
+        self.divided_in = 0  # the epoch that says which files each rank has
         self._is_chosen = True  # the program has set ``next``
         self._looks = 0  # iterations in a row that were left after at most one batch
         self._whole = whole
@@ -80,22 +86,34 @@ class _Order:
     def __iter__(self) -> Iterator[Batch]:
         """DataLoader calls this more than once for an epoch."""
         share, (epoch, first) = self.share, self.begin
+        if self._rank is None and share.ranks > 1:
+            raise ValueError(f"ranks={share.ranks} without rank: pass rank=, or initialize torch.distributed")
+        divided_in = self.division_of(epoch)
         if self.groups is not None:
             shuffle = random.Random(f"{self.seed} {epoch}").shuffle  # noqa: S311 - no secret
             if epoch == self.epoch_by_chunks:
                 batches, run_files = batches_by_chunks(self.groups, share, self._workers, self.window_bytes, shuffle), 1
             else:
                 order = WindowOrder(self.groups, share, self._workers, self.window_bytes)
-                batches, run_files = order.batches(shuffle, shuffle), order.run_files
+                to_ranks = shuffle if divided_in == epoch else random.Random(f"{self.seed} {divided_in}").shuffle  # noqa: S311
+                batches, run_files = order.batches(to_ranks, shuffle), order.run_files
             return announced(islice(batches, first, None), self._workers, share.batch_size, run_files=run_files)
-        files = range(share.files)
-        if self.shuffle:
-            files = torch.randperm(share.files, generator=torch.Generator().manual_seed(self.seed + epoch))
+        files: Any = self._permutation(share.files, divided_in) if self.shuffle else range(share.files)
+        if self.shuffle and divided_in != epoch:
+            own = files[share.rank :: share.ranks]
+            own[:] = own[self._permutation(len(own), epoch)]
         return announced(share.batches(files, first), self._workers, share.batch_size)
+
+    def division_of(self, epoch: int) -> int:
+        """The epoch in which the files of ``epoch`` were divided among the ranks."""
+        return self.divided_in if self.shuffle and self.share.ranks > 1 else epoch
+
+    def _permutation(self, length: int, epoch: int) -> Any:
+        return torch.randperm(length, generator=torch.Generator().manual_seed(self.seed + epoch))
 
     def start(self) -> None:
         """An iteration begins. A look at one batch does not count as an epoch among several ranks: often only one rank
-        looks, and it would be an epoch ahead of the others from then on."""
+        looks, and its state would be an epoch ahead of the others' from then on."""
         was_look = self.reached.epoch == self.begin.epoch and self.reached.batch <= self.begin.batch + 1
         if was_look and not self._is_chosen and self.share.ranks > 1:
             self._looks += 1
@@ -105,12 +123,13 @@ class _Order:
             self.begin, self._looks = self.next, 0
         self.reached, self.next, self._is_chosen = self.begin, Position(self.begin.epoch + 1, 0), False
 
-    def go_to(self, position: Position) -> None:
+    def go_to(self, position: Position, divided_in: int) -> None:
         self.next = self.reached = position
-        self._is_chosen = True
+        self.divided_in, self._is_chosen = divided_in, True
 
     def set_epoch(self, epoch: int) -> None:
-        self.go_to(self.next if epoch == self.next.epoch else Position(epoch, 0))
+        if epoch != self.next.epoch or not self.next.batch:  # else a loaded state has said how to go on
+            self.go_to(Position(epoch, 0), epoch)
 
 
 class _Batches:
@@ -172,8 +191,8 @@ class _Sampler(DistributedSampler):
         raise TypeError(_REBUILT)
 
     def set_epoch(self, epoch: int) -> None:
-        if not self._order.is_resumed:  # Lightning Fabric counts from 0 again after a restart
-            self._order.set_epoch(epoch)
+        # Lightning Fabric counts from 0 again after a restart.
+        self._order.set_epoch(self._order.next.epoch if self._order.is_resumed else epoch)
 
 
 class EpochLoader(DataLoader):
@@ -247,13 +266,18 @@ class EpochLoader(DataLoader):
     def state_dict(self) -> dict[str, Any]:
         """Where the program is: after the batch that it got last."""
         reached = self._order.reached
-        return {**reached._asdict(), **self._identity(by_chunks=reached.epoch == self._order.epoch_by_chunks)}
+        identity = self._identity(by_chunks=reached.epoch == self._order.epoch_by_chunks)
+        if (divided_in := self._order.division_of(reached.epoch)) != reached.epoch:
+            identity["ranks"] = f"{identity['ranks']}{_DIVIDED_IN}{divided_in}"
+        return {**reached._asdict(), **identity}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue after the batch that was the last one. Raises ValueError if that is impossible: in the middle of an
         epoch the paths and their order, ``shuffle``, the seed, the batch size and the number of ranks must be the
         same. If ``state["files"]`` is a number, as release 0.2.0 saved it, only the number of paths is compared.
         The version of a frozen data set must be the same between epochs, too."""
+        ranks, _, divided_in = str(state["ranks"]).partition(_DIVIDED_IN)
+        state = {**state, "ranks": int(ranks)}
         saved, version = str(state["files"]).partition(_OF_VERSION)[2], self._version()
         if saved and saved != version:
             raise ValueError(
@@ -273,7 +297,7 @@ class EpochLoader(DataLoader):
         if by_chunks:
             warnings.warn(_BY_CHUNKS, stacklevel=2)
         self._order.epoch_by_chunks = state["epoch"] if by_chunks else None
-        self._order.go_to(Position(state["epoch"], state["batch"]))
+        self._order.go_to(Position(state["epoch"], state["batch"]), int(divided_in or state["epoch"]))
         self._order.is_resumed = True
 
     def _identity(self, *, by_chunks: bool) -> dict[str, Any]:

@@ -1,12 +1,14 @@
 """The tf.data source."""
 
 import importlib.util
+import json
 import os
 import platform
 import random
 import subprocess
 import sys
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
@@ -37,7 +39,7 @@ def epoch_of(source):
 
 
 def test_all_files_come_in_another_order_each_epoch(cluster, file_dataset, data):
-    source = file_dataset(list(data), read_together=16, state=str(cluster.state))
+    source = file_dataset(list(data), reshuffle=True, read_together=16, state=str(cluster.state))
     epochs = [epoch_of(source) for _ in range(2)]
     for epoch in epochs:
         assert len(epoch) == len(data) == len(source)
@@ -47,12 +49,42 @@ def test_all_files_come_in_another_order_each_epoch(cluster, file_dataset, data)
 
 
 def test_ranks_cover_all_files_after_one_has_looked(cluster, file_dataset, data):
-    ranks = [file_dataset(list(data), rank=rank, ranks=2, state=str(cluster.state)) for rank in range(2)]
+    options = {"ranks": 2, "reshuffle": True, "state": str(cluster.state)}
+    ranks = [file_dataset(list(data), rank=rank, **options) for rank in range(2)]
     next(iter(ranks[0]))
     epochs = [[epoch_of(part) for part in ranks] for _ in range(2)]
     for first, second in epochs:
         assert Counter(first + second) == Counter(data.items())
     assert all(earlier != later for earlier, later in zip(*epochs, strict=True))
+
+
+def test_take_and_skip_divide_the_files_in_every_epoch(cluster, file_dataset, data):
+    source = file_dataset(list(data), state=str(cluster.state)).map(lambda path, content: (path, content))
+    validation, training = source.take(10), source.skip(10)
+    with pytest.warns(UserWarning, match="pass reshuffle=True"):
+        epochs = [epoch_of(validation) + epoch_of(training) for _ in range(2)]
+    assert Counter(epochs[0]) == Counter(data.items())
+    assert epochs[0] == epochs[1] != list(data.items())
+
+
+def test_ranks_without_a_rank_are_refused(file_dataset):
+    with pytest.raises(ValueError, match="ranks=2 without rank"):
+        file_dataset(["/one", "/two"], ranks=2)
+
+
+@pytest.mark.usefixtures("file_dataset")
+def test_strategies_give_each_file_once(cluster, here, data, tmp_path):
+    offline = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
+    job = [sys.executable, Path(__file__).with_name("strategy_job.py"), cluster.state, here, str(len(data)), tmp_path]
+    subprocess.run([*offline, *job], check=True, timeout=400)
+    first, second, alone = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("0", "1", "alone"))
+    for worker in (first, second):
+        assert "shard" in worker.pop("reshuffled without ranks")
+    assert len(first) == 4
+    for way, epochs in first.items():
+        for own, others in zip(epochs, second[way], strict=True):
+            assert sorted(own + others) == sorted(data), way
+    assert [sorted(epoch) for epoch in alone] == [sorted(data)] * 2
 
 
 def test_epoch_goes_on_after_a_missing_file(cluster, file_dataset, data, here):

@@ -199,6 +199,43 @@ def test_ranks_cover_all_files_after_one_has_looked():
         assert len({tuple(next(iter(ranks[0])).tolist()) for _ in range(4)}) == 1
 
 
+def test_ranks_cover_all_files_after_one_has_iterated_alone():
+    ranks = [EpochLoader(numbered(PATHS), 4, rank=rank, ranks=2) for rank in range(2)]
+    list(ranks[0])
+    epochs = [[torch.cat(list(loader)).tolist() for loader in ranks] for _ in range(2)]
+    assert all(sorted(first + second) == list(range(40)) for first, second in epochs)
+    assert all(earlier != later for earlier, later in zip(*epochs, strict=True))
+    for loader in ranks:
+        loader.set_epoch(7)
+    first, second = (torch.cat(list(loader)).tolist() for loader in ranks)
+    assert sorted(first + second) == list(range(40))
+    assert set(first) != set(epochs[0][0]), "a named epoch divides the files again"
+
+
+@pytest.mark.parametrize("names_the_epoch", [False, True])
+def test_rank_that_counts_epochs_itself_resumes_with_its_own_files(names_the_epoch):
+    first, later = (EpochLoader(numbered(PATHS), 4, rank=1, ranks=2) for _ in range(2))
+    list(first)
+    batches = iter(first)
+    next(batches), next(batches)
+    later.load_state_dict(first.state_dict())
+    if names_the_epoch:
+        later.set_epoch(1)
+    assert torch.cat(list(later)).tolist() == torch.cat(list(batches)).tolist()
+    assert torch.cat(list(later)).tolist() == torch.cat(list(first)).tolist()
+
+
+def test_ranks_without_a_rank_are_refused():
+    with pytest.raises(ValueError, match="ranks=2 without rank"):
+        list(EpochLoader(numbered(PATHS), 4, ranks=2))
+
+
+def test_parts_of_random_split_stay_apart(dataset):
+    parts = [EpochLoader(part, BATCH) for part in torch.utils.data.random_split(dataset, [250, 50])]
+    for _ in range(2):
+        assert sorted(number for part in parts for batch in numbers(part) for number in batch) == list(range(FILES))
+
+
 def test_sampler_is_refused_and_batch_size_is_known():
     with pytest.raises(ValueError, match="takes no sampler"):
         EpochLoader(numbered(PATHS), 4, sampler=range(40))
