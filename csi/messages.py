@@ -1,4 +1,4 @@
-"""The calls and messages of the Container Storage Interface 1.12 that the driver uses. Pure: data only.
+"""The calls and messages of the Container Storage Interface 1.13 that the driver uses. Pure: data only.
 
 Each field is annotated with its number on the wire. Fields that are not listed are skipped when a request is read:
 secrets, for example, never become values here. A message that has no fields of interest is :class:`Empty`.
@@ -47,8 +47,9 @@ class ControllerFeature(enum.IntEnum):
 class NodeFeature(enum.IntEnum):
     STAGE_UNSTAGE_VOLUME = 1
     GET_VOLUME_STATS = 2
-    VOLUME_CONDITION = 4
+    VOLUME_CONDITION = 4  # how a kubelet that speaks 1.12 asks for health; 1.13 has retired the number
     SINGLE_NODE_MULTI_WRITER = 5
+    GET_VOLUME_HEALTH = 7
 
 
 class Unit(enum.IntEnum):
@@ -58,6 +59,7 @@ class Unit(enum.IntEnum):
 
 CONTROLLER_SERVICE: Final = 1
 ONLINE_EXPANSION: Final = 1
+INACCESSIBLE: Final = 1  # of VolumeHealthErrorType
 READ_ONLY: Final = "readOnly"  # our key in a publish_context: the node may only read the volume
 MANY_WRITERS: Final = "manyWriters"  # likewise: it is attached for writing, with MULTI_NODE_MULTI_WRITER
 
@@ -303,6 +305,27 @@ class VolumeStats(Message, frozen=True):
     volume_condition: Annotated[Condition | None, 2] = None
 
 
+class GetHealth(Message, frozen=True):
+    volume_id: Annotated[str, 1] = ""
+    volume_publish_path: Annotated[str, 2] = ""
+    staging_target_path: Annotated[str, 3] = ""
+
+
+class HealthEntry(Message, frozen=True):
+    status: Annotated[int, 1] = 0
+    reason: Annotated[str, 2] = ""  # one word in CamelCase
+    message: Annotated[str, 3] = ""
+
+
+class VolumeHealth(Message, frozen=True):
+    volume_id: Annotated[str, 1] = ""
+    health_statuses: Annotated[tuple[HealthEntry, ...], 2] = ()  # none: it is healthy
+
+
+class Health(Message, frozen=True):
+    volume_health: Annotated[VolumeHealth | None, 1] = None
+
+
 class NodeInfo(Message, frozen=True):
     node_id: Annotated[str, 1] = ""
     max_volumes_per_node: Annotated[int, 2] = 0
@@ -358,6 +381,7 @@ UNSTAGE: Final = Call(_NODE, "NodeUnstageVolume", VolumeAt, Empty)
 PUBLISH: Final = Call(_NODE, "NodePublishVolume", PublishVolume, Empty)
 UNPUBLISH: Final = Call(_NODE, "NodeUnpublishVolume", VolumeAt, Empty)
 STATS: Final = Call(_NODE, "NodeGetVolumeStats", VolumeAt, VolumeStats)
+HEALTH: Final = Call(_NODE, "NodeGetVolumeHealth", GetHealth, Health)
 
 FIND: Final = Call(_MOUNTER, "Find", Mount, Empty)
 MOUNT: Final = Call(_MOUNTER, "Mount", Mount, Empty)

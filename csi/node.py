@@ -22,13 +22,19 @@ from shoalfs.csi.volume_locks import VolumeLocks
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages.grants import GRANTS_PER_NAME_MAX
 
-_CONDITIONS: Final = {
-    errno.ENOTCONN: "its mount has ended: restart the pod's containers, and read the log of the node's mounter",
-    errno.ENOENT: "its directory was removed from the cluster",
-    errno.ESTALE: "its directory was removed from the cluster",
-    errno.EACCES: "this node has no grant for it any more: see `shoal client list`",
-    None: f"its mount has not answered in {mounts.ANSWER_S:g} s: see `shoal status`",
+_FAILURES: Final = {
+    errno.ENOTCONN: (
+        "MountEnded",
+        "its mount has ended: restart the pod's containers, and read the log of the node's mounter",
+    ),
+    errno.ENOENT: ("DirectoryRemoved", "its directory was removed from the cluster"),
+    errno.ESTALE: ("DirectoryRemoved", "its directory was removed from the cluster"),
+    errno.EACCES: ("NotGranted", "this node has no grant for it any more: see `shoal client list`"),
+    None: ("NoAnswer", f"its mount has not answered in {mounts.ANSWER_S:g} s: see `shoal status`"),
 }
+_NOT_MOUNTED: Final = m.HealthEntry(
+    m.INACCESSIBLE, "NotMounted", "it is not mounted: read the log of the node's mounter"
+)
 
 
 class Node:
@@ -48,6 +54,7 @@ class Node:
             route(m.PUBLISH, self.publish),
             route(m.UNPUBLISH, self.unpublish),
             route(m.STATS, self.statistics),
+            route(m.HEALTH, self.health),
         ]
 
     def stage(self, request: m.StageVolume) -> m.Empty:
@@ -172,8 +179,7 @@ class Node:
         try:
             found = mounts.statistics(point)
         except OSError as error:
-            condition = _CONDITIONS.get(error.errno, f"its mount fails: {error.strerror}")
-            return m.VolumeStats(volume_condition=m.Condition(True, checks.shortened(condition)))
+            return m.VolumeStats(volume_condition=m.Condition(True, _failure(error).message))
         block = found.f_frsize
         usage = (
             m.Usage(
@@ -182,6 +188,28 @@ class Node:
             m.Usage(found.f_favail, found.f_files, found.f_files - found.f_ffree, m.Unit.INODES),
         )
         return m.VolumeStats(usage, m.Condition(False, "mounted and responding"))
+
+    def health(self, request: m.GetHealth) -> m.Health:
+        """Report what is wrong with a volume. It may be one that was never mounted, and both paths are optional."""
+        checks.required(volume_id=request.volume_id)
+        volume_id, point = request.volume_id, request.volume_publish_path or request.staging_target_path
+        if not point:
+            if (staged := self._records.read(volume_id).staged) is None:
+                raise Refusal(Code.NOT_FOUND, f"volume {volume_id[:200]!r} is not staged on this node")
+            point = staged.point
+        point = checks.absolute("volume_publish_path or staging_target_path", point)
+        if mounts.of_volume(volume_id, point) is None:
+            return m.Health(m.VolumeHealth(volume_id, (_NOT_MOUNTED,)))
+        try:
+            mounts.statistics(point)
+        except OSError as error:
+            return m.Health(m.VolumeHealth(volume_id, (_failure(error),)))
+        return m.Health(m.VolumeHealth(volume_id))
+
+
+def _failure(error: OSError) -> m.HealthEntry:
+    reason, message = _FAILURES.get(error.errno, ("MountFails", f"its mount fails: {error.strerror}"))
+    return m.HealthEntry(m.INACCESSIBLE, reason, checks.shortened(message))
 
 
 def _mount_version(source: Mount, reference: Reference, target: str, *, replaces: bool = False) -> None:

@@ -63,7 +63,7 @@ def assert_read_only(directory) -> None:
 
 def test_the_node_says_who_it_is_and_what_it_can(csi):
     assert csi(m.NODE_INFO).node_id == "node-1"
-    assert {feature.rpc.value for feature in csi(m.NODE_FEATURES).capabilities} == {1, 2, 4, 5}
+    assert {feature.rpc.value for feature in csi(m.NODE_FEATURES).capabilities} == {1, 2, 4, 5, 7}
     with refused("UNIMPLEMENTED"):
         csi.send("/csi.v1.Node/NodeExpandVolume", b"")
 
@@ -317,6 +317,23 @@ def test_statistics_have_bytes_inodes_and_a_condition(staged, csi, target):
         assert not stats.volume_condition.abnormal
 
 
+def failures(csi, volume, *paths):
+    health = csi(m.HEALTH, volume, *map(str, paths)).volume_health
+    assert health.volume_id == volume
+    return [(entry.status, entry.reason) for entry in health.health_statuses]
+
+
+def test_health_needs_no_path_and_covers_a_volume_that_is_not_mounted(staged, csi, target):
+    volume, point = staged
+    assert failures(csi, volume, target, point) == [(m.INACCESSIBLE, "NotMounted")]
+    csi.publish(*staged, target)
+    assert failures(csi, volume, target, point) == failures(csi, volume, "", point) == failures(csi, volume) == []
+    with refused("NOT_FOUND", "not staged"):
+        csi(m.HEALTH, "/volumes/other")
+    with refused("INVALID_ARGUMENT"):
+        csi(m.HEALTH, "")
+
+
 def test_a_volume_holds_its_size_and_grows_while_it_is_used(site, csi):
     volume, point, target = csi.create("small", 4 * MIB, files="3"), site.staging(), site.target()
 
@@ -370,6 +387,7 @@ def test_a_mount_that_has_ended_is_abnormal_and_the_next_pod_gets_a_new_one(site
     site.kill_mounts(point)
     condition = csi(m.STATS, volume, str(old)).volume_condition
     assert (condition.abnormal, "has ended" in condition.message) == (True, True)
+    assert failures(csi, volume, old) == [(m.INACCESSIBLE, "MountEnded")]
     (site.files(volume) / "part").rename(site.files(volume) / "moved")
     with refused("FAILED_PRECONDITION", "subPath"):
         csi.publish(volume, point, part, subPath="part")

@@ -69,6 +69,8 @@ KNOWN = [
     ),
     (m.VolumeAt("/v", "/t"), fields("/v", "/t")),
     (m.VolumeStats((m.Usage(3, 7, 4, 2),), m.Condition(True, "m")), fields(fields(3, 7, 4, 2), fields(1, "m"))),
+    (m.GetHealth("/v", "/t", "/s"), fields("/v", "/t", "/s")),
+    (m.Health(m.VolumeHealth("/v", (m.HealthEntry(1, "R", "m"),))), fields(fields("/v", fields(1, "R", "m")))),
     (m.NodeInfo("n", 7), fields("n", 7)),
     (m.Mount("/v", "/s", ("ro",)), fields("/v", "/s", "ro")),
 ]
