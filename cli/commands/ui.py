@@ -1,5 +1,6 @@
 """`shoal ui`: serves the web page of a cluster."""
 
+import os
 from functools import partial
 from typing import Annotated
 
@@ -51,6 +52,6 @@ def ui(
     certificate = None if tls_cert is None or tls_key is None else ServerCertificate(tls_cert, tls_key)
     reach, options = (
         locate(mds, config, state),
-        server.Options(address, host or (), certificate, address_file, on_demand),
+        server.Options(address, host or (), certificate, address_file, on_demand, state and os.path.abspath(state)),
     )
     daemon.run(with_upkeep(partial(server.run, reach, options), reach.machine), context.obj)

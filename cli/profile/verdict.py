@@ -27,6 +27,8 @@ _REPEATED_PERCENT: Final = 30
 _ONE_READER: Final = 1.5
 _CONTENDED_WAITS: Final = 16  # for one directory or file
 _CHANGES: Final = "write fsync fsyncdir create mknod mkdir unlink rmdir rename link symlink setattr fallocate"
+_CREATES: Final = ("create", "mknod", "mkdir", "link", "symlink")
+_LOOKUPS_PER_CHANGE: Final = 8  # one for each part of its paths, at most
 _ACTIVITIES: Final = {"read": "reading", "ioctl": "reading", "setlkw": "locking", "copy_file_range": "writing"}
 _ACTIVITIES.update(dict.fromkeys(_CHANGES.split(), "writing"))
 _NOT_WAITED_FOR: Final = ("release", "releasedir", "interrupt")
@@ -150,11 +152,24 @@ def _by_activity(profile: Profile) -> dict[str, float]:
     spent_s = dict.fromkeys(("reading", "finding", "writing", "locking"), 0.0)
     requests = [*profile.requests.items(), *profile.native_requests.items()]
     closing = {"flush": "writing"} if any(kind == "write" for kind, _ in requests) else {}
+    otherwise = "writing" if _mostly_changes_names(profile) else "finding"
     for kind, spent in requests:
         if kind not in _NOT_WAITED_FOR:
-            spent_s[(_ACTIVITIES | closing).get(kind, "finding")] += spent.total_s
+            spent_s[(_ACTIVITIES | closing).get(kind, otherwise)] += spent.total_s
     spent_s["locking"] += profile.polled_s
     return spent_s
+
+
+def _count(profile: Profile, *kinds: str) -> int:
+    return sum(
+        one[kind].requests for one in (profile.requests, profile.native_requests) for kind in kinds if kind in one
+    )
+
+
+def _mostly_changes_names(profile: Profile) -> bool:
+    """Whether the lookups are those that Linux makes for changes of names, and not a search."""
+    changes = _count(profile, *_CREATES, "unlink", "rmdir", "rename")
+    return changes > profile.reads.files and _LOOKUPS_PER_CHANGE * changes >= _count(profile, "lookup")
 
 
 def _total_s(profile: Profile) -> float:
@@ -216,6 +231,9 @@ def _judge(waits: Waits, mount: Mount, profile: Profile) -> Verdict:
         return Verdict("locks", "The limit was a file lock that another process held.", advice, "shoal ui")
     if contended := _judge_contended(mount, profile):
         return contended
+    if activity == "writing" and (created := _count(profile, *_CREATES)) >= MANY_FILES:
+        advice = "Write fewer and larger files, such as shards, or create them from several processes."
+        return Verdict("writes", f"The limit was creating files: {created:,} of them.", advice)
     if activity == "writing":
         advice = "Write from a background thread, in fewer and larger files, and sync once at the end."
         return Verdict("writes", "The limit was writing.", advice)

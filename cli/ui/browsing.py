@@ -43,7 +43,19 @@ class Browsing:
         self._allowance = Allowance()
 
     async def directory(self, path: bytes) -> Row:
-        """Return a directory's largest entries, and theirs. Its sums are complete also if not all entries were read."""
+        """Return a directory's largest entries, and theirs. Its sums are complete also if not all entries were read.
+
+        For a path that is no directory, the row has only ``path`` and ``refusal``.
+        """
+        try:
+            return await self._directory(path)
+        except PosixError as error:
+            if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE):
+                raise
+            why = "is not a directory" if error.errno == errno.ENOTDIR else "does not exist"
+            return {"path": os.fsdecode(path), "refusal": why}
+
+    async def _directory(self, path: bytes) -> Row:
         inode = (await self._call(m.RESOLVE, m.ResolvePath(path))).inode
         self._allowance.spend(ENTRY_S * path.count(b"/"))
         itself, entries, is_complete = await self._list(inode.ino, PAGES_MAX)
@@ -53,7 +65,8 @@ class Browsing:
             if entry.is_dir and 20 * entry.usage.size_bytes > itself.usage.size_bytes:
                 _, inside, _ = await self._list(entry.ino, 1)
                 row["entries"] = [_row(one) for one in inside[:_SHOWN_INSIDE_MAX]]
-        more = {"entries": rows, "listed": len(entries), "is_complete": is_complete}
+        unread_bytes = max(0, itself.usage.size_bytes - sum(entry.usage.size_bytes for entry in entries))
+        more = {"entries": rows, "listed": len(entries), "is_complete": is_complete, "unread_bytes": unread_bytes}
         return _row(itself) | more | {"policy": await self._policy(itself, policies), "path": os.fsdecode(path)}
 
     async def _list(self, ino: InodeId, pages: int) -> tuple[insight.EntryUsage, list[insight.EntryUsage], bool]:
@@ -97,18 +110,23 @@ class Browsing:
         return {"rows": rows, "is_complete": is_complete and len(datasets) <= _DATASETS_MAX}
 
     async def owners(self, kind: m.AccountKind) -> Row:
-        """The largest users or groups. ``count``: how many were read; ``is_complete``: these are all."""
-        ranking, first_id = Ranking(Order.SIZE, SHOWN_MAX), 0
+        """The users or groups that have reached a limit, then the largest others.
+
+        ``count``: how many were read; ``is_complete``: these are all.
+        """
+        limited, others, first_id = Ranking(Order.SIZE, SHOWN_MAX), Ranking(Order.SIZE, SHOWN_MAX), 0
         for _ in range(PAGES_MAX):
             page = await self._call(m.LIST_OWNERS, m.ListOwners(kind, first_id))
             self._allowance.spend(ENTRY_S * len(page.items))
             for status in page.items:
-                ranking.add(status)
+                is_within = quotas.as_json("", status, time.time_ns())["state"] in ("ok", "unlimited")
+                (others if is_within else limited).add(status)
             if page.after is None:
                 break
             first_id = page.after.id + 1
-        rows = await trio.to_thread.run_sync(quotas.owner_rows, ranking)  # names may come from a directory service
-        return {"rows": rows, "count": ranking.count, "is_complete": page.after is None}
+        # Names may come from a directory service.
+        rows = await trio.to_thread.run_sync(lambda: quotas.owner_rows(limited) + quotas.owner_rows(others))
+        return {"rows": rows, "count": limited.count + others.count, "is_complete": page.after is None}
 
     async def snapshots(self) -> Row:
         """The newest ones, and the schedules that are missed or due first."""

@@ -37,6 +37,7 @@ class Options:
     certificate: ServerCertificate | None
     address_file: str | None
     on_demand: bool
+    state: str | None
 
 
 async def run(reach: Reach, options: Options, *, task_status: trio.TaskStatus[None]) -> None:
@@ -56,7 +57,7 @@ async def run(reach: Reach, options: Options, *, task_status: trio.TaskStatus[No
     host = f"[{hosts[0]}]" if ":" in hosts[0] else hosts[0]
     async with connect(reach) as operator, trio.open_nursery() as nursery:
         _announce(f"{access.scheme}://{host}:{port}/{access.secret}/", options.address_file)
-        watch = Watch(reach, operator)
+        watch = Watch(reach, operator, options.state)
         if not options.on_demand:
             watch.is_wanted.set()
         nursery.start_soon(watch.run)

@@ -36,6 +36,7 @@ _TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascri
 _JSON: Final = "application/json"
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([^:]+))(?::[0-9]{1,5})?")
 _SHARED_S: Final = 2.0  # for so long an answer also serves other browsers
+_FIRST_STATE_S: Final = 2.0
 _SHARED_MAX: Final = 64
 _HEADERS: Final = {
     "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
@@ -117,10 +118,15 @@ class Site:
         return _response(HTTPStatus.INTERNAL_SERVER_ERROR, b"the log of `shoal ui` says why")
 
     async def _state(self, known: str) -> Response:
-        """Answer with the newest state, or with null if the browser has that version (``known``) already."""
-        await self._watch.has_state.wait()
-        version = xxhash.xxh3_64_hexdigest(self._watch.state)
-        return _response(HTTPStatus.OK, b"null" if known == version else self._watch.state, _JSON, Version=version)
+        """Answer with the newest state, or with null if the browser has that version (``known``) already.
+
+        A page, which always names a version, takes a long wait for a server that hangs. So it waits only briefly for
+        the first state.
+        """
+        with trio.move_on_after(_FIRST_STATE_S if known else math.inf):
+            await self._watch.has_state.wait()
+        version, state = xxhash.xxh3_64_hexdigest(self._watch.state), self._watch.state or b"null"
+        return _response(HTTPStatus.OK, b"null" if known == version else state, _JSON, Version=version)
 
     def _question(self, name: str, query: str) -> Callable[[], Awaitable[object]] | None:
         if name == "api/directory":

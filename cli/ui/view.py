@@ -1,5 +1,6 @@
 """The state that the page shows, from the reports of `shoal status` and `shoal top`. Pure."""
 
+import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -29,23 +30,29 @@ def _printable(value: object) -> object:
     return [_printable(inner) for inner in value] if isinstance(value, list | tuple) else value
 
 
-def of_status(status: MdsStatus, exact: Mapping[str, Any]) -> Row:
-    """Return the page's part of the status. ``exact`` is what `shoal status --json` prints."""
+def of_status(status: MdsStatus, exact: Mapping[str, Any], state: str | None) -> Row:
+    """Return the page's part of the status. ``exact`` is what `shoal status --json` prints, ``state`` its --state."""
     shown = {key: exact[key] for key in (*_OF_STATUS, *_OF_HISTORY)}
-    return shown | {"health": _health(exact, losses(status)), "disks": _disks(status, exact)}
+    return shown | {"health": _health(status, exact, state), "disks": _disks(status, exact)}
 
 
-def _health(exact: Mapping[str, Any], lost: Sequence[str]) -> Row:
+def _health(status: MdsStatus, exact: Mapping[str, Any], state: str | None) -> Row:
     """The first line is the worst. The page folds the others away, but not ``losses``."""
+    lost = losses(status)
     word = "at risk" if exact["health"] == "healthy" and exact["risks"] else exact["health"]
     lines = [one for one in dict.fromkeys((*exact["reasons"], *exact["risks"], *exact["notes"])) if one not in lost]
-    shown = {"word": word, "losses": lost}
+    is_readable = word == "degraded" and not status.repair.lost_chunks
+    shown = {"word": word, "losses": lost, "meaning": "all files can still be read" if is_readable else ""}
     if word == "healthy":
         return shown | {"lines": ["all servers are up, and all copies are present", *lines], "command": ""}
-    is_local = all(member["address"].startswith("unix:") for member in exact["members"])
-    start = "shoal up MNT" if is_local else "shoal cluster start"
-    named = "`" in lines[0]
-    return shown | {"lines": lines, "command": "" if named else start if "start " in lines[0] else "shoal status"}
+    if "`" in lines[0]:
+        return shown | {"lines": lines, "command": ""}
+    option = f" --state {shlex.quote(state)}" if state else ""
+    if "start " not in lines[0]:
+        return shown | {"lines": lines, "command": f"shoal status{option}"}
+    if all(member["address"].startswith("unix:") for member in exact["members"]):
+        return shown | {"lines": lines, "command": f"shoal up --no-mount -d{option}"}
+    return shown | {"lines": lines, "command": "shoal cluster start", "place": "on that machine"}
 
 
 def _disks(status: MdsStatus, exact: Mapping[str, Any]) -> list[Row]:
@@ -64,8 +71,10 @@ def clients(status: MdsStatus, mounts: Sequence[Row]) -> list[Row]:
     own = {session.session: session.read_bytes_per_s for session in status.sessions}
     lost = {one.session for one in status.sessions if open_losses(one) or one.last_locks_lost}
     fenced = {one.session for one in status.sessions if one.fenced}
+    silent = {one.session for one in status.sessions if one.is_silent}
     return [
         row
+        | {"is_silent": not silent.isdisjoint(row["sessions"])}
         | {"has_lost": not lost.isdisjoint(row["sessions"]), "is_fenced": not fenced.isdisjoint(row["sessions"])}
         | {"read_bytes_per_s": max(row["read_bytes_per_s"], sum(own[session] for session in row["sessions"]))}
         for row in mounts

@@ -30,9 +30,11 @@ class Watch:
     """Polls the cluster, and keeps its newest state.
 
     ``state``: JSON. ``status``: the leader's last. While no leader answers, the state stays, with ``trouble``.
+    ``directory`` is the state directory that commands on the page name.
     """
 
-    def __init__(self, reach: Reach, operator: Operator) -> None:
+    def __init__(self, reach: Reach, operator: Operator, directory: str | None) -> None:
+        self._directory = directory
         self._reach = reach
         self._operator = operator
         self._history = History()
@@ -42,7 +44,6 @@ class Watch:
         self._certificates_at = -math.inf
         self._timed_part = 1.0
         self._cluster: view.Row | None = None
-        self._answered_s = time.time()
         self.status: MdsStatus | None = None
         self.state = b""
         self.is_wanted = trio.Event()
@@ -56,19 +57,19 @@ class Watch:
             await self._poll_forever()
 
     async def _poll_forever(self) -> None:
-        trouble = ""
+        trouble, answered_s = "", time.time()  # of an outage before the first poll, the beginning is unknown
         while True:
             timed_part = self._timed_part
             try:
                 self._cluster = await self._poll(pauses=timed_part < 1)
-                self._answered_s, trouble = time.time(), ""
+                answered_s, trouble = time.time(), ""
             except (ShoalError, UserError) as error:
                 if not trouble:
                     log.warning("the cluster does not answer: %s", error)
                 trouble = str(error) or type(error).__name__
                 self._history.add(Point(time.time()), {})
             interval_s = budget.INTERVAL_S_MIN if self.status is None else budget.interval_s(self.status)
-            times = {"now_s": time.time(), "answered_s": self._answered_s, "interval_s": interval_s}
+            times = {"now_s": time.time(), "answered_s": answered_s, "interval_s": interval_s}
             state = {"trouble": trouble, "cluster": self._cluster, "history": self._history.columns()}
             self.state = view.encode(times | state)
             is_first = not self.has_state.is_set()  # rates need a second poll
@@ -103,7 +104,7 @@ class Watch:
             pool.update(self._history.forecast(pool["id"], pool["capacity_bytes"] - pool["used_bytes"]))
         for row, reply in zip(load["servers"], sample.replies.values(), strict=True):
             row["answers"] = not isinstance(reply, str)
-        return view.of_status(status, exact) | {
+        return view.of_status(status, exact, self._directory) | {
             "pools": exact["pools"],
             "parts": space.totals(status),
             "servers": load["servers"],

@@ -7,6 +7,7 @@ import ssl
 import stat
 import subprocess
 import sys
+import time
 from urllib.parse import urlsplit
 
 import pytest
@@ -48,11 +49,21 @@ def test_page_of_up_answers_only_its_own_address(fresh):
     assert len(json.loads(get(address, "api/state", Host="localhost:8000")[1])["cluster"]["disks"]) == 2
     assert f'shoal:{pid}"' in json.dumps(fresh.status())
     assert get(address, "../site.py")[0] == 404
-    for question in ("directory?/missing", "directory?/%ff%00", "directory?" + "a/" * 5000, "profile?x"):
+    for question in ("directory?/%ff%00", "directory?" + "a/" * 5000, "profile?x"):
         status, body = get(address, f"api/{question}")
         assert (status, bool(json.loads(body)["error"])) == (502, True)
+    assert json.loads(get(address, "api/directory?/missing")[1]) == {"path": "/missing", "refusal": "does not exist"}
     assert secret not in fresh.logs()
     assert "Traceback" not in fresh.logs()
+
+
+def test_outage_before_the_first_look_is_not_dated_back_to_the_start(fresh):
+    fresh.up()
+    fresh.kill("mds")
+    opened_s = time.time()
+    state = json.loads(get(fresh.page(), "api/state")[1])
+    assert state["trouble"]
+    assert state["answered_s"] >= opened_s
 
 
 def test_large_directory_has_whole_sums_and_its_subdirectories(fresh):
@@ -67,6 +78,7 @@ def test_large_directory_has_whole_sums_and_its_subdirectories(fresh):
     sync(fresh.point)
     found = json.loads(get(fresh.page(), "api/directory?/")[1])
     assert (found["files"], found["size_bytes"], found["listed"], found["is_complete"]) == (800, 12_990, 500, False)
+    assert found["unread_bytes"] == 3_000
     assert found["entries"][0]["entries"][0]["name"] == "inner"
     for ino, path in (((fresh.point / "300/inner").stat().st_ino, "/300/inner"), (1 << 50, None)):
         assert json.loads(get(fresh.page(), f"api/path?{ino}")[1]) == {"path": path}

@@ -1,23 +1,29 @@
 """The page of `shoal ui` in Chromium, on a real cluster."""
 
+import ctypes
 import fcntl
 import os
 import re
+import shlex
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 from playwright.sync_api import Page, expect
 
 from harness.browser import chromium
 from harness.cluster import PATIENT, Cluster, require_fuse
+from harness.machine.hosts import Hosts, require_hosts
+from harness.machine.machines import boot
 from harness.waits import sync
 from shoalfs.base.cgroups import own_job
 from shoalfs.base.limits import MIB
 
 SCRIPT = "<img src=x onerror=alert(1)><script>alert(`2`)"
+SHOAL = f"{sys.executable} -m shoalfs"
 RED = "rgb(204, 41, 54)"
 
 expect.set_options(timeout=90_000)
@@ -83,6 +89,110 @@ def test_a_loss_is_shown_and_marks_its_client_until_it_is_acknowledged():
         cluster.run("acknowledge", point)
         expect(marks).to_have_count(0)
         cluster.umount("losing", may_have_lost=True)
+
+
+def test_space_shows_soft_limits_the_age_of_its_figures_and_a_way_up():
+    with opened() as (cluster, page):
+        (directory := cluster.point / "team/run").mkdir(parents=True)
+        (directory / "file").write_bytes(bytes(10 * MIB))
+        sync(directory / "file")
+        cluster.run("quota", "set", directory.parent, "--size", "1GiB", "--soft", "5MiB", "--grace", "1h")
+        page.keyboard.press("4")
+        row = page.get_by_role("row").filter(has_text="team/")
+        expect(row).to_contain_text(re.compile(r"200 % of 5 MiB, gracesoft 5 MiBhard 1 GiBgrace ends \d"))
+        expect(page.locator(".age").first).to_contain_text(re.compile(r"As of \d\d:\d\d:\d\d, .* every 30 s"))
+        page.goto(f"{cluster.page()}#space/team/removed")
+        expect(page.get_by_text("/team/removed does not exist")).to_be_visible()
+        page.get_by_role("link", name="Go up").press("Enter")
+        expect(page.get_by_role("link", name="run/")).to_be_visible()
+
+        (server,) = (record.process.pid for record in cluster.records() if record.kind == "ui")
+        os.kill(server, signal.SIGSTOP)
+        try:
+            expect(page.get_by_role("alert")).to_contain_text("It is slow or hangs")
+        finally:
+            os.kill(server, signal.SIGCONT)
+        expect(page).to_have_title("at risk · shoalfs")
+
+
+def test_advice_fits_a_job_that_creates_files_and_a_server_that_is_down():
+    with opened() as (cluster, page):
+        page.keyboard.press("3")
+        expect(page.locator(".verdict")).to_contain_text("No request reached this mount")
+        busy = cluster.mount("working")
+        loop = 'cd "$0"; for n in $(seq 100000); do echo $n >$n; done'
+        with subprocess.Popen(["sh", "-c", loop, busy]) as job:
+            try:
+                expect(page.locator(".verdict")).to_contain_text("The limit was creating files")
+            finally:
+                job.kill()
+        cluster.umount("working")
+
+        page.keyboard.press("1")
+        cluster.kill(cluster.status()["targets"][0]["node"])
+        expect(page.locator(".hero")).to_contain_text(re.compile(r"All files can still be read\. .* s\. Start its"))
+        cluster.run(*shlex.split(page.locator(".hero > p > code").inner_text())[1:])
+        expect(page.locator("h1")).to_have_text("At risk")
+
+
+@pytest.mark.release
+def test_outage_keeps_the_figures_and_reaches_a_hidden_tab():
+    with opened() as (cluster, page):
+        (cluster.point / "kept").mkdir()
+        sync(cluster.point)
+        cluster.mount("dying")
+        os.kill(frozen := cluster.process_at(cluster.root / "dying").pid, signal.SIGSTOP)
+        try:
+            page.keyboard.press("3")
+            expect(page.get_by_role("row").filter(has_text="dying").locator(".pill")).to_have_text("silent")
+        finally:
+            os.kill(frozen, signal.SIGCONT)
+        cluster.umount("dying")
+        page.keyboard.press("4")
+        expect(page.get_by_role("link", name="kept/")).to_be_visible()
+        page.evaluate("Object.defineProperty(document, 'hidden', {value: true, configurable: true})")
+        cluster.kill("mds")
+        expect(page).to_have_title("no answer · shoalfs")
+        page.evaluate("delete document.hidden; dispatchEvent(new Event('visibilitychange'))")
+        expect(page.locator(".age .failed").first).to_be_visible()
+        expect(page.get_by_role("link", name="kept/")).to_be_visible()
+
+
+@contextmanager
+def in_network_of(pid: int) -> Iterator[None]:
+    """For this thread, and the processes that it starts."""
+    setns = ctypes.CDLL(None).setns
+    with open("/proc/thread-self/ns/net") as own, open(f"/proc/{pid}/ns/net") as other:
+        assert setns(other.fileno(), 0) == 0
+        try:
+            yield
+        finally:
+            assert setns(own.fileno(), 0) == 0
+
+
+@pytest.mark.release
+def test_cluster_of_three_machines_is_healthy_until_one_stops():
+    require_hosts()
+    with closing(Hosts(3, disk_mib=512)) as hosts:
+        first, *others = boot(hosts, "a", "b", "c")
+        first.run("shoal cluster init --disk /srv/disk1 --replicas 2")
+        for machine in others:
+            machine.run(f"{first.run('shoal cluster token create metadata')} --disk /srv/disk1")
+        with subprocess.Popen(first.shell(f"exec {SHOAL} ui"), stdout=subprocess.PIPE, text=True) as server:
+            try:
+                with in_network_of(first.pid), chromium() as browser:
+                    (page := browser.new_page()).goto(server.stdout.readline().strip())
+                    expect(page.locator("h1")).to_have_text("Healthy")
+                    expect(page.locator(".hero")).to_have_text(re.compile("All servers are up, and all copies are"))
+                    expect(page.locator(".figures")).to_contain_text("3 of 3on 3 servers")
+                    page.keyboard.press("2")
+                    nodes = page.locator("section", has_text="Metadata nodes")
+                    expect(nodes.get_by_text("follower")).to_have_count(2)
+                    others[1].run("shoal cluster stop")
+                    page.keyboard.press("1")
+                    expect(page.locator(".hero")).to_contain_text("Next, on that machine: shoal cluster start")
+            finally:
+                server.terminate()
 
 
 def test_views_show_names_as_text_and_fit_a_phone():

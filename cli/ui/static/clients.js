@@ -21,14 +21,19 @@ function name(client) {
   return [h("b", host), " ", place.join(":"), pid && h("small", ` pid ${pid}`)];
 }
 
-const isTroubled = (row) => row.has_lost || row.is_fenced;
+const isTroubled = (row) => row.has_lost || row.is_fenced || row.is_silent;
+const isIdle = (row) => !ORDERS.bytes(row) && !ORDERS.requests(row);
 const isMount = (row) => row.client.split(":")[2]?.startsWith("/");
 
 export function clients({ cluster }, [chosen]) {
   const weight = ORDERS[settings.order];
   const rows = cluster.clients.filter((row) => row.client.toLowerCase().includes(settings.filter))
     .sort((a, b) => isTroubled(b) - isTroubled(a) || weight(b) - weight(a) || byName(a.client, b.client));
-  const picked = cluster.clients.find((row) => row.sessions[0] === Number(chosen ?? settings.session)) ?? rows.find(isMount);
+  // Unless the user has chosen one, the profile stays with a mount while that works, or while no other does.
+  const kept = cluster.clients.find((row) => row.sessions[0] === Number(chosen ?? settings.session));
+  const mounts = rows.filter((row) => isMount(row) && !row.is_silent);
+  const [busiest] = mounts.filter((row) => !isIdle(row)).sort((a, b) => ORDERS.bytes(b) - ORDERS.bytes(a));
+  const picked = kept && (chosen || !isIdle(kept)) ? kept : (busiest ?? mounts.find((row) => row === kept) ?? mounts[0]);
   settings.session = picked?.sessions[0];
   return [
     card(plural(cluster.clients.length, "client"), [search(settings, "Find a client"), choice(settings, "order", { bytes: "Bytes", requests: "Requests", name: "Name" })],
@@ -42,10 +47,10 @@ export function clients({ cluster }, [chosen]) {
   ];
 }
 
-function flows(rows) {
+function flows(rows, written) {
   const most = Math.max(2 ** 20, ...rows.flatMap((row) => [row.read_bytes_per_s, row.written_bytes_per_s]));
   const flow = (key, label, tone) => [label, (row) => [speed(row[key]), bar(share(row[key], most), label, tone)], "flow"];
-  return [flow("read_bytes_per_s", "Read", "c0"), flow("written_bytes_per_s", "Written", "c1")];
+  return [flow("read_bytes_per_s", "Read", "c0"), flow("written_bytes_per_s", written, "c1")];
 }
 
 function jobs(rows) {
@@ -53,7 +58,7 @@ function jobs(rows) {
   if (!rows.length) return empty("No program has used the cluster in the last five minutes.");
   return table([
     ["Job", (row) => [h("b", row.job), " ", row.user, " ", row.held_back && h("span.pill.warn", "held back")]],
-    ...flows(rows),
+    ...flows(rows, "Written"),
     ["Calls", (row) => rate(row.calls_per_s), "number"],
     ["Changes", (row) => rate(row.changes_per_s), "number"],
     ["Calls waiting", (row) => count(row.waiting), "number"],
@@ -64,8 +69,9 @@ function jobs(rows) {
 function traffic(rows, picked) {
   return table([
     ["Client", (row) => [h("a", { href: `#clients/${row.sessions[0]}` }, name(row.client)),
-      row.has_lost && [" ", h("span.pill.bad", "loss")], row.is_fenced && [" ", h("span.pill.bad", "fenced")]]],
-    ...flows(rows),
+      row.has_lost && [" ", h("span.pill.bad", "loss")], row.is_fenced && [" ", h("span.pill.bad", "fenced")],
+      row.is_silent && [" ", h("span.pill.bad", { title: "It has stopped answering" }, "silent")]], "text"],
+    ...flows(rows, "Written, with copies"),
     ["Metadata", (row) => rate(row.metadata_requests_per_s), "number"],
     ["Latency", (row) => millis(row.metadata_latency_ms), "number"],
     ["Data", (row) => rate(row.data_requests_per_s), "number"],
@@ -94,7 +100,7 @@ function contended(rows) {
   if (!rows) return empty("The leader runs an older release, which does not record this.");
   if (!rows.length) return empty("No lease was recalled for another client.");
   return table([
-    ["Path", (row) => pathBy(row.ino)],
+    ["Path", (row) => pathBy(row.ino), "text"],
     ["Recalls", (row) => count(row.recalls), "number"],
     ["Waits", (row) => count(row.waits), "number"],
     ["In all", (row) => millis(row.waited_ms), "number"],
@@ -114,9 +120,9 @@ function pathOf(row) {
 function holdups(rows) {
   if (!rows.length) return empty("No client has waited for another.");
   return table([
-    ["Holder", (row) => name(row.holder)],
-    ["Waiter", (row) => name(row.waiter)],
-    ["Waits for", (row) => [CAUSES[row.cause], row.ino > 0 && h("small", " ", pathOf(row), " "), row.is_waiting && h("span.pill.warn", "now")]],
+    ["Holder", (row) => name(row.holder), "text"],
+    ["Waiter", (row) => name(row.waiter), "text"],
+    ["Waits for", (row) => [CAUSES[row.cause], row.ino > 0 && h("small", " ", pathOf(row), " "), row.is_waiting && h("span.pill.warn", "now")], "text"],
     ["Times", (row) => count(row.waits), "number"],
     ["In all", (row) => millis(row.total_ms), "number"],
   ], rows.slice(0, ROWS_SHOWN));

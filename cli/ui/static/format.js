@@ -16,6 +16,7 @@ export const percent = known((n) => `${Math.round(n)} %`);
 export const millis = known((ms) => (ms >= 1000 ? `${+(ms / 1000).toFixed(1)} s` : `${+ms.toPrecision(ms < 100 ? 2 : 3)} ms`));
 export const plural = (n, one, many = `${one}s`) => `${count(n)} ${n === 1 ? one : many}`;
 export const clock = (seconds) => new Date(1000 * seconds).toLocaleTimeString("en-GB");
+export const moment = (seconds) => new Date(1000 * seconds).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "short" });
 export const share = (part, whole) => (whole > 0 ? (100 * part) / whole : 0);
 export const sum = (rows, key) => rows.reduce((total, row) => total + (row[key] ?? 0), 0);
 export const byName = new Intl.Collator("en", { numeric: true }).compare;

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { count, duration, percent, plural, share, size, sum } from "./format.js";
-import { bar, card, empty, healthTone, sentence } from "./parts.js";
+import { bar, card, empty, healthTone, sentence, sentences } from "./parts.js";
 import { plotCards } from "./plots.js";
 
 const TASKS_SHOWN = 5;
@@ -20,12 +20,13 @@ export function overview({ cluster, history, answered_s }) {
   ];
 }
 
-function health({ word, lines: [first, ...more], losses, command }) {
+function health({ word, meaning, lines: [first, ...more], losses, command, place }) {
   return h("section.hero", { class: healthTone(word) },
     h("h1", sentence(word)),
-    h("p", sentence(first), ".", command && [" Next: ", h("code", command)]),
+    h("p", meaning && [sentence(meaning), ". "], sentences(first), "."),
+    command && h("p", place ? `Next, ${place}: ` : "Next: ", h("code", command)),
     losses.map((line) => h("p", h("span.pill.bad", "loss"), " ", sentence(line), ".")),
-    more.length > 0 && h("details", h("summary", `${more.length} more`), h("ul", more.map((line) => h("li", sentence(line))))));
+    more.length > 0 && h("details", h("summary", `${more.length} more`), h("ul", more.map((line) => h("li", sentences(line))))));
 }
 
 function figures(cluster, now) {

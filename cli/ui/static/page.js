@@ -11,12 +11,14 @@ import { space } from "./space.js";
 
 const VIEWS = new Map(Object.entries({ overview, machines, clients, space }));
 const find = (selector) => document.querySelector(selector);
+const SILENT_MS = 5000; // after which a server that has not begun to answer counts as hanging
 const root = document.documentElement;
 
 let state = null;
-let version = "";
+let version = "none";
 let heard = Date.now() / 1000;
 let serverTrouble = "";
+let drawn = null; // the trouble or the state that the page shows
 
 function outage() {
   const banner = (who, since, now, ...more) => h(".hero.bad",
@@ -24,7 +26,8 @@ function outage() {
     more.map((line) => h("p", sentence(line))),
     state?.cluster && h("p.quiet", "Below is its last known state."));
   if (serverTrouble) return banner("The server of this page", heard, Date.now() / 1000, serverTrouble);
-  return state?.trouble && banner("The cluster", state.answered_s, state.now_s, state.trouble, "next: `shoal raft status`");
+  const unseen = state?.cluster ? [] : ["that is when this page first asked: the outage may be older"];
+  return state?.trouble && banner("The cluster", state.answered_s, state.now_s, ...unseen, state.trouble, "next: `shoal raft status`");
 }
 
 function draw() {
@@ -32,23 +35,27 @@ function draw() {
   const name = VIEWS.has(asked) ? asked : "overview";
   for (const link of find("nav").children) link.setAttribute("aria-current", link.hash === `#${name}` && "page");
   const banner = outage();
-  const word = banner ? "no answer" : state?.cluster.health.word;
-  if (!word) return;
+  const word = banner ? "no answer" : (state?.cluster.health.word ?? "connecting");
+  drawn = serverTrouble || state;
   document.title = `${word} · shoalfs`;
-  find("header").className = healthTone(word);
+  if (document.hidden) return;
+  find("header").className = word === "connecting" ? "" : healthTone(word);
   render(find("#health"), word);
   render(find("#outage"), banner);
   find("main").classList.toggle("stale", Boolean(banner));
   if (!state?.cluster) return;
   render(find("main"), h(".stack", { id: `view-${name}` }, VIEWS.get(name)(state, rest)));
-  render(find("footer"), `Cluster ${state.cluster.cluster_id} · as of ${clock(state.answered_s)}, every ${duration(state.interval_s)}`);
+  render(find("footer"), `Cluster ${state.cluster.cluster_id} · status as of ${clock(state.answered_s)}, every ${duration(state.interval_s)}`);
   drawPlots(state.history);
 }
 
 async function poll() {
-  const before = serverTrouble || state;
+  const silence = setTimeout(() => {
+    serverTrouble ||= "it is slow or hangs: check `shoal ui`, and your tunnel if you use one";
+    draw();
+  }, SILENT_MS);
   try {
-    const response = await fetch(`api/state?${version}`, { signal: AbortSignal.timeout(30_000) });
+    const response = await fetch(`api/state?${version}`, { signal: AbortSignal.timeout(30_000) }).finally(() => clearTimeout(silence));
     serverTrouble = response.ok ? "" : await response.text();
     if (response.ok) {
       state = (await response.json()) ?? state;
@@ -59,7 +66,7 @@ async function poll() {
     serverTrouble = "start it again with `shoal ui` or `shoal up`, and check your tunnel if you use one";
   }
   setTimeout(poll, document.hidden ? 10_000 : 1000);
-  if (!document.hidden && (serverTrouble || state !== before)) draw();
+  if (serverTrouble || drawn !== state) draw();
 }
 
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");

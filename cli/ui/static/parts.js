@@ -1,6 +1,7 @@
 // What several views are made of.
 
 import { h } from "./dom.js";
+import { clock, duration } from "./format.js";
 
 export const redraw = () => dispatchEvent(new Event("redraw"));
 export const card = (title, aside, ...body) => h("section.card", h(".heading", h("h2", title), h(".aside", aside)), body);
@@ -8,11 +9,13 @@ export const empty = (text) => h("p.empty", sentence(text));
 export const fillTone = (percent) => (percent >= 95 ? "bad" : percent >= 85 ? "warn" : "");
 export const healthTone = (word) => ({ healthy: "good", "at risk": "warn" })[word] ?? "bad";
 
+const capital = (text) => text.replace(/^[a-z](?=[a-z]*(:? |$))/, (letter) => letter.toUpperCase());
+
 /** A message of the program, whose commands stand between backticks. */
-export function sentence(text) {
-  const capital = text.replace(/^mds /, "metadata node ").replace(/^[a-z](?=[a-z]*(:? |$))/, (letter) => letter.toUpperCase());
-  return capital.split("`").map((part, at) => (at % 2 ? h("code", part) : part));
-}
+export const sentence = (text) => capital(text.replace(/^mds /, "metadata node ")).split("`").map((part, at) => (at % 2 ? h("code", part) : part));
+
+/** The same, with a sentence for each part of "problem: cause: remedy". */
+export const sentences = (text) => sentence(text).map((part) => (typeof part === "string" ? part.replace(/: ([a-z]+ )/g, (_, word) => `. ${capital(word)}`) : part));
 
 export function bar(percent, label, tone = fillTone(percent), role = "meter") {
   const value = Math.min(100, percent);
@@ -47,7 +50,10 @@ export function search(settings, label) {
 
 const answers = new Map();
 
-/** Draws `show(answer)` of a question to the server, which is repeated after `seconds` while a view draws it. */
+/**
+ * Draws `show(answer)` of a question to the server, which is repeated after `seconds` while a view draws it.
+ * The last answer outlasts a failure, and its time stands below it, unless `otherwise` stands in for a missing one.
+ */
 export function asked(question, seconds, show, waiting = "Loading…", otherwise = null) {
   if (!answers.has(question)) answers.set(question, { isDue: true });
   const known = answers.get(question);
@@ -57,15 +63,17 @@ export function asked(question, seconds, show, waiting = "Loading…", otherwise
       .then((response) => response.json())
       .catch(() => ({ error: "`shoal ui` gave no answer" }))
       .then((answer) => {
-        known.answer = answer;
+        known.error = answer.error;
+        if (!known.error) Object.assign(known, { answer, at: Date.now() / 1000 });
         setTimeout(() => {
           known.isDue = true;
           redraw();
-        }, 1000 * ("error" in answer ? 5 : seconds));
+        }, 1000 * (known.error ? 5 : seconds));
         redraw();
       });
   }
-  if (otherwise && (!known.answer || "error" in known.answer)) return otherwise;
-  if (!known.answer) return empty(waiting);
-  return "error" in known.answer ? h("p.empty.failed", sentence(known.answer.error)) : show(known.answer);
+  if (otherwise) return known.answer ? show(known.answer) : otherwise;
+  if (!known.answer) return known.error ? h("p.empty.failed", sentence(known.error)) : empty(waiting);
+  const age = `As of ${clock(known.at)}, ${duration(Date.now() / 1000 - known.at)} ago`;
+  return [show(known.answer), h("small.age", known.error ? [`${age}. `, h("span.failed", sentence(known.error))] : `${age}; renewed every ${duration(seconds)}`)];
 }

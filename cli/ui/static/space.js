@@ -1,8 +1,8 @@
 // Directories as a treemap and a table, data sets, snapshots, users and groups, and tiers.
 
 import { h } from "./dom.js";
-import { count, duration, percent, plural, share, size, sum } from "./format.js";
-import { asked, bar, card, choice, empty, fillTone, table } from "./parts.js";
+import { count, duration, moment, percent, plural, share, size, sum } from "./format.js";
+import { asked, bar, card, choice, empty, fillTone, sentence, table } from "./parts.js";
 import { treemap } from "./treemap.js";
 
 const REFRESH_S = 30;
@@ -15,12 +15,17 @@ export function space({ cluster, now_s }, parts) {
   const link = (...more) => ["#space", ...keys, ...more].join("/");
   const pools = new Map(cluster.pools.map((pool) => [pool.id, pool]));
   return [
-    h("section.card", asked(`directory?/${keys.join("/")}`, REFRESH_S, (directory) => [
-      h(".heading", crumbs(directory.path, keys), h(".aside", totals(directory), directory.quota && quota(directory.quota), policy(directory))),
+    h("section.card", asked(`directory?/${keys.join("/")}`, REFRESH_S, (directory) => directory.refusal ? [
+      h(".heading", crumbs(directory.path, keys)),
+      h("p.empty.failed", `${directory.path} ${directory.refusal}. `, h("a", { href: ["#space", ...keys.slice(0, -1)].join("/") }, h("b", "Go up"))),
+    ] : [
+      h(".heading", crumbs(directory.path, keys), h(".aside", totals(directory), directory.quota && [quota(directory.quota), terms(directory.quota)], policy(directory))),
       directory.size_bytes > 0 && map(directory, link),
       directory.entries.length ? entries(directory, link, pools) : empty("This directory is empty."),
       (!directory.is_complete || directory.listed > directory.entries.length) &&
-        h("small", `The largest of its ${directory.is_complete ? "" : "first "}${count(directory.listed)} entries. The sums include all.`),
+        h("small", `The largest of its ${directory.is_complete ? "" : "first "}${count(directory.listed)} entries. The sums include all.`,
+          10 * directory.unread_bytes > directory.size_bytes &&
+            [" ", sentence(`the others have ${size(directory.unread_bytes)}: in this directory on a mount, \`ls -lhS | head\` lists the largest.`)]),
     ])),
     card("Who has the space", ["without copies", choice(settings, "owners", { users: "Users", groups: "Groups" })], asked(settings.owners, REFRESH_S, owners)),
     card("Data sets", "versions share what they have in common", asked("datasets", 2 * REFRESH_S, (found) => datasets(found, now_s))),
@@ -67,19 +72,39 @@ function entries(directory, link, pools) {
     ["Size", (entry) => size(entry.size_bytes), "number"],
     ["Share", (entry) => bar(share(entry.size_bytes, directory.size_bytes), entry.name, `c${entry.is_dir ? directory.entries.indexOf(entry) % COLOURS : 0}`), "wide"],
     ["Files", (entry) => count(entry.files), "number"],
-    ["Quota", (entry) => (entry.quota ? quota(entry.quota) : "–")],
+    ["Quota", (entry) => (entry.quota ? [quota(entry.quota), terms(entry.quota)] : "–")],
     ["Pool of new data", (entry) => [pools.get(entry.pool)?.name, pools.get(entry.pool)?.media && h("span.tag", pools.get(entry.pool).media), policy(entry)]],
   ], directory.entries));
 }
 
-/** The limit that is nearest. */
+/** Each limit of a quota, the nearest first. */
+function limits(row) {
+  const files = (n) => plural(n, "file");
+  return [
+    [row.used_bytes, row.limit_bytes, size], [row.used_files, row.limit_files, files],
+    [row.used_bytes, row.soft_limit_bytes, size, true], [row.used_files, row.soft_limit_files, files, true],
+  ].filter(([, most]) => most != null)
+    .map(([taken, most, format, isSoft]) => ({ used: most ? share(taken, most) : 100, text: format(most), isSoft }))
+    .sort((a, b) => b.used - a.used);
+}
+
+/** The limit that explains the quota's state. */
+const decisive = (row) => limits(row).find((limit) => row.state !== "full" || !limit.isSoft);
+
 function quota(row) {
-  const [[used, limit] = []] = [
-    [row.used_bytes, row.limit_bytes ?? row.soft_limit_bytes, size],
-    [row.used_files, row.limit_files ?? row.soft_limit_files, (n) => plural(n, "file")],
-  ].filter(([, most]) => most != null).map(([taken, most, format]) => [most ? share(taken, most) : 100, format(most)]).sort(([a], [b]) => b - a);
-  const tone = { full: "bad", expired: "bad", grace: "warn" }[row.state] ?? (fillTone(used) || "good");
-  return limit && h("span.pill", { class: tone }, `${percent(used)} of ${limit}`, row.state !== "ok" && `, ${row.state}`);
+  const limit = decisive(row);
+  if (!limit) return null;
+  const tone = { full: "bad", expired: "bad", grace: "warn" }[row.state] ?? (fillTone(limit.used) || "good");
+  return h("span.pill", { class: tone }, `${percent(limit.used)} of ${limit.text}`, row.state !== "ok" && `, ${row.state}`);
+}
+
+const grace = (row) => row.grace_ends_ns != null && row.state !== "full" &&
+  h("span.tag", `grace ${row.state === "grace" ? "ends" : "ended"} ${moment(row.grace_ends_ns / 1e9)}`);
+
+/** What the pill leaves out: all limits if there are several or a soft one, and the end of a grace period. */
+function terms(row) {
+  const all = limits(row);
+  return [(all.length > 1 || all[0]?.isSoft) && all.map((limit) => h("span.tag", `${limit.isSoft ? "soft" : "hard"} ${limit.text}`)), grace(row)];
 }
 
 function datasets({ rows, is_complete }, now) {
@@ -125,10 +150,10 @@ function owners({ rows, count: all, is_complete }) {
     ["Limit", (row) => limit(row.limit_bytes, row.soft_limit_bytes, size), "number"],
     ["Files", (row) => count(row.used_files), "number"],
     ["File limit", (row) => limit(row.limit_files, row.soft_limit_files, count), "number"],
-    ["Quota", (row) => [quota(row) || "–", row.is_default && h("span.tag", "default")]],
+    ["Quota", (row) => [quota(row) || "–", grace(row), row.is_default && h("span.tag", "default")]],
   ];
   return [h(".entries", table(columns, rows)), (all > rows.length || !is_complete) &&
-    empty(`The largest of ${is_complete ? "" : "the first "}${count(all)}: \`shoal quota list --${settings.owners}\` has the others.`)];
+    empty(`Those at a limit, and the largest of ${is_complete ? "" : "the first "}${count(all)}: \`shoal quota list --${settings.owners}\` has the others.`)];
 }
 
 const tier = (one) => h(".gauge",

@@ -8,6 +8,7 @@ import trio
 from shoalfs.base.metrics.registry import Registry
 from shoalfs.cli.profile import job, verdict
 from shoalfs.cli.ui import budget
+from shoalfs.cli.ui.browsing import Browsing
 from shoalfs.cli.ui.site import Access, Site
 from shoalfs.cli.ui.trends import History, Point, Tasks
 from shoalfs.fs.base.profile import Profile, Spent
@@ -54,6 +55,27 @@ def test_drain_counts_the_groups_that_have_left():
 def test_mount_is_judged_by_its_requests_or_its_load(kind, took_s, cpu_s, cause):
     profile = Profile(3.0, cpu_s, 0.0, {kind: Spent(9, took_s)}, 0, 0, {}, [])
     assert verdict.of_mount(Mount("", "/", "/mnt", "", ""), profile)["cause"] == cause
+
+
+@pytest.mark.parametrize(("creates", "finding"), [(3_000, "creating files: 3,000"), (100, "looking up and listing")])
+def test_lookups_before_creates_are_no_search(creates, finding):
+    requests = {"lookup": Spent(3_000, 2.0), "create": Spent(creates, 0.1)}
+    found = verdict.of_mount(Mount("", "/", "/mnt", "", ""), Profile(3.0, 1.0, 0.0, requests, 0, 0, {}, []))
+    assert finding in found["finding"]
+    assert ("Freeze" in found["advice"]) is (creates == 100)
+
+
+async def test_owner_at_a_limit_is_shown_among_larger_ones():
+    def owner(uid, size_bytes, quota=None):
+        return m.AccountStatus(m.Account(m.AccountKind.USER, uid), m.Usage(size_bytes, 1, 0), quota)
+
+    owners = (*(owner(70_000 + n, 9_000) for n in range(150)), owner(80_000, 5, m.Quota(m.Limits(size_bytes=5))))
+
+    async def call(method, request):
+        return SimpleNamespace(body=m.QuotaListing(owners, None))
+
+    found = await Browsing(SimpleNamespace(leader=SimpleNamespace(call=call))).owners(m.AccountKind.USER)
+    assert (found["rows"][0]["id"], found["rows"][0]["state"], found["count"]) == (80_000, "full", 151)
 
 
 @pytest.mark.parametrize(("main_s", "lines"), [(2.7, 1), (1.5, 0)])
