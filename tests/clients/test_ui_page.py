@@ -175,9 +175,8 @@ def test_cluster_of_three_machines_is_healthy_until_one_stops():
     require_hosts()
     with closing(Hosts(3, disk_mib=512)) as hosts:
         first, *others = boot(hosts, "a", "b", "c")
-        first.run("shoal cluster init --disk /srv/disk1 --replicas 2")
-        for machine in others:
-            machine.run(f"{first.run('shoal cluster token create metadata')} --disk /srv/disk1")
+        for machine, command in zip(others, ("init --disk /srv/disk1", "add-metadata"), strict=True):
+            machine.run(f"{first.run(f'shoal cluster {command}')} --disk /srv/disk1")
         with subprocess.Popen(first.shell(f"exec {SHOAL} ui"), stdout=subprocess.PIPE, text=True) as server:
             try:
                 with in_network_of(first.pid), chromium() as browser:
