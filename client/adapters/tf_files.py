@@ -8,10 +8,10 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain, count, repeat
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from shoalfs.client.adapters.clients import explained, missing, shared_client
-from shoalfs.client.adapters.epoch import Share, Shuffle, announced
+from shoalfs.client.adapters.epoch import Share, announced
 from shoalfs.client.adapters.frozen_batches import FrozenBatches, groups_for
 from shoalfs.client.adapters.read_ahead import AHEAD_BYTES_DEFAULT, ReadAhead
 from shoalfs.client.adapters.window_order import WindowOrder
@@ -26,6 +26,8 @@ except ImportError as error:
     raise missing("tensorflow", "tensorflow-cpu") from error
 
 T = TypeVar("T")
+_Found: TypeAlias = tuple[list[bytes], list[bytes], list[bytes]]  # the paths, the bytes and the errors of a batch
+_Reader: TypeAlias = "FrozenBatches | _LiveBatches"
 
 _RETURN_S: Final = 0.2  # for TensorFlow's own Python code, which runs after a generator has yielded
 _SAME_ORDER: Final = (
@@ -106,22 +108,14 @@ def file_dataset(
     if rank is None and ranks > 1:
         raise ValueError(f"ranks={ranks} without rank: all would read the same part: pass rank=, too")
     share = Share(len(paths), read_together, rank or 0, ranks)
-    groups, epochs = groups_for(paths, window_bytes, shuffle=shuffle), count(epoch) if reshuffle else repeat(epoch)
-    finished = count(1)
+    groups = groups_for(paths, window_bytes, shuffle=shuffle)
     windows = None if groups is None else WindowOrder(groups, share, 1, window_bytes)
-    new_reader: Callable[[], FrozenBatches | _LiveBatches]
-    if isinstance(paths, Files):
-        new_reader = partial(FrozenBatches, paths, 1 if windows is None else windows.run_files)
-    else:
-        client = shared_client(target, root=root, config=config, state=state, ahead_bytes=ahead_bytes)
-        new_reader = partial(_LiveBatches, client, paths)
+    epochs, finished = count(epoch) if reshuffle else repeat(epoch), count(1)
+    connect = partial(shared_client, target, root=root, config=config, state=state, ahead_bytes=ahead_bytes)
+    new_reader = _reader_of(paths, 1 if windows is None else windows.run_files, connect)
 
-    def batches() -> Iterator[tuple[list[bytes], list[bytes], list[bytes]]]:
-        to_ranks, in_rank = (random.Random(f"{seed} {one}").shuffle for one in (-1, next(epochs)))  # noqa: S311 - no secret
-        if windows is not None:
-            order = windows.batches(to_ranks, in_rank)
-        else:
-            order = _batches(share, to_ranks, in_rank) if shuffle else share.batches(range(len(paths)))
+    def batches() -> Iterator[_Found]:
+        order = _shuffled(share, windows, seed, next(epochs)) if shuffle else share.batches(range(len(paths)))
         reader = new_reader()
         ahead = ReadAhead(reader.fetch, ahead_bytes)
         for batch in announced(order, 1, read_together):
@@ -132,10 +126,20 @@ def file_dataset(
         if next(finished) == 2 and shuffle and reshuffle is None:
             warnings.warn(_SAME_ORDER, stacklevel=1)
 
+    return _dataset(batches, share.size).with_options(_sharding(ranks, is_order_fixed=not (shuffle and reshuffle)))
+
+
+def _dataset(batches: Callable[[], Iterator[_Found]], files: int) -> Any:
     strings = tf.TensorSpec([None], tf.string)
     source = tf.data.Dataset.from_generator(lambda: _exit_guard.guarded(batches()), output_signature=(strings,) * 3)
-    source = source.unbatch().apply(tf.data.experimental.assert_cardinality(share.size)).map(_checked)
-    return source.with_options(_sharding(ranks, is_order_fixed=not (shuffle and reshuffle)))
+    return source.unbatch().apply(tf.data.experimental.assert_cardinality(files)).map(_checked)
+
+
+def _reader_of(paths: Sequence[str], run_files: int, connect: Callable[[], Client]) -> Callable[[], _Reader]:
+    """What makes the reader of one iteration."""
+    if isinstance(paths, Files):
+        return partial(FrozenBatches, paths, run_files)
+    return partial(_LiveBatches, connect(), paths)
 
 
 def _sharding(ranks: int, *, is_order_fixed: bool) -> Any:
@@ -151,7 +155,10 @@ def _sharding(ranks: int, *, is_order_fixed: bool) -> Any:
     return options
 
 
-def _batches(share: Share, to_ranks: Shuffle, in_rank: Shuffle) -> Iterator[list[int]]:
+def _shuffled(share: Share, windows: WindowOrder | None, seed: int, epoch: int) -> Iterator[list[int]]:
+    to_ranks, in_rank = (random.Random(f"{seed} {one}").shuffle for one in (-1, epoch))  # noqa: S311 - no secret
+    if windows is not None:
+        return windows.batches(to_ranks, in_rank)
     order = list(range(share.files))
     if share.ranks > 1:
         to_ranks(order)
@@ -172,10 +179,8 @@ class _LiveBatches:
         return self._client.read_many([client_path(self._paths[number]) for number in numbers])
 
 
-def _read(
-    reader: FrozenBatches | _LiveBatches, numbers: Sequence[int], named: Sequence[str]
-) -> tuple[list[bytes], list[bytes], list[bytes]]:
-    """The paths, the bytes and the errors. An exception would end the generator as if the epoch were complete."""
+def _read(reader: _Reader, numbers: Sequence[int], named: Sequence[str]) -> _Found:
+    """Read a batch. An exception would end the generator as if the epoch were complete."""
     found: Sequence[bytes | OSError]
     try:
         found = reader.read(numbers)

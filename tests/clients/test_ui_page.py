@@ -173,7 +173,7 @@ def in_network_of(pid: int) -> Iterator[None]:
 @pytest.mark.release
 def test_cluster_of_three_machines_is_healthy_until_one_stops():
     require_hosts()
-    with closing(Hosts(3, disk_mib=512)) as hosts:
+    with closing(Hosts(3, disk_mib=2048)) as hosts:
         first, *others = boot(hosts, "a", "b", "c")
         for machine, command in zip(others, ("init --disk /srv/disk1", "add-metadata"), strict=True):
             machine.run(f"{first.run(f'shoal cluster {command}')} --disk /srv/disk1")
