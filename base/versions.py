@@ -63,6 +63,7 @@ CLEARTEXT: Final = Feature("cleartext", 15)
 LASTING_CLAIMS: Final = Feature("lasting-claims", 15)
 LATE_TIMES: Final = Feature("late-times", 15)
 REMOVALS: Final = Feature("removals", 16)
+STRICT_QUOTAS: Final = Feature("strict-quotas", 16)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -103,6 +104,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     LASTING_CLAIMS,
     LATE_TIMES,
     REMOVALS,
+    STRICT_QUOTAS,
 )
 
 OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused

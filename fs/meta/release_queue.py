@@ -34,6 +34,7 @@ class ReleaseQueue:
         on_sent: Callable[[InodeId], None] = lambda ino: None,
         changed: Callable[[], Collection[InodeId]] = tuple,
     ) -> None:
+        self.batches = 0  # that were sent
         self._on_added = on_added
         self._on_sent = on_sent
         self._metadata = metadata
@@ -119,6 +120,7 @@ class ReleaseQueue:
             except ShoalError as error:
                 log.warning("cannot report %d closed files: %s", len(batch), error)
             finally:
+                self.batches += 1
                 self._sending.clear()
                 self._wake_waiters()
             for ino in batch:

@@ -1,7 +1,7 @@
 """What the native extension and Python say to each other. Pure."""
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from enum import IntFlag
 from mmap import mmap
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
@@ -298,6 +298,9 @@ class Creates(Protocol):
     def offer_claimed(self, node: int, name: bytes, /) -> int:
         """Let the extension give this name in a shared directory to one file, until :meth:`may_exist`. Returns how many
         names it has used there since the last call."""
+
+    def create_only_as(self, ids: tuple[Collection[int], Collection[int]] | None, /) -> None:
+        """From now on new files get only these owners and groups, at most OWNERS_MAX of each; None: any."""
 
     def create_only_for(self, node: int, uid: int, gid: int, owner: int, group: int, /) -> None:
         """In this directory, create files only for the caller with this uid (or NO_USER) and gid. They are shown with

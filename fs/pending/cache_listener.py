@@ -1,8 +1,9 @@
 """CacheListener: keeps the requests of the metadata cache in order with the changes that are not committed yet."""
 
+import errno
 from typing import TypeVar, cast
 
-from shoalfs.base.errors import ShoalError, StaleReceipt
+from shoalfs.base.errors import PosixError, ShoalError, StaleReceipt
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file
@@ -106,9 +107,7 @@ class CacheListener:
                 request = self._times.with_kept_time(request)  # the creation of its file may have left times to keep
             elif self._files.fence.is_up and not session:  # a request with a session cannot follow a loss
                 self._files.fence.check_call()
-            (answer,) = await self._metadata.mutate_together(op, (request,), reply, session)
-            if isinstance(answer, ShoalError):
-                raise answer
+            answer = await self._send(op, request, reply, session)
             if self._directories is not None:
                 if isinstance(request, m.Create) and isinstance(answer, m.Created) and answer.created:
                     self._directories.made(request.parent)
@@ -116,6 +115,19 @@ class CacheListener:
                     self._directories.made_directory(answer.inode.ino)
             self._names.done_at_leader(request)
             return answer
+
+    async def _send(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
+        """A removed file counts in quotas until the leader hears of its close. So a change that a quota refuses is sent
+        again if closes were on their way."""
+        batches = self._releases.batches
+        (answer,) = await self._metadata.mutate_together(op, (request,), reply, session)
+        if isinstance(answer, PosixError) and answer.errno == errno.EDQUOT:
+            await self._releases.wait_sent()
+            if self._releases.batches != batches:
+                (answer,) = await self._metadata.mutate_together(op, (request,), reply, session)
+        if isinstance(answer, ShoalError):
+            raise answer
+        return answer
 
     async def _commit_earlier(self, request: Message) -> m.Committed | m.Progress | None:
         """Commit all earlier closes and steps, and the open files that matter to the request. Returns its reply if it

@@ -3,7 +3,8 @@
 There is one rule: **what adds to an account needs a credit of it** (`fs/data/account_credits.py`). A write adds to all
 accounts of its file, a name in another directory to that one, and a chown to the new owner. Where these credits are too
 small, a write may get one for its file (`fs/data/reservation.py`), and the other calls go to the leader. Only a new
-file of up to CLOSED_BYTES_MAX needs none, because the lease of its directory ends near a limit.
+file of up to CLOSED_BYTES_MAX needs none: near a limit its directory has no lease, or its owner is left to the leader
+(`mds/client/ample_owners.py`). A second name also has to be in the file's quota tree (`mds/model/links.py`).
 
 The methods ``before_`` may wait, and raise ShoalError. After one that begins with ``take_``, the step must follow at
 once. It returns False if the leader has to decide.
@@ -82,30 +83,67 @@ class Credits:
         """The file is to move into this directory."""
         if (inode := self._leased(ino)) is not None:
             await self._before_name(inode, directory, self._after_rename(inode, directory))
+            if inode.nlink > 1 and not inode.is_dir:
+                await self._learn_trees(inode, directory)
 
     def take_for_rename(self, inode: m.Inode, directory: InodeId) -> bool:
-        return self._take(inode, (self._after_rename(inode, directory),))
+        may_move = inode.nlink == 1 or self._is_in_tree(inode, directory)
+        return may_move and self._take(inode, (self._after_rename(inode, directory),))
 
     def _after_rename(self, inode: m.Inode, directory: InodeId) -> m.Account:
         """A file with several names may count in the directory of any other one afterwards."""
         return self._of_directory(directory) if inode.nlink == 1 else EVERYWHERE
 
     async def before_link(self, ino: InodeId, directory: InodeId) -> None:
-        if (inode := self._leased(ino)) is not None and not self._stays(inode, directory):
+        if (inode := self._leased(ino)) is None:
+            return
+        if not self._stays(inode, directory):
             await self._before_name(inode, directory, self._of_directory(directory))
+        await self._learn_trees(inode, directory)
 
     def take_for_link(self, inode: m.Inode, directory: InodeId) -> bool:
+        if not self._is_in_tree(inode, directory):
+            return False
         return self._stays(inode, directory) or self._take(inode, (self._of_directory(directory),))
+
+    def _deciding(self, inode: m.Inode, directory: InodeId) -> set[InodeId]:
+        """The directories whose quota trees decide whether the file may have a name in this one."""
+        both = {self._older(inode.parent), self._older(directory)}
+        return both if len(both) > 1 and self._core.session.room.has_quota_trees else set()
+
+    async def _learn_trees(self, inode: m.Inode, directory: InodeId) -> None:
+        for one in self._deciding(inode, directory) if self._may_step_in(directory) else ():
+            if self._accounts.tree_of(one) is None:
+                await self._request(one, None)
+
+    def _is_in_tree(self, inode: m.Inode, directory: InodeId) -> bool:
+        trees = set(map(self._accounts.tree_of, self._deciding(inode, directory)))
+        return len(trees) <= 1 and None not in trees
+
+    def _may_step_in(self, directory: InodeId) -> bool:
+        return directory in self._core.cache.writes or bool(self._core.cache.shared.claims.names_in(directory))
 
     async def _before_name(self, inode: m.Inode, directory: InodeId, account: m.Account) -> None:
         size_bytes = self._size_bytes(inode)
-        may_step = directory in self._core.cache.writes or self._core.cache.shared.claims.names_in(directory)
-        if self._needs_credit(size_bytes) and may_step and not inode.is_dir:
+        if self._needs_credit(size_bytes) and self._may_step_in(directory) and not inode.is_dir:
             await self._ask((account,), size_bytes, 1, directory, None)
 
     def _stays(self, inode: m.Inode, directory: InodeId) -> bool:
         """A file with several names counts in the directory with the lowest number (`mds/model/links.py`)."""
         return inode.parent <= directory and self._knows_parent(inode)
+
+    async def removal(self, request: m.Unlink) -> m.Unlink:
+        """Return the request, with whether its file goes on counting. Other open files count again after a while."""
+        core = self._core
+        ino = core.cache.name(request.parent, request.name) if self._has_quotas else None
+        if ino is None or (isinstance(ino, int) and not core.handles.is_held(ino)):
+            return request
+        files = filter(None, map(core.files.peek, core.handles.open_for_writing()))
+        written = {file.ino: file.committed_inode.parent for file in files if file.committed_inode.used_bytes}
+        if not isinstance(ino, int) and request.parent in written.values():
+            found = await core.metadata.lookup(request.who, request.parent, request.name)
+            ino = None if found is None else found.ino
+        return replace(request, stays_open=ino in written)
 
     async def before_removal(self, ino: InodeId) -> None:
         if self._needs_name(ino) and (inode := self._leased(ino)) is not None:
@@ -129,7 +167,7 @@ class Credits:
         inode = self._queue.shown(cached)
         if not self._needs_credit(size_bytes := self._size_bytes(inode)):
             return
-        owner = (inode.uid if request.uid is None else request.uid, inode.gid if request.gid is None else request.gid)
+        owner = _owner_after(inode, request)
         if (gained := _gained(inode, request)) and all(0 <= one <= _ID_MAX for one in owner):
             await self._ask(gained, size_bytes, 1, inode.parent, owner)
 
@@ -142,7 +180,8 @@ class Credits:
         if file.ino not in self._queue.files or not (gained := _gained(inode, request)):
             return True
         self._reservation.moved(file.ino)
-        return self._is_new(file, 0) or self._take(inode, gained)
+        is_ample = self._core.session.owners.has(*_owner_after(inode, request))
+        return (is_ample and self._is_new(file, 0)) or self._take(inode, gained)
 
     def _take(self, inode: m.Inode, accounts: tuple[m.Account, ...]) -> bool:
         """Moves are bounded without a quota too: the first one may be set before they are committed."""
@@ -167,11 +206,11 @@ class Credits:
         """Count the last step of the queue, which the mount's previous process has made, if it may be a move."""
         step, inode = recorded.step, recorded.changed[0]
         if step.op in (m.Op.RENAME, m.Op.LINK, m.Op.SETATTR) and _may_move(request_in(step)):
-            self._accounts.count_move(self._queue.last, 0 if inode.is_dir else inode.used_bytes)
+            self._accounts.count_move(self._queue.last, 0 if inode.is_dir else inode.counted_bytes)
 
     def _size_bytes(self, inode: m.Inode) -> int:
         if inode.ino not in self._queue.files:
-            return 0 if inode.is_dir else inode.used_bytes
+            return inode.counted_bytes
         return (self._core.files.peek(inode.ino) or inode).size_bytes
 
     # --- accounts ----------------------------------------------------------------------------------------------------
@@ -222,8 +261,12 @@ class Credits:
         if not session.room.gives_credits or accounts.find(needed, size_bytes, files) is not None:
             return
         self._forget_committed()
-        if not accounts.is_worth_asking(needed, size_bytes, files):
-            return
+        if accounts.is_worth_asking(needed, size_bytes, files):
+            await self._request(directory, owner)
+
+    async def _request(self, directory: InodeId, owner: tuple[int, int] | None) -> None:
+        accounts, session = self._accounts, self._core.session
+        self._forget_committed()
         asked, ended, directory = accounts.asking(), accounts.ended, self._older(directory)
         try:
             reply = (await session.read(m.GET_CREDITS, m.GetCredits(directory, owner))).body
@@ -234,12 +277,14 @@ class Credits:
             given |= {m.Account(_USER, owner[0]): reply.user, m.Account(_GROUP, owner[1]): reply.group}
         if accounts.ended == ended:  # or the reply may be about other limits
             accounts.grant(asked, given)
+            accounts.note_tree(directory, reply.tree)
 
     def quota_set(self) -> None:
         """The leader reports a new quota, before the next renewal would."""
         session = self._core.session
         self._core.drain(None)
-        session.room = replace(session.room, has_quotas=True)
+        session.room = replace(session.room, has_quotas=True, has_quota_trees=True)
+        session.owners.forget()
         self._core.cache.shared.claims.end_all()
         self._reservation.end_credits()
         self._accounts.end(with_refusals=True)
@@ -249,6 +294,10 @@ def _may_move(request: m.Rename | m.Link | m.SetAttr) -> bool:
     if isinstance(request, m.SetAttr):
         return (request.uid, request.gid) != (None, None)
     return isinstance(request, m.Link) or request.parent != request.new_parent
+
+
+def _owner_after(inode: m.Inode, request: m.SetAttr) -> tuple[int, int]:
+    return inode.uid if request.uid is None else request.uid, inode.gid if request.gid is None else request.gid
 
 
 def _gained(inode: m.Inode, request: m.SetAttr) -> tuple[m.Account, ...]:

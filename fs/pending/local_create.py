@@ -20,6 +20,7 @@ from shoalfs.fs.pending.file_changes import FileChanges
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.inheritance import group_in
 
 
 class LocalCreates:
@@ -36,6 +37,7 @@ class LocalCreates:
         files: FileChanges,
     ) -> None:
         self._metadata = core.metadata
+        self._owners = core.session.owners
         self._claims = claims
         self._cache = core.cache
         self._files = files
@@ -62,9 +64,11 @@ class LocalCreates:
         self._view.to_change(request.parent)  # keeps the order in which files were created
         if not self._view.may_make(request) or (allowed := self._view.allowed(request)) is None:
             return None  # the directory changed while this waited for a number, or the grant decides
-        self._native.admit(request.parent, request.who)
         directory = self._view.directory_of(name)
         assert directory is not None
+        if not self._owners.has(allowed.who.uid, group_in(directory, allowed.who)):
+            return None
+        self._native.admit(request.parent, request.who)
         self._native.changed(request.parent)
         self._native.may_exist(*name)
         numbered, now_ns = msgspec.structs.replace(allowed, ino=self._commits.number()), time.time_ns()

@@ -38,6 +38,7 @@ from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.unlink_run import UnlinkRun
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.inheritance import group_in
 
 _MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
 _ctime_of: Final[Callable[[m.Inode], int]] = attrgetter("ctime_ns")
@@ -100,7 +101,8 @@ class LocalNames:
         links_max = LINK_COUNT_MAX // 2 if self._view.is_claimed(name) else LINK_COUNT_MAX  # others make some, too
         if parent.nlink >= links_max or not can_be_made(parent, 0, self._session.map):
             return None
-        if (allowed := self._view.allowed(request)) is None:
+        allowed = self._view.allowed(request)
+        if allowed is None or not self._session.owners.has(allowed.who.uid, group_in(parent, allowed.who)):
             return None
         request, ino, at_ns = allowed, self._commits.number(), _now_ns(parent)
         if isinstance(request, m.Mkdir):

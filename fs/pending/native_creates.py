@@ -138,6 +138,7 @@ class NativeCreates:
         self._work = trio.Event()
         if native is not None:
             native.on_buffered(self._taken)
+            core.session.owners.watch(native.create_only_as)
 
     def admit(self, directory: InodeId, who: m.Credentials) -> None:
         """Note that this user creates a file in the directory. With mapped ids, the extension then creates theirs."""

@@ -137,7 +137,7 @@ class Vfs:
 
     async def unlink(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
         """Remove the name of a file, and return its inode as it is afterwards."""
-        request = m.Unlink(who, parent, name)
+        request = await self._pending.credits.removal(m.Unlink(who, parent, name))
         removed = await self._pending.change_name(request)
         if removed is None:
             async with self.files.unlinked_here(who, parent, name):

@@ -80,6 +80,7 @@ _KINDS: Final = (
     _Kind("garbage", b"Z", ">Q", records.GARBAGE, records.GarbageRow),
     _Kind("kept", b"b", "", named=True, name_bytes_max=9 + 255 + 9),
     _Kind("grants", b"g", "", records.GRANTS, Grants, named=True),
+    _Kind("held", b"h", ">Q"),
     _Kind("trash_time", b"q", ">QQ"),
     _Kind("default_use", b"v", ">BQ", records.QUOTA, Quota),
     _Kind("schedule", b"y", "", records.SCHEDULE, Schedule, named=True),

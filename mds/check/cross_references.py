@@ -24,7 +24,7 @@ from shoalfs.mds.store.txn import ReadTxn
 
 _NONE: Final = InodeId(0)  # for findings that belong to no inode
 _CHUNKS_PER_RANGE = 100_000
-_OWNED: Final = (b"D", b"E", b"L", b"X", b"C", b"A", b"O", b"Q", b"H")
+_OWNED: Final = (b"D", b"E", b"L", b"X", b"C", b"A", b"O", b"Q", b"H", b"h")
 
 
 def check(txn: ReadTxn, new_file: NewFile, findings: Findings) -> Iterator[None]:

@@ -58,6 +58,7 @@ WAYS: Final[dict[str, _Way]] = {
     "unreachable-inode": _Way(2, repair_inodes.unreachable),
     "linked-orphan": _Way(3, repair_inodes.linked_orphan),
     "orphan-not-listed": _Way(3, repair_inodes.orphan),
+    "held-not-listed": _Way(3, repair_rows.held),
     "wrong-trash": _Way(3, repair_inodes.trash),
     "wrong-nlink": _Way(3, repair_inodes.nlink),
     "wrong-directory-size": _Way(3, repair_inodes.directory_size),

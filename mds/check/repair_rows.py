@@ -147,6 +147,14 @@ def links(view: View, finding: Finding) -> Change:
     return change
 
 
+def held(view: View, finding: Finding) -> Change:
+    """The leader then stops counting the file, once it is closed. It also removes a row ``h`` that is superfluous."""
+    inode = view.inode(finding.ino)
+    if inode is None or not inode.is_held:
+        return gone()
+    return _beside(view, keys.inode(inode.ino), "list it as a removed file that is open", keys.held(inode.ino))
+
+
 def sums(view: View, finding: Finding) -> Change:
     """Adds the difference (`mds/check/usage.py`)."""
     if (account := _account(finding, b"V")) is None:

@@ -151,6 +151,11 @@ class IdMapping:
         """Whether under each grant the user owns all that is shown as NOBODY's without a mark."""
         return all(_is_outsider(grant, uid, is_marked=False) for grant in self._distinct)
 
+    def shown_owner(self, account: m.Account) -> set[int]:
+        """The ids with which this machine may see a user or a group."""
+        shown = ids.shown_user if account.kind is m.AccountKind.USER else ids.shown_group
+        return {shown(grant, account.id) for grant in self._distinct} or {account.id}
+
     def may_all_read(self, file: m.Inode) -> bool:
         """Whether any caller may read it that the kernel lets."""
         return not self.maps_ids or file.mode & ids.ALL_READ == ids.ALL_READ

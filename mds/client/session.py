@@ -41,6 +41,7 @@ from shoalfs.base.limits import (
 )
 from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.client import map_updates
+from shoalfs.mds.client.ample_owners import AmpleOwners
 from shoalfs.mds.client.id_mapping import IdMapping
 from shoalfs.mds.client.leader_finder import RETRY_MS, LeaderFinder
 from shoalfs.mds.client.ledger import Ledger, NoLedger
@@ -189,7 +190,9 @@ class MdsClient:
         self, leader: LeaderFinder, client: str, opened: SessionOpened, owner: SessionOwner, start: SessionStart
     ) -> None:
         self._leader = leader
-        self._mutations = RequestBatcher(leader)
+        self.ids = IdMapping()
+        self.owners = AmpleOwners(leader, self.ids)
+        self._mutations = RequestBatcher(self.owners)
         self._places = WaitingPlaces(leader)
         self._client = client
         self._range = _RANGE
@@ -202,7 +205,6 @@ class MdsClient:
         self.outages = Outages(trio.current_time, is_hard=start.is_hard)
         self.permits = Permits(lambda: owner.on_cleartext(()))  # a permit may come before the next renewal
         self.readers = Readers(cast("Network", leader.network), lambda: leader.address)
-        self.ids = IdMapping()
         self.locks = LockClient(self, self._lose_locks, owner.is_pending, owner.is_leased)
         self.lost_locks = LostLocks(self.ask)
         self._awaiting_lease = trio.lowlevel.ParkingLot()
@@ -427,7 +429,7 @@ class MdsClient:
             after = STEPS_SLOTS[at], number, len(steps)
         self._ledger.sending(session, sent)
         try:
-            reply = (await self._leader.call(MUTATE, Mutate(session, tuple(sent)))).body
+            reply = (await self.owners.call(MUTATE, Mutate(session, tuple(sent)))).body
         except SessionGone:
             pass
         else:
@@ -546,6 +548,7 @@ class MdsClient:
                 continue
             report = nothing
             self.ttl_ms, self.voters, self.room = reply.ttl_ms, reply.voters, reply.room
+            self.owners.limit(reply.room.limits_owners)
             self.is_current, self.takes_whole_files = reply.room.takes_sizes, reply.takes_whole_files
             self.takes_steps = reply.takes_steps and self.is_current
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000

@@ -13,6 +13,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from shoalfs.base.errors import BadMessage, NotAllowed, NotLeader
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import ENTRY_COMMANDS_MAX
@@ -178,7 +180,7 @@ class Guard:
             with self._store.read() as txn:
                 return replies.mutated(reach_in(txn), request, admitted, reply)
 
-        return m.Mutate(request.session, proposed, request.at_once) if proposed else Answered(_NOTHING_PROPOSED), finish
+        return replace(request, commands=proposed) if proposed else Answered(_NOTHING_PROPOSED), finish
 
     def _adjusted(self, reach_in: ReachIn, method: AnyMethod, request: Any, result: Any) -> Any:
         reply, payload = result if isinstance(result, tuple) else (result, b"")

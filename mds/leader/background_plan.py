@@ -139,6 +139,8 @@ class BackgroundPlan:
         self._closed_before: Sequence[InodeId] = ()  # orphans that no session had open in the last pass
         self._orphans_after = 0  # where the next pass goes on, so that open ones hide no others
         self._open_since_ms: dict[InodeId, int] = {}  # of orphans, while there are quotas
+        self._removed_open: deque[tuple[int, InodeId]] = deque()  # when each was removed; likewise
+        self._held_after = 0  # as ``_orphans_after``
         self._planner = map_planner.Planner()
         self._map_at_ms = 0
         self._share_at_ms = 0
@@ -154,6 +156,7 @@ class BackgroundPlan:
         yield from self.empty_trash()
         yield from self.yield_trash()
         yield from self.reap_orphans()
+        yield from self.count_open_trash()
         yield from self.trim_files()
         yield from self.collect_garbage()
 
@@ -345,6 +348,25 @@ class BackgroundPlan:
             due = list(islice(scans.not_held(txn, old), STEP_ITEMS_MAX))
         if due:
             yield Proposal(m.Op.COUNT_OPEN, [m.CountOpen(ino) for ino in due])
+
+    def count_open_trash(self) -> Steps:
+        """Count files in the trash that stay open, and stop that once they are closed. Most closes have done the latter
+        already, but not the end of a session."""
+        sessions, now_ms, waiting = self._state.sessions, self._clock.now_ms(), self._removed_open
+        removed, opened = sessions.take_removed(), list[InodeId]()
+        with self._store.read() as txn:
+            if removed and inodes.load_counters(txn).trashed and usage.has_quotas(txn) and usage.is_strict(txn):
+                waiting.extend((now_ms, ino) for ino in removed)
+            while waiting and now_ms - waiting[0][0] >= COUNT_OPEN_MS and len(opened) < STEP_ITEMS_MAX:
+                if sessions.may_be_open(ino := waiting.popleft()[1]):
+                    opened.append(ino)
+            due = [m.CountOpen(ino) for ino in scans.not_held(txn, opened) if not scans.is_orphan(txn, ino)]
+            held = scans.held(txn, STEP_ITEMS_MAX, self._held_after)
+            self._held_after = held[-1] if len(held) == STEP_ITEMS_MAX else 0
+            closed = [ino for ino in held if not sessions.may_be_open(ino) and not scans.is_orphan(txn, ino)]
+        for requests in (due, [m.CountOpen(ino, is_closed=True) for ino in closed]):
+            if requests:
+                yield Proposal(m.Op.COUNT_OPEN, requests)
 
     def _reap(self, due: deque[InodeId]) -> Steps:
         """Files that are half removed stay in ``reaping`` from one pass to the next, and come first."""

@@ -4,14 +4,16 @@ Under such a lease a mount creates files without asking, and its programs see th
 again before it has to refuse one. An account is **tight** if it has less room than one mount can have on its way.
 
 * A directory in a tight one is not leased for writing.
-* A lease does not say for which users it will be used. So a session that creates something for a tight user or group
-  gets no such lease at all: for BARRED_MS, and beyond that while the account is full.
+* A lease does not say for which users it will be used. So each reply says which owners of new files have ample room,
+  and a mount creates files by itself only for those (`mds/client/ample_owners.py`). A mount of 0.9.0 that creates
+  something for a tight user or group gets no lease at all: for BARRED_MS, and beyond that while the account is full.
 * Leases that were granted before are recalled when a quota is set, and with the first thing that is made under them.
 * Claims in shared directories are refused and recalled in the same way.
 * A file in an account with less than FULL_BYTES of room is not leased for writing either. So each write is committed,
   and one that does not fit fails itself.
 * Credits (`fs/data/reservation.py`) end when a quota is set. Those of accounts, and the large ones of files, shrink
   with the room, so they have ended when writers reach the limit.
+* A removed file has no more room than it will have once it counts again, at its next commit.
 
 What arrives until then is accepted (`mds/model/quota.py`). A new leader finds all of this out again in the same way.
 """
@@ -35,8 +37,8 @@ from shoalfs.base.versions import LARGE_CREDITS
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.coherence import Coherence
-from shoalfs.mds.model import quota, usage
-from shoalfs.mds.model.inode import is_id
+from shoalfs.mds.model import links, quota, usage
+from shoalfs.mds.model.inode import is_id, load
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
@@ -49,12 +51,16 @@ FULL_THROUGH_MS: Final = 1_000  # then the mount asks again for the lease of a f
 CREDIT_FILES_MAX: Final = 3_072  # more than a mount's steps; with its pending files less than the overdraft
 COMPARED_MAX: Final = 128  # with more quotas of directories, a credit holds for one directory
 
+_OWNERS_MAX: Final = 64  # in one reply
+_CLOSED_MAX: Final = 256  # of one RELEASE; the background passes find the others
 _RECALLS_S: Final = 2.0  # how long SET_QUOTA waits for them: a dead mount must not make it fail
 _ROOM_PER_CREDIT: Final = 4  # the large credits of all sessions together are this part of the room
 _MAKING: Final = frozenset({m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.MKNOD})
 _MAY_MAKE: Final = _MAKING | {m.Op.STEPS}
+_COMMITS: Final = frozenset({m.Op.COMMIT_INLINE, m.Op.COMMIT_EXTENTS})
 _place_of: Final = attrgetter("parent", "uid", "gid")
 _op_of: Final = attrgetter("op")
+_code_of: Final = attrgetter("code")
 
 
 class _Asked(Message, frozen=True):
@@ -64,6 +70,16 @@ class _Asked(Message, frozen=True):
     parent: InodeId
 
 
+class _Written(Message, frozen=True):
+    """The beginning of a commit."""
+
+    ino: InodeId
+
+
+Owners = tuple[tuple[m.Account, bool], ...]
+"""As in Mutated."""
+
+_written: Final = msgspec.msgpack.Decoder(_Written).decode
 _account: Final = msgspec.msgpack.Decoder(m.RemoveQuota).decode  # a SetQuota begins in the same way
 _asked: Final = msgspec.msgpack.Decoder(_Asked).decode
 _entry: Final = msgspec.msgpack.Decoder(m.Entry).decode  # and of their replies
@@ -171,7 +187,9 @@ class QuotaLeases:
                 user, group = (room.credit((key,), sessions) for key in usage.of_owners(*request.owner))
             above = usage.upwards(txn, request.directory)
             everywhere = of_all(m.AccountKind.DIRECTORY, 0 if request.is_restricted else COMPARED_MAX)
-            return m.AccountCredits(user, group, room.credit(above, sessions) if above else everywhere, everywhere)
+            directory = room.credit(above, sessions) if above else everywhere
+            tree = links.quota_tree(txn, request.directory) if above else None
+            return m.AccountCredits(user, group, directory, everywhere, tree)
         return m.AccountCredits()
 
     def is_full(self, txn: ReadTxn, file: m.Inode) -> bool:
@@ -200,25 +218,41 @@ class QuotaLeases:
 
     # --- recalling ---------------------------------------------------------------------------------------------------
 
-    def applied(self, request: m.Mutate, outcomes: Sequence[m.Outcome], leased: tuple[bool, ...]) -> tuple[bool, ...]:
+    def applied(
+        self, request: m.Mutate, outcomes: Sequence[m.Outcome], leased: tuple[bool, ...]
+    ) -> tuple[tuple[bool, ...], Owners]:
         """Recall the leases under which a session could create more for a tight account, after it has created
         something.
 
-        Returns ``leased`` of the reply, but False for files that were created in a full account: the mount then asks
-        for the write lease before it writes.
+        Returns ``leased`` and ``owners`` of the reply. ``leased`` is False for files that were created in a full
+        account: the mount then asks for the write lease before it writes.
         """
         txn, commands, full = self._txn, request.commands, set()
-        if _MAY_MAKE.isdisjoint(map(_op_of, commands)) or not may_have_quotas(txn):
-            return leased
+        may_tell = not _MAY_MAKE.isdisjoint(map(_op_of, commands)) or errno.EDQUOT in map(_code_of, outcomes)
+        if not may_tell or not may_have_quotas(txn):
+            return leased, ()
+        owners: Owners = ()
         with suppress(DamagedRecord):  # the next operation that needs the record reports it
-            self._look_at(txn, request.session, set(_made(txn, commands, outcomes)))
+            made = set(_made(txn, commands, outcomes))
+            self._look_at(txn, request, made)
+            owners = _owners(txn, {*made, *_refused(txn, commands, outcomes)}) if request.heeds_owners else ()
             created = [at for at, is_leased in enumerate(leased) if is_leased and commands[at].op == m.Op.CREATE]
             full = {at for at in created if self.is_full(txn, _entry(outcomes[at].body).inode)}
-        return tuple(is_leased and at not in full for at, is_leased in enumerate(leased))
+        return tuple(is_leased and at not in full for at, is_leased in enumerate(leased)), owners
 
-    def _look_at(self, txn: ReadTxn, session: SessionId, made: set[tuple[InodeId, int, int]]) -> None:
-        room, table = _Room(txn), self._coherence.table
-        owners = {key for _, uid, gid in made for key in usage.of_owners(uid, gid) if room.is_tight(key)}
+    def closed(self, inos: Sequence[InodeId]) -> list[m.Command]:
+        """Return the commands that free the room of removed files, after a session has closed these inodes."""
+        if not inos or not may_have_quotas(self._txn):
+            return []
+        valid = [ino for ino in inos if 0 < ino <= keys.U64_MAX]
+        rows = zip(valid, self._txn.get_many(list(map(keys.held, valid))), strict=True)
+        closed = (ino for ino, row in rows if row is not None and not self._state.sessions.may_be_open(ino))
+        return [m.command_of(m.Op.COUNT_OPEN, m.CountOpen(ino, is_closed=True)) for ino in islice(closed, _CLOSED_MAX)]
+
+    def _look_at(self, txn: ReadTxn, request: m.Mutate, made: set[usage.Attribution]) -> None:
+        room, table, session = _Room(txn), self._coherence.table, request.session
+        unheeded = () if request.heeds_owners else made
+        owners = {key for _, uid, gid in unheeded for key in usage.of_owners(uid, gid) if room.is_tight(key)}
         is_barred_now = not owners.issubset(self._barred.get(session, ()))
         if owners:
             if session not in self._barred:
@@ -287,6 +321,18 @@ def may_have_quotas(txn: ReadTxn) -> bool:
         return True
 
 
+def with_quotas(txn: ReadTxn, room: m.Room) -> m.Room:
+    """Add to the reply to a renewal which kinds of quotas there are."""
+    if not may_have_quotas(txn):
+        return room
+    try:
+        has_trees, *of_owners = (bool(_limited(txn, kind, 1)) for kind in m.AccountKind)
+    except DamagedRecord:
+        has_trees, of_owners = True, [True]
+    has_trees = has_trees and usage.is_strict(txn)
+    return msgspec.structs.replace(room, has_quotas=True, has_quota_trees=has_trees, limits_owners=any(of_owners))
+
+
 def _takes_large_credits(txn: ReadTxn) -> bool:
     return LARGE_CREDITS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
@@ -297,13 +343,16 @@ def _rooms(txn: ReadTxn, file: m.Inode) -> tuple[int | None, int | None]:
         return None, None
     grown, present, lasting = msgspec.structs.replace(file, used_bytes=file.used_bytes + 1), [], []
     try:
-        for key in usage.limited_shifts(txn, file, grown):
+        if not file.nlink and usage.is_strict(txn):
+            grown = msgspec.structs.replace(grown, is_held=True)
+        for key, (more_bytes, _, _) in usage.limited_shifts(txn, file, grown).items():
+            own_bytes = more_bytes - 1  # of a removed file that does not count yet
             if (limited := usage.quota_of(txn, key)) is None:
                 continue
             if (room_bytes := quota.room(txn, key, limited, time.time_ns())[0]) is not None:
-                present.append(max(0, room_bytes))
+                present.append(max(0, room_bytes - own_bytes))
             if (soft_bytes := limited.limits.soft_size_bytes) is not None:
-                lasting.append(max(0, soft_bytes - usage.load(txn, key).size_bytes))
+                lasting.append(max(0, soft_bytes - usage.load(txn, key).size_bytes - own_bytes))
     except DamagedRecord:  # the write waits for its commit, which reports it
         return 0, 0
     return min(present, default=None), min(present + lasting, default=None)
@@ -314,9 +363,7 @@ def _directories(txn: ReadTxn, inos: Iterable[InodeId]) -> set[InodeId]:
     return {inode.ino for inode in found if inode is not None and inode.is_dir}
 
 
-def _made(
-    txn: BulkTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]
-) -> Iterator[tuple[InodeId, int, int]]:
+def _made(txn: BulkTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> Iterator[usage.Attribution]:
     """Directory, owner and group of what the commands have made. For a create that a quota has refused: of what it
     would have made."""
     for command, outcome in zip(commands, outcomes, strict=True):
@@ -329,5 +376,25 @@ def _made(
                 if is_id(asked.who.uid) and is_id(asked.who.gid):
                     yield asked.parent, asked.who.uid, asked.who.gid
         elif command.op == m.Op.STEPS and not outcome.code:
-            stored = txn.get_many([keys.inode(ino) for ino, _ in _stepped(outcome.body).made])
+            stepped = _stepped(outcome.body)
+            stored = txn.get_many([keys.inode(ino) for ino, _ in stepped.made])
             yield from map(_place_of, filter(None, records.INODE.decode_intact(stored)))
+            if stepped.removed:  # temporary files have lost their names already; only outcomes of files have a body
+                files = (_entry(one.body).inode for one in stepped.outcomes if not one.code and len(one.body) > 1)
+                yield from map(_place_of, files)
+
+
+def _refused(txn: ReadTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> Iterator[usage.Attribution]:
+    """As :func:`_made`, of the files whose commits a quota has refused."""
+    for command, outcome in zip(commands, outcomes, strict=True):
+        if command.op in _COMMITS and outcome.code == errno.EDQUOT:
+            with suppress(msgspec.DecodeError, PosixError):
+                yield _place_of(load(txn, _written(command.body).ino))
+
+
+def _owners(txn: ReadTxn, places: Iterable[usage.Attribution]) -> Owners:
+    """Which owners and groups of these files have ample room. The tight ones come first, if there are too many."""
+    room, owners = _Room(txn), {key for _, uid, gid in places for key in usage.of_owners(uid, gid)}
+    found = sorted((not room.is_tight(key), key) for key in owners)
+    accounts = ((keys.account_of(key), is_ample) for is_ample, key in found[:_OWNERS_MAX])
+    return tuple([(m.Account(m.AccountKind(kind), number), is_ample) for (kind, number), is_ample in accounts])

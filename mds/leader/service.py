@@ -35,7 +35,7 @@ from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
 from shoalfs.mds.leader.job_service import JobService
 from shoalfs.mds.leader.locked_files import LockedFiles
-from shoalfs.mds.leader.quota_leases import QuotaLeases, may_have_quotas
+from shoalfs.mds.leader.quota_leases import QuotaLeases, with_quotas
 from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState
@@ -243,7 +243,6 @@ class MdsService:
             (m.FETCH_FILES, self._fetch_files),
             (LEASE_DIRECTORIES, partial(lease_directories, self._state)),
             (m.RENEW, self._renew),
-            (m.RELEASE, self._release),
             (m.LEASE_FREE, self._writes.lease_free),
             (m.CLAIM, self._writes.claim),
             (m.HEARTBEAT, self._heartbeats.heartbeat),
@@ -251,6 +250,7 @@ class MdsService:
         ]
         for method, function in answers:
             service.add(method, partial(self._answer, function))
+        service.add(m.RELEASE, self._release_files)
         service.add(m.MUTATE, self._mutate)
         locks = LockService(
             self._state.locks,
@@ -505,11 +505,11 @@ class MdsService:
         sessions.slack_ms = peer_pace.renewal_slack_ms(sessions.count, sessions.ttl_ms)
         lacks_map = request.map_epoch < epoch and not want_opens and not self._is_overdue()  # GET_MAP can wait
         index = self._state.map_index(txn)
+        in_pools = self._reservations.in_pools(sessions, request, index, self._state.targets, self._now_ms())
         room = msgspec.structs.replace(
-            self._reservations.in_pools(sessions, request, index, self._state.targets, self._now_ms()),
+            with_quotas(txn, in_pools),
             is_store_full=self._batcher.is_full(),
             makes_room=True,
-            has_quotas=may_have_quotas(txn),
             takes_promises=self._state.setting(txn, reads.takes_promises),
             takes_sizes=self._state.setting(txn, reads.takes_sizes),
             takes_tree_steps=self._state.setting(txn, reads.takes_tree_steps),
@@ -537,6 +537,13 @@ class MdsService:
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
         )
+
+    async def _release_files(self, call: Call, request: m.Release, payload: memoryview) -> Any:
+        """Answer RELEASE once the removed files among these no longer count in quotas."""
+        reply = await self._answer(self._release, call, request, payload)
+        if commands := self._quotas.closed(request.inos):
+            await self._batcher.submit(SessionId(0), commands)
+        return reply
 
     def _release(self, txn: ReadTxn, request: m.Release) -> Nothing:
         """Count files as closed in the session, which ends their write leases."""
@@ -634,9 +641,9 @@ class MdsService:
             if command.op in _REMEMBERED and not outcome.code:
                 self._remember(request.session, command, outcome)
         self._state.on_mutated(request, outcomes)
-        leased = self._quotas.applied(request, outcomes, leased)
+        leased, owners = self._quotas.applied(request, outcomes, leased)
         stored = reads.stored_inodes(self._txn, directories) if directories else ()
-        return StoredMutated(index, tuple(outcomes), leased, stored)
+        return StoredMutated(index, tuple(outcomes), leased, stored, owners=owners)
 
     def _remember(self, session: SessionId, command: m.Command, outcome: m.Outcome) -> None:
         """Record the sessions that begin or end, the targets that register, and the files that are created open."""

@@ -81,6 +81,7 @@ class SessionTable:
         # Invariant: the number of sessions that have the inode in their ``opens``; no zero entries.
         self._holders: Counter[InodeId] = Counter()
         self._removers: dict[InodeId, SessionId] = {}  # of those of them that were removed under this leader
+        self._newly_removed: list[InodeId] = []  # see :meth:`take_removed`
         self.unreported: set[SessionId] = set()  # Invariant: those of ``_live`` that are not ``reported``
 
     def lead(
@@ -269,6 +270,12 @@ class SessionTable:
         """The session has removed the inode's last name."""
         if ino in self._holders:
             self._removers[ino] = session
+            self._newly_removed.append(ino)
+
+    def take_removed(self) -> list[InodeId]:
+        """Return the inodes that have lost their last name since the last call, while they counted as open."""
+        taken, self._newly_removed = self._newly_removed, []
+        return taken
 
     def may_have_removed(self, session: SessionId, ino: InodeId) -> bool:
         """Whether the session has the inode open, and no other is known to have removed it."""

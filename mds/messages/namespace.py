@@ -7,7 +7,7 @@ import msgspec
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
-from shoalfs.mds.messages.records import ClusterMap, Credentials, Extent, Inode, Receipt
+from shoalfs.mds.messages.records import FREE_XATTR_BYTES, ClusterMap, Credentials, Extent, Inode, Receipt
 
 
 class Entry(Message, frozen=True):
@@ -162,6 +162,7 @@ class Unlink(Message, frozen=True):
     who: Credentials
     parent: InodeId
     name: bytes
+    stays_open: bool = False  # the file goes on counting in quotas; from cluster version 16 on
 
 
 class Unlinked(Message, frozen=True):
@@ -242,9 +243,6 @@ class XattrFlags(enum.IntFlag):
     KEEP_CTIME = 1 << 16  # not of Linux, and for layout attributes only: programs are to see no change
 
 
-_STEP_XATTR_BYTES_MAX: Final = 2_048  # of one inode, names included
-
-
 class SetXattr(Message, frozen=True):
     who: Credentials
     ino: InodeId
@@ -260,7 +258,7 @@ class SetXattr(Message, frozen=True):
 
     def fits_step(self, inode: Inode) -> bool:
         """Whether the attributes of the inode stay small with it."""
-        return inode.xattr_bytes + len(self.name) + len(self.value) <= _STEP_XATTR_BYTES_MAX
+        return inode.xattr_bytes + len(self.name) + len(self.value) <= FREE_XATTR_BYTES
 
 
 class RemoveXattr(Message, frozen=True):

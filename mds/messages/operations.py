@@ -11,6 +11,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages import namespace
 from shoalfs.mds.messages.cluster import DiscardChunks, RestoreOwn
+from shoalfs.mds.messages.quotas import Account
 from shoalfs.mds.messages.records import Inode
 
 
@@ -229,24 +230,28 @@ class Mutate(Message, frozen=True):
     """A request to apply commands of one session, in order.
 
     With ``at_once`` it is refused with EWOULDBLOCK if a command would have to wait for another client.
+    ``heeds_owners``: the client creates files by itself only for the owners that ``Mutated.owners`` allows.
     """
 
     session: SessionId  # 0 only for OPEN_SESSION, RESTORE_OWN, and commands of chunkservers and operators
     commands: tuple[Command, ...]
     at_once: bool = False
+    heeds_owners: bool = False
 
 
 class Mutated(Message, frozen=True):
     """The outcomes in the order of the commands, and the Raft index at which they were applied. ``leased``: for each,
     whether the session may cache its inodes; empty: none. ``directories``: those in which names changed, as they are
     now, if the session may cache them; in no order. ``steps_max``: others are waiting, so the next request should have
-    no more steps; 0: any number."""
+    no more steps; 0: any number. ``owners``: users and groups for which the commands have made something, or were
+    refused, each with whether its quota has ample room (`mds/leader/quota_leases.py`)."""
 
     index: int
     outcomes: tuple[Outcome, ...]
     leased: tuple[bool, ...] = ()
     directories: tuple[Inode, ...] = ()
     steps_max: int = 0
+    owners: tuple[tuple[Account, bool], ...] = ()
 
 
 def command_of(op: int, request: Message, slot: int = 0, seq: int = 0) -> Command:

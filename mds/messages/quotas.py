@@ -34,7 +34,8 @@ class Account(Message, frozen=True, order=True, gc=False):
 
 class Usage(Message, frozen=False, gc=False):  # type: ignore[misc]  # mds/model/usage.py adds to it in place
     """All that is below a directory, without itself; or all that a user or group owns. ``size_bytes``: the bytes that
-    files have, without holes and before redundancy. ``files``: everything but directories."""
+    files have, without holes and before redundancy, and large extended attributes. ``files``: everything but
+    directories."""
 
     size_bytes: int = 0
     files: int = 0
@@ -124,9 +125,13 @@ class EvictFile(Message, frozen=True):
 
 
 class CountOpen(Message, frozen=True):
-    """Count a removed file again, because it stays open. Only the leader proposes this."""
+    """Count a removed file again, because it stays open. Only the leader proposes this.
+
+    From cluster version 16 on the file may be in the trash, and ``is_closed`` ends the counting.
+    """
 
     ino: InodeId
+    is_closed: bool = False
 
 
 class GetUsage(Message, frozen=True):
@@ -171,13 +176,15 @@ class Credit(Message, frozen=True):
 class AccountCredits(Message, frozen=True):
     """The credits of a user, a group and a directory.
 
-    That of ``directory`` allows for the directories above it. ``everywhere`` holds for any directory.
+    That of ``directory`` allows for the directories above it. ``everywhere`` holds for any directory. ``tree``: the
+    directory's quota tree (`mds/model/links.py`); None: unknown.
     """
 
     user: Credit = Credit()
     group: Credit = Credit()
     directory: Credit = Credit()
     everywhere: Credit = Credit()
+    tree: InodeId | None = None
 
 
 class QuotaListing(Message, frozen=True):

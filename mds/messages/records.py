@@ -23,6 +23,7 @@ class Storage(enum.IntEnum):
 
 
 NOT_CUT_OFF: Final = -1
+FREE_XATTR_BYTES: Final = 2_048  # the extended attributes of an inode have no size in quotas, up to so many
 SEAL_XATTR: Final = b"system.shoal.seal"  # setting it, to no value, seals a file that has had no name yet
 
 
@@ -73,6 +74,14 @@ class Inode(Message, frozen=True, gc=False):
     is_scratch: bool = False  # the top of a scratch tree, or a file that was removed from one: mds/model/scratch.py
     in_cache: bool = False  # created in a cache directory, so every read sets the access time; inherited
     is_sealed: bool = False  # a regular file whose bytes and size can never change again
+    counts_xattrs: bool = False  # they have grown beyond FREE_XATTR_BYTES, in cluster version 16 or later
+
+    @property
+    def counted_bytes(self) -> int:
+        """Its size in quotas."""
+        if self.counts_xattrs and self.xattr_bytes > FREE_XATTR_BYTES:
+            return self.used_bytes + self.xattr_bytes
+        return self.used_bytes
 
     @property
     def is_dir(self) -> bool:

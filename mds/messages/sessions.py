@@ -92,6 +92,8 @@ class Room(Message, frozen=True):
     grows_chunks: bool = False  # all clients read parts of large chunks cheaply
     gives_credits: bool = False  # the leader knows GET_CREDITS, and the cluster accepts large credits
     keeps_claims: bool = False  # the cluster grants lasting claims
+    has_quota_trees: bool = False  # a directory has a quota, which the names of one file cannot cross
+    limits_owners: bool = False  # a user or group has a quota, and the leader knows ``Mutate.heeds_owners``
 
 
 class Renewed(Message, frozen=True):

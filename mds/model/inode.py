@@ -35,12 +35,18 @@ def is_partly_reaped(txn: ReadTxn, ino: InodeId) -> bool:
     return txn.get(keys.orphan(ino)) == PARTLY_REAPED
 
 
-def store(txn: Txn, inode: Inode) -> None:
-    """Store the record, and change the usage of directories, owner and group by what differs from the one before."""
+def store(txn: Txn, inode: Inode, now_ns: int | None = None) -> None:
+    """Store the record, and change the usage of directories, owner and group by what differs from the one before.
+    ``now_ns``: the time of that change, if it is not the ctime."""
     key = keys.inode(inode.ino)
     before = records.INODE.load(txn, key)
     if before is None or usage.counted_fields(before) != usage.counted_fields(inode):
-        usage.count(txn, before, inode, inode.ctime_ns)
+        usage.count(txn, before, inode, inode.ctime_ns if now_ns is None else now_ns)
+        if inode.is_held != (before is not None and before.is_held) and usage.is_strict(txn):
+            if inode.is_held:
+                txn.put(keys.held(inode.ino), b"")
+            else:
+                txn.delete(keys.held(inode.ino))
     records.INODE.store(txn, key, inode)
 
 

@@ -6,15 +6,23 @@ their directories.
 
 A file without a name has the nearest directory with a quota that was above its last one, or 0: its own directory may be
 removed while it is still open.
+
+A **quota tree** is a directory with a quota and all below it, except other such trees; the rest is one, too. A file
+gets no name in a second tree, as with project quotas of XFS: it would take no room there until its first name goes, and
+a removal cannot be refused.
 """
 
+import errno
 from itertools import islice
 from typing import Final
 
+from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
+from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.model import usage
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
 NOWHERE: Final = InodeId(0)
@@ -65,6 +73,21 @@ def nearest_limited(txn: ReadTxn, directory: InodeId) -> InodeId:
         if usage.quota_of(txn, key) is not None:
             return InodeId(keys.account_of(key)[1])
     return NOWHERE
+
+
+def quota_tree(txn: ReadTxn, directory: InodeId) -> InodeId:
+    """As :func:`nearest_limited`, without caches: package managers link their files into environments."""
+    for key in usage.upwards(txn, directory) if usage.has_quotas(txn) else ():
+        if (quota := usage.quota_of(txn, key)) is not None and not quota.evict_above_bytes:
+            return InodeId(keys.account_of(key)[1])
+    return NOWHERE
+
+
+def check_same_tree(txn: ReadTxn, context: Context, one: InodeId, other: InodeId) -> None:
+    """Raise EXDEV unless one file may have names in both directories. For a step, its mount has checked that."""
+    is_checked = one != other and context.quotas is Quotas.STRICT and STRICT_QUOTAS.is_in(context.cluster_version)
+    if is_checked and quota_tree(txn, one) != quota_tree(txn, other):
+        raise PosixError(errno.EXDEV, "a hard link cannot cross the border of a directory with a quota: copy the file")
 
 
 def _names(txn: ReadTxn, ino: InodeId, directory: InodeId) -> int:

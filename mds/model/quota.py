@@ -6,8 +6,9 @@ who wrote.
 **Promised** changes are those that a mount has made under a write lease, and that programs have seen succeed. The
 leader recalls the leases of directories before a limit is reached (`mds/leader/quota_leases.py`), and a file has a
 credit (`fs/data/reservation.py`). Changes that are in flight are accepted even beyond the limit, as an *overdraft*.
-That has a bound for each session that has been open since it began, which stops a faulty client. The bound covers the
-largest credit. So no promise depends on a recall, on a clock, or on what a leader remembers.
+So no promise depends on a recall, on a clock, or on what a leader remembers. The leader puts no bound on the overdraft:
+a promised change that it refused would hold up the queue of its mount, with the changes of all other users. Before
+cluster version 16 there is one, for each session that has been open since the overdraft began.
 
 The functions that check may write the overdraft. So an operation calls them last before its first write.
 """
@@ -23,16 +24,15 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX, LARGE_CREDIT_BYTES_MAX, MIB
 from shoalfs.base.snapshot_numbers import is_shown
-from shoalfs.base.versions import LARGE_CREDITS, PROMISES
-from shoalfs.mds.messages import Account, AccountKind, Inode, Quota
+from shoalfs.base.versions import LARGE_CREDITS, PROMISES, STRICT_QUOTAS
+from shoalfs.mds.messages import FREE_XATTR_BYTES, Account, AccountKind, Inode, Quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import trash, usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
-# The overdraft limits of one account, for each session. All nodes must agree on them: they change only with the
-# version of log entries.
+# The overdraft limits of one account, for each session, in log entries before cluster version 16.
 OVERDRAFT_BYTES: Final = 128 * MIB
 OVERDRAFT_FILES: Final = 8_192
 OVERDRAFT_WITH_CREDIT_BYTES: Final = 256 * MIB  # from cluster version 12 on; 14 adds a large credit
@@ -76,6 +76,8 @@ def check(txn: Txn, context: Context, *pairs: Pair, is_promised: bool = False) -
 
 
 def _is_within_bound(txn: ReadTxn, context: Context, quota: Quota) -> bool:
+    if STRICT_QUOTAS.is_in(context.cluster_version):
+        return True
     counters = records.COUNTERS.require(txn, keys.COUNTERS)
     sessions, each_bytes = counters.sessions, OVERDRAFT_BYTES
     if PROMISES.is_in(context.cluster_version):
@@ -127,7 +129,15 @@ def checked(context: Context) -> Context:
 
 def new_file(parent: Inode, uid: int, gid: int) -> Inode:
     """An inode that counts as a new one in ``parent`` would."""
-    return replace(parent, ino=InodeId(0), mode=stat.S_IFREG, nlink=1, uid=uid, gid=gid, parent=parent.ino)
+    file = replace(parent, ino=InodeId(0), mode=stat.S_IFREG, nlink=1, uid=uid, gid=gid, parent=parent.ino)
+    return replace(file, counts_xattrs=False) if file.counts_xattrs else file
+
+
+def with_xattrs(context: Context, inode: Inode, xattr_bytes: int) -> Inode:
+    """The inode with extended attributes of this size. Large ones count once they grow: so no upgrade has to go through
+    all inodes, and no call that makes an attribute smaller is refused."""
+    grows = xattr_bytes > max(inode.xattr_bytes, FREE_XATTR_BYTES) and STRICT_QUOTAS.is_in(context.cluster_version)
+    return replace(inode, xattr_bytes=xattr_bytes, counts_xattrs=inode.counts_xattrs or grows)
 
 
 def check_bytes(
@@ -136,8 +146,7 @@ def check_bytes(
     """Raise EDQUOT unless this many bytes may be written to the file. ``replaced_bytes`` says how many of its current
     bytes are replaced; it is called only if that matters. Returns the inode to continue with.
 
-    A file without a name is held from its first write on. One in the trash is not, because it would count long after
-    its last close; but it cannot grow beyond the remaining quota.
+    A file without a name is held from its first write on; before cluster version 16, only outside of the trash.
     """
     if not applies(txn, context):
         return inode
@@ -146,7 +155,9 @@ def check_bytes(
     if _beyond(txn, usage.limited_shifts(txn, inode, after), context):
         after = replace(after, used_bytes=after.used_bytes - replaced_bytes())
         check(txn, context, (inode, after), is_promised=_may_be_closed(txn, context, after))
-    return inode if not inode.nlink and trash.row_of(txn, inode.ino) is not None else held
+    if inode.nlink or STRICT_QUOTAS.is_in(context.cluster_version):
+        return held
+    return held if trash.row_of(txn, inode.ino) is None else inode
 
 
 def _may_be_closed(txn: ReadTxn, context: Context, inode: Inode) -> bool:

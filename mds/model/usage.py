@@ -7,7 +7,8 @@ stored.
 The commands of a batch mostly change file after file in a few places. The way up is gone once for each; changes add to
 its rows in memory, with the same result.
 
-An inode without a name counts only if it ``is_held``. A removed directory passes nothing on to those above it.
+An inode without a name counts only if it ``is_held``. From cluster version 16 on it then has a row ``h``, by which the
+leader finds it after its last close. A removed directory passes nothing on to those above it.
 
 A user or group without a row ``W`` has the **default** quota, which is the row ``W`` of DEFAULT_ID. Id 0 has not. Its
 grace periods and its overdraft are in a row ``v``, which is written when one of them begins or ends. That row is void
@@ -20,6 +21,7 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.mds.messages import DEFAULT_ID, AccountKind, Inode, Quota, Usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -41,7 +43,7 @@ _files: Final = attrgetter("files")
 _TABLE: Final = ord("V")
 _UNCHANGED: Final = ((InodeId(0), 0, 0), 0, 0)
 
-counted_fields: Final = attrgetter("used_bytes", "nlink", "parent", "uid", "gid", "is_held")
+counted_fields: Final = attrgetter("used_bytes", "nlink", "parent", "uid", "gid", "is_held", "xattr_bytes")
 """The fields of an inode on which usage depends, besides those that never change."""
 
 
@@ -86,13 +88,18 @@ def has_quotas(txn: ReadTxn) -> bool:
     return records.COUNTERS.require(txn, keys.COUNTERS).quotas > 0
 
 
+def is_strict(txn: ReadTxn) -> bool:
+    """Whether quotas hold against removed files, links and extended attributes."""
+    return STRICT_QUOTAS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+
+
 def counts(inode: Inode) -> bool:
     return (inode.nlink > 0 or inode.is_held) and inode.ino != ROOT_INODE
 
 
 def weight(inode: Inode) -> Sums:
     """What the inode itself adds to its accounts, if it counts."""
-    return (0, 0, 1) if inode.is_dir else (inode.used_bytes, 1, 0)
+    return (inode.counted_bytes, 0, 1) if inode.is_dir else (inode.counted_bytes, 1, 0)
 
 
 def of_owners(uid: int, gid: int) -> tuple[bytes, bytes]:
@@ -134,14 +141,15 @@ def _in_place(before: Inode | None, after: Inode | None) -> tuple[Attribution, i
     if before is None or not counts(before):
         if after is None or not counts(after):
             return _UNCHANGED
-        return None if after.is_dir else ((after.parent, after.uid, after.gid), after.used_bytes, 1)
+        return None if after.is_dir else ((after.parent, after.uid, after.gid), after.counted_bytes, 1)
     place = before.parent, before.uid, before.gid
     if after is None or not counts(after):
-        return None if before.is_dir else (place, -before.used_bytes, -1)
+        return None if before.is_dir else (place, -before.counted_bytes, -1)
     if place != (after.parent, after.uid, after.gid):
         return None
-    more_bytes = after.used_bytes - before.used_bytes
-    return (place, more_bytes, 0) if more_bytes and not after.is_dir else _UNCHANGED
+    if not (more_bytes := after.counted_bytes - before.counted_bytes):
+        return _UNCHANGED
+    return None if after.is_dir else (place, more_bytes, 0)
 
 
 def keys_of(txn: ReadTxn, place: Attribution) -> list[bytes]:
@@ -174,7 +182,7 @@ def _shares(txn: ReadTxn, inode: Inode, sign: int) -> Shifts:
     shares = dict.fromkeys(of_owners(inode.uid, inode.gid), sums)
     if directories:
         below = load(txn, of_directory(inode.ino))
-        sums = (sign * below.size_bytes, sign * below.files, sign * (below.directories + 1))
+        sums = (sign * (below.size_bytes + size_bytes), sign * below.files, sign * (below.directories + 1))
     return shares | dict.fromkeys(upwards(txn, inode.parent), sums)
 
 
@@ -309,6 +317,8 @@ def _count_quotas(txn: Txn, more: int) -> None:
 def removed(txn: Txn, inode: Inode, now_ns: int) -> None:
     """The record of an inode without a name is deleted. A directory takes its rows along."""
     count(txn, inode, None, now_ns)
+    if inode.is_held:
+        txn.delete(keys.held(inode.ino))
     if inode.is_dir:
         txn.delete(of_directory(inode.ino))
         drop_quota(txn, of_directory(inode.ino))

@@ -49,6 +49,12 @@ def orphans(txn: BulkTxn, count: int, after: int = 0) -> list[InodeId]:
     return [InodeId(keys.first_field(key)) for key in found]
 
 
+def held(txn: BulkTxn, count: int, after: int = 0) -> list[InodeId]:
+    """As :func:`orphans`, of the removed files that count in quotas."""
+    found, _ = txn.page(keys.held(InodeId(after)) + b"\0", keys.all_of(b"h")[1], count)
+    return [InodeId(keys.first_field(key)) for key in found]
+
+
 def not_held(txn: ReadTxn, inos: Iterable[InodeId]) -> Iterator[InodeId]:
     """Yield those of the inodes that are regular files, and are not held.
 

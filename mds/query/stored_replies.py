@@ -60,6 +60,7 @@ class StoredMutated(Message, frozen=True):
     leased: tuple[bool, ...] = ()
     directories: tuple[msgspec.Raw, ...] = ()
     steps_max: int = 0
+    owners: tuple[tuple[m.Account, bool], ...] = ()
 
 
 class StoredFetched(Message, frozen=True, gc=False):

@@ -18,6 +18,7 @@ key   fields (bits)                  value
 ``W`` kind (8), id (64)              Quota of the same, or the default of users or of groups
 ``v`` kind (8), id (64)              Quota: grace periods and overdraft of a user or group under the default
 ``O`` inode (64)                     empty: nlink is 0, the inode waits for its last close
+``h`` inode (64)                     empty: nlink is 0, the inode counts in quotas until its last close
 ``Q`` inode (64)                     TrashRow: nlink is 0, the inode is kept until its retention is over
 ``q`` time (64), inode (64)          empty: the same, oldest first
 ``K`` chunk (64)                     ChunkUse: number of extents that use the chunk, its length
@@ -87,6 +88,7 @@ cut_off: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"C")
 links: Final[Callable[[InodeId, InodeId], bytes]] = partial(_U64_U64.pack, b"H")
 usage: Final[Callable[[int, int], bytes]] = partial(_U8_U64.pack, b"V")
 orphan: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"O")
+held: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"h")
 trash: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"Q")
 trash_by_time: Final[Callable[[int, InodeId], bytes]] = partial(_U64_U64.pack, b"q")
 chunk_use: Final[Callable[[ChunkId], bytes]] = partial(_U64.pack, b"K")

@@ -253,7 +253,7 @@ class Codec(Generic[T]):
         return record
 
 
-INODE: Final = Codec(Inode, optional_from="is_scratch")
+INODE: Final = Codec(Inode, optional_from="is_scratch", later_from="counts_xattrs")
 EXTENT: Final = Codec(Extent)
 TARGET: Final = Codec(Target)
 POOL: Final = Codec(Pool)

@@ -130,6 +130,9 @@
 /* fs/pending/native_creates.py */
 #define GRANTS_MAX 320
 
+/* mds/client/ample_owners.py */
+#define OWNERS_MAX 512
+
 /* mds/messages/grants.py */
 #define UNMAPPED_ID 65534
 
@@ -179,7 +182,8 @@
 #define INODE_FIELD_IS_SCRATCH 29
 #define INODE_FIELD_IN_CACHE 30
 #define INODE_FIELD_IS_SEALED 31
-#define INODE_FIELD_COUNT 32
+#define INODE_FIELD_COUNTS_XATTRS 32
+#define INODE_FIELD_COUNT 33
 #define EXTENT_FIELD_OFFSET_BYTES 0
 #define EXTENT_FIELD_LENGTH_BYTES 1
 #define EXTENT_FIELD_CHUNK 2

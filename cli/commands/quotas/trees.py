@@ -120,5 +120,5 @@ class ClusterTree:
 
 
 def _of_inode(path: str, inode: m.Inode) -> Entry:
-    size_bytes, is_linked = (0, False) if inode.is_dir else (inode.used_bytes, inode.nlink > 1)
+    size_bytes, is_linked = (0, False) if inode.is_dir else (inode.counted_bytes, inode.nlink > 1)
     return Entry(Place(path, inode.ino), inode.is_dir, inode.uid, inode.gid, size_bytes, is_linked)

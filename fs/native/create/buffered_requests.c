@@ -98,6 +98,10 @@ bool set_buffered(struct session *session, struct request *request)
         return false;
     changed = *file;
     set_attributes(&changed, &asked);
+    if (asked.valid & (FATTR_UID | FATTR_GID) &&
+        !granted_may_own(session, changed.set & FATTR_UID ? changed.set_uid : changed.first_uid,
+                         changed.set & FATTR_GID ? changed.set_gid : changed.first_gid))
+        return false;
     return keep_changed(&session->creates.kept, file, &changed) && describe_buffered(session, request);
 }
 

@@ -54,9 +54,23 @@ static bool reply_created(struct session *session, struct request *request, cons
     return reply_with(request, &reply->entry, sizeof reply->entry + sizeof reply->open);
 }
 
-static bool admits(const struct grant *grant, const struct fuse_in_header *header)
+static uint32_t first_uid(const struct grant *grant, const struct fuse_in_header *header)
 {
-    return !grant->is_mapped || (header->uid == grant->caller_uid && header->gid == grant->caller_gid);
+    return grant->is_mapped ? grant->owner_uid : header->uid;
+}
+
+static uint32_t first_gid(const struct grant *grant, const struct fuse_in_header *header)
+{
+    if (grant->gid >= 0)
+        return (uint32_t)grant->gid;
+    return grant->is_mapped ? grant->owner_gid : header->gid;
+}
+
+static bool admits(const struct session *session, const struct grant *grant, const struct fuse_in_header *header)
+{
+    if (grant->is_mapped && (header->uid != grant->caller_uid || header->gid != grant->caller_gid))
+        return false;
+    return granted_may_own(session, first_uid(grant, header), first_gid(grant, header));
 }
 
 static void begin_file(struct buffered_file *file, const struct fuse_in_header *header,
@@ -70,10 +84,8 @@ static void begin_file(struct buffered_file *file, const struct fuse_in_header *
     file->gid = header->gid;
     file->first_mode = file->mode & (grant->permitted < 0 ? ~asked->umask : (uint32_t)grant->permitted | S_ISVTX);
     file->is_mapped = grant->is_mapped;
-    file->first_uid = grant->is_mapped ? grant->owner_uid : header->uid;
-    file->first_gid = grant->is_mapped ? grant->owner_gid : header->gid;
-    if (grant->gid >= 0)
-        file->first_gid = (uint32_t)grant->gid;
+    file->first_uid = first_uid(grant, header);
+    file->first_gid = first_gid(grant, header);
     file->directory_ns = file->made_ns = present_ns();
 }
 
@@ -114,7 +126,7 @@ bool create_here(struct session *session, struct request *request)
     const char *bytes;
     size_t length;
 
-    if (!grant || !admits(grant, &request->header) || !request_argument(request, &asked, sizeof asked))
+    if (!grant || !admits(session, grant, &request->header) || !request_argument(request, &asked, sizeof asked))
         return false;
     bytes = request->body + sizeof asked;
     if (!granted_parse(bytes, request->size - sizeof asked, &length) || !granted_is_free(grant, bytes, length))
@@ -147,6 +159,7 @@ void creates_end(struct session *session)
     node_table_clear(&creates->grants);
     creates->end = creates->next;
     creates->kept.is_on = false;
+    creates->limits_owners = false;
     Py_CLEAR(creates->taker);
 }
 
@@ -255,6 +268,39 @@ static PyObject *create_only_for(PyObject *module, PyObject *args)
     grant->owner_uid = owner;
     grant->owner_gid = group;
     Py_RETURN_NONE;
+}
+
+static bool take_ids(struct ample_ids *ample, PyObject *ids)
+{
+    PyObject *all = PySequence_Fast(ids, "ids: a collection of numbers");
+
+    if (!all)
+        return false;
+    for (Py_ssize_t i = 0; i < Py_MIN(PySequence_Fast_GET_SIZE(all), OWNERS_MAX); i++) {
+        unsigned long id = PyLong_AsUnsignedLong(PySequence_Fast_GET_ITEM(all, i));
+
+        if (PyErr_Occurred())
+            break;
+        ample->ids[ample->count++] = (uint32_t)id;
+    }
+    Py_DECREF(all);
+    return !PyErr_Occurred();
+}
+
+static PyObject *create_only_as(PyObject *module, PyObject *args)
+{
+    struct creates *creates = &session_of(module)->creates;
+    PyObject *ids, *users, *groups;
+
+    if (!PyArg_ParseTuple(args, "O", &ids))
+        return NULL;
+    creates->limits_owners = ids != Py_None;
+    creates->users.count = creates->groups.count = 0;
+    if (ids == Py_None)
+        Py_RETURN_NONE;
+    if (!PyArg_ParseTuple(args, "(OO)", &users, &groups))
+        return NULL;
+    return take_ids(&creates->users, users) && take_ids(&creates->groups, groups) ? Py_NewRef(Py_None) : NULL;
 }
 
 static PyObject *create_no_more(PyObject *module, PyObject *args)
@@ -372,6 +418,7 @@ PyMethodDef creates_methods[] = {
     {"may_exist", may_exist, METH_VARARGS, NULL},
     {"offer_claimed", offer_claimed, METH_VARARGS, NULL},
     {"create_only_for", create_only_for, METH_VARARGS, NULL},
+    {"create_only_as", create_only_as, METH_VARARGS, NULL},
     {"create_no_more", create_no_more, METH_VARARGS, NULL},
     {"describe", describe_granted, METH_VARARGS, NULL},
     {"give_numbers", give_numbers, METH_VARARGS, NULL},

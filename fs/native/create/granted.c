@@ -34,6 +34,22 @@ void granted_stop(struct session *session, struct grant *grant)
     invalidate_attributes(session, grant->node);
 }
 
+static bool is_ample(const struct ample_ids *ample, uint32_t id)
+{
+    for (size_t i = ample->count; i > 0; i--) { /* the busy ones are at the end */
+        if (ample->ids[i - 1] == id)
+            return true;
+    }
+    return false;
+}
+
+bool granted_may_own(const struct session *session, uint32_t uid, uint32_t gid)
+{
+    const struct creates *creates = &session->creates;
+
+    return !creates->limits_owners || (is_ample(&creates->users, uid) && is_ample(&creates->groups, gid));
+}
+
 static void free_name(void *record)
 {
     struct buffered_name *name = record;

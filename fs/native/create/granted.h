@@ -47,6 +47,9 @@ struct grant *granted_add(struct session *session, uint64_t node);
 void granted_stop(struct session *session, struct grant *grant); /* it is over, until Python ends it */
 void granted_end(struct session *session, struct grant *grant);
 
+/* Whether a file here may belong to this user and group. */
+bool granted_may_own(const struct session *session, uint32_t uid, uint32_t gid);
+
 /* The name at the start of these bytes, with its length in *length. False: it is not a valid file name. */
 bool granted_parse(const char *bytes, size_t size, size_t *length);
 

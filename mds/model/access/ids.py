@@ -78,6 +78,10 @@ def shown_user(grant: Grant, uid: int) -> int:
     return _shown(grant.uids, uid)
 
 
+def shown_group(grant: Grant, gid: int) -> int:
+    return _shown(grant.gids, gid)
+
+
 def shown_list(grant: Grant, value: bytes) -> bytes:
     return _each_id(grant, value, _shown)
 

@@ -35,12 +35,13 @@ _WRITTEN: Final[dict[bytes, records.Codec[Any] | None]] = {
     b"B": None,
     b"O": None,  # raw, at most 8 bytes
     b"C": None,
+    b"h": None,
     b"z": None,
     b"q": None,
     b"n": None,
     b"s": None,
 }
-_DELETED: Final = frozenset(bytes([byte]) for byte in b"DEKZzOQqLXCARNnsHWB")
+_DELETED: Final = frozenset(bytes([byte]) for byte in b"DEKZzOQqLXCARNnsHWBh")
 _COUNTED: Final = frozenset(
     {
         "inodes",
@@ -72,6 +73,8 @@ def apply_repair(txn: Txn, context: Context, request: ApplyRepair) -> Nothing:
     _check_snapshot_rows(request, context)
     if "removed_bytes" in dict(request.counters) and not REMOVED_BYTES.is_in(context.cluster_version):
         raise BadMessage("a repair changes a counter that no repair changes")
+    if any(key[:1] == b"h" for key in (*dict(request.put), *request.delete)) and not usage.is_strict(txn):
+        raise BadMessage("a repair changes a row that this cluster does not have")
     if len(request.usage) > 1 or not all(_is_correction(txn, *one) for one in request.usage):
         raise BadMessage("a repair corrects the usage of one account at most, to numbers that can be stored")
     counters = inodes.load_counters(txn)

@@ -137,7 +137,7 @@ class FileRun:
         """The file ``ino`` without its only name. None: nothing was written, and UNLINK has to decide."""
         txn = self._txn
         try:
-            if (directory := self._directory(request)) is None:
+            if request.stays_open or (directory := self._directory(request)) is None:
                 return None
             parent = directory.inode
             entry, file = dentry.require(txn, parent, request.name), inodes.load(txn, ino)
@@ -146,7 +146,7 @@ class FileRun:
             return None
         if entry.ino != ino or entry.kind == stat.S_IFDIR or file.is_dir or file.nlink != 1 or file.is_held:
             return None
-        if self._margins and not self._margins.take((file.parent, file.uid, file.gid), file.used_bytes, grows=False):
+        if self._margins and not self._margins.take((file.parent, file.uid, file.gid), file.counted_bytes, grows=False):
             return None
         if directory.is_scratch is None:
             directory.is_scratch = scratch.covers(txn, parent.ino)
@@ -169,7 +169,7 @@ class FileRun:
 
     def _count(self, file: m.Inode, sign: int) -> None:
         sums = self._usage[file.parent, file.uid, file.gid]
-        sums[0] += sign * file.used_bytes
+        sums[0] += sign * file.counted_bytes
         sums[1] += sign
 
     def save(self) -> None:

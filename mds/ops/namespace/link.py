@@ -26,6 +26,8 @@ def link(txn: Txn, context: Context, request: Link) -> Entry:
         raise PosixError(errno.ENOENT, "the file was removed")
     if inode.nlink >= LINK_COUNT_MAX:
         raise PosixError(errno.EMLINK)
+    if inode.nlink:
+        links.check_same_tree(txn, context, inode.parent, parent.ino)
     context.check_growth()
     counted_in = links.parent_after(txn, inode, gained=parent.ino)
     linked = inodes.changed(

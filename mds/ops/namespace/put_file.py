@@ -39,11 +39,12 @@ def put_file(txn: Txn, context: Context, request: PutFile) -> Renamed:
         dentry.check_remove(who, parent, old, directory=False)
     create.check_contents(txn, context, request, parent)
     context.check_growth()
-    _check_quotas(txn, context, request, parent, old)
+    _check_quotas(txn, context, request, parent, old, xattr_bytes)
 
     context, mode = quota.checked(context), stat.S_IFREG | request.mode & make_entry.PERMISSION_BITS
     file = make_entry.make_inode(txn, context, who, parent, mode, umask=request.umask, ino=request.ino)
-    file = inodes.store_changed(txn, create.filled(txn, context, request, file), now_ns, xattr_bytes=xattr_bytes)
+    file = quota.with_xattrs(context, create.filled(txn, context, request, file), xattr_bytes)
+    file = inodes.store_changed(txn, file, now_ns)
     for key, value in xattrs.items():
         txn.put(keys.xattr(file.ino, key), value)
     if entry is None or old is None:
@@ -68,7 +69,10 @@ def _check_xattrs(xattrs: dict[bytes, bytes]) -> int:
     return size_bytes
 
 
-def _check_quotas(txn: Txn, context: Context, request: PutFile, parent: Inode, old: Inode | None) -> None:
+def _check_quotas(
+    txn: Txn, context: Context, request: PutFile, parent: Inode, old: Inode | None, xattr_bytes: int
+) -> None:
     file = quota.new_file(parent, request.who.uid, group_in(parent, request.who))
-    file = replace(file, used_bytes=len(request.data) + sum(extent.length_bytes for extent in request.extents))
+    size_bytes = len(request.data) + sum(extent.length_bytes for extent in request.extents)
+    file = quota.with_xattrs(context, replace(file, used_bytes=size_bytes, xattr_bytes=0), xattr_bytes)
     quota.check(txn, context, (None, file), (old if old is not None and old.nlink == 1 else None, None))

@@ -134,9 +134,12 @@ def _check_permissions(who: Credentials, old: _Side, new: _Side, *, exchange: bo
 
 
 def _check_quotas(txn: Txn, context: Context, old: _Side, new: _Side, *, exchange: bool) -> None:
-    """Raise EDQUOT unless what is moved fits, in the place of what it replaces."""
+    """Raise EDQUOT unless what is moved fits, in the place of what it replaces; EXDEV for one of several names."""
     if old.parent.ino == new.parent.ino or not quota.applies(txn, context):
         return
+    moved = (old.inode, new.inode) if exchange else (old.inode,)
+    if any(inode is not None and inode.nlink > 1 and not inode.is_dir for inode in moved):
+        links.check_same_tree(txn, context, old.parent.ino, new.parent.ino)
     pairs = [_moved(txn, old, new)]
     if exchange:
         pairs.append(_moved(txn, new, old))

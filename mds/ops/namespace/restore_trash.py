@@ -90,6 +90,7 @@ def _restored(
 ) -> Entry:
     nlink = 2 if inode.is_dir else 1
     restored = inodes.changed(inode, context.now_ns, nlink=nlink, parent=parent.ino, realm=realm.within(parent, inode))
+    restored = replace(restored, is_held=False)
     quota.check(txn, context, (inode, restored))
     trash.take_out(txn, inode.ino, row)
     inodes.store(txn, restored)

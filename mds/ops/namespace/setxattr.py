@@ -9,7 +9,7 @@ from shoalfs.base.limits import KIB, XATTR_VALUE_BYTES_MAX
 from shoalfs.base.versions import SEALED_FILES
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import ACL_NAMES, SEAL_XATTR, Entry, Inode, SetXattr, XattrFlags
-from shoalfs.mds.model import acl_xattr, layout, permission, xattr
+from shoalfs.mds.model import acl_xattr, layout, permission, quota, xattr
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import roster
 from shoalfs.mds.store import keys
@@ -51,10 +51,12 @@ def setxattr(txn: Txn, context: Context, request: SetXattr) -> Entry:
     xattr_bytes += len(request.name) if before is None else -len(before)
     if xattr_bytes > XATTR_TOTAL_BYTES_MAX and not _fits_apart(txn, context, inode, request.name, xattr_bytes):
         raise PosixError(errno.ENOSPC)
+    after = quota.with_xattrs(context, inode, xattr_bytes)
     if xattr_bytes > inode.xattr_bytes:
         context.check_growth()
+        quota.check(txn, context, (inode, after))
     txn.put(key, request.value)
-    return Entry(inodes.store_changed(txn, inode, context.now_ns, xattr_bytes=xattr_bytes))
+    return Entry(inodes.store_changed(txn, after, context.now_ns))
 
 
 def _seal(txn: Txn, context: Context, request: SetXattr) -> Entry:

@@ -1,26 +1,32 @@
-"""COUNT_OPEN: count a removed file again, because a program keeps it open.
+"""COUNT_OPEN: count a removed file again because a program keeps it open, or stop that after its last close.
 
 A file stops counting when it loses its last name, so that its room can be used at once. Only the leader knows that it
 stays open, and proposes this. It is never refused; no cache is invalidated, because programs see no change.
 """
 
-import msgspec
+from msgspec.structs import replace
 
 from shoalfs.base.method import Nothing
+from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.mds.messages import CountOpen
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.model import usage
+from shoalfs.mds.model import trash
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
 
 
 def count_open(txn: Txn, context: Context, request: CountOpen) -> Nothing:
-    """Does nothing unless the inode is a regular file and an orphan."""
-    if 0 < request.ino <= keys.U64_MAX and txn.get(keys.orphan(request.ino)) is not None:
-        inode = inodes.load(txn, request.ino)
+    """Does nothing unless the inode is a regular file without a name; before cluster version 16, an orphan."""
+    ino, is_strict = request.ino, STRICT_QUOTAS.is_in(context.cluster_version)
+    if not 0 < ino <= keys.U64_MAX:
+        return Nothing()
+    if is_strict and request.is_closed:
+        if (inode := records.INODE.load(txn, keys.inode(ino))) is not None and inode.is_held:
+            inodes.store(txn, replace(inode, is_held=False), context.now_ns)
+        txn.delete(keys.held(ino))
+    elif txn.get(keys.orphan(ino)) is not None or (is_strict and trash.row_of(txn, ino) is not None):
+        inode = inodes.load(txn, ino)
         if inode.is_file:
-            held = msgspec.structs.replace(inode, is_held=True)
-            usage.count(txn, inode, held, context.now_ns)
-            records.INODE.store(txn, keys.inode(inode.ino), held)
+            inodes.store(txn, replace(inode, is_held=True), context.now_ns)
     return Nothing()

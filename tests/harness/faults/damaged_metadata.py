@@ -201,6 +201,11 @@ FAULTS = {
         {"wrong-trash"},
         "trashed",
     ),
+    "open in the trash, but not listed": (
+        lambda w: (w.do(m.CountOpen(w.trashed), session=0), w.delete(keys.held(w.trashed))),
+        {"held-not-listed"},
+        "trashed",
+    ),
     "time without its trash": (
         lambda w: w.put(keys.trash_by_time(7, InodeId(78))),
         {"wrong-trash"},

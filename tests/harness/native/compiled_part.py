@@ -125,6 +125,7 @@ class CompiledPart:
     granted: dict[int, "Grant"] = field(default_factory=dict)
     made: dict[int, "BufferedFile"] = field(default_factory=dict)
     made_count: int = 0
+    owners: tuple[set[int], set[int]] | None = None
     limit_bytes: int = BUFFERED_BYTES_ALL_MAX
     inodes: list[int] = field(default_factory=list)
     take: Callable[[int, bool], None] | None = None
@@ -443,6 +444,9 @@ class CompiledPart:
         self.granted[node] = Grant(set(names or ()), names is None, gid)
         return True
 
+    def create_only_as(self, ids, /) -> None:
+        self.owners = ids and (set(ids[0]), set(ids[1]))
+
     def offer_claimed(self, node: int, name: bytes, /) -> int:
         grant = self.granted[node]
         assert grant.is_shared
@@ -499,7 +503,8 @@ class CompiledPart:
         grant = self.granted.get(parent)
         numbers = self.inodes if grant is not None and grant.is_free(name) else []
         is_full = len(self.made) >= BUFFERED_FILES_MAX or self._buffered_bytes() >= self.limit_bytes
-        if not numbers or grant.is_over or not self.believes() or is_full:
+        is_ample = self.owners is None or (uid in self.owners[0] and uid in self.owners[1])
+        if not numbers or not is_ample or grant.is_over or not self.believes() or is_full:
             self.give_name(parent, name, appears=True)
             return None
         grant.may_exist(name)

@@ -11,6 +11,7 @@ import stat
 from collections import defaultdict
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 import msgspec
 import pytest
@@ -166,6 +167,10 @@ class Model:
         node.removed = True
         node.counts_in = next((one for one in above(directory) if (DIRECTORY, one.ino) in self.limits), None)
 
+    def need_same_tree(self, *directories):
+        limited = [[up for up in above(one) if (DIRECTORY, up.ino) in self.limits][:1] for one in directories]
+        need(limited[0] == limited[1], E.EXDEV)
+
     def hold(self, node):
         node.held = node.held or (node.removed and bool(self.limits))
 
@@ -211,6 +216,10 @@ class Model:
         may_add(who, directory)
         need(not node.is_dir, E.EPERM)
         need(node.names or node.linkable, E.ENOENT)
+        if node.names:
+            self.need_same_tree(
+                min((one for one in self.nodes if node in one.entries.values()), key=attrgetter("ino")), directory
+            )
         with self.within_quotas():
             node.removed = node.linkable = node.held = False
             self.put(directory, name, node)
@@ -259,6 +268,8 @@ class Model:
             need(not source.is_dir or may(who, source, 2), E.EACCES)
             need(flags != 2 or not target.is_dir or may(who, target, 2), E.EACCES)
         need(flags == 2 or target is None or not target.entries, E.ENOTEMPTY)
+        if any(not one.is_dir and one.names > 1 for one in ((source, target) if flags == 2 else (source,))):
+            self.need_same_tree(old, new)
         if flags != 2 and target is not None and target.names > 1:
             with self.within_quotas(undone=True):  # what stays under another name is not asked about
                 self.drop(old, name)

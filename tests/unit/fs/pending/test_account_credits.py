@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import MIB
 from shoalfs.base.method import Nothing
+from shoalfs.base.versions import Feature
 from shoalfs.fs.meta.step_records import Inherited, RecordedStep
 from shoalfs.fs.pending.change_queue import step_of
 from shoalfs.fs.vfs.file_locks import FileLocks
@@ -222,7 +223,8 @@ async def test_full_quotas_of_others_do_not_end_the_steps(cluster):
 
 
 def shrink_overdraft(monkeypatch, size_bytes):
-    """Nor does setting a quota wait for any mount."""
+    """The leader refuses more, as in cluster version 15. Nor does setting a quota wait for any mount."""
+    monkeypatch.setattr("shoalfs.mds.model.quota.STRICT_QUOTAS", Feature("never", 1 << 30))
     for module in ("fs.data.account_credits", "mds.leader.quota_leases", "mds.model.quota"):
         monkeypatch.setattr(f"shoalfs.{module}.LARGE_CREDIT_BYTES_MAX", size_bytes)
     monkeypatch.setattr("shoalfs.mds.model.quota.OVERDRAFT_WITH_CREDIT_BYTES", 0)
@@ -287,7 +289,7 @@ async def test_credit_of_one_account_is_of_no_use_in_another(cluster, monkeypatc
             "rename": lambda: one.vfs.rename(ROOT, b, b"f", a, b"f", 0),
             "link": lambda: one.vfs.link(ROOT, ino, a, b"f"),
         }.get(call, lambda: one.vfs.files.write(handle, 0, bytes(6 * MIB)))
-        with pytest.raises(PosixError, match="quota on the size"):
+        with pytest.raises(PosixError, match="cannot cross" if call == "link" else "quota on the size"):
             await refused()
         assert not one.pending.losses
 
@@ -399,8 +401,10 @@ async def test_chown_of_large_file_is_refused_although_the_mount_has_not_heard_o
 
 @pytest.mark.parametrize("call", ["rename", "write after unlink", "write after replacing", "link after unlink"])
 async def test_file_with_several_names_needs_a_credit_of_where_it_will_count(cluster, monkeypatch, call):
-    """Directories have rising numbers, and the file counts in the first one that has a name for it."""
+    """Directories have rising numbers, and the file counts in the first one that has a name for it. Its names may be
+    older than the quota, so here they cross its border."""
     monkeypatch.setattr(quota_leases, "TIGHT_BYTES", 0)
+    monkeypatch.setattr("shoalfs.mds.model.links.quota_tree", lambda *_: 0)
     async with cluster.client(ordered_close=True) as one:
         (a, b), (c, d) = await two_directories(one), await two_directories(one, b"later ")
         await cluster.quotas.set(b"/b", m.Limits(1_000))

@@ -13,6 +13,7 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
 from shoalfs.fs.pending import directory_leases, queue_sender
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.ample_owners import AmpleOwners
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.leader import quota_leases
@@ -133,7 +134,9 @@ async def test_quota_that_is_set_takes_a_lease_that_came_without_names(cluster):
         assert not one.metadata.has_write_lease(parent)
 
 
-async def test_user_near_the_limit_loses_a_lease_that_another_has_earned(cluster):
+async def test_mount_of_0_9_0_loses_its_leases_for_a_user_near_the_limit(cluster, monkeypatch):
+    monkeypatch.setattr(AmpleOwners, "has", lambda *_: True)
+    monkeypatch.setattr(AmpleOwners, "call", lambda self, *arguments: self._leader.call(*arguments))
     await cluster.quotas.set(OF_ALICE, m.Limits(files=3))
     async with cluster.client(ordered_names=True) as one:
         await leased(one)
@@ -147,6 +150,129 @@ async def test_user_near_the_limit_loses_a_lease_that_another_has_earned(cluster
         await cluster.quotas.remove(OF_ALICE)
         await one.own(parent)
     await assert_all_there(cluster, parent, names)
+
+
+@pytest.mark.parametrize("account", [OF_ALICE, m.Account(m.AccountKind.GROUP, ALICE.gid)], ids=["user", "group"])
+async def test_owner_near_the_limit_is_left_to_the_leader_and_others_keep_the_lease(cluster, account):
+    await cluster.quotas.set(account, m.Limits(files=3))
+    async with cluster.client(ordered_names=True) as one:
+        await leased(one)
+        await one.own(parent := await directory(one, b"d"))
+        assert len(await fill(one, parent, ALICE)) == 3
+        with pytest.raises(PosixError, match="quota on the files"):
+            await one.vfs.mkdir(ALICE, parent, b"directory", 0o777)
+        await one.own(parent)
+        await one.metadata.getattr(parent)
+        ino, handle = await one.make(b"of root", parent)
+        assert ino in one.pending
+        with pytest.raises(PosixError, match="quota on the files"):
+            await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, uid=ALICE.uid, gid=ALICE.gid))
+        await one.close(handle)
+        await cluster.quotas.remove(account)
+        await cluster.quotas.set(b"/", m.Limits(files=1_000_000))
+        await one.vfs.mkdir(ALICE, parent, b"directory", 0o777)
+        assert one.session.owners.has(ALICE.uid, ALICE.gid)
+
+
+async def test_owner_who_gets_near_the_limit_with_temporary_files_is_noticed(cluster, monkeypatch):
+    await cluster.quotas.set(OF_ALICE, m.Limits(size_bytes=1 << 30))
+    async with cluster.client(ordered_names=True) as one:
+        await leased(one)
+        await one.own(parent := await directory(one, b"d"))
+        await one.vfs.mkdir(ALICE, parent, b"first", 0o777)
+        monkeypatch.setattr(quota_leases, "TIGHT_BYTES", 1 << 31)
+        made, handle, _ = await one.vfs.create(ALICE, parent, b"temporary", 0o600, os.O_RDWR | os.O_CREAT)
+        assert made.ino in one.pending
+        await one.vfs.unlink(ALICE, parent, b"temporary")
+        await one.commits.commit_queue()
+        assert not one.session.owners.has(ALICE.uid, ALICE.gid)
+        await one.close(handle)
+
+
+async def test_promised_files_beyond_any_overdraft_hold_up_no_other_user(cluster, monkeypatch):
+    monkeypatch.setattr(quota, "OVERDRAFT_FILES", 1)
+    monkeypatch.setattr(quota_leases, "TIGHT_FILES", -20)
+    await cluster.quotas.set(OF_ALICE, m.Limits(files=2))
+    async with cluster.client(ordered_names=True) as one:
+        await leased(one)
+        await one.own(parent := await directory(one, b"d"))
+        names = await fill(one, parent, ALICE)
+        await directory(one, b"of another user")
+        assert len(names) > 20
+    await assert_all_there(cluster, parent, names)
+
+
+async def set_trash(cluster):
+    await cluster.leader.call(m.MUTATE, m.without_session(m.Op.SET_UPKEEP, m.Upkeep(trash_retention_ms=10**9)))
+
+
+async def temporary(client, size_bytes, *, is_removed_first=True):
+    """The handle of a synced file without a name."""
+    _, handle = await client.make(b"temporary")
+    await client.vfs.files.fsync(handle)
+    if is_removed_first:
+        await client.vfs.unlink(ROOT, ROOT_INODE, b"temporary")
+    await client.vfs.files.write(handle, 0, bytes(size_bytes))
+    await client.vfs.files.fsync(handle)
+    if not is_removed_first:
+        await client.vfs.unlink(ROOT, ROOT_INODE, b"temporary")
+    return handle
+
+
+@pytest.mark.parametrize("is_removed_first", [True, False], ids=["removed first", "written first"])
+@pytest.mark.parametrize("has_trash", [False, True], ids=["no trash", "trash"])
+async def test_temporary_files_count_until_their_close_and_no_longer(cluster, monkeypatch, has_trash, is_removed_first):
+    monkeypatch.setattr("shoalfs.fs.meta.release_queue._DELAY_S", 600)
+    await cluster.quotas.set(b"/", m.Limits(size_bytes=8 * MIB))
+    if has_trash:
+        await set_trash(cluster)
+    async with cluster.client(ordered_names=True) as one:
+        await leased(one)
+        for _ in range(3):
+            await one.close(await temporary(one, 5 * MIB, is_removed_first=is_removed_first))
+        await temporary(one, 5 * MIB, is_removed_first=is_removed_first)
+        with pytest.raises(PosixError, match="quota on the size"):
+            await temporary(one, 5 * MIB, is_removed_first=is_removed_first)
+        assert (await cluster.quotas.get(b"/")).usage.size_bytes == 5 * MIB
+
+
+async def until_used(cluster, size_bytes):
+    with trio.fail_after(60):
+        while (await cluster.quotas.get(b"/")).usage.size_bytes != size_bytes:
+            await trio.sleep(0.05)
+
+
+async def test_file_in_the_trash_counts_while_a_session_reads_it(cluster, monkeypatch):
+    monkeypatch.setattr("shoalfs.mds.leader.background_plan.COUNT_OPEN_MS", 0)
+    await cluster.quotas.set(b"/", m.Limits(size_bytes=MIB))
+    await set_trash(cluster)
+    async with cluster.client() as one:
+        await one.write_file(b"f", bytes(1_000))
+        await one.vfs.files.open(ROOT, (await one.vfs.lookup(ROOT, ROOT_INODE, b"f")).ino, os.O_RDONLY)
+        await one.vfs.unlink(ROOT, ROOT_INODE, b"f")
+        await until_used(cluster, 1_000)
+        await cluster.stop_mds()
+        await cluster.start_mds()
+    await until_used(cluster, 0)
+
+
+async def test_link_is_a_step_within_a_quota_tree_and_refused_across(cluster):
+    async with cluster.client(ordered_names=True) as one:
+        await leased(one)
+        free, limited = await directory(one, b"free"), await directory(one, b"limited")
+        below = await directory(one, b"below", limited)
+        await cluster.quotas.set(b"/limited", m.Limits(size_bytes=1 << 40))
+        for parent in (limited, below, free):
+            await one.own(parent)
+        ino, handle = await one.make(b"f", limited)
+        await one.close(handle)
+        steps = one.pending.counts.steps_made
+        await one.vfs.link(ROOT, ino, below, b"second")
+        assert one.pending.counts.steps_made == steps + 1
+        with pytest.raises(PosixError, match="cannot cross"):
+            await one.vfs.rename(ROOT, below, b"second", free, b"moved", 0)
+        with pytest.raises(PosixError, match="cannot cross"):
+            await one.vfs.link(ROOT, ino, free, b"third")
 
 
 @pytest.mark.parametrize("how", ["is set", "replaces a quota"])

@@ -65,7 +65,7 @@ def md():
     md.do(m.Unlink(ROOT, ROOT_INODE, b"orphan"))
     md.do(m.Upkeep(brake_percent=7, trash_retention_ms=5_000_000), session=0)
     md.create(b"trashed")
-    md.do(m.Unlink(ROOT, ROOT_INODE, b"trashed"))
+    md.do(m.Unlink(ROOT, ROOT_INODE, b"trashed", stays_open=True))
     return md
 
 

@@ -7,7 +7,7 @@ import pytest
 from harness.in_process.metadata import ALICE, BOB, ROOT, SECOND_NS, contents
 from shoalfs.base.errors import PosixError
 from shoalfs.mds import messages as m
-from shoalfs.mds.model import quota, usage
+from shoalfs.mds.model import usage
 from shoalfs.mds.query import usage as reads
 from shoalfs.mds.store import keys
 from unit.mds.ops.test_quotas import OF_ALICE, USERS, Limited, refused
@@ -66,18 +66,12 @@ def test_user_without_files_sees_the_default(md):
         assert (status.quota.limits, status.quota.default_ns) == (m.Limits(100), md.now_ns)
 
 
-def test_each_user_without_files_has_an_overdraft_of_their_own(md, monkeypatch):
-    monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 4)
-    monkeypatch.setattr(quota, "LARGE_CREDIT_BYTES_MAX", 6)
+def test_each_user_without_files_has_an_overdraft_of_their_own(md):
     md.limit(USERS, size_bytes=5)
     for uid in (1000, 1001):
         owner = m.NewAttributes(uid=uid)
-        with refused():
-            md.local(b"too large", bytes(16), attributes=owner)
         md.local(b"a%d" % uid, bytes(9), attributes=owner)
         md.local(b"b%d" % uid, bytes(6), attributes=owner)
-        with refused():
-            md.local(b"c", b"x", attributes=owner)
     assert [md.status(one).quota.overdraft_bytes for one in (OF_ALICE, OF_BOB, USERS)] == [10, 10, 0]
     md.limit(USERS, size_bytes=4)
     assert md.status(OF_ALICE).quota.overdraft_bytes == 0

@@ -68,6 +68,16 @@ def md():
     assert md.findings() == []
 
 
+@pytest.fixture
+def old(monkeypatch):
+    """A cluster of version 15."""
+    monkeypatch.setattr("shoalfs.mds.model.store_format.NEWEST_VERSION", 15)
+    md = Limited()
+    assert md.machine.cluster_version == 15
+    yield md
+    assert md.findings() == []
+
+
 def test_soft_limit_holds_after_its_grace_and_is_lifted_below_it(md):
     md.limit(md.d, soft_size_bytes=100, size_bytes=300, grace_ms=60_000)
     ino = md.file(b"f", 150)
@@ -109,16 +119,117 @@ def test_trash_does_not_count_and_a_restore_has_to_fit(md):
     md.limit(md.d, size_bytes=100)
     ino = md.file(b"f", 70)
     md.do(m.Unlink(ROOT, md.d, b"f"))
+    assert md.used(md.d) == (0, 0, 0)
     md.write(ino, 70, 10)
     with refused():
         md.write(ino, 80, 21)
-    assert md.used(md.d) == (0, 0, 0)
+    assert md.used(md.d) == (80, 1, 0)
+    md.do(m.CountOpen(ino, is_closed=True), session=0)
     md.file(b"g", 50)
     with refused():
         md.do(m.RestoreTrash(ino), session=0)
     md.do(m.Unlink(ROOT, md.d, b"g"))
     md.do(m.RestoreTrash(ino), session=0)
     assert md.used(md.d) == (80, 1, 0)
+
+
+@pytest.mark.parametrize("end", ["closed", "restored", "purged"])
+@pytest.mark.parametrize("how", ["written", "found open", "removed open"])
+def test_open_file_in_the_trash_counts_until_its_end(md, how, end):
+    md.do(m.Upkeep(trash_retention_ms=10**9), session=0)
+    md.limit(md.d, size_bytes=100)
+    ino = md.file(b"f", 60)
+    md.do(m.Unlink(ROOT, md.d, b"f", stays_open=how == "removed open"))
+    if how == "written":
+        md.write(ino, 0, 60)
+    elif how == "found open":
+        md.do(m.CountOpen(ino), session=0)
+    with refused():
+        md.file(b"g", 41)
+    assert md.findings() == []
+    steps = {
+        "closed": [m.CountOpen(ino, is_closed=True)],
+        "restored": [m.RestoreTrash(ino)],
+        "purged": [m.PurgeTrash((ino,)), m.Reap(ino)],
+    }
+    for request in steps[end]:
+        md.do(request, session=0)
+    assert md.used(md.d) == ((60, 2, 0) if end == "restored" else (0, 1, 0))
+    assert keys.held(ino) not in contents(md.store)
+
+
+def test_entries_of_version_15_count_as_they_did_and_stay_right_afterwards(old):
+    old.do(m.Upkeep(trash_retention_ms=10**9), session=0)
+    old.limit(old.d, size_bytes=100)
+    removed, marked, outside = old.file(b"removed", 60), old.file(b"marked", 1), old.file(b"outside", 500, ROOT_INODE)
+    old.do(m.Unlink(ROOT, old.d, b"removed", stays_open=True))
+    old.write(removed, 0, 60)
+    old.do(m.CountOpen(removed), session=0)
+    old.do(m.SetXattr(ROOT, marked, b"user.a", bytes(5_000), 0))
+    old.do(m.Link(ROOT, outside, old.d, b"link"))
+    assert (old.used(old.d), old.findings()) == ((1, 1, 0), [])
+    old.apply(encode_entry(old.now_ns, [], cluster_version=NEWEST_VERSION))
+    assert old.findings() == []
+    old.do(m.SetXattr(ROOT, marked, b"user.a", bytes(4_000), 0))
+    with refused():
+        old.do(m.SetXattr(ROOT, marked, b"user.b", b"", 0))
+    old.do(m.Unlink(ROOT, old.d, b"marked"))
+    assert old.used(old.d) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("kind", ["file", "directory"])
+def test_large_extended_attributes_count_and_move_with_their_inode(md, kind):
+    other = md.mkdir(b"other").ino
+    md.limit(md.d, size_bytes=5_000)
+    md.limit(other, size_bytes=10)
+    ino = (md.create if kind == "file" else md.mkdir)(b"f", parent=md.d).ino
+    md.do(m.SetXattr(ROOT, ino, b"user.a", bytes(m.FREE_XATTR_BYTES - 6), 0))
+    assert md.used(md.d)[0] == 0
+    md.do(m.SetXattr(ROOT, ino, b"user.b", bytes(5_000 - m.FREE_XATTR_BYTES - 6), 0))
+    assert (md.used(md.d)[0], md.used(m.Account(m.AccountKind.USER, 0))[0], md.findings()) == (5_000, 5_000, [])
+    md.create(b"inherits nothing", parent=ino if kind == "directory" else md.d)
+    for request in (m.SetXattr(ROOT, ino, b"user.c", b"", 0), m.Rename(ROOT, md.d, b"f", other, b"f")):
+        with refused():
+            md.do(request)
+    md.do(m.Rename(ROOT, md.d, b"f", ROOT_INODE, b"f"))
+    assert (md.used(md.d)[0], md.used(ROOT_INODE)[0], md.findings()) == (0, 5_000, [])
+    md.do(m.RemoveXattr(ROOT, ino, b"user.b"))
+    assert md.used(ROOT_INODE)[0] == 0
+
+
+def test_whole_file_counts_with_its_attributes_until_a_step_removes_it(md):
+    md.limit(md.d, size_bytes=5_000)
+
+    def put(name):
+        ino = md.number()
+        md.do(m.PutFile(ROOT, md.d, name, 0o644, False, ino=ino, xattrs=((b"user.a", bytes(2_994)),)))
+        return ino
+
+    ino = put(b"f")
+    with refused():
+        put(b"g")
+    md.do(m.Steps((m.Step(m.Op.UNLINK, msgspec.Raw(msgspec.msgpack.encode(m.Unlink(ROOT, md.d, b"f"))), ino),)))
+    assert md.used(md.d) == (0, 0, 0)
+
+
+def test_file_gets_no_name_in_a_second_quota_tree(md):
+    sub, free, cache = md.mkdir(b"sub", parent=md.d).ino, md.mkdir(b"free").ino, md.mkdir(b"cache").ino
+    inside, outside = md.file(b"in", 10), md.file(b"out", 10, ROOT_INODE)
+    md.limit(md.d, size_bytes=1_000)
+    md.do(m.SetScratch(cache, True, 1 << 30), session=0)
+    md.do(m.Link(ROOT, inside, sub, b"second"))
+    md.do(m.Link(ROOT, outside, cache, b"second"))
+    md.create(b"single", parent=free)
+    for request in (
+        m.Link(ROOT, outside, sub, b"new"),
+        m.Link(ROOT, inside, ROOT_INODE, b"new"),
+        m.Rename(ROOT, cache, b"second", sub, b"new"),
+        m.Rename(ROOT, free, b"single", sub, b"second", m.RenameFlags.EXCHANGE),
+    ):
+        with pytest.raises(PosixError, check=lambda error: error.errno == errno.EXDEV):
+            md.do(request)
+    md.do(m.Link(ROOT, md.do(m.Tmpfile(ROOT, free, 0o644, linkable=True)).inode.ino, sub, b"first name"))
+    md.do(m.Rename(ROOT, free, b"single", sub, b"only name"))
 
 
 def test_removed_directory_keeps_its_quota_in_the_trash_and_loses_it_with_its_inode(md):
@@ -150,7 +261,8 @@ def test_open_file_counts_in_its_quota_after_its_directory_is_gone(md):
     assert md.used(md.d) == (0, 0, 0)
 
 
-def test_promised_files_are_accepted_beyond_the_limit_up_to_the_overdraft(md, monkeypatch):
+def test_promised_files_are_accepted_beyond_the_limit_up_to_the_overdraft(old, monkeypatch):
+    md = old
     monkeypatch.setattr(quota, "OVERDRAFT_FILES", 3)
     monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 4)
     monkeypatch.setattr(quota, "LARGE_CREDIT_BYTES_MAX", 6)
@@ -176,7 +288,8 @@ def test_promised_files_are_accepted_beyond_the_limit_up_to_the_overdraft(md, mo
     assert md.status(md.d).quota == m.Quota(m.Limits(5, 1), None, None, 1, 1)
 
 
-def test_a_promised_commit_overdraws_a_quota_also_after_other_sessions_have_ended(md, monkeypatch):
+def test_a_promised_commit_overdraws_a_quota_also_after_other_sessions_have_ended(old, monkeypatch):
+    md = old
     monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 4)
     monkeypatch.setattr(quota, "LARGE_CREDIT_BYTES_MAX", 6)
     ino = md.create(b"f", parent=md.d).ino
@@ -207,7 +320,8 @@ def test_the_overdraft_covers_large_credits_only_in_new_entries(md, monkeypatch,
         quota.check_bytes(txn, context, file, quota.LARGE_CREDIT_BYTES_MAX, lambda: 0)
 
 
-def test_promised_file_is_checked_for_its_last_owner_before_anything_is_written(md, monkeypatch):
+def test_promised_file_is_checked_for_its_last_owner_before_anything_is_written(old, monkeypatch):
+    md = old
     monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 0)
     monkeypatch.setattr(quota, "LARGE_CREDIT_BYTES_MAX", 0)
     md.limit(OF_ALICE, size_bytes=3)
