@@ -1,11 +1,11 @@
 """What /proc says about a thread: whether it can run, how long it has run, and whether it is ending
-(proc_pid_stat(5), proc_pid_status(5), proc_pid_io(5)).
+(proc_pid_stat(5), proc_pid_status(5), proc_pid_io(5), proc_pid_syscall(5)).
 
 **The event loop reads no file of another process there**, because that read may wait for this very mount:
 
 * `status` and `stat` hold on to the program's memory. If the program exits meanwhile, their reader has to unmap its
   files, and waits until the mount has taken their dirty pages (fuse_vma_close() in Linux's fs/fuse/file.c).
-* `io` and, on some kernels, `stat` wait for an execve(2), which may wait for the mount to close a file.
+* `io`, `syscall` and, on some kernels, `stat` wait for an execve(2), which may wait for the mount to close a file.
 
 A ``thread`` is its id in this process's PID namespace.
 """
@@ -14,6 +14,7 @@ import enum
 import os
 import re
 import signal
+import time
 from collections.abc import Callable, Collection
 from operator import itemgetter
 from typing import Final, TypeVar
@@ -35,6 +36,10 @@ _HARMLESS: Final = sum(
 )
 """Signals whose default action does not end a process (signal(7))."""
 _KILL: Final = 1 << (signal.SIGKILL - 1)
+# rename, renameat and renameat2, also as programs of 32 bits number them.
+_RENAMES: Final = {"x86_64": {82, 264, 316, 38, 302, 353}, "aarch64": {38, 276, 329, 382}}.get(os.uname().machine)
+_IO_URING: Final = (425, 426)  # its workers show the call that has started them
+_RUNNING_LOOKS: Final = 20
 
 
 class Fate(enum.Enum):
@@ -67,6 +72,24 @@ async def reads_of(thread: int, states: str) -> tuple[ThreadState, int] | None:
 
 async def fates_of(threads: Collection[int]) -> dict[int, Fate]:
     return await off_loop(lambda: {thread: _fate(thread) for thread in threads})
+
+
+async def is_renaming(thread: int) -> bool | None:
+    """Whether the thread, which has sent a request, is in rename(2). None: unknown, as without ptrace rights."""
+    return await off_loop(lambda: _is_renaming(thread)) if thread else None
+
+
+def _is_renaming(thread: int) -> bool | None:
+    for _ in range(_RUNNING_LOOKS):
+        try:
+            call = _read(thread, "syscall").split()[0]
+        except OSError:
+            return None
+        if call != b"running":  # it has yet to begin its wait for the reply
+            number = int(call)  # 0 or less: a thread of the kernel
+            return None if _RENAMES is None or number <= 0 or number in _IO_URING else number in _RENAMES
+        time.sleep(0.001)
+    return None
 
 
 def _read(thread: int, name: str) -> bytes:

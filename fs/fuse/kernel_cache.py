@@ -179,9 +179,14 @@ class KernelCache:
         await self._in_thread(expire)
         return any(expired)
 
-    def _expire(self, node: int, name: bytes) -> bool:
+    async def drop_name(self, node: int, name: bytes) -> None:
+        """Make the kernel drop a name that no longer exists, and detach what is mounted below it. This waits for the
+        lock of the directory ``node``."""
+        await self._in_thread(self._expire, node, name, 0)
+
+    def _expire(self, node: int, name: bytes, flags: int = _EXPIRE_ONLY) -> bool:
         try:
-            self._notify(_INVAL_ENTRY, _ENTRY.pack(node, len(name), _EXPIRE_ONLY), name + b"\0")
+            self._notify(_INVAL_ENTRY, _ENTRY.pack(node, len(name), flags), name + b"\0")
         except OSError as error:
             if error.errno != errno.ENOENT:  # ENOENT: the kernel does not have the name
                 log.debug("node %d: the kernel did not expire a name: %s", node, error)

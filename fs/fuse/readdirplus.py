@@ -46,11 +46,18 @@ class Part(NamedTuple):
 class DirectoryPages:
     """Makes the replies to listings of directories.
 
-    ``keeps_names``: whether the kernel's names can be invalidated.
+    ``keeps_names``: whether the kernel's names can be invalidated. ``on_sending`` gets each part, with its directory.
     """
 
-    def __init__(self, vfs: Vfs, keeps_names: Callable[[], bool], timeouts: Timeouts) -> None:
+    def __init__(
+        self,
+        vfs: Vfs,
+        keeps_names: Callable[[], bool],
+        timeouts: Timeouts,
+        on_sending: Callable[[InodeId, Part], None] = lambda directory, part: None,
+    ) -> None:
         self._vfs = vfs
+        self._on_sending = on_sending
         self._keeps_names = keeps_names
         self._timeouts = timeouts
 
@@ -84,6 +91,7 @@ class DirectoryPages:
     def sending(self, handle: int, directory: InodeId, part: Part, thread: int) -> None:
         """The kernel gets the part now. Attributes that it may not cache may be older than those that it has, so it is
         made to discard them."""
+        self._on_sending(directory, part)
         cacheable = []
         for _, inode, cookie, _, keeps_attributes in part.entries:
             if keeps_attributes:

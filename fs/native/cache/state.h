@@ -60,6 +60,17 @@ struct expiring {
     } *tables; /* NULL: nothing is granted */
 };
 
+/* --- given.h ------------------------------------------------------------------------------------------------------ */
+
+struct given_names {
+    struct hash_table nodes, places;
+    struct given_order {
+        TAILQ_HEAD(given_list, given_name) names; /* the one that the kernel has got longest ago first */
+        size_t count;
+    } directories, others;
+    uint64_t moment; /* counts the names that the kernel has got */
+};
+
 /* --- known.h ------------------------------------------------------------------------------------------------------ */
 
 struct known {

@@ -26,6 +26,7 @@
 #include "cache/dirents.h"
 #include "cache/entries.h"
 #include "cache/expiring.h"
+#include "cache/given.h"
 #include "cache/invalidate.h"
 #include "cache/known.h"
 #include "cache/loaded.h"
@@ -370,6 +371,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         trace_methods,
         unloaded_methods,
         expiring_methods,
+        given_methods,
         gathering_methods,
         known_methods,
         misses_methods,

@@ -2,6 +2,7 @@
 
 #include "cache/dirents.h"
 #include "cache/expiring.h"
+#include "cache/given.h"
 #include "cache/known.h"
 #include "cache/misses.h"
 #include "cache/opens.h"
@@ -27,6 +28,7 @@ void session_init(struct session *session)
     sections_init(&session->deciding);
     sections_init(&session->replying);
     records_init(&session->records);
+    given_init(&session->given);
     in_flight_init(&session->reads.in_flight, &session->device);
     gathering_init(&session->gathering);
     misses_init(&session->misses);
@@ -51,5 +53,6 @@ void session_end(struct session *session)
     unloaded_clear(&session->unloaded);
     dirents_end(&session->dirents);
     expiring_end(&session->expiring);
+    given_end(&session->given);
     askers_end(&session->askers);
 }

@@ -30,6 +30,7 @@ struct session {
     struct opens opens;
     struct reads reads;
     struct expiring expiring;
+    struct given_names given;
     struct hash_table shared;
 
     /* Only for Python's thread. */

@@ -1,0 +1,38 @@
+"""The names that the kernel has lately got (cache/given.h). All inodes have the kernel's numbers. Pure."""
+
+from typing import Protocol, TypeAlias
+
+from shoalfs.mds.messages import Inode
+
+Described: TypeAlias = tuple[int, int, int, int, int, int]
+"""An inode's number, mode, owner, group, mtime and ctime, the latter in nanoseconds."""
+
+FormerName: TypeAlias = tuple[int, bytes, int, bool]
+"""A directory and a name in it; its age, in the ticks of expiring names; and whether the kernel has since got another
+inode under it."""
+
+
+class GivenNames(Protocol):
+    def give_name(self, parent: int, name: bytes, inode: Described, /) -> None:
+        """Record that the kernel gets the inode under this name."""
+
+    def admit_name(self, parent: int, name: bytes, inode: Described, /) -> list[FormerName]:
+        """Return the names from which the inode may have moved here. If there are none, do as :meth:`give_name`."""
+
+    def give_listed(self, parent: int, entries: list[tuple[bytes, Inode, int, bool, bool]], may_keep: bool, /) -> None:
+        """Record the directories of a listing and, with ``may_keep``, the other names that the kernel may cache."""
+
+    def move_given(self, parent: int, name: bytes, new_parent: int, new_name: bytes, is_exchange: bool, /) -> None:
+        """Record a rename through this mount."""
+
+    def forget_given(self, parent: int, name: bytes, /) -> None:
+        """Record a removal through this mount."""
+
+    def is_given(self, parent: int, name: bytes, /) -> bool:
+        """Whether the kernel may have an entry for the name."""
+
+    def given_directory(self, node: int, /) -> Described | None:
+        """What the kernel has last got of a directory. None: it is no directory, the root, or was got long ago."""
+
+    def describe_given(self, inode: Described, /) -> None:
+        """Record newer attributes of a directory."""
