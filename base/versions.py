@@ -64,6 +64,7 @@ LASTING_CLAIMS: Final = Feature("lasting-claims", 15)
 LATE_TIMES: Final = Feature("late-times", 15)
 REMOVALS: Final = Feature("removals", 16)
 STRICT_QUOTAS: Final = Feature("strict-quotas", 16)
+SHOWN_TIMES: Final = Feature("shown-times", 16)
 # Those of a cluster, after the first version.
 FEATURES: Final[tuple[Feature, ...]] = (
     INLINE_EXTENTS,
@@ -105,6 +106,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     LATE_TIMES,
     REMOVALS,
     STRICT_QUOTAS,
+    SHOWN_TIMES,
 )
 
 OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused
