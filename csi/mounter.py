@@ -90,13 +90,14 @@ class Mounter:
                 if not mounts.is_dead(point):
                     return m.Empty()
                 log.warning("%s: the mount of %s has ended: mounting it again", point, volume_id)
+                status.wait_for_killed(self._state.session_file(point))
                 bind_mounts.unmount(point, lazy=True)
                 if loss := unmounting.take_loss(self._state.session_file(point)):
                     log.error("%s: %s", point, loss)
             failure = self._start(point, options if checks.NO_HOLDER in asked else f"holder,{options}", lock)
             if _CANNOT_HOLD in failure and "holder" not in asked:
                 log.warning(
-                    "%s: mounted without a holder, so it does not survive a crash of its process: %s", point, failure
+                    "%s: mounted without `holder`, so a crash of its process ends the mount: %s", point, failure
                 )
                 failure = self._start(point, options, lock)
         if failure:
@@ -130,6 +131,8 @@ class Mounter:
                 if why := commit_check.obstacle(mounted, _COMMIT_S):
                     raise Refusal(Code.UNAVAILABLE, f"{point}: stays mounted: {why}: see `shoal status`")
                 is_dead = commit_check.is_dead(point)
+                if is_dead and not unmounting.wait_ended([self._state.session_file(point)], _COMMIT_S):
+                    raise Refusal(Code.UNAVAILABLE, f"{point}: {unmounting.STILL_COMMITS}: see `shoal status`")
                 bind_mounts.unmount(point, lazy=is_dead)
                 if is_dead:
                     log.warning("%s: %s", point, unmounting.KILLED)

@@ -29,7 +29,8 @@ log = logging.getLogger("shoal.host.unmounting")
 FLUSH_S: Final = 90.0  # without progress: longer than the process takes to give up
 STUCK_S: Final = 10.0  # without progress; then a mount notes that it has uncommitted changes
 MAY_BE_LOST: Final = "writes may be lost: the mount's process ended before it had committed them"
-KILLED: Final = "the mount was dead: what it had not committed in its last seconds is lost"
+KILLED: Final = "the mount was dead: the last writes to files that were open are lost"
+STILL_COMMITS: Final = "the mount is dead, and its last changes are not committed yet"
 REMEDY: Final = "fix what `shoal status` reports and try again"
 _FORCED_S: Final = 3.0
 _WRITE_BACK_S: Final = 6.0  # a mount that goes on commits what was written within five seconds
@@ -54,9 +55,12 @@ def unmount(mounted: mountinfo.Mount, state: StateDir, *, force: bool = False, f
         return f"umount: {point}: unmounted, but writes may be lost: {why}: read its log"
     paths = session_files(mounted, state)
     if commit_check.is_dead(point):
+        has_ended = wait_ended(paths, _FORCED_S if force else commit_check.TIMEOUT_S)
+        if not (has_ended or force):
+            raise ShoalError(f"umount: {point}: {STILL_COMMITS}: {REMEDY}, or {force_by} to give them up")
         mountpoint.unmount(point, lazy=True)
         say(f"{point}: {KILLED}")
-        return outcome(point, paths)
+        return outcome(point, paths) if has_ended else f"umount: {point}: unmounted, but {STILL_COMMITS}: read its log"
     try:
         if not _unmount_and_wait(mounted, paths):
             say(f"{point}: it is still mounted elsewhere, as in a container, so its process continues")
@@ -97,6 +101,16 @@ def outcome(point: str, paths: Iterable[str]) -> str:
     reported."""
     losses = [take_loss(path) for path in paths if not is_running(path)]
     return next((f"umount: {point}: unmounted, but {loss}: read its log" for loss in losses if loss), "")
+
+
+def wait_ended(paths: Iterable[str], timeout_s: float) -> bool:
+    """Wait until no process holds one of these session files. Returns False if that takes longer."""
+    for path in paths:
+        if (fd := _open_if_locked(path)) is not None:
+            with open(fd, "rb"):
+                if not system.lock_within(fd, timeout_s):
+                    return False
+    return True
 
 
 def _unmount_and_wait(mounted: mountinfo.Mount, paths: list[str]) -> bool:

@@ -45,6 +45,7 @@ class Readiness:
     def __init__(self, fd: int | None = None, manager: ServiceManager | None = None) -> None:
         self.manager = manager or ServiceManager()
         self.is_ready = False
+        self.has_supervisor = False  # the parent passes signals on, and decides about a second one
         self._fd = fd  # None: no process waits, or it has the result already
 
     @classmethod
@@ -56,10 +57,10 @@ class Readiness:
         os.set_inheritable(int(text), False)
         return cls(int(text), manager)
 
-    def redirect(self, fd: int) -> None:
-        """Report only to the parent from now on, over ``fd``. For a forked child."""
+    def redirect(self, fd: int, manager: ServiceManager) -> None:
+        """Report only to the parent from now on, over ``fd`` and ``manager``. For a forked child."""
         self._close()
-        self._fd, self.manager, self.is_ready = fd, ServiceManager(), False
+        self._fd, self.manager, self.is_ready, self.has_supervisor = fd, manager, False, True
 
     def waiting(self, what: str) -> None:
         """Report that the start waits for something outside of this process."""
@@ -219,6 +220,8 @@ async def _heed_signals(
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # in force again below the block: it must not cut a shutdown short
     elif signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         heeded.remove(signal.SIGHUP)
+    for again in (signal.SIGTERM, signal.SIGINT) if readiness.has_supervisor else ():
+        signal.signal(again, lambda *_: None)  # likewise: systemd signals both processes, so this one gets two
     with trio.open_signal_receiver(*heeded) as signals:
         task_status.started()
         async for number in signals:

@@ -39,7 +39,8 @@ class Counts(NamedTuple):
 class Counted:
     def __init__(self, cluster: Cluster, points: list[Path]) -> None:
         self._root, self._points = cluster.root, points
-        self._kinds = {record.process.pid: record.kind for record in cluster.records() if record.kind in KINDS}
+        servers = [record for record in cluster.records() if record.kind in KINDS and record.kind != "mount"]
+        self._kinds = {record.process.pid: record.kind for record in servers}  # a mount's record names its holder
         self._kinds |= {cluster.process_at(point).pid: "mount" for point in points}
 
     def measure(self, row: Row, operations: int) -> Counts:

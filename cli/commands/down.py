@@ -16,6 +16,7 @@ import typer
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.options import StateOption
+from shoalfs.fs.holder import status
 from shoalfs.host import mountinfo, processes, unmounting, usable_mounts
 from shoalfs.host.state_dir import KINDS, RunRecord, StateDir
 from shoalfs.process.progress import say
@@ -92,15 +93,21 @@ def end_mount(directory: StateDir, record: RunRecord, *, force: bool = False) ->
     """End the process of a mount that is unmounted here. Unless forced, it is not killed while it commits. Returns a
     line about what it has lost."""
     sessions = directory.session_files(record.point)
+    held = next((one for one in map(status.read, map(status.path_of, sessions)) if one is not None), None)
+    held = held if held is not None and held.identity == record.process else None
     if not force and processes.is_running(record.process):
-        if processes.handles(record.process.pid, signal.SIGTERM):  # a second one would kill it
+        is_ending = held.stopping if held else not processes.handles(record.process.pid, signal.SIGTERM)
+        if not is_ending:  # a second signal would kill it
             processes.send(record.process, signal.SIGTERM)
         while not processes.wait_end(record.process, unmounting.FLUSH_S):
             if not any(map(unmounting.is_committing, sessions)):
                 unmounting.note_loss(sessions[0], unmounting.MAY_BE_LOST)  # it hangs, and cannot say so
                 break
             say(f"{record.point}: unmounted, and still committing what was written")
+    server = None if held is None else status.running_server(held)
     processes.stop(record.process, STOP_S)
+    if server is not None and processes.send(server, signal.SIGKILL):  # it would outlast a holder that was killed
+        processes.wait_end(server, STOP_S)
     return unmounting.outcome(record.point, sessions)
 
 

@@ -28,11 +28,11 @@ def handover(
     usable_mounts.check_own("handover", point)
     paths = [status.path_of(path) for path in StateDir(state).session_files(point)]
     before = _status(paths)
-    if before is None or not processes.send(before.identity, signal.SIGUSR2):
+    if before is None or not before.programs_go_on or not processes.send(before.identity, signal.SIGUSR2):
         remedy = "mount it with -o holder, and give the same --state here"
         if NO_HOLDER in limits_of(release := os.uname().release):
             remedy = f"unmount it and mount it again: a holder needs Linux {NO_HOLDER.before}, and this is {release}"
-        raise UserError(f"handover: {point}: no holder runs for it: {remedy}")
+        raise UserError(f"handover: {point}: no holder keeps it mounted: {remedy}")
     deadline = time.monotonic() + _TIMEOUT_S
     while (now := _status(paths)) is None or now.handovers == before.handovers:
         if not processes.is_running(before.identity):

@@ -7,11 +7,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
+from msgspec.structs import replace
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.snapshot_numbers import path_of
 from shoalfs.cli.options import ConfigOption, StateOption, seconds_option
-from shoalfs.fs.holder.status import is_upgrade
+from shoalfs.fs.holder.status import is_upgrade, wait_for_killed
 from shoalfs.host import (
     commit_check,
     joined,
@@ -28,7 +29,7 @@ from shoalfs.host.mount_options import parse_options
 from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import daemon
-from shoalfs.process.config import Config, MountTable
+from shoalfs.process.config import Config, HostPort, MountTable
 from shoalfs.process.progress import say
 from shoalfs.process.settings import Settings
 
@@ -94,6 +95,7 @@ def mount(
         from shoalfs.cli.reports.this_machine import require_fuse
 
         require_fuse()
+        wait_for_killed(StateDir(state).session_file(point))
         mountpoint.make_ready(point, create=mkdir)
     arguments = _arguments(",".join(settings.config.mount.mds), point, options, config, state, wait_s)
     if background:
@@ -168,15 +170,17 @@ def _serve(
         if not is_upgrade():
             cache.check_settings(config.mount)
     inheritance = None
-    if options.is_held:
+    if options.has_holder:
         from shoalfs.fs.holder.process import hold
 
-        outcome = hold(arguments, point, options.session_file_path, readiness)
+        outcome = hold(arguments, point, options.session_file_path, readiness, programs_go_on=options.is_held)
         if isinstance(outcome, int):
             raise typer.Exit(outcome)  # this is the holder, and the mount has ended
         inheritance = outcome
         if inheritance.takeovers:
             options = dataclasses.replace(options, start_ms=mounting.START_MS)
+        if inheritance.takeovers and not options.is_held:  # it only commits, and the next mount may need the port
+            settings.config = config = replace(config, mount=replace(config.mount, metrics=HostPort("")))
     if config.mount.cache:
         cache.start_for_mount(config.mount, arguments[arguments.index(point) + 1 :])
     serve = partial(mounting.run, options, carriers_of(config), readiness.waiting, inheritance)

@@ -26,6 +26,7 @@ from shoalfs.cli.options import StateOption
 from shoalfs.cli.output import print_line, print_table
 from shoalfs.cli.reports.host_checks import cannot_mount
 from shoalfs.cli.reports.this_machine import ThisMachine
+from shoalfs.fs.holder.status import wait_for_killed
 from shoalfs.host import joined, local_cluster, mountpoint, processes
 from shoalfs.host.connection import Operator, Reach, call, locate, own_name
 from shoalfs.host.state_dir import ClusterRecord, RunRecord, StateDir
@@ -113,7 +114,7 @@ def up(
     with directory.locked():
         # Checked before any server starts, so that a mistake leaves nothing running. A running mount is checked only
         # afterwards, because it does not respond without servers.
-        if point and not _mounts_of(directory) and _make_ready(point, mkdir):
+        if point and not _mounts_of(directory) and _make_ready(directory, point, mkdir):
             cluster = msgspec.structs.replace(cluster, made_points=(*cluster.made_points, point))
         directory.write_cluster(cluster)
         with _stopping_what_it_started(directory):
@@ -121,7 +122,7 @@ def up(
             _wait_targets(directory, cluster.nodes)
             _own_root(directory)
             if point and not _is_mounted(directory, point):
-                _make_ready(point, mkdir)
+                _make_ready(directory, point, mkdir)
                 _start_mount(directory, cluster, point)
             _start_s3(directory, s3_listen or (s3.LISTEN if with_s3 else None))
             _start_tiers(directory, is_wanted=with_tiers)
@@ -408,7 +409,8 @@ def _stay(directory: StateDir, point: str) -> None:
             stop_all(directory)
 
 
-def _make_ready(point: str, mkdir: bool) -> bool:
+def _make_ready(directory: StateDir, point: str, mkdir: bool) -> bool:
     if trouble := cannot_mount(ThisMachine()):
         raise UserError(f"{trouble}; or use `shoal up --no-mount` and the Python client")
+    wait_for_killed(directory.session_file(point))
     return mountpoint.make_ready(point, create=mkdir)

@@ -42,6 +42,11 @@ class LossReport:
         self._noted = unmounting.noted_loss(self._session_file)
         self._has_inherited_loss = has_lost
 
+    def keep_inherited_note(self) -> None:
+        """This process only commits, and what its predecessor had at risk may not all be recorded."""
+        if self._noted:
+            self.add(self._noted)
+
     def add(self, failure: str) -> None:
         """The mount will fail with this reason."""
         log.error("%s: %s", self._mountpoint, failure)
@@ -62,7 +67,7 @@ class LossReport:
             is_late = trio.current_time() - since_s >= unmounting.STUCK_S
             is_stuck = bool(left and (left.waits or is_late or self._is_ending))
             if is_stuck and not was_stuck:
-                log.warning("%s: %s are not committed: killing this process would lose them", self._mountpoint, left)
+                log.warning("%s: %s are not committed: killing the mount may lose them", self._mountpoint, left)
             elif was_stuck and not is_stuck:
                 log.warning("%s: its changes are no longer held up", self._mountpoint)
             was_stuck = is_stuck

@@ -7,9 +7,10 @@ The kernel does not wait for any of this; commands that unmount do (`host/unmoun
 Cancelling keeps this order: once the filesystem is mounted, it only requests the unmount.
 The process fails if it has lost anything, or if the kernel has aborted its connection (`fs/fuse/loss_report.py`).
 
-A killed process skips all that. Bytes that were not flushed are lost, as documented. The next mount at the same point
-closes the session (`host/previous_session.py`), or it ends after its TTL. That is different under a holder
-(`fs/holder/process.py`): there the next process takes the mount over.
+A killed process skips all that, and its holder starts a successor (`fs/holder/process.py`). With the option `holder`
+that takes the mount over. Otherwise it commits the closes and steps that were recorded, and closes the session. If the
+holder is killed too, the next mount at the same point closes the session (`host/previous_session.py`), or it ends after
+its TTL.
 """
 
 import logging
@@ -56,8 +57,9 @@ from shoalfs.fs.fuse.readdirplus import DirectoryPages
 from shoalfs.fs.fuse.root_inode import find_root
 from shoalfs.fs.fuse.user_reports import UserReports
 from shoalfs.fs.fuse.written_pages import WrittenPages
-from shoalfs.fs.handover.journal import journal_bytes_for
-from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Succession
+from shoalfs.fs.handover.closes import KeptCloses
+from shoalfs.fs.handover.journal import JOURNAL_BYTES_MIN, journal_bytes_for
+from shoalfs.fs.handover.succession import ENDED, HELD_BYTES, Inheritance, Mounted, Succession
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.mappings import Mappings
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -83,14 +85,19 @@ log = logging.getLogger("shoal.fs.mount")
 FSTYPE: Final = "shoalfs"
 _LABEL_CHARS: Final = 400  # characters of the mount point in the name of its session, which has a limit
 START_MS: Final = 30_000  # how long a mount waits for a metadata service that does not respond
+_CLOSING_MS: Final = 3_000  # likewise, for the successor of a dead mount that has nothing to commit
 _REPORT_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
 _REPORTED_MAX: Final = 8  # different reasons that are reported
 _ABORT_HELPER_S = 2.0  # a helper that fails has done so by then
+_LOOK_S: Final = 0.01
 _DRAIN_S = 5.0  # the longest wait for handlers that still run after the unmount
 _FORCED_UMOUNT_S: Final = 1.0
 _ABORTED: Final = (
     "the kernel has aborted the connection (by `umount -f`, /sys/fs/fuse/connections, or a request timeout that "
     "`shoal doctor` shows), so calls have failed and stores to mapped files may be lost"
+)
+_UNHELD: Final = (
+    "the holder has ended: the mount continues, but will not survive the end of this process: mount it again"
 )
 _REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
 _READ_AHEAD_KIB = 1024
@@ -115,7 +122,7 @@ class MountOptions:
     cluster_id: bytes = b""
     session_file_path: str = ""  # see host/previous_session.py; empty: the next mount cannot close this session
     start_ms: int = START_MS
-    is_held: bool = False  # a successor must be able to take over: nothing is acknowledged that only this process knows
+    is_held: bool = False  # a successor serves the programs: nothing is acknowledged that only this process knows
     waits: wait_settings.WaitSettings = field(default_factory=wait_settings.read)
 
     @property
@@ -128,7 +135,15 @@ class MountOptions:
         return int(self.table.memory or 0)
 
     @property
+    def has_holder(self) -> bool:
+        """A mount needs none if all its closes and changes of names wait for their commits."""
+        return self.is_held or not (self.table.read_only or self.table.close == "durable" or self.table.sync)
+
+    @property
     def journal_bytes(self) -> int:
+        """The memory for copies of written bytes."""
+        if not self.is_held:
+            return JOURNAL_BYTES_MIN
         return journal_bytes_for(processors(), self.memory_bytes or _total_bytes())
 
     @property
@@ -137,7 +152,7 @@ class MountOptions:
             _usual_dirty_bytes() if (given := self.table.dirty_bytes) is None else int(given),
             int(self.table.cache_bytes),
         )
-        outside_bytes = HELD_BYTES + self.journal_bytes if self.is_held else 0
+        outside_bytes = HELD_BYTES + self.journal_bytes if self.has_holder else 0
         if self.memory_bytes:
             return budget.under(self.memory_bytes, outside_bytes=outside_bytes)
         lowered = budget.within(max(_total_bytes(), MOUNT_MEMORY_BYTES_MIN), outside_bytes=outside_bytes)
@@ -196,15 +211,18 @@ async def run(
     task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Mount, serve until unmounted or cancelled, unmount. Reports when the filesystem can be used; ``report`` gets what
-    the start waits for. ``inheritance``: from the holder, if ``options.is_held``. Raises UserError if it cannot mount
+    the start waits for. ``inheritance``: from the holder, if it has one. Raises UserError if it cannot mount
     there, ShoalError if no metadata node responds in time, and at the end if anything was lost.
 
     Cancelled: dirty bytes are committed first, unless the cluster takes none for a minute.
     """
     check_libraries()
     name = f"{socket.gethostname()}:{os.getpid()}"
-    held = None if inheritance is None else takeover.succeed(inheritance, options.journal_bytes)
-    shim = loader.shim
+    shim, kept = loader.shim, None if inheritance is None else takeover.succeed(inheritance, options.journal_bytes)
+    held = kept if isinstance(kept, Succession) else None
+    if held is not None and not held.programs_go_on and held.steps.is_empty:  # only the session is left to close
+        held.inheritance.tell(ENDED)
+        options = replace(options, start_ms=_CLOSING_MS)
     handles = held.handles if held else OpenHandles(shim, mappings=Mappings(is_recording=True))
     kernel = KernelCache(handles.invalidator.contents, shim.is_reading, shim.spare)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
@@ -216,15 +234,11 @@ async def run(
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         engine = ReadEngine(session, chunks, options.budget, has_page_cache=True, read_ahead_end=shim.read_ahead_end)
         of_parts = replace(options.of_parts, fence=fence, losses=lost)
-        return Parts(session, chunks, handles, kernel, of_parts, shim, held, engine=engine)
+        return Parts(session, chunks, handles, kernel, of_parts, shim, kept, engine=engine)
 
     losses = LossReport(options.mountpoint, options.session_file_path)
-    async with _until_cancelled(losses.raise_if_failed) as end:
-        if held is not None and held.mounted is not None:
-            end.defer()  # what the predecessor has left is committed first
-            losses.inherit(has_lost=bool(held.handles.has_lost.read()))
-        elif options.session_file_path and (loss := unmounting.take_loss(options.session_file_path)):
-            report(f"the previous mount at {options.mountpoint}: {loss}")
+    async with _until_cancelled(losses.raise_if_failed, inheritance) as end:
+        _inherit_losses(options, held, losses, end, report)
         with place as previous:
             async with connect(
                 Cluster(options.metadata, options.cluster_id, carriers, options.table.cache),
@@ -236,15 +250,27 @@ async def run(
                     options.start_ms,
                     _start_reporter(report, options.start_ms),
                     (previous or NoPreviousSession()) if inheritance is None else inheritance.previous,
-                    NoLedger() if held is None else held.requests,
+                    NoLedger() if kept is None else kept.requests,
                     is_hard=True,
                 ),
             ) as connection:
                 load: JobLoad = JobLoad(shim, connection.meters, fence)
                 with REGISTRY.reading(partial(metrics.of_mount, connection.parts, options.budget.dirty_bytes)):
-                    await _serve(_Mount(options, handles, kernel, held, end, losses, task_status), connection, load)
-        if held is not None:
-            held.ended()
+                    mount = _Mount(options, handles, kernel, kept, end, losses, task_status)
+                    await (_commit_left(mount, connection.parts) if mount.is_dead else _serve(mount, connection, load))
+        if inheritance is not None:
+            inheritance.tell(ENDED)
+
+
+def _inherit_losses(
+    options: MountOptions, held: Succession | None, losses: LossReport, end: "_End", report: Callable[[str], None]
+) -> None:
+    """Take over what the previous process of this mount has lost, or report that of the previous mount."""
+    if held is not None and held.inheritance.takeovers:
+        end.defer()  # what the predecessor has left is committed first
+        losses.inherit(has_lost=bool(held.handles.has_lost.read()))
+    elif options.session_file_path and (loss := unmounting.take_loss(options.session_file_path)):
+        report(f"the previous mount at {options.mountpoint}: {loss}")
 
 
 def _start_reporter(report: Callable[[str], None], start_ms: int) -> Callable[[ShoalError], None]:
@@ -267,18 +293,19 @@ class _End:
 
     asked: trio.Event
     block: trio.CancelScope
+    killed: trio.Event  # its holder has ended, so it does not unmount
 
     def defer(self) -> None:
         self.block.shield = True
 
 
 @asynccontextmanager
-async def _until_cancelled(check: Callable[[], None]) -> AsyncIterator[_End]:
+async def _until_cancelled(check: Callable[[], None], inheritance: Inheritance | None) -> AsyncIterator[_End]:
     """Yield an object that shows when the mount is asked to end, and cancels the block.
 
     ``check`` is called after the block. What it raises takes the place of a cancellation.
     """
-    end = _End(trio.Event(), trio.CancelScope())
+    end = _End(trio.Event(), trio.CancelScope(), trio.Event())
 
     async def watch() -> None:
         try:
@@ -286,8 +313,20 @@ async def _until_cancelled(check: Callable[[], None]) -> AsyncIterator[_End]:
         finally:
             end.asked.set()
 
+    async def heed_holder(inheritance: Inheritance) -> None:
+        """Users know the holder's process id. If they kill it the mount ends, unless it is meant to last."""
+        await inheritance.wait_orphaned()
+        if inheritance.programs_go_on:
+            log.warning(_UNHELD)
+            return
+        log.error("the holder has ended: the mount commits what it has, and is dead then: mount it again")
+        end.killed.set()
+        nursery.cancel_scope.cancel()
+
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch)
+        if inheritance is not None:
+            nursery.start_soon(heed_holder, inheritance)
         with end.block:
             yield end
         check()
@@ -296,15 +335,25 @@ async def _until_cancelled(check: Callable[[], None]) -> AsyncIterator[_End]:
 
 @dataclass(frozen=True, slots=True)
 class _Mount:
-    """What all steps of serving need. ``held`` None: there is no holder."""
+    """What all steps of serving need. ``kept`` None: there is no holder."""
 
     options: MountOptions
     handles: OpenHandles
     kernel: KernelCache
-    held: Succession | None
+    kept: Succession | KeptCloses | None
     end: _End
     losses: LossReport
     task_status: "trio.TaskStatus[None]"
+
+    @property
+    def held(self) -> Succession | None:
+        """None unless programs can go on after this process."""
+        return self.kept if isinstance(self.kept, Succession) and self.kept.programs_go_on else None
+
+    @property
+    def is_dead(self) -> bool:
+        """Whether the connection to the kernel has ended with an earlier process."""
+        return isinstance(self.kept, Succession) and not self.kept.programs_go_on
 
     @property
     def before(self) -> Mounted | None:
@@ -321,6 +370,29 @@ class _Handlers(NamedTuple):
     make_prompt: Callable[[Callable[[], None]], PromptOps] | None  # takes ``make_way``. None: each request gets a task
 
 
+async def _commit_left(mount: _Mount, parts: Parts) -> None:
+    """Commit what the process of a dead mount has recorded. That waits for servers until this one is asked to end."""
+    left = mount.kept
+    assert isinstance(left, Succession)
+
+    async def commit() -> None:
+        await left.commit_steps()
+        await parts.pending.wait_accepted(partial(trio.sleep, _LOOK_S))
+        mount.end.asked.set()
+
+    mount.losses.keep_inherited_note()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(parts.run)
+        left.restore(parts, nursery)
+        log.info("%s is dead: committing its last %d changes", mount.options.mountpoint, parts.pending.counts.entries)
+        nursery.start_soon(mount.losses.name_paths, parts, left.root())
+        mount.task_status.started()
+        nursery.start_soon(commit)
+        await mount.end.asked.wait()
+        await mount.losses.commit_last(parts)
+        nursery.cancel_scope.cancel()
+
+
 async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
     """Run the parts; at the end, stop them in the order that the module describes."""
     options, handles, kernel, held = mount.options, mount.handles, mount.kernel, mount.held
@@ -330,6 +402,8 @@ async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)
         nursery.start_soon(mount.losses.watch, parts)
+        if isinstance(mount.kept, KeptCloses):
+            nursery.start_soon(mount.kept.run)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
         nursery.start_soon(load.run)
@@ -442,6 +516,8 @@ async def _answer_kernel(mount: _Mount, parts: Parts, root: Root, handlers: _Han
     if REGISTRY.is_timing:
         metrics.time_handlers(operations)
     mount.end.defer()
+    if isinstance(mount.kept, KeptCloses):
+        mount.kept.began(root.ino)
     resumed = None if held is None or before is None else takeover.Resumed(held, operations, fuse_options(options))
     ours = written.device = _begin(options, operations) if resumed is None else resumed.ours
     try:
@@ -473,8 +549,11 @@ async def _answer_kernel(mount: _Mount, parts: Parts, root: Root, handlers: _Han
     finally:
         with trio.CancelScope(shield=True):
             await kernel.detach()
-            pyfuse3.close(unmount=resumed is None and _is_on_top(options.mountpoint, ours))
-            if _is_on_top(options.mountpoint, ours):  # libfuse leaves a mount whose connection was aborted
+            stays = mount.end.killed.is_set()  # or programs would write into the directory below
+            pyfuse3.close(unmount=not stays and resumed is None and _is_on_top(options.mountpoint, ours))
+            if not stays and _is_on_top(
+                options.mountpoint, ours
+            ):  # libfuse leaves a mount whose connection was aborted
                 await _unmount(options.mountpoint, "-z")
 
 
@@ -509,7 +588,7 @@ async def _serve_kernel(
             await mount.end.asked.wait()
             if not ended.is_set() and not await until_stalled(partial(_collect_stores, mount, parts), backlog):
                 mount.losses.add("stores to mapped files may be lost: the kernel could not write them back")
-            elif _is_on_top(mountpoint, ours):
+            elif not mount.end.killed.is_set() and _is_on_top(mountpoint, ours):
                 await until_stalled(partial(_unmount, mountpoint), backlog)
             nursery.cancel_scope.cancel()
 

@@ -19,6 +19,7 @@ from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.kernel_cache import KernelCache, resend_requests
 from shoalfs.fs.fuse.raw_handlers import Handler, NativeOps
+from shoalfs.fs.handover.closes import KeptCloses
 from shoalfs.fs.handover.handles import OpenDirectory
 from shoalfs.fs.handover.requests import RESENT
 from shoalfs.fs.handover.succession import Inheritance, Mounted, Succession
@@ -41,7 +42,10 @@ def can_resend(init: bytes) -> bool:
     return len(init) >= _UPPER_FLAGS.size and bool(_UPPER_FLAGS.unpack_from(init)[0] & _HAS_RESEND)
 
 
-def succeed(inheritance: Inheritance, journal_bytes: int) -> Succession:
+def succeed(inheritance: Inheritance, journal_bytes: int) -> Succession | KeptCloses:
+    """Begin the records of this process, with what its predecessor has left."""
+    if not (inheritance.programs_go_on or inheritance.takeovers):
+        return KeptCloses(inheritance, loader.shim)
     held = Succession(inheritance, loader.shim, loader.shim, journal_bytes)
     loader.shim.keep_opens(held.handles.natively.memory)
     return held

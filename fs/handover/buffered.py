@@ -25,17 +25,14 @@ from shoalfs.fs.native.protocol import Opcode
 from shoalfs.mds import messages as m
 
 
-class KeptBuffered(BufferedRecords):
-    """Records the extension's buffered files for a successor.
+class KeptGrants(BufferedRecords):
+    """Has the extension copy its files, and records the directories in which it creates them.
 
     ``fd`` is the memfd for the copies. ``first_handle`` is the first number of this process's handles.
     """
 
-    def __init__(self, records: Records, files: KeptFiles, native: BufferedCopies, fd: int, first_handle: int) -> None:
-        self.closed_bytes_max = files.journal.size_bytes * 5 // 8  # the rest is for what the extension hands over
-        self._committed_unopened: list[InodeId] = []
+    def __init__(self, records: Records, native: BufferedCopies, fd: int, first_handle: int) -> None:
         self._records = records
-        self._files = files
         self._native = native
         self._granted = Table[int, m.Inode](records, "granted", int, m.Inode)
         self._shared = Table[int, bool](records, "granted shared", int, bool)  # those whose files have claims
@@ -49,10 +46,6 @@ class KeptBuffered(BufferedRecords):
         self._left = [
             (Buffered(*file), unique, op) for unique, op, file in native.keep_buffered(fd, OPENS_BYTES, first_handle)
         ]
-
-    @property
-    def has_room(self) -> bool:
-        return self._files.journal.has_room
 
     def granted(self, node: int, directory: m.Inode, *, is_shared: bool) -> None:
         self._granted.put(node, directory)
@@ -83,6 +76,20 @@ class KeptBuffered(BufferedRecords):
             self._awaits_commit, self._taken = False, []
             self._native.buffered_recorded()
 
+
+class KeptBuffered(KeptGrants):
+    """Also records the files that Python takes over, open or closed, and takes over the copies of a predecessor."""
+
+    def __init__(self, records: Records, files: KeptFiles, native: BufferedCopies, fd: int, first_handle: int) -> None:
+        super().__init__(records, native, fd, first_handle)
+        self.closed_bytes_max = files.journal.size_bytes * 5 // 8  # the rest is for what the extension hands over
+        self._committed_unopened: list[InodeId] = []
+        self._files = files
+
+    @property
+    def has_room(self) -> bool:
+        return self._files.journal.has_room
+
     def filled(self, buffered: Buffered, inode: m.Inode) -> None:
         if buffered.data or buffered.hole_end_bytes:
             entries = [Entry(inode.ino, buffered.offset_bytes, len(buffered.data), buffered.written_ns)]
@@ -110,13 +117,13 @@ class KeptBuffered(BufferedRecords):
                     self._files.unsynced.remove(ino)
             self._committed_unopened.clear()
 
-    def take_left(self, steps: KeptSteps) -> None:
-        """Record the files that the predecessor had not taken over, as if it had."""
+    def take_left(self, steps: KeptSteps, *, programs_go_on: bool) -> None:
+        """Record the files that the predecessor had not taken over, as if it had. Open ones need their programs."""
         taken, granted, shared = self._last_taken.read().get(0, ()), self._granted.read(), self._shared.read()
         number, creators, staged = steps.last_number(), self._creators.read(), self._staged.read()
         with self.taking([buffered.ino for buffered, _, _ in self._left]):
             for left, unique, opcode in sorted(self._left, key=lambda left: left[0].directory_ns):
-                if left.ino in taken:
+                if left.ino in taken or not (programs_go_on or left.is_flushed):
                     continue
                 directory, claimed = staged.get(left.ino) or (granted[left.parent_node], None)
                 is_claimed = claimed is not None or left.parent_node in shared
@@ -130,7 +137,8 @@ class KeptBuffered(BufferedRecords):
                 steps.put(number, RecordedFile(request, buffered.leased_ns, buffered.is_flushed))
                 steps.leasing((buffered.ino,))
                 self.filled(buffered, inode)
-                self._inherit_request(buffered, inode, unique, opcode)
+                if programs_go_on:
+                    self._inherit_request(buffered, inode, unique, opcode)
                 if (origin := granted.get(buffered.origin_node)) is not None:
                     number += 1
                     steps.put(number, RecordedStep(buffered.dating_step(origin.ino), (origin,)))

@@ -3,10 +3,16 @@
 It is an LMDB in a memfd, so a commit is atomic whenever the process is killed. Nothing is synced: without the machine
 there is no mount to resume. One process at a time uses it, and in that only the main thread.
 
+A transaction of LMDB takes as long as a whole unlink, and most rows are removed within 50 ms. So a commit is only
+appended to a **log** behind the database, and counts once the log's length includes it. A full log is applied in one
+transaction, and then emptied. Applying it twice does no harm.
+
 :meth:`Table.put` and :meth:`Table.remove` take effect with the next :meth:`Records.commit`, from any caller. The main
 rule: what a reply promises is committed before the reply.
 """
 
+import mmap
+import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, Generic, TypeVar
@@ -14,16 +20,19 @@ from typing import Any, Final, Generic, TypeVar
 import lmdb
 import msgspec
 
-FORMAT: Final = 5
+FORMAT: Final = 6
 """Of all that a successor inherits. Code with a lower one cannot take over: 1 has no steps, 2 no closes among them,
 3 no sizes in its journal, and no holes or renames in the copies of new files, 4 does not record whether the
-kernel's names expire."""
+kernel's names expire, 5 has no log."""
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 _MAP_BYTES: Final = 1 << 30  # address space; a million open files take a third of it
+LOG_BYTES: Final = 2 << 20
+_WORD_BYTES: Final = 8  # the log begins with its length, and so does each commit in it
 _encode = msgspec.msgpack.Encoder().encode
+_decode_changes = msgspec.msgpack.Decoder(dict[bytes, bytes | None]).decode
 
 
 class Records:
@@ -40,6 +49,16 @@ class Records:
         self._changes: dict[bytes, bytes | None] = {}
         self._is_together = False
         self._committed = committed
+        os.ftruncate(fd, _MAP_BYTES + _WORD_BYTES + LOG_BYTES)
+        self._memory = mmap.mmap(fd, _WORD_BYTES + LOG_BYTES, offset=_MAP_BYTES)
+        self._length = memoryview(self._memory)[:_WORD_BYTES].cast("Q")  # its one item changes in one store
+        self._log = memoryview(self._memory)[_WORD_BYTES:]
+        self._logged: dict[bytes, bytes | None] = {}
+        at = 0
+        while at < self._length[0]:
+            start = at + _WORD_BYTES
+            at = start + int.from_bytes(self._log[at:start])
+            self._logged.update(_decode_changes(self._log[start:at]))
 
     def change(self, key: bytes, value: bytes | None) -> None:
         self._changes[key] = value
@@ -64,6 +83,25 @@ class Records:
         """Commit only these changes."""
         if not changes:
             return
+        data = _encode(changes)
+        data = len(data).to_bytes(_WORD_BYTES) + data
+        if self._length[0] + len(data) > LOG_BYTES:
+            self._empty_log()
+        if len(data) > LOG_BYTES:
+            self._apply(changes)
+            return
+        start = self._length[0]
+        self._log[start : start + len(data)] = data
+        self._length[0] = start + len(data)
+        self._logged.update(changes)
+
+    def _empty_log(self) -> None:
+        if self._logged:
+            self._apply(self._logged)
+            self._length[0] = 0
+            self._logged.clear()
+
+    def _apply(self, changes: Mapping[bytes, bytes | None]) -> None:
         with self._environment.begin(write=True) as txn:
             for key, value in changes.items():
                 if value is None:
@@ -73,6 +111,7 @@ class Records:
 
     def under(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The committed rows whose keys begin so, without the prefix."""
+        self._empty_log()
         with self._environment.begin() as txn:
             cursor = txn.cursor()
             for key, value in cursor if cursor.set_range(prefix) else ():
@@ -82,6 +121,9 @@ class Records:
 
     def close(self) -> None:
         self._environment.close()
+        self._length.release()
+        self._log.release()
+        self._memory.close()
 
 
 class Table(Generic[K, V]):

@@ -40,25 +40,63 @@ def _closed_by(entry: Recorded) -> InodeId | None:
     return entry.ino if isinstance(entry, RecordedClose) else None
 
 
-class KeptSteps(StepRecords):
-    """Records the mount's queue of uncommitted changes for a successor.
+class KeptQueue(StepRecords):
+    """Records the mount's queue of uncommitted changes for a successor."""
+
+    are_kept = True
+
+    def __init__(self, records: Records, buffered: BufferedRecords) -> None:
+        self.buffered = buffered
+        self._entries = Table[int, _Entry](records, "step", int, _Entry)
+        self._closes = Table[int, InodeId](records, "close", int, InodeId)  # entries, too
+        self._recorded_closes: set[int] = set()
+        self._batch = Table[int, list[int]](records, "batch", int, list[int])  # by slot
+
+    def put(self, number: int, entry: Recorded) -> None:
+        if isinstance(entry, RecordedClose):
+            self._closes.put(number, entry.ino)
+            self._recorded_closes.add(number)
+        else:
+            self._entries.put(number, (entry, None) if isinstance(entry, RecordedStep) else (None, entry))
+
+    def remove(self, number: int) -> None:
+        if number in self._recorded_closes:
+            self._recorded_closes.remove(number)
+            self._closes.remove(number)
+        else:
+            self._entries.remove(number)
+
+    def sending(self, commands: Iterable[Iterable[int]]) -> None:
+        for slot, numbers in zip(STEPS_SLOTS, commands, strict=False):
+            self._batch.put(slot, list(numbers))
+
+    def commit(self) -> None:
+        self.buffered.before_commit()
+        self._entries.commit()
+
+
+class KeptSteps(KeptQueue):
+    """Takes a recorded queue over, and also records what programs need of it to go on.
 
     ``unreleased``: the inodes that the leader may count as open although no program has them open. It keeps a removed
     file until then.
     """
 
-    are_kept = True
-
     def __init__(self, records: Records, requests: Requests, handles: KeptHandles, buffered: BufferedRecords) -> None:
-        self.buffered = buffered
+        super().__init__(records, buffered)
         self.unreleased = Table[InodeId, bool](records, "closed", InodeId, bool)
-        self._entries = Table[int, _Entry](records, "step", int, _Entry)
-        self._closes = Table[int, InodeId](records, "close", int, InodeId)  # entries, too
-        self._recorded_closes: set[int] = set()
-        self._batch = Table[int, list[int]](records, "batch", int, list[int])  # by slot
         self._lost = Table[InodeId, bool](records, "lost", InodeId, bool)
         self._requests = requests
         self._handles = handles
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self._entries.read() or self._closes.read())
+
+    def closed_files(self) -> set[InodeId]:
+        """The files whose closes are recorded."""
+        files = (file for _, file in self._entries.read().values() if file is not None)
+        return {*self._closes.read().values(), *filter(None, map(_closed_by, files))}
 
     def last_number(self) -> int:
         """Entries with higher numbers follow all that are recorded, and were in no batch."""
@@ -89,24 +127,6 @@ class KeptSteps(StepRecords):
         batches = max(map(self._requests.last_sequence, STEPS_SLOTS))
         return Inherited(left, batches, written, self.unreleased.read(), self._lost.read())
 
-    def put(self, number: int, entry: Recorded) -> None:
-        if isinstance(entry, RecordedClose):
-            self._closes.put(number, entry.ino)
-            self._recorded_closes.add(number)
-        else:
-            self._entries.put(number, (entry, None) if isinstance(entry, RecordedStep) else (None, entry))
-
-    def remove(self, number: int) -> None:
-        if number in self._recorded_closes:
-            self._recorded_closes.remove(number)
-            self._closes.remove(number)
-        else:
-            self._entries.remove(number)
-
-    def sending(self, commands: Iterable[Iterable[int]]) -> None:
-        for slot, numbers in zip(STEPS_SLOTS, commands, strict=False):
-            self._batch.put(slot, list(numbers))
-
     def leasing(self, inos: Iterable[InodeId]) -> None:
         for ino in inos:
             self.unreleased.put(ino, True)
@@ -127,7 +147,3 @@ class KeptSteps(StepRecords):
 
     def was_applied(self, op: int) -> bool:
         return self._requests.was_applied(op)
-
-    def commit(self) -> None:
-        self.buffered.before_commit()
-        self._entries.commit()

@@ -8,6 +8,9 @@ The order of a takeover:
 3. The steps are committed, because nothing is cached on which new ones could build.
 4. The kernel sends again what was not answered (`fs/fuse/takeover.py`).
 5. In the background each open file is reported to the leader: the records do not say which ones it knew.
+
+If programs do not go on, the predecessor has recorded only its closes and steps (`fs/handover/closes.py`). Then the
+takeover ends with step 3.
 """
 
 import logging
@@ -29,6 +32,7 @@ from shoalfs.base.limits import MIB
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.handover.buffered import KeptBuffered
+from shoalfs.fs.handover.closed_copies import ClosedCopies
 from shoalfs.fs.handover.files import KeptFile, KeptFiles, lost_before
 from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
 from shoalfs.fs.handover.journal import JOURNAL_BYTES_MIN, Journal
@@ -51,7 +55,9 @@ from shoalfs.process import system
 
 log = logging.getLogger("shoal.fs.handover")
 
-ENDED: Final = b"ended"  # a message to the holder
+# Messages to the holder: from now on a successor is needed; none is needed any more.
+BEGAN: Final = b"began"
+ENDED: Final = b"ended"
 FAULT: Final = 70  # EX_SOFTWARE: the exit code of a process that leaves its mount to a successor because of a fault
 # Memory beside the journal: the records, and the pages of the holder that a server has copied.
 HELD_BYTES: Final = 32 * MIB
@@ -80,7 +86,8 @@ class Memory(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Inheritance:
     """What a process gets from its holder. ``device``: /dev/fuse of the mount; None for the first process, which
-    mounts, and sends it over the socket ``holder``. ``takeovers``: how many processes there were before."""
+    mounts, and sends it over the socket ``holder``. ``takeovers``: how many processes there were before.
+    Unless ``programs_go_on``, the holder has no device, and a successor only commits."""
 
     memory: Memory
     device: int | None
@@ -88,6 +95,15 @@ class Inheritance:
     holder_pid: int
     previous: PreviousSession
     takeovers: int
+    programs_go_on: bool = True
+
+    def tell(self, message: bytes) -> None:
+        with suppress(ConnectionError):  # the holder has ended before
+            self.holder.send(message)
+
+    async def wait_orphaned(self) -> None:
+        """Return when the holder has ended."""
+        await trio.lowlevel.wait_readable(self.holder)  # it sends nothing
 
 
 class Mounted(NamedTuple):
@@ -109,6 +125,7 @@ class Succession(Handover):
         copies: BufferedCopies | None = None,
         journal_bytes: int = JOURNAL_BYTES_MIN,
     ) -> None:
+        self.programs_go_on = inheritance.programs_go_on
         self.last_directory_handle = first_number(inheritance.takeovers)
         self.inheritance = inheritance
         self._buffered: KeptBuffered | None = None
@@ -126,13 +143,24 @@ class Succession(Handover):
             first_handle = first_number(inheritance.takeovers)
             self._buffered = KeptBuffered(records, self.files, copies, inheritance.memory.opens, first_handle)
         self.steps: KeptSteps = KeptSteps(records, self.requests, self.handles, self._buffered or BufferedRecords())
+        self._take_closed()
         if self._buffered is not None:
-            self._buffered.take_left(self.steps)
+            self._buffered.take_left(self.steps, programs_go_on=inheritance.programs_go_on)
         self.mounted = self._mounts.read().get(0)
         self._unclaimed: dict[int, Callable[[], None]] = {}  # releases each inherited handle, by its request
         self._is_guarded = self.mounted is not None
         self._inherited: list[InodeId] = []  # each is held once more, until the leader knows that it is open
         self._nursery: trio.Nursery
+
+    def _take_closed(self) -> None:
+        """Put the copies of closed files into the journal, as if their writes had been recorded."""
+        copies = ClosedCopies(self._records, self.inheritance.memory.opens)
+        with self._records.together():
+            for inode, entries in copies.take_left(self.steps.closed_files()):
+                for entry, data in entries:
+                    self.files.unsynced.put(inode.ino, inode)
+                    self.files.journal.add_accepted(data, entry)
+        self._records.commit()
 
     def _committed(self) -> None:
         if self._buffered is not None:
@@ -150,17 +178,16 @@ class Succession(Handover):
     def release_sent(self, ino: InodeId) -> None:
         self.steps.unreleased.remove(ino)
 
+    def root(self) -> InodeId:
+        """The root directory of a mount whose programs do not go on."""
+        return Table[int, InodeId](self._records, "root", int, InodeId).read()[0]
+
     def began(self, mounted: Mounted, device: int) -> None:
         """The first process has mounted. From now on a successor can take over."""
         self._mounts.put(0, mounted)
         self._mounts.commit()
         socket.send_fds(self.inheritance.holder, [b"device"], [device])
         self._is_guarded = True
-
-    def ended(self) -> None:
-        """The mount has ended in order: no successor is needed, whatever the exit code of this process."""
-        with suppress(ConnectionError):  # the holder has ended before
-            self.inheritance.holder.send(ENDED)
 
     @asynccontextmanager
     async def guarding(self) -> AsyncIterator[None]:
@@ -214,7 +241,6 @@ class Succession(Handover):
             self.requests.loss_handled()
         self._records.commit()
         self.requests.restored.set()
-        nursery.start_soon(self._miss_holder)
         nursery.start_soon(JournalRoom(journal, core.files.find).run)
         nursery.start_soon(self._give_memory_back)
         if self.mounted is not None:
@@ -279,12 +305,6 @@ class Succession(Handover):
         while True:
             await trio.sleep(_GIVE_BACK_S)
             self.files.journal.give_back()
-
-    async def _miss_holder(self) -> None:
-        await trio.lowlevel.wait_readable(self.inheritance.holder)  # the holder sends nothing
-        log.warning(
-            "the holder has ended: the mount continues, but will not survive the end of this process: mount it again"
-        )
 
     async def _finish(self) -> None:
         numbers = count(_OWN_NUMBERS)

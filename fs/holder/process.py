@@ -1,7 +1,10 @@
 """The holder's loop: it forks the server of a mount, and another one whenever that ends and the mount does not.
 
-The holder has /dev/fuse, the memory in which servers keep their records (`fs/handover`), and the lock of the session
-file. It talks to no cluster, answers no request, and has one thread. It has imported the whole program, so a successor
+By default that **successor** only commits what calls have promised, and the mount is dead. With the option `holder`
+**programs go on**: the holder then has /dev/fuse too, and the successor serves.
+
+The holder has the memory in which servers keep their records (`fs/handover`), and the lock of the session file.
+It talks to no cluster, answers no request, and has one thread. It has imported the whole program, so a successor
 begins within milliseconds, shares those pages with it, and is of the same release whatever was installed since.
 
 **A handover** (SIGUSR2) brings the installed release in. The holder first runs it as a trial, which reads the
@@ -14,7 +17,9 @@ killed.
 
 import gc
 import importlib
+import json
 import logging
+import math
 import os
 import select
 import signal
@@ -33,10 +38,10 @@ from shoalfs.fs.fuse.binding import loader
 from shoalfs.fs.fuse.kernel_cache import refuse_requests, resend_requests
 from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import FORMAT, Records
-from shoalfs.fs.handover.succession import ENDED, Inheritance, Memory
+from shoalfs.fs.handover.succession import BEGAN, ENDED, Inheritance, Memory
 from shoalfs.fs.holder import status
 from shoalfs.fs.holder.restart_policy import RestartPolicy
-from shoalfs.fs.holder.server import GAVE_WAY, GIVE_WAY, Server
+from shoalfs.fs.holder.server import GAVE_WAY, GIVE_WAY, NOTICE, Server, ViaHolder
 from shoalfs.host import processes, unmounting
 from shoalfs.host.previous_session import SessionFile, locked_session_file
 from shoalfs.mds.client.session import NoPreviousSession
@@ -46,13 +51,14 @@ from shoalfs.process.log_file import LogFile
 
 log = logging.getLogger("shoal.fs.holder")
 
-_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, signal.SIGCHLD)
+_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD)
 # Modules that other mounts import on demand.
 _IMPORTED_LATE: Final = ("shoalfs.mds.client.renewal", "shoalfs.process.metrics")
 _LOOK_S: Final = 0.2  # no signal indicates that only the main thread of the server has ended
 _GIVE_WAY_S: Final = 1.0  # after this time the server is killed
 _TRIAL_S: Final = 60.0
 _REFUSING_S: Final = 10.0
+_WAITED_S: Final = 25.0  # a successor that fails after this time has waited for the cluster in vain
 
 
 class _Trial(msgspec.Struct, frozen=True):
@@ -74,7 +80,9 @@ class _Handed(_Trial, frozen=True):
     handovers: int
 
 
-def hold(arguments: list[str], point: str, session_file_path: str, readiness: Readiness) -> Inheritance | int:
+def hold(
+    arguments: list[str], point: str, session_file_path: str, readiness: Readiness, *, programs_go_on: bool
+) -> Inheritance | int:
     """Become the holder of the mount that ``shoal`` makes with ``arguments``. Returns in each server that is forked,
     with its inheritance; and in the holder at the end, with its exit code. Raises UserError, and ShoalError when it
     gives up."""
@@ -89,12 +97,15 @@ def hold(arguments: list[str], point: str, session_file_path: str, readiness: Re
         importlib.import_module(name)
     gc.collect()
     gc.freeze()  # or a server's collector would copy all pages that it shares with the holder
-    holder = _Holder(arguments, point, session_file_path, readiness)
+    holder = _Holder(arguments, point, session_file_path, readiness, programs_go_on=programs_go_on)
     return holder.run(None if text is None else msgspec.json.decode(text, type=_Handed))
 
 
 class _Holder:
-    def __init__(self, arguments: list[str], point: str, session_file_path: str, readiness: Readiness) -> None:
+    def __init__(
+        self, arguments: list[str], point: str, session_file_path: str, readiness: Readiness, *, programs_go_on: bool
+    ) -> None:
+        self._programs_go_on = programs_go_on
         self._command = [installed_python(), "-P", "-m", "shoalfs", *arguments]
         self._point = point
         self._session_file_path = session_file_path
@@ -102,6 +113,8 @@ class _Holder:
         self._log_file = LogFile()
         self._restarts = RestartPolicy()
         self._device: int | None = None
+        self._has_begun = False  # the records may have something for a successor
+        self._death = ""  # how the server has ended, if programs do not go on
         self._server: Server
         self._lingering: list[Server] = []  # servers that have ended, and are not reaped yet
         self._takeovers = self._handovers = 0
@@ -126,7 +139,7 @@ class _Holder:
             self._wait()
             if not self._has_ended():
                 self._advance_handover()
-            elif self._server.exit_code == 0 or self._server.is_last or self._device is None:
+            elif self._server.exit_code == 0 or self._server.is_last or not self._needs_successor():
                 return self._end()
             elif (inheritance := self._replace()) is not None:
                 return inheritance
@@ -151,9 +164,9 @@ class _Holder:
             for number, handler in self._handlers.items():
                 signal.signal(number, handler)
             signal.signal(GIVE_WAY, _give_way)
-            self._readiness.redirect(os.dup(theirs.fileno()))
-            previous = self._previous or NoPreviousSession()
-            return Inheritance(self._memory, self._device, theirs, holder_pid, previous, self._takeovers)
+            self._readiness.redirect(os.dup(theirs.fileno()), ViaHolder(theirs, self._readiness.manager.watchdog_s))
+            previous, go_on = self._previous or NoPreviousSession(), self._programs_go_on
+            return Inheritance(self._memory, self._device, theirs, holder_pid, previous, self._takeovers, go_on)
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
 
@@ -164,18 +177,41 @@ class _Holder:
         waiting.register(self._server.channel, select.POLLIN)
         if any(events & select.POLLHUP for _, events in waiting.poll(_LOOK_S * 1000)):
             time.sleep(0.002)  # the server is ending
-        if self._readiness.manager.watchdog_s:
-            self._readiness.manager.notify(WATCHDOG=1)
         self._listen()
+        self._watch()
         with suppress(BlockingIOError):
             for number in os.read(self._signalled, 256):
                 self._heed(number)
         self._lingering = [server for server in self._lingering if not server.is_reaped()]
 
+    def _watch(self) -> None:
+        """Be the watchdog of the server. That of systemd would end both processes."""
+        manager, server = self._readiness.manager, self._server
+        if not manager.watchdog_s:
+            return
+        manager.notify(WATCHDOG=1)
+        if server.is_serving and not self._is_stopping and time.monotonic() - server.heard_s > manager.watchdog_s:
+            log.error("process %d has hung for %g s, and is killed", server.pid, manager.watchdog_s)
+            server.heard_s = time.monotonic()
+            server.send(signal.SIGABRT)  # it writes its stacks
+            server.send(signal.SIGCONT)
+
+    def _pass_on(self, notice: dict[str, str]) -> None:
+        if "WATCHDOG" in notice:
+            self._server.heard_s = time.monotonic()
+        elif self._server.is_serving and not self._death:
+            self._readiness.manager.notify(**notice)
+        if "STOPPING" in notice:
+            self._server.heard_s = math.inf  # its last commit has time limits of its own
+
     def _listen(self) -> None:
         for message, descriptors in self._server.messages():
             if descriptors:
-                self._device = descriptors[0]
+                self._device, self._has_begun = descriptors[0], True
+            elif message == BEGAN:
+                self._has_begun = True
+            elif message.startswith(NOTICE):
+                self._pass_on(json.loads(message.removeprefix(NOTICE)))
             elif message == ENDED:
                 self._server.is_last = True
             elif message == READY:
@@ -186,19 +222,22 @@ class _Holder:
                 self._server.failure = message.decode(errors="replace").strip()
 
     def _serves(self) -> None:
-        self._server.is_serving = True
-        if self._takeovers:
+        self._server.is_serving, self._server.heard_s = True, time.monotonic()
+        if self._takeovers and self._programs_go_on:
             log.info("process %d serves %s", self._server.pid, self._point)
         if self._is_handing_over:
             self._is_handing_over, self._handovers = False, self._handovers + 1
         self._publish_status()
-        self._readiness.ready()
+        if not self._death:
+            self._readiness.ready()
         if self._is_stopping:
             self._server.send(signal.SIGTERM)
 
     def _heed(self, number: int) -> None:
         if number == signal.SIGUSR2:
             self._begin_trial()
+        elif number == signal.SIGUSR1:
+            self._server.send(signal.SIGUSR1)  # it writes its stacks
         elif number == signal.SIGHUP and not sys.stderr.isatty():
             with suppress(OSError):  # the server reports it
                 self._log_file.reopen()
@@ -210,8 +249,14 @@ class _Holder:
                 self._server.send(signal.SIGKILL)
                 self._give_up("a second signal has ended it")
             self._is_stopping = True
+            self._publish_status()
             if self._server.is_serving or not self._takeovers:  # a successor has to commit what it inherits
                 self._server.send(signal.SIGTERM)
+
+    def _needs_successor(self) -> bool:
+        """Not if the filesystem could not be mounted."""
+        server = self._server
+        return self._has_begun and bool(self._takeovers or server.is_serving or not server.failure)
 
     def _has_ended(self) -> bool:
         server = self._server
@@ -230,7 +275,14 @@ class _Holder:
         ended.channel.close()
         if not ended.is_reaped():
             self._lingering.append(ended)
-        if not was_asked:
+        if not (self._programs_go_on or self._death):
+            self._death = ended.end
+            self._readiness.manager.notify(STATUS="dead, committing its last changes")
+            log.error("process %d %s: %s is dead, and a successor commits for it", ended.pid, ended.end, self._point)
+        elif self._death and not ended.is_serving and time.monotonic() - ended.heard_s > _WAITED_S:
+            if self._is_stopping:
+                self._give_up("it was stopped while its last changes were waiting for the cluster")
+        elif not was_asked:
             if why := self._restarts.ended(time.monotonic(), has_served=ended.is_serving):
                 self._give_up(f"{why}; the last one {ended.end}")
             log.error("process %d %s: a successor takes over %s", ended.pid, ended.end, self._point)
@@ -245,6 +297,9 @@ class _Holder:
         if server.exit_code is None or server.exit_code < 0:
             when = "after its last commit" if server.is_last else "before it served"
             raise ShoalError(f"mount: {self._point}: its process {server.end} {when}: read the log")
+        if self._death and not server.exit_code:
+            outcome = "closed files are committed, the last writes to open ones are lost"
+            raise ShoalError(f"mount: {self._point}: its process {self._death}: {outcome}: mount it again")
         if server.exit_code:
             self._readiness.failed(server.failure)
         return server.exit_code
@@ -271,14 +326,16 @@ class _Holder:
         assert identity is not None
         server = self._server
         current = status.Status(
-            identity.pid, server.pid, self._takeovers, server.is_serving, identity, self._handovers, self._refusal
+            *(identity.pid, server.pid, self._takeovers, server.is_serving, identity, self._handovers, self._refusal),
+            programs_go_on=self._programs_go_on,
+            stopping=self._is_stopping,
         )
         status.write(status.path_of(self._session_file_path), current)
 
     # --- a handover --------------------------------------------------------------------------------------------------
 
     def _begin_trial(self) -> None:
-        if self._trial is not None or self._is_handing_over:
+        if self._trial is not None or self._is_handing_over or not self._programs_go_on:
             return
         environment = {**os.environ, status.UPGRADE: msgspec.json.encode(_Trial(FORMAT, is_trial=True)).decode()}
         try:
@@ -341,7 +398,7 @@ class _Holder:
     def _go_on(self, handed: _Handed) -> None:
         """Go on with a mount whose holder has executed this program."""
         _set_inheritable(handed, inheritable=False)
-        self._memory, self._device = handed.memory, handed.device
+        self._memory, self._device, self._has_begun = handed.memory, handed.device, True
         self._previous = None
         if handed.session_file is not None:
             self._previous = SessionFile(self._session_file_path, handed.session_file)

@@ -1,17 +1,34 @@
 """Server: the process that serves a held mount, as its holder sees it."""
 
+import json
 import os
 import signal
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
 from shoalfs.host import processes
+from shoalfs.process.service_manager import ServiceManager
 
 GIVE_WAY: Final = signal.SIGUSR2  # the server ends at once, but not inside a system call
 GAVE_WAY: Final = 75  # the server's exit code after GIVE_WAY
+NOTICE: Final = b"notice: "  # the rest of the message is for the service manager, as JSON
 _MESSAGE_BYTES_MAX: Final = 8_192
+
+
+class ViaHolder(ServiceManager):
+    """The service manager as a server sees it: that listens only to the holder."""
+
+    def __init__(self, channel: socket.socket, watchdog_s: float) -> None:
+        super().__init__(watchdog_s=watchdog_s)
+        self._channel = channel
+
+    def notify(self, **values: object) -> None:
+        short = {name: str(value)[: _MESSAGE_BYTES_MAX // 8] for name, value in values.items()}
+        with suppress(OSError):  # the holder has ended, or is stopped
+            self._channel.send(NOTICE + json.dumps(short).encode(), socket.MSG_DONTWAIT)
 
 
 class Server:
@@ -25,6 +42,7 @@ class Server:
         self.channel = channel
         self.is_serving = is_serving
         self.is_last = False  # the server has ended the mount
+        self.heard_s = time.monotonic()  # its last message for the watchdog
         self.failure = ""  # the server's last line
         self.exit_code: int | None = None  # set once the server is reaped; negative: the signal
         self._identity = identity

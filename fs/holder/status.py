@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.host import processes, unmounting
 from shoalfs.host.processes import Identity
 from shoalfs.process.new_file import new_file
 
@@ -31,6 +32,8 @@ class Status(msgspec.Struct, frozen=True):
     identity: Identity  # the holder's process
     handovers: int = 0
     refusal: str = ""
+    programs_go_on: bool = True  # the mount has the option `holder`
+    stopping: bool = False  # a further SIGTERM would make it give up
 
 
 def is_upgrade() -> bool:
@@ -53,16 +56,36 @@ def read(path: str) -> Status | None:
         return None
 
 
+def running_server(status: Status) -> Identity | None:
+    """The server, while it runs under its holder. Without that, its process id may be another's."""
+    server = processes.identity(status.server) if processes.is_running(status.identity) else None
+    return server if server is not None and processes.is_running(server) else None
+
+
+def wait_for_killed(session_file_path: str) -> None:
+    """If a process of the previous mount was killed, give the other some time to commit. Only after its end can the
+    next mount have the session file."""
+    found = read(path_of(session_file_path))
+    if found is not None and not found.programs_go_on and (found.takeovers or running_server(found) is None):
+        unmounting.wait_ended([session_file_path], unmounting.STUCK_S)
+
+
 def write(path: str, status: Status) -> None:
-    """A failure is logged: the mount does not depend on the file."""
+    """Write the status, unless a newer mount at the same point has the file.
+
+    A failure is logged: the mount does not depend on it.
+    """
     place = Path(path)
     try:
+        other = (read(path) or status).identity
+        if other.start_ticks > status.identity.start_ticks and processes.is_running(other):
+            return
         place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with new_file(place.parent, place.name) as new:
             new.file.write(msgspec.json.encode(status))
             new.finish(place, durable=False)
     except OSError as error:
-        log.warning("%s: cannot be written, `shoal handover` will not find this mount: %s", path, error.strerror)
+        log.warning("%s: cannot be written, so commands will not find this mount's server: %s", path, error.strerror)
 
 
 def remove(path: str, holder: int) -> None:

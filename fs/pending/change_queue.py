@@ -236,8 +236,8 @@ class ChangeQueue:
         self._added(self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= _BYTES_SOON or are_many)
 
     def add_unlinks(self, steps: Sequence[m.Step], files: Iterable[m.Inode], directory: m.Inode) -> None:
-        """As :meth:`add`, each with its file. Only the last counts for the directory: it leaves the queue last. Not
-        for a mount that keeps records."""
+        """As :meth:`add`, each with its file. Only the last counts for the directory: it leaves the queue last. The
+        caller has recorded them."""
         *others, (last_step, last_file) = zip(steps, files, strict=True)
         entries, changed, shown = self._entries, self._changed, self._shown
         for number, (step, file) in enumerate(others, self.last + 1):

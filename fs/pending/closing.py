@@ -87,8 +87,10 @@ class Closing:
             self._late.released(file.ino, file)
             return
         is_last = self._core.handles.holders(file.ino) == 1 + self.released_handles(file)
-        if is_last and file.ino not in self._closes.inodes and not file.size_bytes and not self._files.rewrite(file):
-            self._files.close(file)  # a file that was created for reading has no close here
+        if is_last and file.ino not in self._closes.inodes and not file.size_bytes:
+            if not self._files.rewrite(file):
+                self._files.close(file)  # a file that was created for reading has no close here
+            self._core.records.commit()
         if self._files.release(file):
             return
         try:

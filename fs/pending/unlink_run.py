@@ -2,20 +2,25 @@
 
 Each is decided before its reply, by the rules of `fs/pending/local_names.py`, but they enter the list and the caches
 together. So **no other code of the mount may run before** :meth:`UnlinkRun.end`, and the native extension may only
-answer from what was offered to it. A run takes only the last name of a file; it leaves all else to single calls.
+answer from what was offered to it. Each is recorded for a successor at once, under the number that it will get.
+A run takes only the last name of a file; it leaves all else to single calls.
 """
 
 from collections.abc import Callable, Container
 from stat import S_ISDIR
 from time import time_ns
+from typing import Final
 
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.step_records import RecordedStep
 from shoalfs.fs.pending.change_queue import ChangeQueue, step_of
 from shoalfs.fs.pending.step_effects import with_entries
 from shoalfs.mds import messages as m
+
+_UNLINK: Final = int(m.Op.UNLINK)
 
 
 class UnlinkRun:
@@ -38,6 +43,7 @@ class UnlinkRun:
         self._names = core.cache.names(directory.ino)
         self._is_dirty = core.files.is_dirty
         self._handles = core.handles
+        self._records = core.records
         self._queue = queue
         self._room = queue.room
         self._who = who
@@ -46,6 +52,7 @@ class UnlinkRun:
         self._ended = ended
         self._at_ns = directory.ctime_ns
         self._removed: dict[bytes, m.Inode] = {}
+        self._steps: list[m.Step] = []
 
     def unlink(self, name: bytes) -> int | None:
         """The time of the change. None: the run does not take it. The leases must not have expired."""
@@ -60,18 +67,20 @@ class UnlinkRun:
             return None
         self._handles.invalidator.attributes(ino)  # without these it does not answer for the name either
         self._at_ns = at_ns = max(time_ns(), self._at_ns, inode.ctime_ns)
-        removed[name] = replace(inode, nlink=0, ctime_ns=at_ns)
+        removed[name] = inode = replace(inode, nlink=0, ctime_ns=at_ns)
+        self._steps.append(step := step_of(_UNLINK, m.Unlink(self._who, self._directory.ino, name), ino, at_ns))
+        self._records.put(queue.last + len(removed), RecordedStep(step, (inode, self._directory)))
+        self._records.commit()
         return at_ns
 
     def end(self) -> list[InodeId]:
         """Append the steps, and show their effects. Returns the files that were removed."""
-        who, parent, removed, op = self._who, self._directory.ino, self._removed, int(m.Op.UNLINK)
+        parent, removed = self._directory.ino, self._removed
         if not removed:
             return []
         inos = [file.ino for file in removed.values()]
-        steps = [step_of(op, m.Unlink(who, parent, name), file.ino, file.ctime_ns) for name, file in removed.items()]
         directory = with_entries(self._directory, self._at_ns, -len(removed))
-        self._queue.add_unlinks(steps, removed.values(), directory)
+        self._queue.add_unlinks(self._steps, removed.values(), directory)
         self._cache.own_removals(parent, removed, inos)
         self._ended(directory, len(removed))
         return inos

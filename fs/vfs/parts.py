@@ -84,6 +84,7 @@ class Handover:
     """What the parts record for, and take from, other processes of the mount. Without a holder that is nothing
     (`fs/handover/succession.py`)."""
 
+    programs_go_on = False  # a successor serves the open files
     last_directory_handle = 0
     steps = StepRecords()
 
@@ -133,7 +134,7 @@ class Parts:
             Extension(native, self._end_gathering),
             Modes(
                 creates_locally=options.creates_locally,
-                takes_ranges=options.creates_locally and handover is None,
+                takes_ranges=options.creates_locally and not self._handover.programs_go_on,
                 ordered_names=options.ordered_names,
                 ordered_close=options.ordered_close,
                 durable_close=options.durable_close,

@@ -16,6 +16,7 @@ from harness.kubernetes.csi import BLOCK, SHARED, capability, refused, site_of
 from harness.waits import wait_until
 from shoalfs.csi import bind_mounts
 from shoalfs.csi import messages as m
+from shoalfs.fs.holder import status
 from shoalfs.host import processes
 from shoalfs.host.state_dir import StateDir
 
@@ -372,7 +373,7 @@ def test_where_no_holder_can_run_a_volume_is_mounted_without_unless_it_asks_for_
         with refused("INTERNAL", "-o holder:"):
             old.stage(volume, point, capability(5, "holder"))
         old.stage(volume, point)
-        assert "mounted without a holder" in old.log.read_text()
+        assert "mounted without `holder`" in old.log.read_text()
         (point / "file").touch()
         old.unstage(volume, point)
 
@@ -425,7 +426,7 @@ def test_after_a_reboot_and_after_the_records_are_lost_all_goes_on(site, csi, vo
     shutil.rmtree(target.parent)
     target = site.target()
     csi.stage(volume, point, capability(5, "noholder"))
-    assert len(site.mount_processes(point)) == 1
+    assert not status.read(status.path_of(StateDir(str(site.state)).session_file(str(point)))).programs_go_on
     csi.publish(volume, point, target)
     (record,) = set(site.state.glob("csi/*.json")) - before
     record.write_text("{")

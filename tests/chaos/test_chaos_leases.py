@@ -20,10 +20,12 @@ import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.parts import configuration, running
+from harness.mount_processes import kill_both, server_of
 from harness.refusals import failing
 from harness.waits import wait_until
 from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.cli.commands import session
+from shoalfs.host import processes
 from shoalfs.mds.client.session import SESSION_RENEWALS_PER_TTL
 
 TTL_S = 3.0
@@ -74,11 +76,11 @@ def sessions(cluster: Cluster) -> int:
 
 @contextmanager
 def stopped(process: subprocess.Popen[bytes]) -> Iterator[None]:
-    os.kill(process.pid, signal.SIGSTOP)
+    os.kill(server := server_of(process.pid), signal.SIGSTOP)
     try:
         yield
     finally:
-        os.kill(process.pid, signal.SIGCONT)
+        os.kill(server, signal.SIGCONT)
 
 
 class Asker:
@@ -218,7 +220,7 @@ def test_evicted_mount_continues_without_its_uncommitted_writes(cluster: Cluster
     other = cluster.mount("other", "after_loss=continue")
     theirs = os.open(other / "f", os.O_RDWR | os.O_CREAT)
     os.fsync(theirs)
-    pid = cluster._mounts["other"].pid
+    pid = cluster.process_at(other).pid
     listed = cluster.run("session", "list", "--state", cluster.state).splitlines()
     (line,) = [line for line in listed if f":{pid}:" in line]
     os.pwrite(theirs, b"lost", 0)  # it would be committed after five seconds
@@ -262,7 +264,9 @@ def test_mount_that_ends_without_answers_can_be_killed(cluster: Cluster):
         time.sleep(TTL_S + 1)  # the kernel believes nothing any more that it was told
         mount.terminate()
         time.sleep(0.5)
-        mount.kill()
+        server = processes.identity(server_of(mount.pid))
+        kill_both(mount.pid)
+        assert server is None or processes.wait_end(server, 10)
         mount.wait(10)
     finally:
         os.kill(node, signal.SIGCONT)

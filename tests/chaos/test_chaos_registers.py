@@ -83,7 +83,7 @@ def test_bytes_of_a_file_are_a_register(cluster: Cluster, fault: str, tmp_path: 
         stack.callback(stop.touch)
         wait_for_calls(outputs)
         if fault == "a mount stands still":
-            process = cluster._mounts["other"]
+            process = cluster.process_at(cluster.root / "other")
             os.kill(process.pid, signal.SIGSTOP)
             time.sleep(1.0)
             os.kill(process.pid, signal.SIGCONT)

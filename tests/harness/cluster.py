@@ -23,6 +23,7 @@ import pytest
 
 from harness.commands import run_command, start_server
 from harness.kept_logs import keep_logs
+from harness.mount_processes import kill_both, server_of
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.cli.commands import fsck
@@ -143,13 +144,14 @@ class Cluster:
         try:
             return process.wait(COMMAND_S)
         finally:
-            process.kill()
+            if process.poll() is None:
+                kill_both(process.pid)
             process.wait()
 
     def kill_mount(self, name: str) -> None:
-        """SIGKILL to such a mount. Mounting again under its name ends its session."""
+        """SIGKILL to both processes of such a mount. Mounting again under its name ends its session."""
         process = self._mounts.pop(name)
-        process.kill()
+        kill_both(process.pid)
         process.wait()
 
     def hide(self, name: str, *options: object) -> subprocess.Popen[bytes]:
@@ -192,7 +194,7 @@ class Cluster:
         return [name for name in names if name.endswith(f":{point}")]
 
     def process_at(self, point: Path) -> processes.Identity:
-        """The process of the one mount at this point."""
+        """The server of the one mount at this point."""
         (client,) = self.clients(point)
         process = processes.identity(int(client.split(":")[1]))
         assert process is not None
@@ -230,20 +232,24 @@ class Cluster:
         return ended + [name for name, process in self._mounts.items() if process.poll() is not None]
 
     def kill(self, *kinds: str) -> None:
-        """SIGKILL every process of these kinds, or of this name, at once, as far as signals can."""
+        """SIGKILL every process of these kinds, or of this name, at once, as far as signals can. A mount has two."""
         chosen = [record for record in self.records() if record.kind in kinds or record.name in kinds]
         assert chosen, f"no process {kinds} among {self.records()}"
         for record in chosen:
             assert processes.is_running(record.process), f"{record.name} had ended already"
-            os.kill(record.process.pid, signal.SIGKILL)
+            if record.kind == "mount":
+                kill_both(record.process.pid)
+            else:
+                os.kill(record.process.pid, signal.SIGKILL)
         for record in chosen:
             assert processes.wait_end(record.process, 10.0), f"{record.name} survived SIGKILL"
 
     @contextmanager
     def unhung(self, seconds: float = HUNG_S) -> Iterator[None]:
         """End the mounts if the block lasts longer. A call into a mount that hangs cannot be interrupted otherwise."""
-        pids = [str(record.process.pid) for record in self.records() if record.kind == "mount"]
-        pids += [str(process.pid) for process in self._mounts.values()]
+        started = [record.process.pid for record in self.records() if record.kind == "mount"]
+        started += [process.pid for process in self._mounts.values()]
+        pids = [str(one) for pid in started for one in {pid, server_of(pid)}]
         if not pids:
             yield
             return
@@ -268,12 +274,13 @@ class Cluster:
     def close(self) -> None:
         """Take everything off the machine: processes, mounts, files. Mounts go first, so that no umount can hang."""
         for child in self._mounts.values():
-            child.kill()
+            if child.poll() is None:
+                kill_both(child.pid)
             child.wait()
         self.records()
         for process in self._seen:
             if processes.is_running(process):
-                os.kill(process.pid, signal.SIGKILL)
+                kill_both(process.pid)
                 processes.wait_end(process, 10.0)
         for point in self._mounted():
             quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "check": False}

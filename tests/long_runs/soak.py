@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from harness.cluster import Cluster
+from harness.mount_processes import server_of
 from shoalfs.host import processes
 
 LOGS, LINES_PER_S = 4, 10
@@ -118,7 +119,7 @@ def main() -> None:
         def look(log: int | None) -> None:
             cluster.run("gc", "now", "--state", cluster.state)
             leases = sum(session["leases"] for session in cluster.status()["sessions"])
-            mount, mds = private_mib(records["mount"].pid), private_mib(records["mds"].pid)
+            mount, mds = private_mib(server_of(records["mount"].pid)), private_mib(records["mds"].pid)
             values = f"{time.monotonic() - began:.0f}", load.done["files"], load.done["lines"], leases
             fsync = "" if log is None else f"{synced_ms(log):.0f}"
             print(

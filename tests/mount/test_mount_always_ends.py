@@ -154,9 +154,7 @@ def test_who_unmounts_a_killed_mount_ends_its_session(cluster: Cluster, mnt: Pat
     point = cluster.mount("ends")
     with (point / mnt.name / "f").open("wb", buffering=0) as file:
         file.write(b"kept, for others have not asked")
-        process = cluster.process_at(point)
-        os.kill(process.pid, signal.SIGKILL)
-        assert processes.wait_end(process, SOON_S)
+        cluster.kill_mount("ends")
         began = time.monotonic()
         cluster.run("umount", point, "--state", cluster.state)
         assert not cluster.clients(point)
@@ -164,7 +162,6 @@ def test_who_unmounts_a_killed_mount_ends_its_session(cluster: Cluster, mnt: Pat
         assert time.monotonic() - began < SOON_S
         with suppress(OSError):
             file.close()
-    cluster.terminate("ends")
 
 
 def test_a_mount_whose_connection_was_aborted_leaves_nothing(cluster: Cluster, mnt: Path):
@@ -232,7 +229,7 @@ def test_killed_mount_ends_although_its_thread_waits_for_a_page(cluster: Cluster
     (mnt / "f").write_bytes(bytes(MIB))
     if killed == "mount":
         point = cluster.mount("killed")
-        pids = [pid := cluster._mounts["killed"].pid]
+        pids = [pid := cluster.process_at(point).pid]
     else:
         held = Held(cluster, "killed")
         point, pid = held.point, held.status.server

@@ -491,7 +491,7 @@ def test_a_handover_to_what_does_not_start_changes_nothing(cluster: Cluster, tmp
 def test_a_handover_without_a_holder_is_refused(cluster: Cluster):
     done = shoal("handover", cluster.point, "--state", cluster.state)
     assert done.returncode
-    assert "no holder runs for it" in done.stderr
+    assert "no holder keeps it mounted" in done.stderr
 
 
 def test_sigterm_to_the_holder_commits_and_unmounts(cluster: Cluster, mnt: Path):

@@ -76,7 +76,7 @@ def test_a_checkpoint_during_an_epoch_keeps_both_right(cluster: Cluster, mnt: Pa
                 return
 
     try:
-        until_received_by_threads(point, cluster._mounts["large"].pid)
+        until_received_by_threads(point, cluster.process_at(point).pid)
         with ThreadPoolExecutor(RANKS + 2) as pool:
             readers = [pool.submit(epochs, seed) for seed in range(2)]
             try:

@@ -115,7 +115,6 @@ def test_each_end_that_loses_changes_fails(fresh: Cluster):
     state, program = str(fresh.state), ("-c", IMPATIENT)
     signalled, killed = fresh.mount("signalled", program=program), fresh.mount("killed")
     with Held(fresh, program=program) as held:
-        process = fresh.process_at(killed)
         leave_uncommitted(fresh, fresh.point, signalled, killed, held.point)
 
         assert fresh.terminate("signalled") == 1
@@ -126,8 +125,7 @@ def test_each_end_that_loses_changes_fails(fresh: Cluster):
         assert fresh._mounts["held"].wait(60) == 1
         assert ("writes are lost" in held.log, "successor" in held.log) == (True, False)
 
-    processes.send(process, signal.SIGKILL)
-    fresh.terminate("killed")
+    fresh.kill_mount("killed")
     done = shoal("umount", killed, "--state", state)
     assert (done.returncode, "writes may be lost" in done.stderr) == (1, True), done
 

@@ -14,6 +14,7 @@ import pytest
 import trustme
 
 from harness.cluster import NEW_CLUSTER
+from harness.mount_processes import kill_both
 from shoalfs.__main__ import main
 from shoalfs.base.limits import GARBAGE_GRACE_MS_DEFAULT, KIB, MIB
 from shoalfs.cli.commands import fsck, status
@@ -87,7 +88,7 @@ class Cluster:
             self.running[name].wait_ready(START_S)
 
     def kill(self, name: str) -> None:
-        self.running[name].process.kill()
+        kill_both(self.running[name].process.pid)
         self.running.pop(name).process.wait()
 
     def ask(self, work):

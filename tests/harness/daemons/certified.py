@@ -18,6 +18,7 @@ from harness.cluster import COMMAND_S, NEW_CLUSTER, shoal
 from harness.commands import start_server
 from harness.daemons.scraping import own_host
 from harness.kept_logs import keep_logs
+from harness.mount_processes import kill_both
 from harness.waits import wait_until
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.host import mountinfo, mountpoint
@@ -84,7 +85,8 @@ class Certified:
             if _is_mounted(point):
                 shoal("umount", "-l", point)
         for process in self._processes.values():
-            process.kill()
+            if process.poll() is None:
+                kill_both(process.pid)
             process.wait()
         if failure is not None:
             print(self.logs())

@@ -18,6 +18,7 @@ from harness.cluster import NEW_CLUSTER, shoal
 from harness.commands import start_server
 from harness.daemons import server_counters
 from harness.machine.hosts import Host, Hosts, run
+from harness.mount_processes import kill_both
 from harness.waits import wait_until
 from shoalfs.host import mountpoint
 from shoalfs.process.config import render
@@ -113,7 +114,7 @@ class DataCluster:
 
     def kill_mount(self) -> None:
         assert self.mount is not None
-        self.mount.kill()
+        kill_both(self.mount.pid)
         self.mount.wait()
         run("umount", "-l", self.point, check=False)
 
@@ -177,7 +178,8 @@ class DataCluster:
         if self.mount is not None and self.mount.poll() is None:
             self.kill_mount()
         for process in self.others.values():
-            process.kill()
+            if process.poll() is None:
+                kill_both(process.pid)
             process.wait()
         for path in (self.point, *self.others):
             run("umount", "-l", path, check=False)

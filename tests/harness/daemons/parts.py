@@ -15,6 +15,7 @@ import msgspec
 from harness.cluster import COMMAND_S, Cluster, shoal
 from harness.daemons import short_grace_mds
 from harness.machine.loops import mount_image
+from harness.mount_processes import kill_both
 from harness.waits import wait_until
 from shoalfs.host.processes import Starting, identity
 from shoalfs.host.state_dir import RunRecord, StateDir
@@ -51,7 +52,8 @@ def running(
         starting.wait_ready(COMMAND_S)
         yield
     finally:
-        starting.process.kill()
+        if starting.process.poll() is None:
+            kill_both(starting.process.pid)
         starting.process.wait()
 
 

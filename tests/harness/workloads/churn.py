@@ -3,7 +3,6 @@
 import ctypes
 import json
 import os
-import signal
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -123,12 +122,11 @@ class Churn:
         """It has a removed file open, with a tenth of the pool. Its successor is at another mount point, so nothing
         ends its session."""
         writer = self.writers[1]
-        pid = self._cluster.process_at(writer.directory.parent).pid
         descriptor = os.open(writer.directory / "removed", os.O_CREAT | os.O_WRONLY)
         (writer.directory / "removed").unlink()
         for _ in range(self.pool_bytes // 10 // MIB):
             os.write(descriptor, bytes(MIB))
-        os.kill(pid, signal.SIGKILL)
+        self._cluster.kill_mount(writer.directory.parent.name)
         with suppress(OSError):
             os.close(descriptor)
         writer.directory = self._cluster.mount(f"b{self.faults['mount']}") / "churn"

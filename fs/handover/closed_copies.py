@@ -1,0 +1,118 @@
+"""ClosedCopies: the content of each file whose close has returned before its commit, outside of the process.
+
+Unlike the journal (`fs/handover/journal.py`), this is written once, at the close. So writes to open files cost nothing,
+and a successor never commits a file in part. It moves what is left here into its journal.
+
+The memory is filled **segment** by segment, and a segment is used again when no file has bytes in it. Files are
+committed in the order of their closes, so that happens soon. Space is free only after the removal of its row is
+committed.
+"""
+
+import errno
+import os
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import CLOSED_BYTES_MAX
+from shoalfs.fs.handover.journal import DATED, RESIZED, TRUNCATED, Entry
+from shoalfs.fs.handover.records import Records, Table
+from shoalfs.mds.messages import Inode
+
+SEGMENT_BYTES: Final = 2 * CLOSED_BYTES_MAX
+_START_BYTES: Final = 1 << 30  # the beginning of the memfd is for `fs/handover/buffered.py`
+
+
+class ClosedFile(NamedTuple):
+    """What a close has promised, without the bytes."""
+
+    inode: Inode  # as it is committed
+    mtime_ns: int
+    ctime_ns: int
+    is_truncated: bool = False  # before the writes
+    hole_end_bytes: int = 0  # its size, if it ends with a hole that is not committed
+
+
+class _Row(NamedTuple):
+    file: ClosedFile
+    position: int
+    runs: list[tuple[int, int]]  # the offset and the length of each; their bytes follow each other
+
+
+class ClosedCopies:
+    """The copies of closed files, in the memfd ``fd``. Changes take effect with the next commit of the records."""
+
+    def __init__(self, records: Records, fd: int) -> None:
+        self._table = Table[InodeId, _Row](records, "closed bytes", InodeId, _Row)
+        self._fd = fd
+        self._segment_of: dict[InodeId, int] = {}
+        self._files_in = [0]  # by segment
+        self._free: list[int] = []
+        self._leaving: list[int] = []  # the segment of each row whose removal is not committed yet
+        self._segment = self._filled_bytes = 0
+
+    def __contains__(self, ino: InodeId) -> bool:
+        return ino in self._segment_of
+
+    def put(self, file: ClosedFile, pieces: Sequence[tuple[int, Buffer]]) -> None:
+        """Copy a file, in the place of an earlier copy. Raises OSError, and has then changed nothing."""
+        runs = [(offset_bytes, len(data)) for offset_bytes, data in pieces]
+        data = pieces[0][1] if len(pieces) == 1 else b"".join([data for _, data in pieces])
+        assert len(data) <= SEGMENT_BYTES, len(data)
+        if self._filled_bytes + len(data) > SEGMENT_BYTES:
+            self._begin_segment()
+        position = _START_BYTES + self._segment * SEGMENT_BYTES + self._filled_bytes
+        if os.pwrite(self._fd, data, position) < len(data):
+            raise OSError(errno.ENOSPC, "no memory for the holder's copy of a closed file")
+        self._filled_bytes += len(data)
+        self._files_in[self._segment] += 1
+        self.remove(ino := file.inode.ino)
+        self._segment_of[ino] = self._segment
+        self._table.put(ino, _Row(file, position, runs))
+
+    def _begin_segment(self) -> None:
+        if self._files_in[self._segment]:
+            if not self._free:
+                self._free.append(len(self._files_in))
+                self._files_in.append(0)
+            self._segment = self._free.pop()
+        self._filled_bytes = 0
+
+    def remove(self, ino: InodeId) -> None:
+        """The file's closes are committed, or lost."""
+        if (segment := self._segment_of.pop(ino, None)) is not None:
+            self._leaving.append(segment)
+            self._table.remove(ino)
+
+    def committed(self) -> None:
+        """The records were committed."""
+        while self._leaving:
+            self._files_in[segment := self._leaving.pop()] -= 1
+            if not self._files_in[segment] and segment != self._segment:
+                self._free.append(segment)
+
+    def give_back(self) -> None:
+        """Free the memory, if it has no file."""
+        if len(self._files_in) > 1 and not any(self._files_in):
+            os.ftruncate(self._fd, _START_BYTES)
+            self._files_in, self._free, self._segment, self._filled_bytes = [0], [], 0, 0
+
+    def take_left(self, queued: Collection[InodeId]) -> Iterator[tuple[Inode, list[tuple[Entry, bytes]]]]:
+        """Remove the copies of a predecessor, and yield each with the entries for a journal.
+
+        Only those of ``queued`` files count: the others are committed, and may have changed since.
+        """
+        for ino, (file, position, runs) in self._table.read().items():
+            self._table.remove(ino)
+            if ino not in queued:
+                continue
+            entries, at = [(Entry(ino, TRUNCATED, 0, file.ctime_ns), b"")] * file.is_truncated, position
+            for offset_bytes, length_bytes in runs:
+                data, at = os.pread(self._fd, length_bytes, at), at + length_bytes
+                entries.append((Entry(ino, offset_bytes, length_bytes, file.ctime_ns), data))
+            if file.hole_end_bytes:
+                entries.append((Entry(ino, RESIZED - file.hole_end_bytes, 0, file.ctime_ns), b""))
+            if entries and file.mtime_ns != file.ctime_ns:
+                entries.append((Entry(ino, DATED, 0, file.mtime_ns), b""))
+            yield file.inode, entries

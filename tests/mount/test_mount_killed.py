@@ -1,0 +1,155 @@
+"""What calls have promised outlives a kill of one of the mount's two processes. The mount's timers send nothing, and
+all calls count as a burst, so all is still uncommitted at the kill."""
+
+import errno
+import os
+import random
+import signal
+from pathlib import Path
+
+import pytest
+
+from harness.cluster import PATIENT, Cluster, shoal
+from harness.mount_processes import server_of
+from harness.waits import sync, wait_until
+from shoalfs.host import commit_check, processes
+
+DATA = random.Random(1).randbytes(1 << 20)
+SIZES = (0, 10, 20_000, 30_000, 500_000, 1 << 20)
+
+
+def prepare(top: Path) -> None:
+    for name in ("old", "tree"):
+        (top / name).mkdir()
+        for number, size in enumerate(SIZES * 3):
+            (top / name / str(number)).write_bytes(DATA[len(DATA) - size :])
+    sync(top)
+
+
+def save_new_files(top: Path) -> None:
+    (top / "new").mkdir()
+    for number, size in enumerate(SIZES * 5):
+        path = top / "new" / f"{number}.tmp"
+        with path.open("wb", buffering=0) as file:
+            file.seek(100 if number % 7 == 1 and size < 1 << 20 else 0)
+            file.write(DATA[:size])
+            if number % 7 == 2 and size < 1 << 20:
+                file.truncate(size + 5_000)
+        if number % 2:
+            os.utime(path, ns=(number, number))
+            path.chmod(0o600)
+        if number % 3:
+            path.rename(path.with_suffix(".pt"))
+
+
+def change_older_files(top: Path) -> None:
+    for number in range(len(SIZES) * 3):
+        path = top / "old" / str(number)
+        for _ in range(2):
+            with path.open(("wb", "ab", "r+b")[number // len(SIZES)], buffering=0) as file:
+                file.write(DATA[: max(10, min(SIZES[number % len(SIZES)], 400_000))])
+
+
+def change_names(top: Path) -> None:
+    (top / "a/b").mkdir(parents=True)
+    (top / "a/link").symlink_to("b")
+    os.link(top / "old/1", top / "a/hard")
+    (top / "old/2").rename(top / "old/3")
+    os.setxattr(top / "old/4", "user.step", b"7")
+    for path in sorted((top / "tree").iterdir())[:-1]:
+        path.unlink()
+
+
+def close_a_duplicate(top: Path) -> None:
+    """Its other descriptor is never closed."""
+    (top / "new").mkdir()
+    fd = os.open(top / "new/f", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC)
+    os.write(fd, DATA[:50_000])
+    os.close(os.dup(fd))
+    leaked.append(fd)
+
+
+leaked: list[int] = []
+
+
+def kill(cluster: Cluster, name: str, victim: str) -> None:
+    """Returns when both processes have ended."""
+    holder = cluster._mounts.pop(name)
+    server = processes.identity(server_of(holder.pid))
+    os.kill(holder.pid if victim == "holder" else server.pid, signal.SIGKILL)
+    assert holder.wait(60) == (-signal.SIGKILL if victim == "holder" else 1)
+    assert processes.wait_end(server, 60)
+
+
+@pytest.fixture
+def point(cluster: Cluster):
+    yield cluster.mount("killed", program=(PATIENT,))
+    while leaked:
+        try:
+            os.close(leaked.pop())
+        except OSError as error:
+            assert error.errno == errno.ENOTCONN
+    cluster.run("umount", cluster.root / "killed", "--state", cluster.state)
+
+
+@pytest.mark.parametrize(
+    ("work", "victim"),
+    [
+        pytest.param(save_new_files, "server", marks=pytest.mark.essential),
+        (change_older_files, "server"),
+        (change_names, "server"),
+        (close_a_duplicate, "server"),
+        (save_new_files, "holder"),
+    ],
+)
+def test_all_that_has_returned_is_committed(cluster: Cluster, mnt: Path, point: Path, tmp_path: Path, work, victim):
+    here = point / mnt.name
+    for top in (tmp_path, here):
+        prepare(top)
+        work(top)
+    kill(cluster, "killed", victim)
+    assert commit_check.is_dead(str(point)), "programs must not write into the directory below"
+    assert not cluster.clients(point)
+    assert contents(mnt) == contents(tmp_path)
+
+
+def contents(top: Path) -> dict:
+    """Times count only if a program has set them."""
+    found = {}
+    for path in top.rglob("*"):
+        stat = path.lstat()
+        data = path.read_bytes() if path.is_file() else None
+        names = os.listxattr(path, follow_symlinks=False) if data is not None else ()
+        links = stat.st_nlink if data is not None else None
+        found[path.relative_to(top)] = stat.st_mode, min(stat.st_mtime_ns, 100), links, hash(data), "user.step" in names
+    return found
+
+
+def test_an_open_file_does_not_survive_in_part(cluster: Cluster, mnt: Path, point: Path):
+    here = point / mnt.name
+    (here / "step").write_bytes(b"41")
+    sync(here / "step")
+    for name in ("step", "new"):
+        leaked.append(os.open(here / name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC))
+        os.write(leaked[-1], b"4")
+    (here / "closed").write_bytes(b"closed")
+    kill(cluster, "killed", "server")
+    assert {path.name: path.read_bytes() for path in mnt.iterdir()} == {"step": b"41", "closed": b"closed"}
+
+
+@pytest.mark.long
+def test_the_successor_waits_for_servers_and_is_replaced_in_its_turn(fresh: Cluster, tmp_path: Path):
+    fresh.up()
+    point = fresh.mount("killed", program=(PATIENT,))
+    for top in (tmp_path, point):
+        save_new_files(top)
+    holder, log = fresh._mounts["killed"], fresh.state / "log/killed.log"
+    fresh.kill("chunkserver")
+    for count in (1, 2):
+        os.kill(server_of(holder.pid), signal.SIGKILL)
+        wait_until(lambda: log.read_text().count("committing its last") == count, "a successor runs")  # noqa: B023 - at once
+    fresh.up()
+    done = shoal("umount", point, "--state", fresh.state)
+    assert "not committed yet" not in done.stderr
+    assert fresh.terminate("killed") == 1
+    assert contents(fresh.point) == contents(tmp_path)
