@@ -82,6 +82,7 @@ _KINDS: Final = (
     _Kind("grants", b"g", "", records.GRANTS, Grants, named=True),
     _Kind("held", b"h", ">Q"),
     _Kind("trash_time", b"q", ">QQ"),
+    _Kind("trash_entry", b"u", ">QQ", records.TRASH_ENTRY, records.TrashEntry),
     _Kind("default_use", b"v", ">BQ", records.QUOTA, Quota),
     _Kind("schedule", b"y", "", records.SCHEDULE, Schedule, named=True),
     _Kind("garbage_time", b"z", ">QQ"),
@@ -93,6 +94,7 @@ _SINGLE: Final = (
     _Kind("history", keys.HISTORY, "", records.HISTORY, records.HistoryRow),
     _Kind("limits", keys.LIMITS, "", records.LIMITS, Limits),
     _Kind("map_epoch", keys.MAP_EPOCH, "", records.MAP_EPOCH, records.MapEpoch),
+    _Kind("trash_times", keys.TRASH_TIMES, "", records.TRASH_TIMES, records.TrashTimes),
     _Kind("upkeep", keys.UPKEEP, "", records.UPKEEP, Upkeep),
 )
 _LEFT_OUT: Final = frozenset({b"N", b"n", b"S", b"s", b"R", b"c", b"p", b"w"})

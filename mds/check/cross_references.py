@@ -158,7 +158,13 @@ def _check_garbage(txn: ReadTxn, findings: Findings) -> Iterator[None]:
 
 
 def _check_trash(txn: ReadTxn, findings: Findings) -> Iterator[None]:
-    """The rows of the trash by inode and by time agree."""
+    """The rows of the trash by inode and by time agree, and each other entry is where its purge looks for it."""
+    for number, (key, value) in enumerate(findings.rows(txn, *keys.all_of(b"u"), _NONE), 1):
+        entry = findings.decoded(records.TRASH_ENTRY, key, value, _NONE)
+        if entry is not None and (not entry.kind or key != keys.trash_entry(entry.row.deleted_ns, entry.inode.ino)):
+            findings.add("wrong-trash", _NONE, "an entry of the trash does not match its key", key)
+        if number % TICK_ROWS == 0:
+            yield
     for number, (key, value) in enumerate(findings.rows(txn, *keys.all_of(b"Q")), 1):
         ino = InodeId(keys.first_field(key))
         row = findings.decoded(records.TRASH, key, value, ino)

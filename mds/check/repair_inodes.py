@@ -294,7 +294,7 @@ def orphan(view: View, finding: Finding) -> Change:
 
 def trash(view: View, finding: Finding) -> Change:
     """An inode with a name, or about to be removed, leaves the trash. One in the trash gets its row by time."""
-    if finding.key[:1] == b"q":
+    if finding.key[:1] in (b"q", b"u"):
         change = Change("remove the stale expiry entry: it is not in the trash")
         view.drop(change, finding.key)
         return change if change.is_repair else gone()

@@ -66,7 +66,9 @@ def _admitted(reach: Reach, session: SessionId, request: Any, made: Mapping[Inod
         ino = getattr(request, field)
         grant = made.get(ino) or _covering(reach, session, ino, needs=WRITE if is_by_handle else 0)
     if isinstance(request, m.RestoreOwn):
-        _check_one_grant(reach, request)
+        _check_one_grant(reach, request.ino, request.origin, request.parent)
+    if isinstance(request, m.PurgeOwn) and reach.find(request.ino) is not None:
+        _check_one_grant(reach, request.ino, request.origin)
     if isinstance(request, m.Create) and reach.find(request.ino) is not None:
         reach.require(request.ino, writes=True, needs=WRITE)  # a retry sets contents and attributes of that file
     if isinstance(request, m.CloneRange) and not _is_own(reach, session, request.source):
@@ -80,9 +82,9 @@ def _admitted(reach: Reach, session: SessionId, request: Any, made: Mapping[Inod
     return _mapped(grant, request) if grant is not None and grant.maps_ids and hasattr(request, "who") else request
 
 
-def _check_one_grant(reach: Reach, request: m.RestoreOwn) -> None:
+def _check_one_grant(reach: Reach, *inos: InodeId) -> None:
     """A removed inode keeps the realm that it had, and so may be under another grant than its directory is now."""
-    if len({reach.require(ino).root for ino in (request.ino, request.origin, request.parent)}) > 1:
+    if len({reach.require(ino).root for ino in inos}) > 1:
         raise reach.refusal()
 
 

@@ -95,8 +95,10 @@ def _bounds(txn: ReadTxn) -> Bounds:
     return bounds_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
-def _purges(inos: Sequence[InodeId]) -> list[m.PurgeTrash]:
-    return [m.PurgeTrash(tuple(inos[at : at + STEP_ITEMS_MAX])) for at in range(0, len(inos), STEP_ITEMS_MAX)]
+def _purges(step: trash_reclaim.Step, cause: m.PurgeCause) -> list[m.PurgeTrash]:
+    size, inos, entries = STEP_ITEMS_MAX, step.inos, step.entries
+    of_inodes = [m.PurgeTrash(inos[at : at + size], (), cause) for at in range(0, len(inos), size)]
+    return [m.PurgeTrash((), entries[at : at + size], cause) for at in range(0, len(entries), size)] + of_inodes
 
 
 class Readable(Protocol):
@@ -273,9 +275,10 @@ class BackgroundPlan:
 
     def empty_trash(self) -> Steps:
         with self._store.read() as txn:
-            due = trash.due(txn, self._clock.now_ns(), TRASH_LIST_MAX)
-        if due:
-            yield Proposal(m.Op.PURGE_TRASH, _purges(due))
+            now_ns = self._clock.now_ns()
+            inos, entries = trash.due(txn, now_ns, TRASH_LIST_MAX), trash.due_entries(txn, now_ns, TRASH_LIST_MAX)
+        if inos or entries:
+            yield Proposal(m.Op.PURGE_TRASH, _purges(trash_reclaim.Step(inos, entries=entries), m.PurgeCause.DUE))
 
     def yield_trash(self) -> Steps:
         """Purge the trash before its time if space is short (:mod:`shoalfs.mds.redundancy.trash_reclaim`)."""
@@ -298,22 +301,23 @@ class BackgroundPlan:
             if not deletion_guard.all_heard(index, state.targets):
                 return
             if is_full:
-                step = trash_reclaim.oldest(txn)
+                step = trash_reclaim.for_full_store(txn, state.trash_tally.count)
             else:
                 history, search = state.history(), searches.get(pools[0])
                 if search is None or not search.goes_on(history):
-                    search = trash_reclaim.Search(pools[0], history, state.sessions.is_open_in_live)
+                    search = trash_reclaim.Search(txn, pools[0], history, state.trash_tally)
                     searches[pools[0]] = search
                 step = search.step(txn, index, history, wanted_bytes, now_ms)
-        if step.inos:
-            which = f"the {len(step.inos)} oldest removed files"
+        if step.inos or step.entries:
+            which = f"{len(step.inos) + len(step.entries)} removed files of those who have most in the trash"
             why = f"targets are {state.nearly_full[0].percent} % full" if state.nearly_full else "a writer needs space"
             text = (
                 f"the metadata store is full: {which} are purged"
                 if is_full
-                else f"{why}: {which} with chunks ({step.freed_bytes >> 20} MiB on disks) are purged"
+                else f"{why}: {which} ({step.freed_bytes >> 20} MiB on disks) are purged"
             )
-            yield Proposal(m.Op.PURGE_TRASH, _purges(step.inos), text, logging.WARNING)
+            cause = m.PurgeCause.FULL_STORE if is_full else m.PurgeCause.FULL_POOL
+            yield Proposal(m.Op.PURGE_TRASH, _purges(step, cause), text, logging.WARNING)
 
     def reap_orphans(self) -> Steps:
         """Remove inodes without a name that no session has open. From this decision on, none may open them."""

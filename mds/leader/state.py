@@ -30,7 +30,7 @@ from shoalfs.mds.redundancy.misplaced_replicas import MisplacedReplicas
 from shoalfs.mds.redundancy.re_replication import ReReplication
 from shoalfs.mds.redundancy.space_pressure import Pressure
 from shoalfs.mds.redundancy.target_table import GarbageWindow, TargetTable
-from shoalfs.mds.redundancy.trash_reclaim import Tally
+from shoalfs.mds.redundancy.trash_tally import Tally
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
@@ -129,7 +129,7 @@ class LeaderState:
         self.reaping.clear()
         self.schedule_failures.clear()
         self.absences = self.nearly_full = ()
-        self.trash_tally = Tally()
+        self.trash_tally = Tally(self.sessions.is_open_in_live)
         self.pressure = Pressure()
         self.coherence = coherence
         self.term = term

@@ -25,3 +25,4 @@ from shoalfs.mds.messages.reads import *
 from shoalfs.mds.messages.records import *
 from shoalfs.mds.messages.sessions import *
 from shoalfs.mds.messages.tiers import *
+from shoalfs.mds.messages.trash import *

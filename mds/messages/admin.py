@@ -1,4 +1,4 @@
-"""Requests of operators and their replies: status, checks, repairs, the trash, dumps."""
+"""Requests of operators and their replies: status, checks, repairs, dumps."""
 
 import enum
 
@@ -7,8 +7,9 @@ from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import ApplyRepair, Upkeep
 from shoalfs.mds.messages.heartbeat import ScrubReport
 from shoalfs.mds.messages.history import SnapshotStatus
-from shoalfs.mds.messages.records import ClusterMap, Credentials, Extent, Inode
+from shoalfs.mds.messages.records import ClusterMap, Extent
 from shoalfs.mds.messages.sessions import SlowTarget
+from shoalfs.mds.messages.trash import TrashReach
 
 
 class GetStatus(Message, frozen=True):
@@ -166,6 +167,7 @@ class MdsStatus(Message, frozen=True):
     pool_usage: tuple[PoolUsage, ...] = ()  # of the pools that the leader has counted
     kept_for_dump: int = 0  # of ``garbage_chunks``, at most: replaced ones that stay for a day after `shoal dump`
     cleartext_networks: tuple[str, ...] = ()  # as in GrantPolicy
+    trash_reach: TrashReach = TrashReach()
 
 
 class ListPoolUsers(Message, frozen=True):
@@ -226,63 +228,6 @@ class NamespaceChecked(Message, frozen=True):
     findings: tuple[Finding, ...]
     extents: tuple[tuple[InodeId, Extent], ...]
     unlisted: tuple[tuple[InodeId, int], ...] = ()
-
-
-class ListTrash(Message, frozen=True):
-    """The oldest entries first, after (``after_ns``, ``after_ino``). Only those that were removed before ``until_ns``,
-    at the path ``below`` or under it, and whose owner is ``uid``; a leader of 0.8.0 ignores these three.
-    ``is_resumable``: the caller goes on at ``reached``, so a page may end before it has an entry. ``search``: any
-    number that is the same for all pages of one search by a user, and for no other."""
-
-    after_ns: int = 0
-    after_ino: int = 0
-    count: int = 1000
-    until_ns: int | None = None
-    below: bytes = b""
-    uid: int | None = None
-    is_resumable: bool = False
-    search: int = 0
-
-
-class ListOwnTrash(Message, frozen=True):
-    """What ``who`` may restore of all that was removed below the directory ``ino``, with paths from there. For a
-    restricted client the leader sets ``grants``, the roots of all its grants; only that of the first is listed."""
-
-    who: Credentials
-    ino: InodeId
-    query: ListTrash
-    grants: tuple[InodeId, ...] = ()
-
-
-class Trashed(Message, frozen=True):
-    """One entry of the trash.
-
-    ``path`` is where it was, as far as its parent directories are known; they may be in the trash themselves.
-    ``parent_trashed``: its parent is in the trash. ``removed_above`` lists all directories above it that are, from the
-    top; a leader of 0.8.0 does not send it. ``remover`` is the user who removed it, if that was recorded.
-    """
-
-    inode: Inode
-    deleted_ns: int
-    parent: InodeId
-    name: bytes
-    path: bytes
-    parent_trashed: bool
-    removed_above: tuple[InodeId, ...] = ()
-    remover: int | None = None
-
-
-class TrashListing(Message, frozen=True):
-    """One page of the trash.
-
-    ``reached``: the time and the inode after which the next page begins; None from a leader of 0.8.0. ``withheld``: how
-    many entries the user has removed, and may not restore.
-    """
-
-    items: tuple[Trashed, ...]
-    eof: bool
-    reached: tuple[int, int] | None = None
-    withheld: int = 0
 
 
 class FindPaths(Message, frozen=True):

@@ -1,9 +1,9 @@
-"""Mutations of the cluster map, the maintenance settings, the trash and the garbage; metadata repairs."""
+"""Mutations of the cluster map, the maintenance settings and the garbage; metadata repairs."""
 
 from shoalfs.base.ids import ChunkId, InodeId, PgId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.quotas import Account, Usage
-from shoalfs.mds.messages.records import ClusterMap, Credentials, Pool, Target, TargetState
+from shoalfs.mds.messages.records import ClusterMap, Pool, Target, TargetState
 
 
 class MapUpdate(ClusterMap, frozen=True):
@@ -118,33 +118,6 @@ class RemovePool(Message, frozen=True):
 class PoolChanged(Message, frozen=True):
     pool: Pool
     map_epoch: int
-
-
-class PurgeTrash(Message, frozen=True):
-    """Remove these inodes from the trash. Inodes that are not in it are ignored."""
-
-    inos: tuple[InodeId, ...]
-
-
-class RestoreTrash(Message, frozen=True):
-    """Restore an inode from the trash as ``name`` in ``parent``; ``parent`` 0: where it was."""
-
-    ino: InodeId
-    parent: InodeId = InodeId(0)
-    name: bytes = b""
-
-
-class RestoreOwn(Message, frozen=True):
-    """Restore an inode from the trash as ``name`` in ``parent``, with the rights of ``who``. ``origin``: the nearest
-    directory above its old name that still exists. The caller has reached both directories. ``only_in_place``: refuse
-    any other name than the old one, because the caller's path may have come to lead elsewhere."""
-
-    who: Credentials
-    ino: InodeId
-    origin: InodeId
-    parent: InodeId
-    name: bytes
-    only_in_place: bool = False
 
 
 class ApplyRepair(Message, frozen=True):

@@ -16,9 +16,7 @@ from shoalfs.mds.messages.admin import (
     FoundPaths,
     GetStatus,
     Inspection,
-    ListOwnTrash,
     ListPoolUsers,
-    ListTrash,
     MdsStatus,
     NamespaceChecked,
     OpenCheck,
@@ -29,7 +27,6 @@ from shoalfs.mds.messages.admin import (
     ReadInspection,
     RepairPlans,
     ResolvePath,
-    TrashListing,
 )
 from shoalfs.mds.messages.cluster import MapUpdate
 from shoalfs.mds.messages.heartbeat import Heartbeat, HeartbeatReply, ReportReplicas
@@ -105,6 +102,7 @@ from shoalfs.mds.messages.sessions import (
     WrittenBack,
 )
 from shoalfs.mds.messages.tiers import Changes, CountReads, FeedCursor, InodeList
+from shoalfs.mds.messages.trash import ListOwnTrash, ListTrash, TrashListing
 
 CLIENT: Final = "client"
 CHUNKSERVER: Final = "chunkserver"

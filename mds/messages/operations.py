@@ -10,9 +10,10 @@ import msgspec
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages import namespace
-from shoalfs.mds.messages.cluster import DiscardChunks, RestoreOwn
+from shoalfs.mds.messages.cluster import DiscardChunks
 from shoalfs.mds.messages.quotas import Account
 from shoalfs.mds.messages.records import Inode
+from shoalfs.mds.messages.trash import PurgeOwn, RestoreOwn
 
 
 class Op(enum.IntEnum):
@@ -62,6 +63,7 @@ class Op(enum.IntEnum):
     RESTORE_TRASH = 64
     REMOVE_POOL = 65
     RESTORE_OWN = 66
+    PURGE_OWN = 67
     SET_QUOTA = 70
     REMOVE_QUOTA = 71
     COUNT_OPEN = 72
@@ -148,6 +150,7 @@ FOOTPRINTS: Final[dict[Op, Footprint]] = {
     Op.SYMLINK: Footprint(namespace.Symlink, Effect.ADDS_NAMES, (_NAME,), is_step=True),
     Op.LINK: Footprint(namespace.Link, Effect.ADDS_NAMES, (_NEW_NAME,), ("ino",), is_step=True),
     Op.RESTORE_OWN: Footprint(RestoreOwn, Effect.ADDS_NAMES, (_NAME,), ("ino", "origin"), is_repeatable=True),
+    Op.PURGE_OWN: Footprint(PurgeOwn, inodes=("origin",), is_repeatable=True),  # no effect: it has no name
     Op.UNLINK: Footprint(namespace.Unlink, Effect.REMOVES_NAMES, (_NAME,), is_step=True),
     Op.RMDIR: Footprint(namespace.Rmdir, Effect.REMOVES_NAMES, (_NAME,), is_step=True),
     Op.RENAME: Footprint(namespace.Rename, Effect.REMOVES_NAMES, (_NAME, _NEW_NAME), is_step=True),
@@ -233,7 +236,7 @@ class Mutate(Message, frozen=True):
     ``heeds_owners``: the client creates files by itself only for the owners that ``Mutated.owners`` allows.
     """
 
-    session: SessionId  # 0 only for OPEN_SESSION, RESTORE_OWN, and commands of chunkservers and operators
+    session: SessionId  # 0 only for OPEN_SESSION, RESTORE_OWN, PURGE_OWN, and commands of chunkservers and operators
     commands: tuple[Command, ...]
     at_once: bool = False
     heeds_owners: bool = False

@@ -11,7 +11,7 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId
-from shoalfs.mds.messages import Credentials, Inode, new_inode
+from shoalfs.mds.messages import REPLACEMENT, Credentials, Inode, Removal, new_inode
 from shoalfs.mds.model import links, scratch, trash, usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -151,18 +151,29 @@ def pool_below(txn: ReadTxn, parent: Inode) -> PoolId:
     return parent.pool
 
 
-def unlinked(txn: Txn, context: Context, who: Credentials, inode: Inode, parent: InodeId, name: bytes) -> Inode:
+def unlinked(
+    txn: Txn,
+    context: Context,
+    who: Credentials,
+    inode: Inode,
+    parent: InodeId,
+    name: bytes,
+    removal: Removal | None = REPLACEMENT,
+) -> Inode:
     """Remove the link ``name`` in ``parent`` (of a directory, all links), and store the inode. Without links, it goes
     to the trash, or becomes an orphan, which keeps its bytes until the last close."""
-    now_ns, remover = context.now_ns, trash.remover(context, who)
     nlink = 0 if inode.is_dir else inode.nlink - 1
-    inode = changed(inode, now_ns, nlink=nlink, parent=links.move(txn, inode, lost=parent))
+    row = records.TrashRow(context.now_ns + context.late_ns, parent, name, who.uid, removal)
+    inode = changed(inode, context.now_ns, nlink=nlink, parent=links.move(txn, inode, lost=parent))
     assert inode.nlink >= 0, inode.ino
     is_scratch = inode.nlink == 0 and scratch.covers(txn, parent)
     if is_scratch:
         inode = msgspec.structs.replace(inode, is_scratch=True)
     store(txn, inode)
-    if inode.nlink == 0 and (is_scratch or not trash.keep(txn, inode, now_ns + context.late_ns, parent, name, remover)):
+    if inode.nlink:
+        if trash.keeps_links(txn, context) and not scratch.covers(txn, parent):
+            trash.keep(txn, context, inode, row)
+    elif is_scratch or not trash.keep(txn, context, inode, row):
         add_orphan(txn, inode)
     return inode
 

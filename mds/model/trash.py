@@ -2,25 +2,58 @@
 
 If a retention time is set (``Upkeep.trash_retention_ms``), an inode that loses its last name keeps everything, and row
 ``Q`` records when that was and what the name was. Programs see the inode as removed; those that have it open go on
-using it. When its time is over, or an operator purges it, it becomes an orphan and is removed after its last close. Or
-it is restored: by an operator, or by a user (`mds/model/access/own_trash.py`).
+using it. When its time is over, or it is purged, it becomes an orphan and is removed after its last close. Or it is
+restored: by an operator, or by a user (`mds/model/access/own_trash.py`).
 
 Removed directories are kept, too, empty as they were. So the path of each file in a removed tree is still known, and
 the tree can be restored from the top.
+
+From cluster version 16 on, each other kind of entry (:class:`~shoalfs.mds.messages.TrashKind`) is a row ``u``. It keeps
+no inode alive, and no other row refers to it. Each entry then has a microsecond of its own, so the times give the order
+of removals, and one time names one entry.
 """
 
-import msgspec
+import heapq
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
-from shoalfs.base.versions import OWN_TRASH
-from shoalfs.mds.messages import Credentials, Inode
+from shoalfs.base.versions import OWN_TRASH, REMOVALS
+from shoalfs.mds.messages import PROGRAM_BYTES_MAX, Inode, TrashKind, TrashPosition
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.records import TrashEntry, TrashRow
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
+_FIRST_TIMES: Final = records.TrashTimes()
 
-def row_of(txn: ReadTxn, ino: InodeId) -> records.TrashRow | None:
+
+def row_of(txn: ReadTxn, ino: InodeId) -> TrashRow | None:
     return records.TRASH.load(txn, keys.trash(ino)) if 0 < ino <= keys.U64_MAX else None
+
+
+def find(txn: ReadTxn, deleted_ns: int, ino: InodeId) -> TrashEntry | None:
+    """The entry at this position. ``deleted_ns`` 0: that of the inode's last name."""
+    if not (0 <= deleted_ns <= keys.U64_MAX and 0 < ino <= keys.U64_MAX):
+        return None
+    if (row := row_of(txn, ino)) is None or deleted_ns not in (0, row.deleted_ns):
+        return records.TRASH_ENTRY.load(txn, keys.trash_entry(deleted_ns, ino))
+    inode = records.INODE.load(txn, keys.inode(ino))
+    return None if inode is None else TrashEntry(TrashKind.INODE, row, inode)  # the check reports a missing inode
+
+
+def positions(txn: ReadTxn, after: tuple[int, int], until_ns: int, tables: bytes = b"qu") -> Iterator[TrashPosition]:
+    """Those of the entries after this one and before this time, the oldest first."""
+    first = keys.trash_by_time(after[0], InodeId(after[1]))[1:] + b"\0"
+    end = max(first, keys.trash_by_time(until_ns, InodeId(0))[1:])
+    ranges = [txn.range(bytes([table]) + first, bytes([table]) + end) for table in tables]
+    return heapq.merge(*(map(_position, rows) for rows in ranges))
+
+
+def _position(row: tuple[bytes, bytes]) -> TrashPosition:
+    return keys.first_field(row[0]), InodeId(keys.second_field(row[0]))
 
 
 def retention_ms(txn: ReadTxn) -> int:
@@ -28,29 +61,54 @@ def retention_ms(txn: ReadTxn) -> int:
     return (upkeep.trash_retention_ms or 0) if upkeep is not None else 0
 
 
-def remover(context: Context, who: Credentials) -> int | None:
-    """The user to record for a removal by ``who``."""
-    return who.uid if OWN_TRASH.is_in(context.cluster_version) else None
+def times(txn: ReadTxn) -> records.TrashTimes:
+    return records.TRASH_TIMES.load(txn, keys.TRASH_TIMES) or _FIRST_TIMES
 
 
-def keep(txn: Txn, inode: Inode, now_ns: int, parent: InodeId, name: bytes, remover_uid: int | None) -> bool:
-    """Put an inode that just lost its last name into the trash. False: no retention time is set."""
+def keeps_links(txn: ReadTxn, context: Context) -> bool:
+    """Whether the trash takes a name that is not the last of its file."""
+    return REMOVALS.is_in(context.cluster_version) and bool(retention_ms(txn))
+
+
+def keep(txn: Txn, context: Context, inode: Inode, row: TrashRow) -> bool:
+    """Put a name that the inode has just lost into the trash, with as much of ``row`` as the cluster's version stores.
+    False: no retention time is set."""
     if not retention_ms(txn):
         return False
-    records.TRASH.store(txn, keys.trash(inode.ino), records.TrashRow(now_ns, parent, name, remover_uid))
-    txn.put(keys.trash_by_time(now_ns, inode.ino), b"")
+    if REMOVALS.is_in(context.cluster_version):
+        before = times(txn)
+        deleted_ns, removal = max(row.deleted_ns, before.last_ns // 1_000 * 1_000 + 1_000), row.removal
+        records.TRASH_TIMES.store(txn, keys.TRASH_TIMES, replace(before, last_ns=deleted_ns))
+        if removal is not None and len(removal.program) > PROGRAM_BYTES_MAX:
+            removal = replace(removal, program=removal.program[:PROGRAM_BYTES_MAX])
+        row = replace(row, deleted_ns=deleted_ns, removal=removal)
+    else:
+        row = replace(row, remover=row.remover if OWN_TRASH.is_in(context.cluster_version) else None, removal=None)
+    if inode.nlink:
+        note(txn, TrashKind.LINK, row, inode)
+        return True
+    records.TRASH.store(txn, keys.trash(inode.ino), row)
+    txn.put(keys.trash_by_time(row.deleted_ns, inode.ino), b"")
     _count(txn, +1)
     return True
 
 
-def take_out(txn: Txn, ino: InodeId, row: records.TrashRow) -> None:
-    """Remove the inode's trash records. The caller decides what happens to the inode."""
-    txn.delete(keys.trash(ino))
-    txn.delete(keys.trash_by_time(row.deleted_ns, ino))
+def note(txn: Txn, kind: TrashKind, row: TrashRow, inode: Inode) -> None:
+    """Add an entry that keeps no inode."""
+    records.TRASH_ENTRY.store(txn, keys.trash_entry(row.deleted_ns, inode.ino), TrashEntry(kind, row, inode))
+
+
+def take_out(txn: Txn, entry: TrashEntry) -> None:
+    """Remove the rows of an entry. The caller decides what happens to its inode."""
+    position = entry.row.deleted_ns, entry.inode.ino
+    if entry.kind is not TrashKind.INODE:
+        txn.delete(keys.trash_entry(*position))
+        return
+    txn.delete(keys.trash(entry.inode.ino))
+    txn.delete(keys.trash_by_time(*position))
     _count(txn, -1)
 
 
 def _count(txn: Txn, delta: int) -> None:
     counters = records.COUNTERS.require(txn, keys.COUNTERS)
-    counters = msgspec.structs.replace(counters, trashed=counters.trashed + delta)
-    records.COUNTERS.store(txn, keys.COUNTERS, counters)
+    records.COUNTERS.store(txn, keys.COUNTERS, replace(counters, trashed=counters.trashed + delta))

@@ -15,6 +15,7 @@ from shoalfs.base.versions import (
     LIMITS,
     OWN_TRASH,
     PARTIAL_LEASES,
+    REMOVALS,
     SCRATCH,
     SILENT_SESSIONS,
     SNAPSHOTS,
@@ -55,7 +56,7 @@ from shoalfs.mds.ops.namespace.link import link
 from shoalfs.mds.ops.namespace.mkdir import mkdir
 from shoalfs.mds.ops.namespace.mknod import mknod
 from shoalfs.mds.ops.namespace.note_reads import note_reads
-from shoalfs.mds.ops.namespace.purge_trash import purge_trash
+from shoalfs.mds.ops.namespace.purge_trash import purge_own, purge_trash
 from shoalfs.mds.ops.namespace.put_file import put_file
 from shoalfs.mds.ops.namespace.reap import reap
 from shoalfs.mds.ops.namespace.removexattr import removexattr
@@ -155,6 +156,7 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.MARK_REALM: Row(MarkRealm, Nothing, mark_realm, m.OPERATORS, NEVER),
     m.Op.MEND: Row(m.ApplyRepair, Nothing, apply_repair, m.OPERATORS, NEVER),
     m.Op.PURGE_TRASH: Row(m.PurgeTrash, Nothing, purge_trash, m.OPERATORS, NEVER),
+    m.Op.PURGE_OWN: Row(m.PurgeOwn, Nothing, purge_own, m.CLIENTS, NEVER, REMOVALS),
     m.Op.RESTORE_TRASH: Row(m.RestoreTrash, m.Entry, restore_trash, m.OPERATORS, NEVER),
     m.Op.RESTORE_OWN: Row(m.RestoreOwn, m.Created, restore_own, m.CLIENTS, NEVER, OWN_TRASH),
     m.Op.REMOVE_POOL: Row(m.RemovePool, m.MapChanged, remove_pool, m.OPERATORS, NEVER),

@@ -121,10 +121,14 @@ def _end_session(txn: ReadTxn, bounds: Bounds, request: m.EndSession) -> int:
     return (slots + 2 * ranges) // _PLAIN_ROWS_PER_ITEM
 
 
-def _restore_own(txn: ReadTxn, bounds: Bounds, request: m.RestoreOwn) -> int:
-    """Estimate the work of a RESTORE_OWN, which reads two rows for each removed directory above the file."""
-    row = trash.row_of(txn, request.ino)
-    return 1 if row is None or trash.row_of(txn, row.parent) is None else 2 * TRASH_DEPTH_MAX // _PLAIN_ROWS_PER_ITEM
+def _own_entry(txn: ReadTxn, bounds: Bounds, request: m.RestoreOwn | m.PurgeOwn) -> int:
+    """Estimate the work of a user's request to the trash. It reads two rows for each removed directory above the name,
+    and to link the file of another user, for each directory above that."""
+    if (entry := trash.find(txn, request.deleted_ns, request.ino)) is None:
+        return 1
+    is_foreign_link = entry.kind is m.TrashKind.LINK and request.who.uid not in (0, entry.inode.uid)
+    ways = is_foreign_link + (trash.row_of(txn, entry.row.parent) is not None)
+    return ways * 2 * TRASH_DEPTH_MAX // _PLAIN_ROWS_PER_ITEM
 
 
 Count = Callable[[ReadTxn, Bounds, Any], int]
@@ -150,8 +154,9 @@ COUNTS: Final[dict[m.Op, Count]] = {
     m.Op.CREATE: _listed("extents"),
     m.Op.MERGE_EXTENTS: _listed("pieces"),
     m.Op.NOTE_READS: _listed("reads"),
-    m.Op.PURGE_TRASH: _listed("inos"),
-    m.Op.RESTORE_OWN: _restore_own,
+    m.Op.PURGE_TRASH: lambda _txn, _bounds, request: len(request.inos) + len(request.entries),
+    m.Op.RESTORE_OWN: _own_entry,
+    m.Op.PURGE_OWN: _own_entry,
     m.Op.FINISH_WRITES: _listed("inos"),
     m.Op.MARK_REALM: _listed("names"),
     m.Op.MEND: _listed("seen"),

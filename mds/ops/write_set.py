@@ -110,7 +110,8 @@ def _add(found: WriteSet, ino: InodeId | None) -> None:
 
 
 def restore(txn: ReadTxn, request: m.RestoreTrash, found: WriteSet) -> None:
-    row = trash.row_of(txn, request.ino)
+    entry = trash.find(txn, request.deleted_ns, request.ino) or trash.find(txn, 0, request.ino)
+    row = None if entry is None else entry.row
     parent, name = (request.parent, request.name) if request.parent or row is None else (row.parent, row.name)
     found.names.add((parent, name))
     found.inodes |= {parent, request.ino}

@@ -14,7 +14,18 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import TRASH_DEPTH_MAX, TRASH_LIST_MAX
 from shoalfs.base.snapshot_numbers import is_shown
-from shoalfs.mds.messages import ROOT_CREDENTIALS, Credentials, Inode, ListOwnTrash, ListTrash, Trashed, TrashListing
+from shoalfs.mds.messages import (
+    ROOT_CREDENTIALS,
+    Credentials,
+    Inode,
+    ListOwnTrash,
+    ListTrash,
+    Trashed,
+    TrashKind,
+    TrashListing,
+    TrashPosition,
+    TrashReach,
+)
 from shoalfs.mds.model import dentry, trash
 from shoalfs.mds.model.access import own_trash, realm
 from shoalfs.mds.query.directory_names import Budget, BudgetSpentError, DirectoryNames
@@ -27,7 +38,7 @@ _SEARCHES_MAX: Final = 10_000
 _PATH_BYTES_MAX: Final = 4096
 _REPLY_BYTES_MAX: Final = 512 << 10
 _OWN_REPLY_BYTES_MAX: Final = 52 << 10  # with the entry that exceeds it, a page still fits into an extended attribute
-_ENTRY_BYTES: Final = 250  # encoded, at most, without names, access control lists and directories
+_ENTRY_BYTES: Final = 310  # encoded, at most, without names, access control lists and directories
 
 
 Position = tuple[int, int]
@@ -55,8 +66,22 @@ class Searches:
 
 def due(txn: ReadTxn, now_ns: int, count: int) -> tuple[InodeId, ...]:
     """Up to ``count`` inodes whose retention is over, the oldest first."""
-    end = keys.trash_by_time(max(0, now_ns - trash.retention_ms(txn) * 1_000_000), InodeId(0))
-    return tuple(InodeId(keys.second_field(key)) for key, _ in islice(txn.range(keys.all_of(b"q")[0], end), count))
+    return tuple(ino for _, ino in islice(trash.positions(txn, (0, 0), _kept_since_ns(txn, now_ns), b"q"), count))
+
+
+def due_entries(txn: ReadTxn, now_ns: int, count: int) -> tuple[TrashPosition, ...]:
+    """As :func:`due`, for the entries that keep no inode."""
+    return tuple(islice(trash.positions(txn, (0, 0), _kept_since_ns(txn, now_ns), b"u"), count))
+
+
+def reach(txn: ReadTxn, now_ns: int) -> TrashReach:
+    oldest_ns, _ = next(trash.positions(txn, (0, 0), keys.U64_MAX, b"q"), (0, 0))
+    times, since_ns = trash.times(txn), _kept_since_ns(txn, now_ns)
+    return TrashReach(oldest_ns, *(at_ns if at_ns > since_ns else 0 for at_ns in (times.purged_ns, times.dropped_ns)))
+
+
+def _kept_since_ns(txn: ReadTxn, now_ns: int) -> int:
+    return max(0, now_ns - trash.retention_ms(txn) * 1_000_000)
 
 
 def list_trash(txn: ReadTxn, request: ListTrash, names: DirectoryNames | None = None) -> TrashListing:
@@ -118,47 +143,58 @@ class _View:
         self.last_counted: Position | None = None
 
     def page(self, query: ListTrash, after: Position, bytes_max: int) -> TrashListing:
-        reached = after
-        first = keys.trash_by_time(reached[0], InodeId(reached[1])) + b"\0"
-        end = keys.trash_by_time(_clamped(keys.U64_MAX if query.until_ns is None else query.until_ns), InodeId(0))
+        reached, is_last = after, False
+        until_ns = _clamped(keys.U64_MAX if query.until_ns is None else query.until_ns)
         count, size_bytes, items = max(1, min(query.count, TRASH_LIST_MAX)), 0, list[Trashed]()
-        for key, _ in self._txn.range(first, max(first, end)):
+        for position in trash.positions(self._txn, after, until_ns):
             if len(items) == count or size_bytes > bytes_max or self._budget.rows <= 0:
                 break
             try:
-                item = self._item(InodeId(keys.second_field(key)), query)
+                item = self._item(position, query)
             except BudgetSpentError:
                 break
-            reached = keys.first_field(key), keys.second_field(key)
+            reached = position
             if item is not None:
                 items.append(item)
                 size_bytes += _ENTRY_BYTES + len(item.path) + len(item.name) + 9 * len(item.removed_above)
         else:
-            return TrashListing(tuple(items), True, reached, self._withheld)
-        return TrashListing(tuple(items), False, reached, self._withheld)
+            is_last = True
+        return TrashListing(tuple(items), is_last, reached, self._withheld, trash.times(self._txn).dropped_ns)
 
-    def _item(self, ino: InodeId, query: ListTrash) -> Trashed | None:
-        inode, row = self._load(ino)
-        if row is None or inode is None or query.uid not in (None, inode.uid):  # the check reports a missing row
+    def _item(self, position: TrashPosition, query: ListTrash) -> Trashed | None:
+        self._budget.rows -= 3
+        if (entry := trash.find(self._txn, *position)) is None or query.uid not in (None, entry.inode.uid):
             return None
-        is_own = own_trash.is_own(self._who, inode, row)
-        if not (is_own or row.remover == self._who.uid) or not self._is_covered(inode):
+        inode, row = entry.inode, entry.row
+        is_own, has_removed = own_trash.is_own(self._who, inode, row), row.remover == self._who.uid
+        if not (is_own or has_removed) or not self._is_covered(inode):
             return None
-        if (place := self._place(row.parent)) is None:
+        if (kind := self._present_kind(entry)) is None or (place := self._place(row.parent)) is None:
             return None
         path = place.path + b"/" + row.name
         if query.below and path != query.below and not path.startswith(query.below + b"/"):
             return None
         is_listed = is_own and (place.inode is None or own_trash.may_take(self._who, place.inode, inode))
-        if is_listed or row.remover == self._who.uid:
-            self.last_counted = row.deleted_ns, ino
+        is_listed = is_listed and (query.has_kinds or kind is TrashKind.INODE)
+        if is_listed or (has_removed and kind in (TrashKind.INODE, TrashKind.LINK)):
+            self.last_counted = position
             self._withheld += not is_listed
         if not is_listed:
             return None
         shown = replace(inode, acl=b"", default_acl=b"")  # they might not fit into a page
-        return Trashed(
-            shown, row.deleted_ns, row.parent, row.name, path, bool(place.removed), place.removed, row.remover
-        )
+        where = row.parent, row.name, path, bool(place.removed), place.removed
+        return Trashed(shown, row.deleted_ns, *where, row.remover, row.removal, kind)
+
+    def _present_kind(self, entry: records.TrashEntry) -> TrashKind | None:
+        """A link is lost with its file. None: a restored directory has left its place, so the entry means nothing."""
+        if entry.kind is TrashKind.LINK:
+            file, row = self._load(entry.inode.ino)
+            return TrashKind.LINK if file is not None and (file.nlink or row) else TrashKind.PURGED
+        if entry.kind is TrashKind.RESTORED:
+            self._budget.rows -= 1
+            named = records.DENTRY.load(self._txn, keys.dentry(entry.row.parent, entry.row.name))
+            return entry.kind if named is not None and named.ino == entry.inode.ino else None
+        return entry.kind
 
     def _load(self, ino: InodeId) -> tuple[Inode | None, records.TrashRow | None]:
         self._budget.rows -= 3

@@ -4,13 +4,16 @@ Users do not expect a filesystem to refuse writes while it keeps removed files, 
 there is space (docs/internals/space.md). The space of purged files is free once their chunks are
 deleted, so purging begins some percent before writes are refused. `mds/space/reclaim.py` decides how much has to go.
 
+The user who has most in the trash loses first, the oldest files first. So one who replaces a checkpoint every hour does
+not cost the others their few files.
+
 Nothing is purged while deletion is suspended.
 """
 
+import heapq
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import islice
 from typing import Final
 
 from shoalfs.base.ids import InodeId, PoolId, TargetId
@@ -23,7 +26,8 @@ from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy import pool_overlap
 from shoalfs.mds.redundancy.freed_space import FreedSpace
 from shoalfs.mds.redundancy.target_table import TargetTable, Usage
-from shoalfs.mds.store import keys, records
+from shoalfs.mds.redundancy.trash_tally import Count, Tally
+from shoalfs.mds.store import keys
 from shoalfs.mds.store.txn import ReadTxn
 
 _ROWS_MAX: Final = 4 * TRASH_LIST_MAX  # that are read in one step, about
@@ -38,6 +42,7 @@ class Step:
 
     inos: tuple[InodeId, ...] = ()
     freed_bytes: int = 0
+    entries: tuple[m.TrashPosition, ...] = ()  # that keep no inode
 
 
 def nearly_full(index: MapIndex, targets: TargetTable) -> tuple[m.NearlyFull, ...]:
@@ -61,30 +66,52 @@ def _fuller(fill: dict[TargetId, int]) -> Iterator[tuple[int, set[TargetId]]]:
         yield least, {target for target, percent in fill.items() if percent >= least}
 
 
-def oldest(txn: ReadTxn) -> Step:
-    """The oldest entries of all kinds, as many as may go at a time, for a full metadata store."""
-    return Step(tuple(inode.ino for _, inode in islice(_from(txn, (0, 0)), TRASH_LIST_MAX)))
+def for_full_store(txn: ReadTxn, count: Count) -> Step:
+    """The oldest entries, of all kinds, of the user who has the most; as many as may go at a time."""
+    if not count.users:
+        return Step()
+    uid, user = max(count.users.items(), key=lambda one: one[1].entries)
+    inos, others = list[InodeId](), list[m.TrashPosition]()
+    for rows, position in enumerate(trash.positions(txn, user.after, keys.U64_MAX)):
+        if rows >= _ROWS_MAX or len(inos) + len(others) >= TRASH_LIST_MAX:
+            user.entries -= len(inos) + len(others)
+            break
+        user.after = position
+        if (entry := trash.find(txn, *position)) is None or entry.inode.uid != uid:
+            continue
+        if entry.kind is m.TrashKind.INODE:
+            inos.append(entry.inode.ino)
+        else:
+            others.append(position)
+    else:
+        user.entries = 0
+    return Step(tuple(inos), entries=tuple(others))
 
 
 class Search:
-    """Goes through the trash, oldest first, for files whose purge frees space on the targets of a pool. One whose
-    chunks a snapshot, a clone or a living client keeps is passed over."""
+    """Goes through the trash for files whose purge frees space on the targets of a pool. One whose chunks a snapshot, a
+    clone or a living client keeps is passed over, and no longer counts for its owner."""
 
-    def __init__(self, pool: PoolId, history: History, is_open: Callable[[InodeId], bool]) -> None:
+    def __init__(self, txn: ReadTxn, pool: PoolId, history: History, tally: Tally) -> None:
         self._pool = pool
         self._snapshots = {one.generation for one in history.living}
-        self._is_open = is_open
+        self._tally = tally
+        self._count = tally.count
+        self._is_open = tally.is_open
+        newest = next(iter(txn.range(*keys.all_of(b"q"), reverse=True)), None)
+        self._newest_ns = 0 if newest is None else keys.first_field(newest[0])
         self._freed = FreedSpace(_END_ROWS)
-        self._after = 0, 0
+        self._sharing: set[PoolId] = set()
+        self._seen_files, self._seen_bytes = Counter[int](), Counter[int]()  # by user
         self._opened: set[InodeId] = set()
         self._has_passed_over = False
-        self._ended: tuple[int, int] | None = None  # when, and how many entries the trash had
+        self._ended: tuple[int, int, int] | None = None  # when, and how many entries and bytes the trash had
 
     def is_spent(self, txn: ReadTxn, history: History) -> bool:
         """Whether it has found nothing at the end, and nothing is known to have changed that."""
         if self._ended is None or self._ended[1] != scans.counts(txn).trashed:
             return False
-        return not self._is_outdated(history)
+        return self._tally.bytes_in(self._sharing) <= self._ended[2] and not self._is_outdated(history)
 
     def _is_outdated(self, history: History) -> bool:
         living = {one.generation for one in history.living}
@@ -96,32 +123,51 @@ class Search:
         return is_old or not self.is_spent(txn, history)
 
     def goes_on(self, history: History) -> bool:
-        """Whether this search can continue. If not, a new one has to begin at the oldest file."""
+        """Whether this search can continue. If not, a new one has to begin at the oldest files."""
         return self._ended is None and not self._is_outdated(history)
 
     def step(self, txn: ReadTxn, index: MapIndex, history: History, wanted_bytes: int, now_ms: int) -> Step:
-        """The next files, as many as take ``wanted_bytes`` on the disks."""
-        sharing = pool_overlap.pools_on(index, pool_overlap.targets_of(index, [self._pool]))
+        """The next files, as many as take ``wanted_bytes`` on the disks. None until it is known who has most."""
+        is_counted = self._count.add(txn, index, _ROWS_MAX)
+        if not is_counted and self._count.after[0] < self._newest_ns:
+            return Step()
+        self._sharing = pool_overlap.pools_on(index, pool_overlap.targets_of(index, [self._pool]))
         self._snapshots.update(one.generation for one in history.living)
-        inos, freed_bytes, rows = dict[InodeId, None](), 0, 0
-        for place, inode in _from(txn, self._after):
-            if freed_bytes >= wanted_bytes or len(inos) >= TRASH_LIST_MAX or rows >= _ROWS_MAX:
+        inos, freed_bytes, rows, files = dict[InodeId, None](), 0, 0, self._in_turn()
+        while freed_bytes < wanted_bytes and len(inos) < TRASH_LIST_MAX and rows < _ROWS_MAX:
+            if (ino := next(files, None)) is None:
+                if is_counted:
+                    self._ended = now_ms, scans.counts(txn).trashed - len(inos), self._tally.bytes_in(self._sharing)
                 break
-            self._after = place
-            if inode.extents and self._is_open(inode.ino):
-                self._has_passed_over, rows = True, rows + 1
-                if len(self._opened) < _OPENED_MAX:
-                    self._opened.add(inode.ino)
+            rows += 1
+            if ino in inos or (entry := trash.find(txn, 0, ino)) is None:
                 continue
-            freed = self._freed.of(txn, index, history, inode, sharing)
+            if self._is_open(ino):
+                self._has_passed_over = True
+                if len(self._opened) < _OPENED_MAX:
+                    self._opened.add(ino)
+                continue
+            freed = self._freed.of(txn, index, history, entry.inode, self._sharing)
             self._has_passed_over |= freed.is_shared
             rows += freed.rows
             if freed.size_bytes:
-                inos.update(dict.fromkeys([*(one for one in freed.partners if trash.row_of(txn, one)), inode.ino]))
+                inos.update(dict.fromkeys([*(one for one in freed.partners if trash.row_of(txn, one)), ino]))
                 freed_bytes += freed.size_bytes
-        else:
-            self._ended = now_ms, scans.counts(txn).trashed - len(inos)
         return Step(tuple(inos), freed_bytes)
+
+    def _in_turn(self) -> Iterator[InodeId]:
+        """The files that were not seen yet: each time the oldest of the user who has most left in these pools."""
+        users, sharing = self._count.users, self._sharing
+        turns = [(self._seen_bytes[uid] - user.bytes_in(sharing), uid) for uid, user in users.items()]
+        heapq.heapify(turns)
+        while turns:
+            minus_bytes, uid = heapq.heappop(turns)
+            if (file := users[uid].file(self._seen_files[uid])) is not None:
+                size_bytes = 0 if sharing.isdisjoint(file.pools) else file.size_bytes
+                self._seen_files[uid] += 1
+                self._seen_bytes[uid] += size_bytes
+                heapq.heappush(turns, (minus_bytes + size_bytes, uid))
+                yield file.ino
 
 
 def _usages(index: MapIndex, targets: TargetTable) -> Iterator[tuple[TargetId, Usage]]:
@@ -134,46 +180,3 @@ def _usages(index: MapIndex, targets: TargetTable) -> Iterator[tuple[TargetId, U
 def _percent(usage: Usage) -> int:
     """How full the target is, in percent. A target without capacity counts as full."""
     return usage.used_bytes * 100 // usage.capacity_bytes if usage.capacity_bytes else 100
-
-
-def _from(txn: ReadTxn, after: tuple[int, int]) -> Iterator[tuple[tuple[int, int], m.Inode]]:
-    """The inodes in the trash after ``after`` (time, inode), the oldest first."""
-    first = keys.trash_by_time(after[0], InodeId(after[1])) + b"\0"
-    for key, _ in txn.range(first, keys.all_of(b"q")[1]):
-        place = keys.first_field(key), keys.second_field(key)
-        inode = records.INODE.load(txn, keys.inode(InodeId(place[1])))
-        if inode is not None and trash.row_of(txn, inode.ino) is not None:
-            yield place, inode
-
-
-class Tally:
-    """The size of the trash, added up a few files at a time. No record has it, because removed files that are still
-    open can grow."""
-
-    def __init__(self) -> None:
-        self.total_bytes: int | None = 0
-        self._after = 0, 0
-        self._totals, self._sums = Counter[frozenset[PoolId]](), Counter[frozenset[PoolId]]()  # bytes
-        self._counted_files = 0  # as of the last total
-        self._due_ms = 0
-
-    def bytes_in(self, pools: set[PoolId]) -> int:
-        """Return the size of the removed files with chunks in any of these pools."""
-        return sum(size_bytes for there, size_bytes in self._totals.items() if there & pools)
-
-    def look(self, txn: ReadTxn, index: MapIndex, now_ms: int, count: int, rest_ms: int) -> None:
-        """Add up to ``count`` more inodes. A new total begins when the number of entries has changed, and after
-        ``rest_ms``."""
-        trashed = scans.counts(txn).trashed
-        if self._after == (0, 0) and trashed == self._counted_files and now_ms < self._due_ms:
-            return
-        if not self._counted_files and trashed:
-            self.total_bytes = None
-        seen = 0
-        for seen, (place, inode) in enumerate(_from(txn, self._after), start=1):
-            if seen > count:
-                return
-            self._after = place
-            self._sums[pool_overlap.pools_of_file(txn, index, inode)] += inode.used_bytes
-        self.total_bytes, self._counted_files, self._due_ms = self._sums.total(), trashed, now_ms + rest_ms
-        self._after, self._totals, self._sums = (0, 0), self._sums, Counter()

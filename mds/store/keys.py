@@ -21,6 +21,7 @@ key   fields (bits)                  value
 ``h`` inode (64)                     empty: nlink is 0, the inode counts in quotas until its last close
 ``Q`` inode (64)                     TrashRow: nlink is 0, the inode is kept until its retention is over
 ``q`` time (64), inode (64)          empty: the same, oldest first
+``u`` time (64), inode (64)          TrashEntry that keeps no inode: `mds/model/trash.py`
 ``K`` chunk (64)                     ChunkUse: number of extents that use the chunk, its length
 ``Z`` chunk (64)                     GarbageRow: since when no extent uses the chunk
 ``z`` time (64), chunk (64)          empty: the same, oldest first
@@ -43,7 +44,8 @@ key   fields (bits)                  value
 ``p`` inode (64), parent (64), name  empty: the same as ``D``, by inode, while the change log is on
 ``w`` session (64), inode (64)       Unfinished: a write that is not in the change log yet
 ``M`` name                           one row each: ``format``, ``map_epoch``, ``counters``, ``applied``,
-                                     ``members``, ``upkeep``, ``grant_policy``, ``history``, ``change_log``, ``limits``
+                                     ``members``, ``upkeep``, ``grant_policy``, ``history``, ``change_log``, ``limits``,
+                                     ``trash``
 ===== ============================== ========================================================================
 """
 
@@ -74,6 +76,7 @@ GRANT_POLICY: Final = b"Mgrant_policy"
 HISTORY: Final = b"Mhistory"
 CHANGE_LOG: Final = b"Mchange_log"
 LIMITS: Final = b"Mlimits"
+TRASH_TIMES: Final = b"Mtrash"
 
 KEPT_TABLES: Final = frozenset(b"ADEHILX")
 """The tables of which snapshots keep rows. Each key begins with an inode, and none has a zero byte in a name."""
@@ -91,6 +94,7 @@ orphan: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"O")
 held: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"h")
 trash: Final[Callable[[InodeId], bytes]] = partial(_U64.pack, b"Q")
 trash_by_time: Final[Callable[[int, InodeId], bytes]] = partial(_U64_U64.pack, b"q")
+trash_entry: Final[Callable[[int, InodeId], bytes]] = partial(_U64_U64.pack, b"u")
 chunk_use: Final[Callable[[ChunkId], bytes]] = partial(_U64.pack, b"K")
 garbage: Final[Callable[[ChunkId], bytes]] = partial(_U64.pack, b"Z")
 garbage_by_time: Final[Callable[[int, ChunkId], bytes]] = partial(_U64_U64.pack, b"z")

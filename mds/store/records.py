@@ -20,6 +20,7 @@ from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot
 from shoalfs.mds.messages.jobs import Limits
 from shoalfs.mds.messages.membership import Members
+from shoalfs.mds.messages.trash import Removal, TrashKind
 from shoalfs.mds.store.row_checksum import readable
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
@@ -72,13 +73,31 @@ class ChunkUse(Message, frozen=True, gc=False):
 class TrashRow(Message, frozen=True):
     """The row of an inode in the trash: when it lost its last name, and what that name was.
 
-    ``remover`` is the user who removed it, from cluster version 15 on.
+    ``remover`` is the user who removed it, from cluster version 15 on. ``removal`` is the process, from version 16 on,
+    if its client has named it.
     """
 
     deleted_ns: int
     parent: InodeId
     name: bytes
     remover: int | None = None
+    removal: Removal | None = None
+
+
+class TrashEntry(Message, frozen=True):
+    """An entry of the trash. In a row ``u`` the kind is not INODE, and ``inode`` is as it was when the row was made."""
+
+    kind: TrashKind
+    row: TrashRow
+    inode: Inode
+
+
+class TrashTimes(Message, frozen=True):
+    """The time of the newest entry that the trash has had, and those of :class:`~shoalfs.mds.messages.TrashReach`."""
+
+    last_ns: int = 0
+    purged_ns: int = 0
+    dropped_ns: int = 0
 
 
 class GarbageRow(Message, frozen=True):
@@ -265,7 +284,9 @@ USAGE: Final = Codec(Usage)
 QUOTA: Final = Codec(Quota, optional_from="evict_above_bytes", later_from="default_ns")
 CHUNK_USE: Final = Codec(ChunkUse, optional_from="kept")
 GARBAGE: Final = Codec(GarbageRow, optional_from="scratch", later_from="size_bytes")
-TRASH: Final = Codec(TrashRow, optional_from="remover")
+TRASH: Final = Codec(TrashRow, optional_from="remover", later_from="removal")
+TRASH_ENTRY: Final = Codec(TrashEntry)
+TRASH_TIMES: Final = Codec(TrashTimes)
 RANGE: Final = Codec(RangeRow)
 SESSION: Final = Codec(SessionRow, optional_from="is_silent")
 RECORDED: Final = Codec(Recorded)

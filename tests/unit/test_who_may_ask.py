@@ -67,7 +67,7 @@ def test_what_only_the_leader_proposes():
 
 def test_a_mount_needs_a_session_for_all_but_to_open_one_and_to_restore():
     without = {op for op, row in OPERATIONS.items() if row.session is not ALWAYS and m.CLIENT in row.senders}
-    assert without == {m.Op.OPEN_SESSION, m.Op.END_SESSION, m.Op.RESTORE_OWN}
+    assert without == {m.Op.OPEN_SESSION, m.Op.END_SESSION, m.Op.RESTORE_OWN, m.Op.PURGE_OWN}
 
 
 def test_only_operators_see_who_is_connected():

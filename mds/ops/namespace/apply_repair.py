@@ -14,7 +14,7 @@ from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import LOST_FOUND
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import REMOVED_BYTES, SNAPSHOTS
+from shoalfs.base.versions import REMOVALS, REMOVED_BYTES, SNAPSHOTS
 from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, ApplyRepair, Inode, SnapshotState, Usage
 from shoalfs.mds.model import dentry, usage
 from shoalfs.mds.model import inode as inodes
@@ -41,7 +41,7 @@ _WRITTEN: Final[dict[bytes, records.Codec[Any] | None]] = {
     b"n": None,
     b"s": None,
 }
-_DELETED: Final = frozenset(bytes([byte]) for byte in b"DEKZzOQqLXCARNnsHWBh")
+_DELETED: Final = frozenset(bytes([byte]) for byte in b"DEKZzOQquLXCARNnsHWBh")
 _COUNTED: Final = frozenset(
     {
         "inodes",
@@ -75,6 +75,8 @@ def apply_repair(txn: Txn, context: Context, request: ApplyRepair) -> Nothing:
         raise BadMessage("a repair changes a counter that no repair changes")
     if any(key[:1] == b"h" for key in (*dict(request.put), *request.delete)) and not usage.is_strict(txn):
         raise BadMessage("a repair changes a row that this cluster does not have")
+    if any(key[:1] == b"u" for key in request.delete) and not REMOVALS.is_in(context.cluster_version):
+        raise BadMessage("a repair deletes a row that no repair deletes")
     if len(request.usage) > 1 or not all(_is_correction(txn, *one) for one in request.usage):
         raise BadMessage("a repair corrects the usage of one account at most, to numbers that can be stored")
     counters = inodes.load_counters(txn)

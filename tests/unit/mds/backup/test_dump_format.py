@@ -64,7 +64,8 @@ def md():
     md.create(b"orphan")
     md.do(m.Unlink(ROOT, ROOT_INODE, b"orphan"))
     md.do(m.Upkeep(brake_percent=7, trash_retention_ms=5_000_000), session=0)
-    md.create(b"trashed")
+    md.do(m.Link(ROOT, md.create(b"trashed").ino, ROOT_INODE, b"trashed link"))
+    md.do(m.Unlink(ROOT, ROOT_INODE, b"trashed link"))
     md.do(m.Unlink(ROOT, ROOT_INODE, b"trashed", stays_open=True))
     return md
 

@@ -30,7 +30,7 @@ def test_every_method_of_clients_has_a_rule_or_is_refused_on_purpose():
 
 
 def test_every_inode_in_an_operation_of_clients_is_checked():
-    apart = {(m.Create, "ino"), (m.PutFile, "ino"), (m.CloneRange, "source")}
+    apart = {(m.Create, "ino"), (m.PutFile, "ino"), (m.CloneRange, "source"), (m.PurgeOwn, "ino")}
     of_clients = {op: row.request for op, row in OPERATIONS.items() if m.CLIENT in row.senders}
     assert of_clients == {op: footprint.request for op, footprint in m.FOOTPRINTS.items()}
     for op, request in of_clients.items():

@@ -1,20 +1,23 @@
 """What a user sees of the trash, and may restore: by the rules of the leader, also under grants."""
 
 import errno
+from itertools import permutations
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+from harness.in_process.mending import Desk
 from harness.in_process.metadata import ALICE, BOB, ROOT, Metadata, command
 from shoalfs.base.errors import NotAllowed, PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.versions import OWN_TRASH
+from shoalfs.base.versions import OWN_TRASH, REMOVALS
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, replies, requests
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.messages import acl
 from shoalfs.mds.messages.grants import Grant, Grants, IdRange, MarkRealm
+from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import trash
 from shoalfs.mds.query.directory_names import DirectoryNames
@@ -163,14 +166,112 @@ def test_new_place_is_checked_as_for_a_rename(md):
     assert restore(md, ALICE, foreign, md.team, b"d") == 0
 
 
-def test_hard_link_comes_back_only_where_its_last_name_was(md):
+def entries(md, who=ROOT):
+    return {item.name: item for item in page(md, who, has_kinds=True).items}
+
+
+def restore_entry(md, who, item, origin=None):
+    """The errno, or 0."""
+    try:
+        md.do(
+            m.RestoreOwn(who, item.inode.ino, origin or item.parent, item.parent, item.name, True, item.deleted_ns),
+            session=0,
+        )
+    except PosixError as error:
+        return error.errno
+    assert md.findings() == []
+    return 0
+
+
+def linked(md, *names, owner=ALICE, mode=0o664, first=None):
+    """A file whose first name is in ``first``, with these further names in the team's directory."""
+    ino = md.create(b"first", parent=first or md.team).ino
+    md.do(m.SetAttr(ROOT, ino, mode=mode, uid=owner.uid, gid=TEAM))
+    for name in names:
+        md.do(m.Link(ROOT, ino, md.team, name))
+    return ino
+
+
+@pytest.mark.parametrize("order", list(permutations([b"first", b"a", b"b"])))
+def test_every_name_of_a_hard_link_comes_back_in_any_order(md, order):
+    ino = linked(md, b"a", b"b")
+    md.entry(
+        [(md.session, command(m.Unlink(ALICE, md.team, name), seq=next(md.seq))) for name in (b"first", b"a", b"b")]
+    )
+    found = entries(md, ALICE)
+    assert [one.kind for one in found.values()] == [m.TrashKind.LINK, m.TrashKind.LINK, m.TrashKind.INODE]
+    assert len({one.deleted_ns // 1_000 for one in found.values()}) == 3, "a time names one entry"
+    assert (seen(md, ALICE), page(md, ALICE).withheld) == ([b"/team/b"], 2), "an older program learns of the others"
+    assert [restore_entry(md, ALICE, found[name]) for name in order] == [0, 0, 0]
+    assert (md.read(inodes.load, ino).nlink, entries(md)) == (3, {})
+
+
+def test_owner_does_not_learn_the_name_of_a_link_in_a_private_directory(md):
     home = directory(md, b"bob", 0o700, uid=BOB.uid)
-    ino = md.create(b"f", parent=md.team, who=ALICE).ino
-    md.do(m.Link(BOB, ino, home, b"private name"))
-    md.do(m.Unlink(ALICE, md.team, b"f"))
+    md.do(m.Link(BOB, linked(md), home, b"private name"))
     md.do(m.Unlink(BOB, home, b"private name"))
-    assert (seen(md, ALICE), restore(md, ALICE, ino, md.team, b"f")) == ([], errno.ENOENT)
-    assert restore(md, BOB, ino, home, b"private name") == 0
+    assert (list(entries(md, ALICE)), list(entries(md, BOB))) == ([], [b"private name"])
+    assert restore_entry(md, BOB, entries(md, BOB)[b"private name"]) == 0
+
+
+@pytest.mark.parametrize(
+    ("file_mode", "directory_mode", "code"),
+    [(0o664, 0o755, 0), (0o644, 0o755, errno.EPERM), (0o4666, 0o755, errno.EPERM), (0o666, 0o700, errno.EPERM)],
+)
+def test_link_to_the_file_of_another_user_needs_the_rights_of_today(md, file_mode, directory_mode, code):
+    home = directory(md, b"alice", 0o755, uid=ALICE.uid)
+    ino = linked(md, b"shared", first=directory(md, b"inner", 0o755, home))
+    md.do(m.Unlink(BOB, md.team, b"shared"))
+    md.do(m.SetAttr(ALICE, home, mode=directory_mode))
+    md.do(m.SetAttr(ALICE, ino, mode=file_mode, size_bytes=77))
+    item = entries(md, BOB)[b"shared"]
+    assert item.inode.size_bytes == 0, "it shows nothing of the file as it is now"
+    assert restore_entry(md, BOB, item) == code
+    assert restore_entry(md, ALICE, item) == 0
+
+
+def test_link_whose_file_is_gone_is_shown_as_purged_and_expires(md):
+    ino = linked(md, b"link")
+    for name in (b"link", b"first"):
+        md.do(m.Unlink(ALICE, md.team, name))
+    md.do(m.PurgeTrash((ino,)), session=0)
+    for _ in ("an orphan", "reaped"):
+        (item,) = entries(md, ALICE).values()
+        assert (item.kind, restore_entry(md, ALICE, item)) == (m.TrashKind.PURGED, errno.ENOENT)
+        md.do(m.Reap(ino), session=0)
+    due = md.read(lambda txn, _: trash.due_entries(txn, md.now_ns + 3_600 * 10**9, 10), None)
+    md.do(m.PurgeTrash((), due), session=0)
+    assert (entries(md), md.findings()) == ({}, [])
+
+
+async def test_check_finds_and_repair_drops_an_entry_that_would_never_expire(md):
+    ino = linked(md, b"link")
+    md.do(m.Unlink(ALICE, md.team, b"link"))
+    with md.store.write() as txn:
+        txn.put(keys.trash_entry(5, ino), txn.get(keys.trash_entry(md.now_ns, ino)))
+    assert [one.kind for one in md.findings()] == ["wrong-trash"]
+    await Desk(md).repair(apply=True)
+    assert (md.findings(), list(entries(md))) == ([], [b"link"])
+
+
+def purge(md, who, item, origin):
+    """The errno, or 0."""
+    try:
+        md.do(m.PurgeOwn(replace(who, is_checked=True), item.inode.ino, item.deleted_ns, origin), session=0)
+    except PosixError as error:
+        return error.errno
+    return 0
+
+
+def test_only_the_owner_purges_and_only_where_the_mount_reaches(md):
+    volume = directory(md, b"volume", 0o777)
+    removed(md, md.team, b"f", by=BOB)
+    item = entries(md)[b"f"]
+    assert [purge(md, who, item, md.team) for who in (BOB, ROOT, CAROL)] == [errno.EPERM, errno.EPERM, 0]
+    assert purge(md, ALICE, item, volume) == errno.EACCES
+    assert list(entries(md)) == [b"f"]
+    assert purge(md, ALICE, item, md.team) == purge(md, ALICE, item, md.team) == 0, "a retry succeeds"
+    assert (entries(md), md.findings()) == ({}, [])
 
 
 def test_quota_of_the_owner_holds_whoever_restores(md):
@@ -191,6 +292,22 @@ def test_before_the_upgrade_is_finished_rows_are_those_of_the_previous_release(m
     assert (seen(md, ALICE), seen(md, BOB)) == ([b"/team/f"], [])
     with pytest.raises(NotAllowed):
         restore(md, ALICE, ino, md.team, b"f")
+
+
+def test_cluster_of_version_15_stores_no_links_and_notes_no_purges(md):
+    with md.store.write() as txn:
+        made = records.FORMAT.require(txn, keys.FORMAT)
+        records.FORMAT.store(txn, keys.FORMAT, replace(made, cluster_version=REMOVALS.version - 1))
+    md.machine = Machine(md.store, OnDamage.REFUSE)
+    ino = linked(md, b"link")
+    for name in (b"link", b"first"):
+        md.do(m.Unlink(ALICE, md.team, name))
+    stored = md.read(lambda txn, key: txn.get(key), keys.trash(ino))
+    assert msgspec.msgpack.decode(stored) == [md.now_ns, md.team, b"first", ALICE.uid]
+    with pytest.raises(NotAllowed):
+        purge(md, ALICE, entries(md)[b"first"], md.team)
+    md.do(m.PurgeTrash((ino,), (), m.PurgeCause.FULL_POOL), session=0)
+    assert not [key for key in md.store.rows if key[:1] in b"Qqu" or key == keys.TRASH_TIMES]
 
 
 def test_filters_choose_by_path_time_and_owner(md):
@@ -317,6 +434,9 @@ def test_grant_covers_only_what_was_removed_under_it(md):
     assert restore_under(md, grants, ROOT, nested, inner, md.team) == errno.EROFS
     with_root = (*grants, Grant(b"/", ROOT_INODE, serial=3))
     assert restore_under(md, with_root, ROOT, before, md.team) == errno.EACCES, "its ids are mapped by another grant"
+    with md.store.read() as txn:
+        reach = Reach(txn, RestrictedClient("gpu", Grants(grants)))
+        assert commands.admitted(reach, 0, command(m.PurgeOwn(ALICE, before, 0, md.team))).code == errno.EACCES
     assert restore_under(md, grants, ROOT, since, md.team) == 0
 
 

@@ -64,7 +64,7 @@ def test_a_removed_file_keeps_everything_and_comes_back(md):
     assert md.findings() == []
 
 
-def test_only_the_last_name_counts_and_a_replaced_file_is_kept(md):
+def test_only_the_last_name_keeps_a_file_and_a_replaced_one_is_kept(md):
     ino = md.create(b"f").ino
     md.do(m.Link(ROOT, ino, ROOT_INODE, b"g"))
     md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from harness.in_process.metadata import ROOT, Metadata
+from harness.in_process.metadata import ALICE, BOB, ROOT, Metadata
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -12,7 +12,9 @@ from shoalfs.mds.leader.background_plan import TRASH_YIELD_MS, BackgroundPlan, C
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.query import scans, trash
-from shoalfs.mds.redundancy.trash_reclaim import Tally, nearly_full
+from shoalfs.mds.redundancy import trash_reclaim
+from shoalfs.mds.redundancy.trash_reclaim import nearly_full
+from shoalfs.mds.redundancy.trash_tally import Tally
 from shoalfs.mds.space.reclaim import Reclaim
 
 CAPACITY = 100_000
@@ -44,8 +46,9 @@ class Desk:
             self.state.targets.report(report, self.now_ms)
             self.reports.append(report)
 
-    def removed(self, name, size_bytes):
+    def removed(self, name, size_bytes, owner=ROOT):
         ino = self.md.create(name).ino
+        self.md.do(m.SetAttr(ROOT, ino, uid=owner.uid))
         if size_bytes:
             self.md.write(ino, 0, size_bytes)
         self.md.do(m.Unlink(ROOT, ROOT_INODE, name))
@@ -102,9 +105,71 @@ def test_the_oldest_go_first_and_no_more_than_is_needed(desk):
     desk.fill(96, 96, 96)  # 3 percent of three targets are 9,000 bytes: two files with two copies each
     ((level, text),) = desk.round()
     assert level == logging.WARNING
-    assert text.startswith("targets are 96 % full: the 2 oldest removed files with chunks")
+    assert text.startswith("targets are 96 % full: 2 removed files of those who have most in the trash")
     assert desk.kept() == [b"third", b"fourth"]
     assert desk.md.findings() == []
+
+
+def test_user_with_most_in_the_trash_loses_first_and_the_loss_is_recorded(desk):
+    desk.removed(b"thesis", 1000, BOB)
+    times = []
+    for step in range(6):
+        desk.removed(b"step %d" % step, 3000, ALICE)
+        times.append(desk.md.now_ns)
+    desk.fill(96, 96, 96)
+    desk.round()
+    assert desk.kept() == [b"thesis", b"step 2", b"step 3", b"step 4", b"step 5"]
+    items = desk.md.read(trash.list_trash, m.ListTrash(has_kinds=True)).items
+    assert [one.name for one in items if one.kind is m.TrashKind.PURGED] == [b"step 0", b"step 1"]
+    assert desk.md.read(trash.reach, desk.md.now_ns) == m.TrashReach(items[0].deleted_ns, purged_ns=times[1])
+    assert desk.md.read(trash.reach, times[1] + HOUR_MS * 1_000_000).purged_ns == 0, "it would have expired by then"
+    assert desk.md.findings() == []
+
+
+def test_users_with_as_much_lose_in_turn(desk):
+    for owner in (ALICE, BOB):
+        for number in range(3):
+            desk.removed(b"%d of %d" % (number, owner.uid), 3000, owner)
+    desk.fill(96, 96, 96)
+    desk.round()
+    assert desk.kept() == [b"1 of 1000", b"2 of 1000", b"1 of 1001", b"2 of 1001"]
+
+
+def test_new_leader_purges_nothing_before_it_knows_who_has_most(desk, monkeypatch):
+    monkeypatch.setattr("shoalfs.mds.leader.background_plan.TRASH_TALLIED_MAX", 1)
+    monkeypatch.setattr(trash_reclaim, "_ROWS_MAX", 8)
+    desk.removed(b"thesis", 1000, BOB)
+    for _ in range(20):
+        desk.removed(b"small", 0, BOB)
+    desk.removed(b"checkpoint", 9000, ALICE)
+    desk.fill(96, 96, 96)
+    assert any(desk.round() for _ in range(5))
+    assert desk.kept() == [b"thesis", *[b"small"] * 20]
+
+
+def test_temporary_file_counts_for_its_owner_once_it_is_closed(desk):
+    opened = {desk.removed(b"temporary", 0, ALICE)}
+    tally = Tally(opened.__contains__)
+    for is_closed in (False, True):
+        with desk.md.store.read() as txn:
+            tally.look(txn, desk.state.map_index(txn), 0, 10, 60_000)
+        assert tally.count.users[ALICE.uid].bytes_in({1}) == 5000 * is_closed
+        if opened:
+            desk.md.write(opened.pop(), 0, 5000)
+
+
+def test_full_store_takes_from_the_user_with_most_entries(desk):
+    desk.fill(10, 10, 10)
+    desk.removed(b"thesis", 1000, BOB)
+    ino = desk.md.create(b"cached").ino
+    desk.md.do(m.SetAttr(ROOT, ino, uid=ALICE.uid))
+    for _ in range(3):
+        desk.md.do(m.Link(ROOT, ino, ROOT_INODE, b"link"))
+        desk.md.do(m.Unlink(ROOT, ROOT_INODE, b"link"))
+    last_ns, desk.is_full = desk.md.now_ns, True
+    desk.round()
+    page = desk.md.read(trash.list_trash, m.ListTrash(has_kinds=True))
+    assert ([one.name for one in page.items], page.dropped_ns) == ([b"thesis"], last_ns)
 
 
 def test_what_waits_for_its_deletion_counts_as_gone(desk):
@@ -164,11 +229,11 @@ def test_tally_proceeds_in_steps_and_restarts_when_files_change(desk):
     assert [look() for _ in range(3)] == [None, None, 5010]
     assert look() == 5010
     desk.removed(b"more", 90)
-    assert [look() for _ in range(3)] == [5010, 5010, 5100]
+    assert [look() for _ in range(3)] == [5100] * 3
     with desk.md.store.read() as txn:
         inos = tuple(item.inode.ino for item in trash.list_trash(txn, m.ListTrash()).items)
     desk.md.do(m.PurgeTrash(inos), session=0)
-    assert look() == 0
+    assert [look() for _ in range(2)][-1] == 0, "a recount that was under way ends first"
 
 
 def test_the_tally_sees_open_files_grow_after_a_while(desk):
@@ -193,5 +258,7 @@ def test_when_the_metadata_are_full_all_kinds_go(desk):
     assert desk.round() == []
     desk.md.do(m.Upkeep(deletions_held=False), session=0)
     ((_, text),) = desk.round()
-    assert text == f"the metadata store is full: the {len(kept)} oldest removed files are purged"
+    assert (
+        text == f"the metadata store is full: {len(kept)} removed files of those who have most in the trash are purged"
+    )
     assert desk.round() == []
