@@ -21,12 +21,13 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
-from shoalfs.client import many
+from shoalfs.client import many, private_copies
 from shoalfs.client.errors import do_each, os_errors
 from shoalfs.client.file import AsyncFile
 from shoalfs.client.find_many import AT_A_TIME
 from shoalfs.client.metering import metered
 from shoalfs.client.paths import Path, ResolvedPath
+from shoalfs.client.permissions import Permissions
 from shoalfs.client.read_many import held, prefetch, read_many
 from shoalfs.client.shared import Shared
 from shoalfs.client.status import Entry, FileStatus, Status
@@ -272,12 +273,15 @@ class AsyncClient:
         async with await self.open(path, os.O_WRONLY) as file:
             await file.truncate(size_bytes)
 
-    async def copy_file(self, source: Path, target: Path) -> None:
-        """Copy the bytes of a file by sharing its chunks, so that it takes as long for any size. Raises
-        shutil.SameFileError if both paths lead to one file."""
+    async def copy_file(self, source: Path, target: Path, *, within: Sequence[Permissions] = ()) -> None:
+        """Copy the bytes of a file by sharing its chunks, so that it takes as long for any size.
+
+        The target, new or not, is closed to users who may not read the source, or whom one of ``within`` shuts out.
+        Raises shutil.SameFileError if both paths lead to one file.
+        """
         async with await self.open(source) as old:
-            status = await old.status()
-            async with await self.open(target, os.O_WRONLY | os.O_CREAT, stat.S_IMODE(status.mode)) as new:
+            status, limits = await old.status(), (await private_copies.permissions_of(old), *within)
+            async with await private_copies.open_copy(self, target, limits, stat.S_IMODE(status.mode)) as new:
                 replaced = await new.status()
                 if replaced.ino == status.ino:
                     raise shutil.SameFileError(f"{os.fsdecode(source)} and {os.fsdecode(target)} are the same file")

@@ -188,6 +188,12 @@ class AsyncFile:
             request = SetAttr(self._who, self.ino, mode=stat.S_IMODE(mode))
             await self._shared.vfs.attributes.setattr(request)
 
+    @metered(changes=1)
+    async def chgrp(self, gid: int) -> None:
+        with os_errors(self.path):
+            await self._shared.watch.confirm()
+            await self._shared.vfs.attributes.setattr(SetAttr(self._who, self.ino, gid=gid))
+
     @metered()
     async def get_xattr(self, name: str) -> bytes:
         """Return the value of an extended attribute. Raises OSError(ENODATA) if there is no such attribute."""

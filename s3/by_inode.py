@@ -48,7 +48,13 @@ async def move(directory: AsyncClient, name: bytes, files: AsyncClient, path: by
 
 
 async def put_file(
-    files: AsyncClient, path: bytes, data: bytes, xattr_of: Callable[[int], tuple[bytes, bytes]], *, replace: bool
+    files: AsyncClient,
+    path: bytes,
+    data: bytes,
+    xattr_of: Callable[[int], tuple[bytes, bytes]],
+    mode: int,
+    *,
+    replace: bool,
 ) -> FileStatus | None:
     """Create a durable file with one command. ``xattr_of`` gets its inode number. None: the leader has refused it.
     Raises OSError."""
@@ -59,7 +65,7 @@ async def put_file(
         parent = await files.shared.walker.current(files.user, directory + b"/", follow=True)
         permission.check(files.user, parent, permission.WRITE | permission.EXECUTE)
         ino, umask = await vfs.whole_files.take_number(), files.effective_umask()
-        request = m.PutFile(files.user, parent.ino, name, 0o666, not replace, umask, ino, data, xattrs=(xattr_of(ino),))
+        request = m.PutFile(files.user, parent.ino, name, mode, not replace, umask, ino, data, xattrs=(xattr_of(ino),))
         made = await vfs.put_file(parent, request)
     return None if made is None else FileStatus.of(made)
 

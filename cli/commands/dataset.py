@@ -38,6 +38,7 @@ from shoalfs.client.datasets.manifest import Manifest, differences
 from shoalfs.client.datasets.writer import Written, open_writer
 from shoalfs.client.mounted.inner_mounts import InnerMounts
 from shoalfs.client.mounted.system_calls import closed_after, syncfs
+from shoalfs.client.private_copies import permissions_of
 from shoalfs.client.transfer.places import Access
 from shoalfs.host import mountinfo, mountpoint, shutdown_order, typed_paths
 from shoalfs.host.mount_options import parse_options
@@ -358,7 +359,7 @@ def export_version(
             try:
                 is_public = await catalog.is_public(client, image.version)
             except PermissionError:  # the directories above a mounted subdirectory are unknown
-                is_public = bool((await image.file.status()).mode & stat.S_IROTH)
+                is_public = not (await permissions_of(image.file)).is_private
             await write(staged, image, 0o777 if is_public else 0o700)  # a umask does not apply below a default ACL
 
     async def write(staged: str, image: Image, allowed: int) -> None:

@@ -56,6 +56,9 @@ def sync(
     dereference: Annotated[
         bool, typer.Option("--dereference", "-L", help="Copy what symlinks lead to, in place of the symlinks.")
     ] = False,
+    share: Annotated[
+        bool, typer.Option("--share", help="Let users into TARGET although the directory SOURCE is closed to them.")
+    ] = False,
     rate: Annotated[str, typer.Option(metavar="SIZE", help="Bytes per second, such as 200MiB; 0: no limit.")] = "0",
     jobs: Annotated[int, typer.Option(min=1, max=32, help="Large files, or batches of small ones, at a time.")] = 8,
     endpoint: EndpointOption = None,
@@ -85,7 +88,9 @@ def sync(
         selection = Selection(
             include or (), exclude or (), [os.path.basename(os.path.abspath(one)) for one in (sources[0], target)]
         )
-        options = Options(selection, delete, dry_run, verify, owners, bytes_per_s, jobs, mask, follows=dereference)
+        options = Options(
+            selection, delete, dry_run, verify, owners, bytes_per_s, jobs, mask, follows=dereference, opens=share
+        )
         _reporting(run, options, output)
 
 

@@ -4,19 +4,23 @@ import errno
 import os
 import shutil
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final, TypeVar
 
 from shoalfs.base.limits import MIB
+from shoalfs.client.adapters import fsspec_copies as copies
 from shoalfs.client.adapters.clients import missing, shared_client
+from shoalfs.client.adapters.fsspec_copies import PrivateDirectories
 from shoalfs.client.adapters.fsspec_files import Reader, TransactionWriter, Writer, open_raw
 from shoalfs.client.connect import Target
 from shoalfs.client.left_out import warn_of_links
+from shoalfs.client.permissions import Permissions
+from shoalfs.client.private_copies import local_permissions
 from shoalfs.client.python_file import WRITE_BUFFER_BYTES
 from shoalfs.client.status import Entry, FileStatus
-from shoalfs.client.sync_client import Client
+from shoalfs.client.sync_client import Client, run_with
 
 try:
     from fsspec import AbstractFileSystem
@@ -253,32 +257,71 @@ class ShoalFileSystem(AbstractFileSystem):
                 raise shutil.SameFileError(f"{old} and {new} are the same file")
         self._with_parent(new, lambda: self.client.rename(old, new))
 
-    def cp_file(self, path1: str, path2: str, moving: dict[str, str] | None = None, **kwargs: Any) -> None:
+    def copy(self, *args: Any, **kwargs: Any) -> None:
+        """A copy is closed to the users who may not read its source, or enter a directory that is copied with it."""
+        super().copy(*args, private=PrivateDirectories(), **kwargs)
+
+    def put(self, *args: Any, **kwargs: Any) -> None:
+        super().put(*args, private=PrivateDirectories(), **kwargs)
+
+    def get(self, *args: Any, **kwargs: Any) -> None:
+        super().get(*args, private=PrivateDirectories(), **kwargs)
+
+    def cp_file(
+        self,
+        path1: str,
+        path2: str,
+        moving: dict[str, str] | None = None,
+        private: PrivateDirectories | None = None,
+        **kwargs: Any,
+    ) -> None:
         """The copy shares the chunks of the file, so it takes as long for any size. ``moving`` is for :meth:`mv`: it
         gets each directory and its new path."""
-        old, new = self._strip_protocol(path1), self._strip_protocol(path2)
+        old, new, private = self._strip_protocol(path1), self._strip_protocol(path2), private or PrivateDirectories()
+
+        def copy_file() -> None:
+            run_with(self.client, lambda files: files.copy_file(old, new, within=private.limits_for(old)))
+
         if self.client.stat(old, follow_symlinks=moving is None).is_dir:
-            self.client.makedirs(new)
+            self._copy_directory(old, copies.permissions_at(self.client, old), new, private)
             if moving is not None:
                 moving[old] = new
         elif moving is None:
-            self._with_parent(new, lambda: self.client.copy_file(old, new))
+            self._with_parent(new, copy_file)
         else:
             try:
                 self._rename(old, new)
             except OSError as error:
                 if error.errno != errno.EXDEV:
                     raise
-                self.client.copy_file(old, new)
+                copy_file()
                 self.client.unlink(old)
 
-    def put_file(self, lpath: str, rpath: str, *args: Any, **kwargs: Any) -> None:
-        self._refuse_same_file(lpath, rpath)
-        super().put_file(lpath, rpath, *args, **kwargs)
+    def _copy_directory(self, source: str, permissions: Permissions, path: str, private: PrivateDirectories) -> None:
+        copies.make_directory(self.client, path, [permissions, *private.limits_for(source)])
+        if permissions.is_private:
+            private.add(source, permissions, copies.permissions_at(self.client, path))
 
-    def get_file(self, rpath: str, lpath: Any = None, *args: Any, **kwargs: Any) -> None:
+    def put_file(
+        self, lpath: str, rpath: str, *args: Any, private: PrivateDirectories | None = None, **kwargs: Any
+    ) -> None:
+        self._refuse_same_file(lpath, rpath)
+        source, permissions, private = os.fspath(lpath), local_permissions(lpath), private or PrivateDirectories()
+        if stat.S_ISDIR(permissions.mode):
+            self._copy_directory(source, permissions, self._strip_protocol(rpath), private)
+        else:
+            super().put_file(lpath, rpath, *args, sources=[permissions, *private.limits_for(source)], **kwargs)
+
+    def get_file(
+        self, rpath: str, lpath: Any = None, *args: Any, private: PrivateDirectories | None = None, **kwargs: Any
+    ) -> None:
         if isinstance(lpath, str | os.PathLike):
             self._refuse_same_file(lpath, rpath)
+            source, private = self._strip_protocol(rpath), private or PrivateDirectories()
+            permissions = copies.permissions_at(self.client, source)
+            copies.prepare_local(os.fspath(lpath), [permissions, *private.limits_for(source)])
+            if stat.S_ISDIR(permissions.mode) and permissions.is_private:
+                private.add(source, permissions, local_permissions(lpath))
         super().get_file(rpath, lpath, *args, **kwargs)
 
     def _refuse_same_file(self, local_path: str | os.PathLike[str], path: str) -> None:
@@ -359,9 +402,13 @@ class ShoalFileSystem(AbstractFileSystem):
         block_size: int | None = None,
         autocommit: bool = True,
         cache_options: dict[str, Any] | None = None,
+        sources: Sequence[Permissions] = (),
         **kwargs: Any,
     ) -> Any:
-        """Open a file in any binary mode of Python's open(). A transaction cannot change a file in place."""
+        """Open a file in any binary mode of Python's open(). A transaction cannot change a file in place.
+
+        ``sources``: the permissions of what it will be a copy of.
+        """
         buffer_bytes = block_size or (MIB if mode == "rb" or "+" in mode else WRITE_BUFFER_BYTES)
         if mode == "rb":
             return Reader(open_raw(self.client, path, mode), path, buffer_bytes, self.open)
@@ -370,10 +417,11 @@ class ShoalFileSystem(AbstractFileSystem):
                 raise ValueError(f"{path}: mode {mode} is not supported in a transaction, nor with durable=True")
             return self._with_parent(path, lambda: self.client.open(path, mode, buffering=buffer_bytes))
         if autocommit:
+            self._with_parent(path, lambda: copies.prepare_file(self.client, path, sources))
             raw = self._with_parent(path, lambda: open_raw(self.client, path, mode))
             return Writer(raw, path, buffer_bytes, durable=self.durable)
         return self._with_parent(
-            path, lambda: TransactionWriter(self.client, path, mode, buffer_bytes, durable=self.durable)
+            path, lambda: TransactionWriter(self.client, path, mode, buffer_bytes, sources, durable=self.durable)
         )
 
     def _with_parent(self, path: str, change: Callable[[], T]) -> T:

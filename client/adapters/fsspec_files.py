@@ -3,10 +3,12 @@
 import io
 import os
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, cast
 
+from shoalfs.client.adapters.fsspec_copies import permissions_at, prepare_file
+from shoalfs.client.permissions import Permissions
 from shoalfs.client.python_file import PythonFile
 from shoalfs.client.sync_client import Client
 
@@ -63,16 +65,24 @@ class Writer(io.BufferedWriter):
 
 
 class TransactionWriter(Writer):
-    """A file that gets its name when the transaction is committed. Until then it is a hidden file beside that name."""
+    """A file that gets its name when the transaction is committed. Until then it is a hidden file beside that name.
 
-    def __init__(self, client: Client, path: str, mode: str, buffer_bytes: int, *, durable: bool) -> None:
+    It is as private as the file that it replaces, and as its ``sources``.
+    """
+
+    def __init__(
+        self, client: Client, path: str, mode: str, buffer_bytes: int, sources: Sequence[Permissions], *, durable: bool
+    ) -> None:
         directory, name = os.path.split(path)
         self._client = client
         self._hidden = f"{directory.rstrip('/')}/.{name[:50]}.{secrets.token_hex(8)}"
         self._replace = "x" not in mode
-        if "a" in mode and client.exists(path):
-            client.copy_file(path, self._hidden)
-        raw = open_raw(client, self._hidden, "ab" if "a" in mode else "xb")
+        if self._replace and client.exists(path):
+            sources = [permissions_at(client, path), *sources]
+            if "a" in mode:
+                client.copy_file(path, self._hidden)
+        prepare_file(client, self._hidden, sources)
+        raw = open_raw(client, self._hidden, "ab" if "a" in mode else "wb")
         super().__init__(raw, path, buffer_bytes, durable=durable)
 
     def commit(self) -> None:

@@ -8,7 +8,6 @@ import errno
 import os
 import re
 import secrets
-import stat
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePath
@@ -19,6 +18,7 @@ import msgspec
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.datasets.manifest import BLOCK, BadImage, Header
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.private_copies import permissions_at
 from shoalfs.host.mount_attributes import INODE, Described
 from shoalfs.mds.messages import Inode
 
@@ -110,11 +110,11 @@ async def resolve(client: AsyncClient, reference: Reference) -> Reference:
 
 
 async def is_public(client: AsyncClient, version: Reference) -> bool:
-    """Whether the mode bits let other users than owner and group read the version."""
+    """Whether every user may read the version."""
     for above in PurePath(version.image_path).parents:
-        if not (await client.stat(above)).mode & stat.S_IXOTH:
+        if (await permissions_at(client, above)).for_contents().is_private:
             return False
-    return bool((await client.stat(version.image_path)).mode & stat.S_IROTH)
+    return not (await permissions_at(client, version.image_path)).is_private
 
 
 async def tags(client: AsyncClient, dataset: Reference) -> dict[str, str]:

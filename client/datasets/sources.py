@@ -24,12 +24,12 @@ from shoalfs.client.errors import do_each, ungrouped
 from shoalfs.client.mount_paths import client_path
 from shoalfs.client.mounted.system_calls import in_thread
 from shoalfs.client.mounted.write_back import write_back_below
+from shoalfs.client.permissions import Permissions
 from shoalfs.client.status import Status
 from shoalfs.client.transfer.archive import Archives
 from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Source, Wanted
 from shoalfs.client.transfer.local import LocalTree
 from shoalfs.client.transfer.places import SCHEMES, Access, is_archive, open_bucket
-from shoalfs.client.transfer.rights import denies_reading
 from shoalfs.host import mount_attributes, mountinfo
 from shoalfs.mds.messages import ACL_ACCESS, Inode
 
@@ -167,7 +167,7 @@ def _admit(writer: Writer, path: bytes, mode: int) -> int:
 
 def _admit_lists(writer: Writer, lists: Iterable[tuple[int, bytes | None]]) -> None:
     """Modes with their access control lists, which can close a file to single users."""
-    writer.is_private |= any(denies_reading(mode, one) for mode, one in set(lists) if one)
+    writer.is_private |= any(Permissions(mode, access_list=one).is_private for mode, one in set(lists) if one)
 
 
 def _state(status: Status) -> tuple[int, int, int, int]:

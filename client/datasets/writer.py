@@ -2,7 +2,7 @@
 
 The image has no name until it is complete, synced and sealed, so a crash leaves an orphan that the leader removes.
 Contents that the version before, the *base*, has stay at their blocks: the new image shares those ranges with it, and
-appends the rest. Equal contents are stored once.
+appends the rest. Where the base has other files, the image has holes or zeros. Equal contents are stored once.
 """
 
 import errno
@@ -10,10 +10,11 @@ import hashlib
 import re
 import stat
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 from functools import partial
-from typing import NamedTuple
+from itertools import groupby, pairwise
+from typing import Final, NamedTuple
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.versions import SEALED_FILES
@@ -25,9 +26,12 @@ from shoalfs.client.datasets.erofs import kernel_parts
 from shoalfs.client.datasets.image import Image, hash_range, named, open_image
 from shoalfs.client.datasets.manifest import BLOCK, BLOCKS_MAX, Header, Manifest, Row, blocks_of, pages_of
 from shoalfs.client.datasets.order import GROUP_BLOCKS, GROUP_BYTES
+from shoalfs.client.datasets.temporary import zeros
 from shoalfs.client.file import AsyncFile
 from shoalfs.client.mounted.system_calls import in_thread
 from shoalfs.mds.messages import SEAL_XATTR
+
+_RUNS_MAX: Final = 4  # shared one by one in a group; each costs a command now, and a request in every epoch
 
 
 class Written(NamedTuple):
@@ -85,25 +89,22 @@ def quota_explained(dataset: Reference) -> Iterator[None]:
 
 
 async def _is_worth_sharing(base: Image) -> bool:
-    """Whether to share the base's chunks: not if most of its bytes, or half of all block numbers, are of removed
-    files."""
+    """Whether to share the base's chunks: not if most of its bytes, or half of all block numbers, are in the place
+    of removed files."""
     header, status = base.manifest.header, await base.file.status()
     data_bytes = status.used_bytes - (status.size_bytes - header.manifest_block * BLOCK)
     is_dense = data_bytes <= 2 * header.live_blocks * BLOCK + GROUP_BYTES
     return is_dense and header.manifest_block - header.live_blocks < BLOCKS_MAX // 2
 
 
-def _used_groups(manifest: Manifest) -> bytearray:
-    """Return one byte for each GROUP_BYTES of the image: 1 if an entry uses them."""
-    used = bytearray(manifest.header.manifest_block // GROUP_BLOCKS + 1)
+def _used_blocks(manifest: Manifest, count: int) -> memoryview:
+    """Return one byte for each of the first ``count`` blocks of the image: 1 if an entry uses it."""
+    used = zeros(count)
     for rows in map(manifest.columns, pages_of(manifest.numbers)):
-        for block, size in zip(rows.blocks, rows.sizes_bytes, strict=True):
-            first = block // GROUP_BLOCKS
-            if block % GROUP_BLOCKS * BLOCK + size > GROUP_BYTES:
-                end = (block * BLOCK + size - 1) // GROUP_BYTES + 1
-                used[first:end] = b"\1" * (end - first)
-            elif size:
-                used[first] = 1
+        for block, size_bytes in zip(rows.blocks, rows.sizes_bytes, strict=True):
+            if block < count and size_bytes:
+                end = min(block + blocks_of(size_bytes), count)
+                used[block:end] = b"\1" * (end - block)
     return used
 
 
@@ -233,17 +234,31 @@ class Writer:
         await self.file.write_at(*part)
 
     async def _share_base(self, manifest: Manifest) -> None:
+        """Take over the contents that the version has in common with the base, and none of the bytes between them."""
         if self._base is None:
             return
-        shared = (await in_thread(partial(_used_groups, manifest)))[: self.first_bytes // GROUP_BYTES]
-        if not any(shared):
-            return
-        # Between the files that are kept lie bytes of others.
-        self.is_private |= not (await self._base.file.status()).mode & stat.S_IROTH
-        for run in re.finditer(b"\1+", shared):
-            start = max(BLOCK, run.start() * GROUP_BYTES)
-            end = min(run.end() * GROUP_BYTES, self._base.manifest.header.manifest_block * BLOCK)
-            await self.file.copy_range(self._base.file, start, start, end - start)
+        base = self._base.file
+        used = await in_thread(partial(_used_blocks, manifest, self._base.manifest.header.manifest_block))
+        found = (range(run.start() * BLOCK, run.end() * BLOCK) for run in re.finditer(b"\1+", used))
+        for _, in_group in groupby(found, lambda run: run.start // GROUP_BYTES):
+            runs = list(in_group)
+            if len(runs) > _RUNS_MAX:
+                await self._take_with_zeros(base, runs[:-1])
+                del runs[:-1]  # the last may reach into further groups
+            for run in runs:
+                await self.file.copy_range(base, run.start, run.start, len(run))
+
+    async def _take_with_zeros(self, base: AsyncFile, runs: Sequence[range]) -> None:
+        """Take many short runs as one extent, with zeros between them. It is shared if the base has those already."""
+        start, size_bytes = runs[0].start, runs[-1].stop - runs[0].start
+        old = await base.read_at(start, size_bytes)
+        new = bytearray(old)
+        for before, after in pairwise(runs):
+            new[before.stop - start : after.start - start] = bytes(after.start - before.stop)
+        if new == old:
+            await self.file.copy_range(base, start, start, size_bytes)
+        else:
+            await self.file.write_at(start, new)
 
     async def _publish(self, version: Reference) -> bool:
         """Sync and seal the image, and give it its name.

@@ -174,6 +174,9 @@ class MountFile(AsyncFile):
     async def chmod(self, mode: int) -> None:
         await self._call(lambda file: os.fchmod(file, stat.S_IMODE(mode)))
 
+    async def chgrp(self, gid: int) -> None:
+        await self._call(lambda file: os.fchown(file, -1, gid))
+
     async def get_xattr(self, name: str) -> bytes:
         return await self._call(lambda file: os.getxattr(file, name))
 

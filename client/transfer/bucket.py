@@ -224,6 +224,8 @@ def _metadata(entry: Entry) -> dict[str, str]:
     metadata = {"mtime": f"{Decimal(entry.mtime_ns).scaleb(-9):f}", "mode": f"{entry.mode:o}"}
     if entry.owner is not None:
         metadata |= {"uid": str(entry.owner[0]), "gid": str(entry.owner[1])}
+    elif entry.group is not None:
+        metadata["gid"] = str(entry.group)
     if entry.xattrs:
         metadata["xattrs"] = msgspec.json.encode(entry.xattrs).decode()
     return metadata
@@ -243,6 +245,8 @@ def _take_metadata(entry: Entry, answer: Any) -> None:
         entry.mode = int(mode, 8)
     if re.fullmatch(r"[0-9]{1,10} [0-9]{1,10}", f"{uid} {gid}"):
         entry.owner = int(uid), int(gid)
+    elif not uid and re.fullmatch(r"[0-9]{1,10}", gid) and int(gid) < 0xFFFF_FFFF:
+        entry.group = int(gid)
     with suppress(msgspec.DecodeError):
         found = msgspec.json.decode(xattrs or "{}", type=dict[bytes, bytes])
         entry.xattrs = {name: value for name, value in found.items() if is_copied(name)}

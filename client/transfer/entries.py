@@ -13,7 +13,8 @@ import msgspec
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import MIB, NAME_BYTES_MAX, PATH_BYTES_MAX
 from shoalfs.client.errors import try_each
-from shoalfs.mds.messages import ACL_NAMES
+from shoalfs.client.permissions import Permissions
+from shoalfs.mds.messages import ACL_ACCESS, ACL_NAMES
 
 SMALL_BYTES: Final = MIB  # files up to this size travel whole, many together
 PIECE_BYTES: Final = 4 * MIB  # of larger files
@@ -51,8 +52,8 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     data: bytes | None = None  # all bytes of a small file, once they are read
     changed_ns: int = 0  # when it last changed where it is, which no program can set: ctime, or the time of upload
     warning: str = ""  # what the copy lacks, although it has not failed
+    group: int | None = None  # a copy gets it even without its ``owner``; an archive's is only in that
     # Only filesystems have these:
-    group: int | None = None  # a copy gets it even without its ``owner``
     ino: int = 0
     names: int = 1
     device: int = 0  # as st_rdev
@@ -77,6 +78,10 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     def new_owner(self) -> tuple[int | None, int | None]:
         """The user and the group to give to a copy."""
         return self.owner or (None, self.group)
+
+    @property
+    def permissions(self) -> Permissions:
+        return Permissions(self.mode, *self.new_owner, self.xattrs.get(ACL_ACCESS, b""))
 
     @property
     def is_hardlink(self) -> bool:

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import trio
@@ -19,13 +20,16 @@ from shoalfs.client.mounted.client import MountClient, local_path
 from shoalfs.client.mounted.inner_mounts import InnerMounts
 from shoalfs.client.mounted.system_calls import in_thread
 from shoalfs.client.mounted.write_back import write_back_below
+from shoalfs.client.permissions import Permissions
+from shoalfs.client.private_copies import local_permissions
 from shoalfs.client.transfer.archive import Archives
 from shoalfs.client.transfer.cluster import ClusterTree
-from shoalfs.client.transfer.entries import Filesystem, Source, Target
+from shoalfs.client.transfer.entries import Entry, Filesystem, Source, Target
 from shoalfs.client.transfer.local import LocalTree
 from shoalfs.client.transfer.report import Options, Report
-from shoalfs.client.transfer.top_directory import protect_top
+from shoalfs.client.transfer.top_directory import must_close, protect_top, too_open
 from shoalfs.host import mountinfo, typed_paths
+from shoalfs.mds.messages import Inode
 
 SCHEMES: Final = ("s3://", "gs://", "az://")
 
@@ -86,11 +90,8 @@ async def opened(
             raise UserError(f"sync: {target}: it is in the source, or the source is in it: choose another target")
         if options.follows and not isinstance(source, Filesystem):
             raise UserError(f"sync: {sources[0]}: --dereference needs a directory: copy it into one first")
-        if not options.is_dry:
-            top = await source.describe_top()  # first, so that a source that fails leaves no open directory
-            is_new = await _create(place)
-            if top is not None:
-                await protect_top(top, place.tree, options, report, is_new=is_new)
+        # The source first, so that one that fails leaves no open directory.
+        await _prepare(place, target, await source.describe_top(), options, report)
         if options.follows and isinstance(source, Filesystem):
             if "://" not in sources[0]:  # only the kernel can follow a symlink out of a mount
                 source = LocalTree(sources[0])
@@ -113,13 +114,48 @@ def _check_typed(sources: Sequence[str], target: str, *, deletes: bool) -> None:
         raise UserError(f"sync: {target} is a whole bucket, as an empty variable would leave it; {remedy}")
 
 
-async def _create(place: Place) -> bool:
-    """Create the target's directory if it is missing. Returns whether it was."""
-    if not place.path:
-        return False
-    existed = await place.client.exists(place.path) if place.client else await trio.Path(place.path).exists()
-    await place.client.makedirs(place.path) if place.client else os.makedirs(place.path, exist_ok=True)
-    return not existed
+async def _prepare(place: Place, text: str, top: Entry | None, options: Options, report: Report) -> None:
+    """Create the target's directory, and see to it that it is as private as ``top``, the source's."""
+    tree, path, client = place.tree, place.path, place.client
+    is_private, is_filesystem = top is not None and top.permissions.is_private, isinstance(tree, Filesystem)
+    existed = is_filesystem and await (client.exists(path) if client else trio.Path(path).exists())
+    if is_filesystem and not options.is_dry:
+        await client.makedirs(path) if client else os.makedirs(path, exist_ok=True)
+    if top is None or (options.opens if is_private else existed):
+        return
+    if existed and not await must_close(top, tree, text, await _above(place)):
+        return
+    try:
+        if not options.is_dry:
+            await protect_top(top, tree, options, report, is_new=is_filesystem)
+    except PermissionError as error:
+        if not existed:
+            raise
+        raise too_open(text) from error
+
+
+async def _above(place: Place) -> list[Permissions]:
+    """The permissions of the directories above one that exists; none if it is the root of a cluster or of a mount."""
+    if place.client is None:
+        return await in_thread(partial(_above_local, place.path))
+    return [Permissions(one.mode, one.uid, one.gid, one.acl) for one in (await _upwards(place.client, place.path))[1:]]
+
+
+def _above_local(path: str) -> list[Permissions]:
+    """Those above its mount point do not count, because the filesystem may be mounted elsewhere too."""
+    real = Path(path).resolve()
+    mount = mountinfo.mount_of(str(real), mountinfo.mounts())
+    return [local_permissions(one) for one in real.parents if one.is_relative_to(mount.point if mount else "/")]
+
+
+async def _upwards(client: AsyncClient, path: str) -> list[Inode]:
+    """A directory, and those above it up to the root of the cluster."""
+    getattr_, ino = client.shared.vfs.attributes.getattr, InodeId((await client.stat(path)).ino)
+    with os_errors(path):
+        inodes = [await getattr_(ino)]
+        while inodes[-1].ino != ROOT_INODE:
+            inodes.append(await getattr_(inodes[-1].parent))
+    return inodes
 
 
 def is_archive(text: str) -> bool:
@@ -185,10 +221,7 @@ async def _cluster_name(client: AsyncClient, path: str) -> str:
     if not await client.exists(path):
         above, name = os.path.split(path.rstrip("/"))
         return f"{await _cluster_name(client, above)}+{name}/"
-    numbers = [InodeId((await client.stat(path)).ino)]
-    if is_shown(numbers[0]):
-        return f"snapshot:{numbers[0]}/"
-    with os_errors(path):
-        while numbers[-1] != ROOT_INODE:
-            numbers.append((await client.shared.vfs.attributes.getattr(numbers[-1])).parent)
-    return client.shared.metadata.map.cluster_id.hex() + "".join(f"{number}/" for number in reversed(numbers))
+    if is_shown(ino := InodeId((await client.stat(path)).ino)):
+        return f"snapshot:{ino}/"
+    numbers = [f"{one.ino}/" for one in reversed(await _upwards(client, path))]
+    return client.shared.metadata.map.cluster_id.hex() + "".join(numbers)

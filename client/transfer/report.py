@@ -15,8 +15,8 @@ FAILURES_KEPT_MAX: Final = 1_000
 Action = Literal["copied", "updated", "unchanged", "deleted"]
 
 
-def _own_groups() -> frozenset[int] | None:
-    return frozenset((os.getegid(), *os.getgroups())) if os.geteuid() else None
+def _own_groups() -> frozenset[int]:
+    return frozenset((os.getegid(), *os.getgroups()))
 
 
 @dataclass(frozen=True)
@@ -37,17 +37,22 @@ class Options:
     umask: int = 0o022
     shares: bool = False  # source and target are of one client, and copies share their chunks
     follows: bool = False  # copy what symlinks lead to
-    groups: frozenset[int] | None = field(default_factory=_own_groups)  # that the user may give to files; None: all
+    opens: bool = False  # the target may admit users whom the source's own directory shuts out
+    groups: frozenset[int] = field(default_factory=_own_groups)  # of the user
+    is_root: bool = field(default_factory=lambda: not os.geteuid())  # and so may give any group to a file
 
     def restrict(self, entry: Entry) -> None:
         """Drop the attributes that are not copied. Set-id bits would give away the rights of the user who copies."""
         if entry.is_symlink:
             entry.mode, entry.xattrs = stat.S_IFLNK | 0o777, {}
-        if not self.keeps_owners:
+        if not self.keeps_owners or entry.owner is None:
+            # The number in an archive may be of another site, so it counts only if the user is in that group.
+            if entry.group is None and entry.owner is not None and entry.owner[1] in self.groups:
+                entry.group = entry.owner[1]
             entry.owner = None
-            if entry.group is not None and not rights.depends_on_group(entry):
+            if not entry.permissions.depends_on_group:
                 entry.group = None
-            if rights.keep_group(entry, self.groups):
+            elif rights.keep_group(entry, None if self.is_root else self.groups):
                 entry.warning = rights.OTHER_GROUP
         if entry.owner is None and not entry.is_dir:
             entry.mode &= ~(stat.S_ISUID | stat.S_ISGID)

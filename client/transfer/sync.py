@@ -194,6 +194,8 @@ class _Run:
             old = None
         if old is not None and old.problem:
             raise OSError(errno.EIO, f"in the target: {old.problem}")
+        if listed is not None:
+            self._options.restrict(listed)
         if old is None:
             implied = PLAIN_DIRECTORY if self._filesystem is None else stat.S_IFDIR | 0o777 & ~self._options.umask
             old = Entry(path, (listed.mode if listed else implied) | stat.S_IRWXU)
@@ -205,15 +207,27 @@ class _Run:
             self._ledger.mark("changed", [path, old.parent])
         elif listed is not None:
             await self._open_up([old])
+            if not is_claimed:
+                await self._close(old, listed)
         self._ledger.record([old], is_claimed=True)
         if listed is not None:
-            self._options.restrict(listed)
             if listed.warning:
                 self._report.gather(listed.warning, path)
             self._ledger.take("implied directory", path)
             self._ledger.postpone("directory", listed)
             if old.mtime_ns != listed.mtime_ns or not has_attributes(old, listed):
                 self._ledger.mark("changed", [path])
+
+    async def _close(self, old: Entry, listed: Entry) -> None:
+        """Make a directory that exists as private as its source, before anything is copied into it. Raises OSError."""
+        if self._filesystem is None or self._options.is_dry or old.permissions.is_within(listed.permissions):
+            return
+        try:
+            await self._target.set_attributes(replace(listed, mode=listed.mode | stat.S_IRWXU))
+        except OSError as error:
+            problem = f"its directory is open to more users than the source, and cannot be closed ({error.strerror})"
+            self._ledger.record([replace(old, problem=problem)], is_claimed=False)
+            raise
 
     async def _plan_file(self, entry: Entry) -> None:
         if entry.is_hardlink and entry.link == entry.path:  # tar was given the file twice

@@ -1,24 +1,51 @@
-"""Keeps the copy of a private directory private: the attributes of the target's own directory."""
+"""Keeps the copy of a private directory private: the permissions of the target's own directory.
+
+The files in a private directory are often readable by all, so the directory alone protects them.
+"""
 
 import stat
+from collections.abc import Sequence
+from contextlib import aclosing
 
+from shoalfs.base.errors import UserError
+from shoalfs.client.permissions import Permissions
 from shoalfs.client.transfer.comparison import has_attributes
-from shoalfs.client.transfer.entries import PLAIN_DIRECTORY, Entry, Filesystem, Target
+from shoalfs.client.transfer.entries import PLAIN_DIRECTORY, Entry, Target
 from shoalfs.client.transfer.report import Options, Report
 from shoalfs.mds.messages import ACL_ACCESS
+
+
+async def must_close(top: Entry, target: Target, text: str, above: Sequence[Permissions]) -> bool:
+    """Whether a target that exists has to be closed, because it admits users whom ``top``, the source, shuts out.
+
+    ``above``: the directories that lead to it. Raises OSError, and UserError if others may depend on it as it is:
+    if it has files, is a root, or has the sticky bit.
+    """
+    old, source = await target.describe_top(), top.permissions
+    assert old is not None
+    if any(one.is_within(source) for one in (old.permissions, *(one.for_contents() for one in above))):
+        return False
+    async with aclosing(target.scan(lambda _: False)) as pages:
+        async for page in pages:
+            if page:
+                raise too_open(text)
+    if not above or old.mode & stat.S_ISVTX:
+        raise too_open(text)
+    return True
+
+
+def too_open(text: str) -> UserError:
+    remedy = "name a new directory in it, or close it with chmod; to share the files with them, add --share"
+    return UserError(f"sync: {text}: users may enter it who may not enter the source: {remedy}")
 
 
 async def protect_top(top: Entry, target: Target, options: Options, report: Report, *, is_new: bool) -> None:
     """Give the target's own directory the protection of ``top``, the source's. Raises OSError.
 
-    A directory that existed is not changed, since others may depend on it.
+    A filesystem's directory must be new, or as good as new.
     """
     options.restrict(top)
     old = await target.describe_top()
-    if old is not None and isinstance(target, Filesystem) and not is_new:
-        if old.mode & stat.S_IXOTH and not top.mode & stat.S_IXOTH:
-            report.warn("other users may enter the target, but not the source: close it with chmod if it is private")
-        return
     new = Entry(b"", top.mode | stat.S_IRWXU, 0, (old or top).mtime_ns, top.owner, group=top.group)
     if old is not None and not is_new:  # a bucket's record is replaced whole
         new.owner, new.xattrs = new.owner or old.owner, dict(old.xattrs)

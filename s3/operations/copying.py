@@ -13,6 +13,8 @@ import trio
 from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.permissions import Permissions
+from shoalfs.client.private_copies import permissions_at, permissions_of
 from shoalfs.s3 import checksums, xml
 from shoalfs.s3.addressing import CopySource, copy_source
 from shoalfs.s3.errors import Code, S3Error
@@ -32,6 +34,7 @@ class OpenSource:
 
     found: StoredObject
     file: AsyncFile | None
+    permissions: Permissions
 
     async def is_same(self) -> bool:
         """Whether the bytes are unchanged since the source was opened."""
@@ -54,12 +57,12 @@ async def opened(objects: Objects, request: Request, files: AsyncClient) -> Asyn
     if names.is_directory(asked.key):
         found = await objects.find(files, asked.bucket, asked.key, os.R_OK)
         conditions.check_copy(request.headers, found)
-        yield OpenSource(found, None)
+        yield OpenSource(found, None, await permissions_at(files, names.path_of(asked.bucket, asked.key)))
         return
     async with await _file(objects, files, asked) as file:
         found = await objects.of_file(file)
         conditions.check_copy(request.headers, found)
-        yield OpenSource(found, file)
+        yield OpenSource(found, file, await permissions_of(file))
 
 
 async def _file(objects: Objects, files: AsyncClient, asked: CopySource) -> AsyncFile:
@@ -86,7 +89,7 @@ class Copier:
             await self._writes.check_place(request, files, path)
             if names.is_directory(request.key):
                 described = await _as_directory(source, described, algorithm)
-                made = await self._writes.put_directory(request, files, path, described)
+                made = await self._writes.put_directory(request, files, path, described, source.permissions)
             else:
                 async with self._publisher.new_file(files, path, source.found.size_bytes) as draft:
                     await source.copy(draft.file, 0, source.found.size_bytes)
@@ -95,7 +98,7 @@ class Copier:
                     if algorithm not in ("", described.checksum[0]):
                         described = await with_digests(described, draft.file, algorithm)
                     made = await finish(draft.file, described)
-                    await self._publisher.publish(files, draft, path, request.headers)
+                    await self._publisher.publish(files, draft, path, request.headers, [source.permissions])
         content: dict[str, xml.Content] = {
             "LastModified": conditions.iso_date(made.status.mtime_ns),
             "ETag": conditions.quoted(made.etag),

@@ -15,13 +15,14 @@ import trio
 from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.permissions import Permissions
 from shoalfs.s3 import checksums, xml
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.limits import XML_BYTES_MAX
 from shoalfs.s3.messages import XML, Checksum, Request, Response
 from shoalfs.s3.operations import conditions, headers, names
 from shoalfs.s3.operations.objects import Objects
-from shoalfs.s3.operations.placing import Publisher
+from shoalfs.s3.operations.placing import OWNER_ONLY, Publisher
 from shoalfs.s3.operations.record import Record, StoredObject, joined, runs
 from shoalfs.s3.operations.uploads import Upload, Uploads
 from shoalfs.s3.operations.writes import finish
@@ -61,7 +62,7 @@ class UploadCompletion:
                 assembly = _Assembly(self._uploads, files, upload, numbered, draft.file)
                 made = await assembly.build(described)
                 try:
-                    await self._publisher.publish(files, draft, path, request.headers)
+                    await self._publisher.publish(files, draft, path, request.headers, _sources(upload, parts))
                 except (S3Error, OSError) as error:
                     # After any other error the file may be the object already, and must stay as it is.
                     is_refused = isinstance(error, S3Error) or error.errno in _REFUSED
@@ -160,6 +161,12 @@ async def _has_name(files: AsyncClient, path: bytes, file: AsyncFile) -> bool:
         return (await files.stat(path, follow_symlinks=False)).ino == file.ino
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return False
+
+
+def _sources(upload: Upload, parts: Sequence[StoredObject]) -> list[Permissions]:
+    """The permissions within which the object has to stay."""
+    copied = dict.fromkeys(part.record.source for part in parts if part.record.source is not None)
+    return [OWNER_ONLY] if upload.is_private else list(copied)
 
 
 def _once(asked: Sequence[xml.RequestedPart]) -> list[xml.RequestedPart]:

@@ -3,6 +3,8 @@
 from hashlib import md5
 from typing import Final
 
+import msgspec
+
 from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
@@ -86,6 +88,8 @@ class Multipart:
             async with self._uploads.new_part(files, upload) as draft:
                 await source.copy(draft.file, start, end)
                 part = await _copied(source, start, end, draft.file, upload.algorithm)
+                if source.permissions.is_private:
+                    part = msgspec.structs.replace(part, source=source.permissions)
                 mtime_ns = await self._store(files, upload, number, draft, part)
         content: dict[str, xml.Content] = {
             "LastModified": conditions.iso_date(mtime_ns),

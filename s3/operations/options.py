@@ -138,6 +138,11 @@ def check(request: Request, operation: str, marker: str, *, writes: bool) -> Non
             raise S3Error(Code.NotImplemented, f"The parameter {name} is not supported in this request.")
 
 
+def is_private(headers: Mapping[str, str]) -> bool:
+    """Whether the request asks that only the owner may read the object."""
+    return headers.get("x-amz-acl", "").lower() == "private"
+
+
 def check_form(headers: Mapping[str, str]) -> None:
     """Raise S3Error if the request that brings a form has options in its own headers, which no policy covers."""
     for name in headers:

@@ -2,7 +2,8 @@
 
 A new object is a file without a name until all of it is there and on disks. So what breaks before leaves nothing. The
 file is made in the directory where it will be, or the nearest one above that exists, and has that one's pool, group and
-access control list.
+access control list. Before it gets its name, it is closed to the users who could not read its sources, or the object
+that it replaces.
 
 No single operation gives a file without a name the name of another. So a replacement first gets a spare name in its
 user's directory of uploads, and is renamed from there. A small object needs neither: one command creates all of it.
@@ -12,7 +13,7 @@ import errno
 import os
 import secrets
 import stat
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -21,12 +22,14 @@ from typing import Final
 import msgspec
 import trio
 
+from shoalfs.client import private_copies
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.permissions import Permissions
 from shoalfs.client.status import FileStatus
 from shoalfs.s3 import by_inode
 from shoalfs.s3.errors import Code, S3Error
-from shoalfs.s3.operations import conditions, names, record
+from shoalfs.s3.operations import conditions, names, options, record
 from shoalfs.s3.operations.locks import Locks
 from shoalfs.s3.operations.objects import NOWHERE, Objects
 from shoalfs.s3.operations.record import Record
@@ -34,6 +37,7 @@ from shoalfs.s3.private import LOCKS, PrivateDirectory
 
 _RETRIES_MAX: Final = 20  # while others make and remove the directories above an object all the time
 _CLEAN_UP_S: Final = 5.0  # then a spare name is left to the sweep
+OWNER_ONLY: Final = Permissions(stat.S_IFREG | 0o600)
 _MADE: Final = record.encode(Record(is_made=True))
 
 
@@ -73,6 +77,19 @@ async def replaced_bytes(files: AsyncClient, path: bytes) -> int:
     return status.used_bytes if status.is_file and status.nlink == 1 else 0
 
 
+async def _replaced_readers(files: AsyncClient, path: bytes) -> list[Permissions]:
+    """The permissions of the object with this path, if there is one that not all users may read."""
+    try:
+        found = await private_copies.permissions_at(files, path)
+    except PermissionError:  # a symlink to where this user may not look
+        return [OWNER_ONLY]
+    except OSError as error:
+        if error.errno not in NOWHERE:
+            raise
+        return []
+    return [found] if stat.S_ISREG(found.mode) and found.is_private else []
+
+
 class Publisher:
     def __init__(self, private: PrivateDirectory, objects: Objects) -> None:
         self.locks = Locks()  # of paths: held while a condition on an object is checked and the object is changed
@@ -105,10 +122,21 @@ class Publisher:
                 with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(OSError):  # the sweep has it otherwise
                     await (await self._private.home(files)).unlink(draft.spare)
 
-    async def publish(self, files: AsyncClient, draft: Draft, path: bytes, headers: Mapping[str, str]) -> None:
-        """Give the file its name, if the conditions in ``headers`` hold. What had the name before is replaced. Raises
-        S3Error, OSError."""
+    async def publish(
+        self,
+        files: AsyncClient,
+        draft: Draft,
+        path: bytes,
+        headers: Mapping[str, str],
+        sources: Sequence[Permissions] = (),
+    ) -> None:
+        """Give the file its name, if the conditions in ``headers`` hold. What had the name before is replaced.
+
+        ``sources``: the permissions of what it is a copy of. Raises S3Error, OSError.
+        """
         async with self._under_conditions(files, path, headers) as only_new:
+            limits = [OWNER_ONLY] if options.is_private(headers) else [*await _replaced_readers(files, path), *sources]
+            await private_copies.confine(draft.file, files.user, limits)
             for _ in range(_RETRIES_MAX):
                 try:
                     return await self.put(files, draft, path, only_new=only_new)
@@ -122,7 +150,7 @@ class Publisher:
         self, files: AsyncClient, path: bytes, content: bytes, described: Record, headers: Mapping[str, str]
     ) -> bool:
         """Store a small object with one command. False: nothing is changed, and it needs a draft, which makes missing
-        directories, tries again, or finds the error. Raises S3Error, OSError."""
+        directories, keeps permissions, tries again, or finds the error. Raises S3Error, OSError."""
 
         def record_of(ino: int) -> Record:
             return msgspec.structs.replace(described, bytes_of=(ino, 2 if content else 1))
@@ -131,8 +159,11 @@ class Publisher:
             return record.ATTRIBUTE.encode(), record.encode(record_of(ino))
 
         async with self._under_conditions(files, path, headers) as only_new:
+            if not (is_private := options.is_private(headers)) and await _replaced_readers(files, path):
+                return False
             try:
-                status = await by_inode.put_file(files, path, content, xattr_of, replace=not only_new)
+                mode = 0o600 if is_private else 0o666
+                status = await by_inode.put_file(files, path, content, xattr_of, mode, replace=not only_new)
             except (FileNotFoundError, NotADirectoryError):
                 return False
         if status is not None:

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.client.permissions import Permissions
 from shoalfs.client.status import FileStatus
 
 ATTRIBUTE: Final = "user.s3.object"
@@ -35,6 +36,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     tags: dict[str, str] = {}
     content: bytes = b""  # of an object that is a directory
     is_made: bool = False  # a directory made for the keys below it, which goes with the last of them
+    source: Permissions | None = None  # of a part that is copied from a private file: who could read that
 
     @property
     def checksums_of_parts(self) -> list[str]:

@@ -9,7 +9,7 @@ from shoalfs.s3 import xml
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.limits import XML_BYTES_MAX
 from shoalfs.s3.messages import XML, Request, Response
-from shoalfs.s3.operations import headers
+from shoalfs.s3.operations import headers, names, options
 from shoalfs.s3.operations.objects import Objects
 from shoalfs.s3.operations.reads import check_version
 from shoalfs.s3.routing import About, Operation, Run
@@ -81,10 +81,14 @@ class UnsupportedFeatures:
         return Response(204)
 
     async def _set_access(self, request: Request, files: AsyncClient) -> Response:
-        """Everything is private already, as far as S3 knows."""
-        if request.headers.get("x-amz-acl") != "private" or await request.body.read_all(XML_BYTES_MAX):
+        """The only ACL is ``private``, which closes the file or directory to all but its owner."""
+        if not options.is_private(request.headers) or await request.body.read_all(XML_BYTES_MAX):
             raise S3Error(Code.AccessControlListNotSupported)
-        return await self._access(request, files)
+        answer = await self._access(request, files)
+        path = names.path_of(request.bucket, request.key) if request.key else names.bucket_path(request.bucket)
+        if (mode := (await files.stat(path)).mode) & 0o77:
+            await files.chmod(path, mode & ~0o77)
+        return answer
 
     async def _access(self, request: Request, files: AsyncClient) -> Response:
         """The answer of S3 when ACLs are disabled: the owner has full control. File permissions govern all others."""

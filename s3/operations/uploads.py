@@ -22,7 +22,7 @@ from shoalfs.mds.messages import AccountStatus
 from shoalfs.s3 import by_inode
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import Request
-from shoalfs.s3.operations import names
+from shoalfs.s3.operations import names, options
 from shoalfs.s3.operations.locks import Locks
 from shoalfs.s3.operations.objects import NOWHERE, Objects
 from shoalfs.s3.operations.placing import Draft, Publisher, nearest_directory, replaced_bytes
@@ -47,6 +47,7 @@ class Upload(msgspec.Struct, frozen=True):
     algorithm: str
     kind: str
     begun_ns: int
+    is_private: bool = False
 
     @property
     def object_path(self) -> bytes:
@@ -65,7 +66,8 @@ class Uploads:
         self._publisher = publisher
 
     async def begin(self, files: AsyncClient, request: Request, described: Record, algorithm: str, kind: str) -> Upload:
-        upload = Upload(secrets.token_hex(16), request.bucket, request.key, described, algorithm, kind, time.time_ns())
+        asked = described, algorithm, kind, time.time_ns(), options.is_private(request.headers)
+        upload = Upload(secrets.token_hex(16), request.bucket, request.key, *asked)
         await nearest_directory(files, upload.object_path)  # refuses users who may not write there
         home = await self._home(files)
         await home.mkdir(upload.id, 0o700)

@@ -12,12 +12,13 @@ import trio
 from shoalfs.base.limits import KIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.permissions import Permissions
 from shoalfs.fs.base.gather import all_of
 from shoalfs.s3 import xml
 from shoalfs.s3.errors import Code, S3Error, of_file
 from shoalfs.s3.limits import XML_BYTES_MAX
 from shoalfs.s3.messages import XML, Body, ChangeMeter, Request, Response
-from shoalfs.s3.operations import conditions, headers, names, record
+from shoalfs.s3.operations import conditions, headers, names, options, record
 from shoalfs.s3.operations.headers import TAGS_MAX
 from shoalfs.s3.operations.objects import NOWHERE, Objects
 from shoalfs.s3.operations.placing import Publisher, nearest_directory
@@ -116,8 +117,12 @@ class Writes:
         if status.is_dir != is_directory:
             raise names.conflict(f"{request.key} is {'a directory' if status.is_dir else 'an object'}")
 
-    async def put_directory(self, request: Request, files: AsyncClient, path: bytes, described: Record) -> StoredObject:
-        """Store an object whose key ends in "/". ``described`` has its content."""
+    async def put_directory(
+        self, request: Request, files: AsyncClient, path: bytes, described: Record, source: Permissions | None = None
+    ) -> StoredObject:
+        """Store an object whose key ends in "/". ``described`` has its content, which all may read who may list it."""
+        if described.content and (options.is_private(request.headers) or (source is not None and source.is_private)):
+            raise S3Error(Code.InvalidRequest, 'An object whose key ends in "/" cannot have private content.')
         is_conditional = request.headers.keys() & {"if-match", "if-none-match"}
         async with self._publisher.hold(path) if is_conditional else self._publisher.locks.hold(path):
             if is_conditional:

@@ -200,3 +200,19 @@ def test_copies_open_to_no_user_to_whom_the_source_was_closed(cluster, mnt, monk
         for name in ("exported", "exported.tar"):
             cluster.run("dataset", "export", version, mnt / "shared" / name, *state)
             assert not run_as(lambda name=name: os.access(mnt / "shared" / name, os.R_OK), 43_000, 43_000)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+@pytest.mark.parametrize("uid", [0, NOBODY])
+def test_private_directory_stays_private_in_a_target_that_exists(mnt, monkeypatch, uid):
+    monkeypatch.setenv("HOME", "/nonexistent")
+    assert main(["sync", "--help"]) == 0
+    script = f"""chmod 755 .; mkdir -p source empty listed used foreign home/copy; chmod 700 source listed home
+        echo 1 | tee source/token used/a >home/copy/a; setfacl -m u:43000:rx listed
+        chown -R {uid} .; chown 44000 foreign; chmod 777 foreign"""
+    subprocess.run(["bash", "-ec", script], cwd=mnt, check=True)
+    codes = {"empty": 0, "listed": 0, "home/copy": 0, "used": 2, "foreign": 2 if uid else 0}
+    for name, code in codes.items():
+        assert run_as(lambda name=name: main(["sync", str(mnt / "source"), str(mnt / name)]), uid, 45_000) == code, name
+        assert (mnt / name / "token").exists() == (not code)
+        assert not run_as(lambda name=name: os.access(mnt / name / "token", os.R_OK), 43_000, 45_000), name

@@ -281,3 +281,39 @@ def test_frozen_version_is_a_read_only_filesystem(cluster, there):
         frozen.rm(path)
     with pytest.raises(FileNotFoundError, match="no such version"):
         frozen.find(f"{name}0/train")
+
+
+def modes(top):
+    return {str(path.relative_to(top)): path.stat().st_mode & 0o777 for path in top.rglob("*")}
+
+
+@pytest.mark.parametrize("way", ["copy", "put", "get"])
+def test_copy_is_as_private_as_its_source(fs, here, there, tmp_path, way):
+    source, target = (tmp_path if way == "put" else there) / "source", (tmp_path if way == "get" else there) / "target"
+    script = f"""umask 22; mkdir -p {source}/closed {source}/merged {target}/merged; cd {source}
+        echo 1 | tee open secret replaced closed/a merged/a >{target}/replaced; chmod 600 secret replaced
+        chmod 700 closed merged"""
+    subprocess.run(["bash", "-ec", script], check=True)
+    old, new = (f"{path}/".replace(str(there), here) for path in (source, target))
+    getattr(fs, way)(old, new, recursive=True)
+    assert modes(target) == modes(source) | {"merged": 0o755, "merged/a": 0o600}
+    assert (target / "secret").read_text() == "1\n"
+
+
+@pytest.mark.parametrize("mode", ["wb", "ab"])
+def test_transaction_keeps_a_replaced_file_private(fs, here, there, mode):
+    (there / "token").touch(0o600)
+    with fs.transaction, fs.open(f"{here}/token", mode) as file:
+        file.write(b"new")
+    assert (modes(there), (there / "token").read_bytes()) == ({"token": 0o600}, b"new")
+
+
+def test_empty_variable_removes_nothing_and_one_slash_is_a_url(cluster, here, there):
+    fs = fsspec.filesystem("shoal", state=str(cluster.state), root=here)
+    fs.pipe("shoal:/a/b", b"1")
+    for path in "", "/", "shoal://", "a/..":
+        with pytest.raises(OSError, match="the root"):
+            fs.rm(path, recursive=True)
+    with pytest.raises(OSError, match="the root"):
+        fs.client.remove_tree("/")
+    assert (there / "a/b").read_bytes() == b"1"

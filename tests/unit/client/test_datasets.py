@@ -90,10 +90,35 @@ async def test_new_version_stores_what_differs_and_outlasts_its_base(client):
 
 
 async def test_base_of_mostly_removed_files_is_not_shared(client):
-    await create(client, FILES)
-    few = dict(list(FILES.items())[::10])
+    files = {b"%d" % n: random.Random(n).randbytes(10 * BLOCK) for n in range(300)}
+    await create(client, files)
+    few = dict(list(files.items())[::10])
     assert (await create(client, few)).header.new_bytes == 0
     assert (await create(client, few | {b"x": b"x"})).header.new_bytes == 301 * BLOCK
+
+
+@pytest.mark.parametrize("step", [3, 100], ids=["many gaps", "few gaps"])
+async def test_image_has_no_bytes_of_removed_files(client, step):
+    files = {b"%d" % n: (b"keep%d " if n % step else b"SECRET%d ") % n * 5_000 for n in range(120)}
+    await create(client, files)
+    kept = {path: data for path, data in files.items() if b"SECRET" not in data}
+    images = []
+    for version in kept, kept | {b"new": b"new"}:
+        written = await create(client, version)
+        assert b"SECRET" not in await client.read(written.version.image_path)
+        assert await files_of(client, written.version) == version
+        images.append(await chunks_of(client, written.version.image_path))
+    assert sum(size for _, size in images[1] - images[0]) <= 20 * BLOCK, "the zeros are written once"
+
+
+async def test_version_that_one_user_may_not_read_is_not_public(client):
+    version = (await create(client, SMALL)).version
+    entries = [(Tag.USER_OBJ, 7), (Tag.USER, 0, 1234), (Tag.GROUP_OBJ, 5), (Tag.MASK, 5), (Tag.OTHER, 5)]
+    for path in version.image_path, version.directory:
+        assert await catalog.is_public(client, version)
+        await client.set_xattr(path, ACL_ACCESS.decode(), acl.encode(tuple(acl.AclEntry(*one) for one in entries)))
+        assert not await catalog.is_public(client, version)
+        await client.remove_xattr(path, ACL_ACCESS.decode())
 
 
 async def test_tree_is_read_only_where_it_changed(client, monkeypatch):

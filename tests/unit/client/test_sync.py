@@ -7,6 +7,7 @@ import os
 import random
 import subprocess
 import tarfile
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -15,7 +16,8 @@ import zstandard
 from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept, make
 from shoalfs.base.errors import UserError
-from shoalfs.client.transfer import local
+from shoalfs.client.permissions import Permissions
+from shoalfs.client.transfer import local, places
 from shoalfs.client.transfer.selection import Selection
 
 
@@ -166,13 +168,55 @@ async def test_name_that_resembles_a_temporary_one_is_copied(tmp_path):
 
 
 @pytest.mark.parametrize("source", ["home", "tar"])
-def test_private_source_closes_a_new_target_only(tmp_path, source):
+def test_private_source_closes_an_empty_target_and_refuses_a_shared_one(tmp_path, monkeypatch, source):
+    monkeypatch.setattr(places, "_above_local", lambda path: [Permissions(0o40755)])  # tmp_path is closed
     fill(tmp_path / "home", "a").chmod(0o700)
-    fill(tmp_path / "shared", "b").chmod(0o777)
     subprocess.run(["tar", "-cf", "tar", "-C", "home", "."], cwd=tmp_path, check=True)
-    assert not trio.run(run, tmp_path / source, tmp_path / "new").warnings
-    assert "other users may enter" in trio.run(run, tmp_path / source, tmp_path / "shared").warnings[0]
-    assert [(tmp_path / name).stat().st_mode for name in ("new", "shared")] == [0o40700, 0o40777]
+    fill(tmp_path / "shared", "b")
+    modes = {"empty": 0o755, "shared": 0o750, "sticky": 0o1777}
+    for name, mode in modes.items():
+        (tmp_path / name).mkdir(exist_ok=True)
+        (tmp_path / name).chmod(mode)
+    for name in "new", "empty", "empty":
+        assert not trio.run(run, tmp_path / source, tmp_path / name).warnings
+        assert ((tmp_path / name).stat().st_mode, files(tmp_path / name)) == (0o40700, {"a"})
+    for name in "shared", "sticky":
+        with pytest.raises(UserError, match="may not enter the source"):
+            trio.run(run, tmp_path / source, tmp_path / name)
+        assert "a" not in files(tmp_path / name)
+        trio.run(lambda name=name: run(tmp_path / source, tmp_path / name, opens=True))
+        assert ((tmp_path / name).stat().st_mode, "a" in files(tmp_path / name)) == (0o40000 | modes[name], True)
+
+
+async def test_target_below_a_private_directory_stays_as_it_is(tmp_path):
+    for directory in fill(tmp_path / "source", "a"), fill(tmp_path / "home", "copy/b"):
+        directory.chmod(0o700)
+    (target := tmp_path / "home/copy").chmod(0o755)
+    await run(tmp_path / "source", target)
+    assert (target.stat().st_mode, files(target)) == (0o40755, {"a", "b"})
+
+
+@pytest.mark.parametrize("may_close", [True, False])
+async def test_open_subdirectory_gets_no_private_file_before_it_is_closed(tmp_path, monkeypatch, may_close):
+    source, target = fill(tmp_path / "source", "d/e/secret"), fill(tmp_path / "target", "d/old")
+    (source / "d").chmod(0o700)
+    (target / "d").chmod(0o755)
+    modes, rename = [], local._rename
+    monkeypatch.setattr(local, "_rename", lambda *given: modes.append((target / "d").stat().st_mode) or rename(*given))
+    if not may_close:
+        monkeypatch.setattr(local.LocalTree, "_set_attributes", Mock(side_effect=PermissionError(1, "not the owner")))
+    assert bool((await run(source, target)).failures) != may_close
+    assert (modes, (target / "d/e").exists()) == ([0o40700] * may_close, may_close)
+
+
+@pytest.mark.parametrize(("gid", "mode"), [(os.getegid(), 0o640), (54_321, 0o600)])
+async def test_member_of_an_archive_does_not_open_to_another_group(tmp_path, gid, mode):
+    with tarfile.open(tmp_path / "tar", "w") as archive:
+        member = tarfile.TarInfo("a")
+        member.mode, member.gid = 0o640, gid
+        archive.addfile(member)
+    report = await run(tmp_path / "tar", tmp_path / "target")
+    assert ((tmp_path / "target/a").stat().st_mode & 0o777, bool(report.warnings)) == (mode, mode == 0o600)
 
 
 async def test_symlinks_to_other_data_are_reported_or_followed(tmp_path):
