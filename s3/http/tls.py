@@ -6,7 +6,7 @@ import ssl
 from typing import Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.transport.carriers.pem_files import everybody_reads, read_pem, warn_of_left_out, why_refused
+from shoalfs.transport.carriers.pem_files import everybody_reads, read_pem, why_refused
 
 log: Final = logging.getLogger("shoal.s3.tls")
 
@@ -54,12 +54,11 @@ class ServerCertificate:
         try:
             for path in (self._cert, self._key):
                 read_pem(path)
-            context.load_cert_chain(self._cert, self._key)
+            context.load_cert_chain(self._cert, self._key, password="")  # else OpenSSL would prompt for one
         except ssl.SSLError as error:
             raise UserError(why_refused([self._cert], self._key, error.reason or "their content is damaged")) from error
         except ValueError as error:
             raise UserError(f"wrong TLS file {path}: {error}") from error
         except OSError as error:
             raise UserError(f"cannot read the TLS files {self._cert}, {self._key}: {error.strerror}") from error
-        warn_of_left_out(self._cert)
         return context

@@ -213,3 +213,16 @@ def _public(key: bytes) -> ec.EllipticCurvePublicKey:
 
 def _public_pem(key: ec.EllipticCurvePublicKey) -> bytes:
     return key.public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+
+
+def check_certificates(pem: bytes) -> None:
+    """Raise ValueError, with the cause, unless ``pem`` has certificates that can be read."""
+    x509.load_pem_x509_certificates(pem)
+
+
+def check_key(pem: bytes) -> None:
+    """Raise ValueError, with the cause, unless ``pem`` has a private key that can be read without a passphrase."""
+    try:
+        serialization.load_pem_private_key(pem, None)
+    except (TypeError, UnsupportedAlgorithm) as error:
+        raise ValueError(error) from error

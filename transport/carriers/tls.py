@@ -7,13 +7,7 @@ from datetime import UTC, datetime
 from typing import Final, Protocol
 
 from shoalfs.base.errors import UserError
-from shoalfs.transport.carriers.pem_files import (
-    certificates_end,
-    everybody_reads,
-    read_pem,
-    warn_of_left_out,
-    why_refused,
-)
+from shoalfs.transport.carriers.pem_files import certificates_end, everybody_reads, read_pem, why_refused
 from shoalfs.transport.carriers.tls_session import CIPHER_BITS_DEFAULT, Context, Settings
 
 log: Final = logging.getLogger("shoal.transport.tls")
@@ -68,12 +62,10 @@ class TlsContexts:
         return self._acceptor
 
     def _load(self) -> tuple[Context, Context]:
-        contexts = (
+        return (
             _from_files(self._paths, Settings(is_server=False, checks_name=self._checks_name)),
             _from_files(self._paths, Settings(is_server=True, verifies_peer=not self._allows_anonymous)),
         )
-        warn_of_left_out(self._paths.ca, self._paths.cert)
-        return contexts
 
     def _renew(self) -> None:
         stamps = _stamps(self._paths)
@@ -136,7 +128,6 @@ def own_certificate_ends(paths: TlsPaths) -> datetime:
             continue
         if ends <= datetime.now(UTC):
             raise UserError(f"the certificate {paths.cert} expired on {ends:%Y-%m-%d}: renew it")
-        warn_of_left_out(paths.ca, paths.cert)
         raise UserError(
             f"the certificate {paths.cert} is refused by others: {step.failure}: have it signed by the "
             f"authority of {paths.ca}"

@@ -89,6 +89,7 @@ static bool configure(SSL_CTX *context, const struct settings *settings)
         return false;
     if (!choose_ciphers(context, settings->cipher_bits))
         return false;
+    SSL_CTX_set_default_passwd_cb_userdata(context, ""); /* else OpenSSL would prompt for a passphrase */
     if (settings->ca_path && !SSL_CTX_load_verify_locations(context, settings->ca_path, NULL))
         return false;
     if (settings->cert_path && (SSL_CTX_use_certificate_chain_file(context, settings->cert_path) != 1 ||

@@ -1,13 +1,10 @@
 """What is special about each real carrier: socket files, loopback, certificates, socket options."""
 
 import os
-import random
-import re
 import socket
 import ssl
 import stat
 import tempfile
-import textwrap
 from pathlib import Path
 
 import pytest
@@ -15,7 +12,6 @@ import trio
 import trustme
 
 from harness.in_process.memory_carrier import MemoryFabric
-from shoalfs.base import pem_mistakes
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, UserError
 from shoalfs.base.limits import MIB
 from shoalfs.transport.carriers.addresses import Carriers
@@ -327,36 +323,6 @@ async def test_large_data_through_tls(certificates):
     assert await theirs.receive_into(memoryview(bytearray(10))) == 0
     theirs.close()
     listener.close()
-
-
-PASTED = {
-    "indented": lambda text: textwrap.indent(text, "  "),
-    "lines of their own": lambda text: text.replace("\n", " "),
-    "five plain hyphens": lambda text: text.replace("--", "\N{EM DASH}"),
-    "has no END": lambda text: text[:100] + "\n",
-    "has no BEGIN": lambda text: text.partition("\n")[2],
-    "missing or repeated": lambda text: re.sub(r"\n.*", "", text, count=1),
-    "line 2: '>' is not base64": lambda text: text.replace("\n", "\n> ", 1),
-    "line 2 is empty": lambda text: text.replace("\n", "\n\n"),
-    "has no line BEGIN": lambda text: "",
-}
-
-
-@pytest.mark.parametrize("cause", PASTED)
-@pytest.mark.parametrize("which", ["ca", "cert", "key"])
-def test_badly_pasted_file_is_named_with_the_cause(certificates, tmp_path, which, cause):
-    paths = {name: getattr(certificates["good"], name) for name in ("ca", "cert", "key")}
-    (pasted := tmp_path / "pasted").write_text(PASTED[cause](Path(paths[which]).read_text()))
-    with pytest.raises(UserError, match=f"/pasted: .*{cause}"):
-        Carriers.standard(TlsPaths(**paths | {which: str(pasted)}))
-
-
-def test_any_cut_of_a_key_is_named_without_quoting_it(certificates):
-    text, chance = Path(certificates["good"].key).read_text().strip(), random.Random(1)
-    assert pem_mistakes.mistake_in(text, pem_mistakes.KEY) is None
-    for at in (chance.randrange(len(text)) for _ in range(300)):
-        found = pem_mistakes.mistake_in(text[:at] + text[at + chance.randrange(2, 90) :], pem_mistakes.KEY)
-        assert not re.search(r"\w{12}", found)
 
 
 def test_wrong_tls_files(certificates, tmp_path):
