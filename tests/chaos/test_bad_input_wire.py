@@ -91,7 +91,7 @@ def test_a_missing_configuration(command: tuple[str, ...], tmp_path: Path):
         ("[chunkserver]\ntargets = [{ size = 1 }]\n", "path: missing: it has no default"),
         ("mds = 1\n", "mds: expected a table, got int"),
         ("[mds\n", "not valid TOML"),
-        ("\0", "this is UTF-16 or UTF-32: save it as UTF-8"),
+        ("\0", "not valid TOML"),
     ],
 )
 def test_a_wrong_configuration_is_told_by_its_path(text: str, words: str, tmp_path: Path):

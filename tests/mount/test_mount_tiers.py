@@ -256,6 +256,6 @@ def test_warmup_follows_symlinks(cluster, mnt, cold):
         os.setxattr(mnt / name, "trusted.shoal.pool", b"default")
     check = shoal("warmup", "--check", mnt / "snapshot")
     assert (check.returncode, "left out 1 symlinks" in check.stderr) == (1, True)
-    (mnt / "list").write_text(f"{mnt}/snapshot\r\n", encoding="utf-16")
+    (mnt / "list").write_text(f"{mnt}/snapshot\r\n", encoding="utf-8-sig")
     cluster.run("warmup", "--from", mnt / "list")
     assert places(cluster, mnt) == {"default": 2 * len(BYTES), "metadata": (mnt / "list").stat().st_size}

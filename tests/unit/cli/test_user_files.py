@@ -90,7 +90,7 @@ READERS = [Group, keys_in, read_tables, lambda path: TlsContexts(TlsPaths(path, 
 def test_endless_file_and_utf16_are_refused_with_the_cause(saved, read):
     with pytest.raises((UserError, StoreAway), match=r"larger than \d MiB"):
         read("/dev/zero")
-    with pytest.raises((UserError, StoreAway), match="save it as UTF-8"):
+    with pytest.raises((UserError, StoreAway), match=r"save it as UTF-8|must be in PEM"):
         read(saved(CREDENTIALS.encode("utf-16")))
 
 
@@ -98,7 +98,7 @@ def test_endless_file_and_utf16_are_refused_with_the_cause(saved, read):
     ("encoding", "protection", "cause"),
     [
         ("PEM", formats.BestAvailableEncryption(b"x"), "passphrase"),
-        ("DER", formats.NoEncryption(), "convert it to PEM"),
+        ("DER", formats.NoEncryption(), "must be in PEM"),
     ],
 )
 def test_key_in_another_form_is_refused_with_the_cause(saved, encoding, protection, cause):

@@ -171,9 +171,8 @@ def test_a_file_that_another_system_saved(tmp_path, written):
 @pytest.mark.parametrize(
     ("written", "line"),
     [
-        (TEXT.encode("utf-16"), "this is UTF-16 or UTF-32: save it as UTF-8"),
-        (TEXT.encode("utf-16-le"), "this is UTF-16 or UTF-32: save it as UTF-8"),
-        (TEXT.encode("latin-1"), "line 2: byte 0xfc is not valid UTF-8: save it as UTF-8"),
+        (TEXT.encode("utf-16"), "byte 1 is not valid UTF-8: save it as UTF-8"),
+        (TEXT.encode("latin-1"), "byte 21 is not valid UTF-8: save it as UTF-8"),
         (bytes(2 << 20), "larger than 1 MiB: check that this is the right file"),
     ],
 )

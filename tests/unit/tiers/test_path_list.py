@@ -22,12 +22,8 @@ def read(tmp_path, data):
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_list_is_read_in_any_unicode_encoding(tmp_path, paths, end):
-    text = end.join([*paths, "", ""])
-    for encoding in ("utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"):
-        assert read(tmp_path, f"\ufeff{text}".encode(encoding)) == paths, encoding
-    for encoding in ("utf-8", "utf-16-le", "utf-16-be"):
-        assert read(tmp_path, text.replace(end * 2, "\n").encode(encoding)) == paths, encoding
+def test_list_is_read_with_any_line_ends(tmp_path, paths, end):
+    assert read(tmp_path, end.join([*paths, "", ""]).encode("utf-8-sig")) == paths
 
 
 def test_list_of_find_print0_has_exact_names(tmp_path):
@@ -45,7 +41,7 @@ def test_list_of_find_print0_has_exact_names(tmp_path):
         ('"{}/größe"', "utf-8", "quotes"),
         ("{}\\größe", "utf-8", "backslash"),
         ("{}/größe;7", "utf-8", "columns"),
-        ("{}/größe", "cp1252", "Windows-1252"),
+        ("{}/größe", "cp1252", "UTF-8"),
         ("{}/gro\u0308ße", "utf-8", "NFC"),
     ],
 )
@@ -54,9 +50,9 @@ def test_missing_path_is_named_with_line_and_cause(tmp_path, paths, line, encodi
         read(tmp_path, f"{paths[0]}\n{line.format(tmp_path)}\n".encode(encoding))
 
 
-def test_truncated_utf16_is_refused(tmp_path, paths):
-    with pytest.raises(UserError, match="invalid utf-16"):
-        read(tmp_path, paths[0].encode("utf-16")[:-1])
+def test_utf16_is_refused(tmp_path, paths):
+    with pytest.raises(UserError, match="UTF-8"):
+        read(tmp_path, paths[0].encode("utf-16"))
 
 
 def test_comments_are_skipped_unless_a_file_has_that_name(tmp_path, paths, monkeypatch):
