@@ -7,13 +7,13 @@ stored with the heads (heads.py).
 No decompression yields more bytes than its caller allows, whatever a frame says of itself.
 """
 
+import io
 from collections.abc import Sequence
-from types import ModuleType
 from typing import Final
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import KIB
-from shoalfs.chunkserver.objects.bucket import StoreAway
+from shoalfs.base.zstd import zstd
 
 FRAME_BYTES: Final = 256 * KIB
 MAGIC: Final = b"\x28\xb5\x2f\xfd"  # of every zstd frame
@@ -21,22 +21,13 @@ _LEVEL: Final = 3
 _SAVED_PERCENT_MIN: Final = 10  # less is not worth the processor time of every later read
 
 
-def library() -> ModuleType:
-    """Import zstandard. Raises StoreAway if it is not installed: no object is damaged by that."""
-    try:
-        import zstandard
-    except ImportError:
-        raise StoreAway("compressed objects need the package zstandard: pip install 'shoalfs[objects]'") from None
-    return zstandard
-
-
 def compress(plain: Buffer) -> tuple[Buffer, Sequence[int]]:
     """What to store, and its borders: where each frame begins, and where the last one ends. ``plain`` and no borders if
     compression does not pay."""
-    compressor, view = library().ZstdCompressor(level=_LEVEL), memoryview(plain)
+    view = memoryview(plain)
     packed, borders = bytearray(), [0]
     for start in range(0, len(view), FRAME_BYTES):
-        packed += compressor.compress(view[start : start + FRAME_BYTES])
+        packed += zstd.compress(view[start : start + FRAME_BYTES], _LEVEL)
         borders.append(len(packed))
     return (packed, borders) if 100 * len(packed) <= (100 - _SAVED_PERCENT_MIN) * len(plain) else (plain, ())
 
@@ -50,9 +41,9 @@ def stored_range(borders: Sequence[int], start: int, length: int) -> tuple[int, 
 def plain_range(stored: Buffer, start: int, length: int) -> memoryview:
     """Decompress a range from the bytes of its :func:`stored_range`. It is shorter, or wrong, if they are damaged."""
     skipped = start % FRAME_BYTES
-    decompressor = library().ZstdDecompressor(max_window_size=FRAME_BYTES)
+    options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: FRAME_BYTES.bit_length() - 1}
     try:
-        with decompressor.stream_reader(stored, read_across_frames=True) as reader:
+        with zstd.ZstdFile(io.BytesIO(stored), options=options) as reader:
             return memoryview(reader.read(skipped + length))[skipped:]
-    except library().ZstdError:
+    except (zstd.ZstdError, EOFError):
         return memoryview(b"")

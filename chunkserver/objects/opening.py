@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.errors import UserError
-from shoalfs.chunkserver.objects import frames
 from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject, ObjectExists, StoreAway
 from shoalfs.chunkserver.objects.catalogue import Catalogue
 from shoalfs.chunkserver.objects.cleaning import remove
@@ -60,8 +59,6 @@ class ObjectTarget:
         target, StoreAway, UserError, TargetDown, OSError, IndexDamaged."""
         target = self._target(cluster_id, fresh_uuid, may_be_new=not _holder(path))
         uuid = self.uuid = bytes.fromhex(target.uuid)
-        if self._compresses or target.format == _FORMAT_COMPRESSED:
-            frames.library()
         self.check_free(path)
         staging = ChunkStore(
             disk, path, cluster_id=cluster_id, fresh_uuid=uuid, clock_ns=clock_ns, watch=watch

@@ -7,12 +7,12 @@ import bz2
 import errno
 import lzma
 import re
-import sys
 import zlib
 from collections.abc import Iterator
 from typing import Final, Protocol
 
 from shoalfs.base.limits import MIB
+from shoalfs.base.zstd import zstd
 
 _WINDOW_LOG_MAX: Final = 31  # that of `zstd --long=31`; xz writes dictionaries of up to 1.5 GiB
 _MAGIC_BYTES: Final = 10
@@ -85,13 +85,4 @@ def _decompressor(data: bytes) -> tuple[_Decompressor, type[Exception]]:
 
 
 def _zstd() -> tuple[_Decompressor, type[Exception]]:
-    """The package zstandard cannot both bound its output and report a frame that is cut short."""
-    try:
-        if sys.version_info >= (3, 14):
-            from compression import zstd
-        else:
-            from backports import zstd
-    except ImportError:
-        remedy = "pip install 'shoalfs[objects]', or pipe it through `zstd -dc`"
-        raise OSError(errno.ENOPKG, f"this Python has no module for zstd: {remedy}") from None
     return zstd.ZstdDecompressor(options={zstd.DecompressionParameter.window_log_max: _WINDOW_LOG_MAX}), zstd.ZstdError

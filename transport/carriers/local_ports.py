@@ -1,21 +1,13 @@
 """The network ports of this machine, and the paths from them to an address."""
 
-import ctypes
 import ipaddress
-import os
 import socket
-import sys
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from functools import lru_cache
-from typing import Final, NamedTuple
-
-_IFF_UP: Final = 0x1  # netdevice(7)
-_IFF_RUNNING: Final = 0x40
-# Where the address is in a sockaddr_in and a sockaddr_in6, and its size.
-_ADDRESS_AT: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
+from typing import NamedTuple
 
 
 class Port(NamedTuple):
@@ -40,18 +32,6 @@ class Path(NamedTuple):
         return f"{self.host} from {self.local}" if self.local else self.host
 
 
-class _Entry(ctypes.Structure):
-    """The beginning of a struct ifaddrs."""
-
-    _fields_ = (
-        ("next", ctypes.c_void_p),
-        ("name", ctypes.c_char_p),
-        ("flags", ctypes.c_uint),
-        ("address", ctypes.c_void_p),
-        ("mask", ctypes.c_void_p),
-    )
-
-
 def local_ports() -> Sequence[Port]:
     """Return this machine's ports, as they were at most a second ago.
 
@@ -62,28 +42,24 @@ def local_ports() -> Sequence[Port]:
 
 @lru_cache(maxsize=1)
 def _ports_at(second: int) -> Sequence[Port]:
-    libc, first = ctypes.CDLL(None), ctypes.c_void_p()
-    if libc.getifaddrs(ctypes.byref(first)):
-        return ()
+    import psutil  # only processes that use TCP pay for loading it
+
     try:
-        return tuple(_read(first.value))
-    finally:
-        libc.freeifaddrs(first)
-
-
-def _read(at: int | None) -> Iterator[Port]:
-    while at:
-        entry = _Entry.from_address(at)
-        at = entry.next
-        family = int.from_bytes(ctypes.string_at(entry.address, 2), sys.byteorder) if entry.address else 0
-        if family not in _ADDRESS_AT or not entry.mask:
-            continue
-        offset, size = _ADDRESS_AT[family]
-        ip = ipaddress.ip_address(ctypes.string_at(entry.address + offset, size))
-        if ip.version == 4 or not ip.is_link_local:
-            bits = int.from_bytes(ctypes.string_at(entry.mask + offset, size)).bit_count()
-            device, subnet = os.fsdecode(entry.name).partition(":")[0], ipaddress.ip_network((ip, bits), strict=False)
-            yield Port(device, str(ip), subnet, bool(entry.flags & _IFF_RUNNING), bool(entry.flags & _IFF_UP))
+        addresses, states = psutil.net_if_addrs(), psutil.net_if_stats()
+    except OSError:
+        return ()
+    ports = []
+    for label, entries in addresses.items():
+        device = label.partition(":")[0]  # a further address may have a label
+        flags = states[device].flags.split(",") if device in states else []
+        for entry in entries:
+            if entry.family not in (socket.AF_INET, socket.AF_INET6) or not entry.netmask:
+                continue
+            ip = ipaddress.ip_address(entry.address)
+            if ip.version == 4 or not ip.is_link_local:
+                subnet = ipaddress.ip_network((ip, int(ipaddress.ip_address(entry.netmask)).bit_count()), strict=False)
+                ports.append(Port(device, str(ip), subnet, "running" in flags, "up" in flags))
+    return tuple(ports)
 
 
 def port_with(ip: str, ports: Sequence[Port]) -> Port | None:

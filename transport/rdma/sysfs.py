@@ -1,13 +1,12 @@
 """Finds the port and the partition for an address, with what Linux shows of RDMA devices and IP over InfiniBand."""
 
-import ctypes
-import ipaddress
-import os
 import socket
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
+
+import psutil
 
 from shoalfs.transport.rdma.port_table import (
     DevicePort,
@@ -22,21 +21,6 @@ from shoalfs.transport.rdma.port_table import (
 
 CLASSES: Final = Path("/sys/class")
 _ARPHRD_INFINIBAND: Final = "32"
-_ADDRESS_IN: Final[dict[int, slice]] = {
-    socket.AF_INET: slice(4, 8),
-    socket.AF_INET6: slice(8, 24),
-}  # of a struct sockaddr
-
-
-class _Ifaddrs(ctypes.Structure):
-    """The beginning of that of getifaddrs(3)."""
-
-    _fields_ = (
-        ("next", ctypes.c_void_p),
-        ("name", ctypes.c_char_p),
-        ("flags", ctypes.c_uint),
-        ("address", ctypes.c_void_p),
-    )
 
 
 def kernel_devices(classes: Path = CLASSES) -> list[str]:
@@ -62,23 +46,11 @@ def find_port(table: Sequence[DevicePort], local_ip: str, fabric: Fabric, classe
 
 def interface_of(ip: str) -> str:
     """The network interface that has this address; empty if there is none."""
-    libc, first, wanted = ctypes.CDLL(None, use_errno=True), ctypes.c_void_p(), gid_of(ip)
-    if libc.getifaddrs(ctypes.byref(first)):
-        raise NoVerbs(f"the network interfaces cannot be listed: {os.strerror(ctypes.get_errno())}")
-    try:
-        at = first.value
-        while at:
-            one = _Ifaddrs.from_address(at)
-            family = ctypes.c_ushort.from_address(one.address).value if one.address else socket.AF_UNSPEC
-            if (place := _ADDRESS_IN.get(family)) is not None:
-                address = ctypes.string_at(one.address, place.stop)[place]
-                # Not socket.inet_ntop: pysyncobj replaces it by a function that works only on Windows.
-                if gid_of(str(ipaddress.ip_address(address))) == wanted:
-                    return os.fsdecode(one.name).partition(":")[0]  # a further address may have a label
-            at = one.next
-        return ""
-    finally:
-        libc.freeifaddrs(first)
+    for label, entries in psutil.net_if_addrs().items():
+        ips = (one.address.partition("%")[0] for one in entries if one.family in (socket.AF_INET, socket.AF_INET6))
+        if gid_of(ip) in map(gid_of, ips):
+            return label.partition(":")[0]  # a further address may have a label
+    return ""
 
 
 def _ipoib(interface: Path) -> Ipoib | None:

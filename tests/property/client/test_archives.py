@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 import trio
-import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept
 from shoalfs.base.limits import MIB
+from shoalfs.base.zstd import zstd
 from shoalfs.client.transfer.compression import Damaged, decompressed
 from shoalfs.client.transfer.tar_format import TarReader
 
@@ -28,7 +28,7 @@ COMPRESSORS = [
     partial(gzip.compress, compresslevel=1, mtime=0),
     bz2.compress,
     partial(lzma.compress, preset=0),
-    zstandard.ZstdCompressor(write_checksum=True).compress,
+    partial(zstd.compress, options={zstd.CompressionParameter.checksum_flag: 1}),
 ]
 COMMON = ["-b1", "--hard-dereference", "--owner=x:1234", "--mtime=@0", "--sort=name"]
 GNU = [*COMMON, "--sparse", "--incremental", "--label=week 1", "--group=x:3000000"]
@@ -107,10 +107,10 @@ def test_joined_streams_are_read_whole_or_fail(compress):
 
 
 def test_zstd_with_the_longest_window_is_read():
-    parameters = zstandard.ZstdCompressionParameters(window_log=31)
-    stream = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
+    stream = zstd.ZstdCompressor(options={zstd.CompressionParameter.window_log: 31})
     data = stream.compress(packed(("a", b"a"))) + stream.flush()
-    assert zstandard.get_frame_parameters(data).window_size == 1 << 31
+    with pytest.raises(zstd.ZstdError, match="memory"):  # by default the window is smaller
+        zstd.decompress(data)
     assert unpacked(data) == [(b"a", b"a")]
 
 

@@ -1,21 +1,19 @@
 """Compressed objects: read in parts, verified, bounded, and beside those of every earlier format."""
 
 import json
-import sys
 import tarfile
 import tracemalloc
 from pathlib import Path
 
 import pytest
-import zstandard
 
 from chunkserver_support import CLUSTER
 from harness.in_process.object_targets import content, get, put
 from shoalfs.base.errors import ChunkCorrupt
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import BLOCK_BYTES, MIB
+from shoalfs.base.zstd import zstd
 from shoalfs.chunkserver.objects import frames, heads
-from shoalfs.chunkserver.objects.bucket import StoreAway
 from shoalfs.chunkserver.store import record
 
 TEXT = content(1, MIB + 7).hex().encode()
@@ -55,8 +53,8 @@ def test_a_damaged_frame_costs_only_its_own_blocks(world, store, at):
 
 
 def test_frames_that_hold_gigabytes_yield_what_is_asked_for():
-    bomb = zstandard.compress(bytes(frames.FRAME_BYTES)) * 20_000
-    huge = zstandard.compress(bytes(64 * MIB))
+    bomb = zstd.compress(bytes(frames.FRAME_BYTES)) * 20_000
+    huge = zstd.compress(bytes(64 * MIB))
     tracemalloc.start()
     try:
         assert len(frames.plain_range(bomb, 0, 100)) == 100
@@ -85,11 +83,3 @@ def test_a_bucket_of_each_format_is_read_and_added_to(world, form, compresses):
     put(store, 4, TEXT)
     assert [get(store, n) for n in (1, 2, 3, 4)] == [*(content(n, 1000) * (100 * n) for n in (1, 2, 3)), TEXT]
     assert json.loads(world.bucket.objects["target.json"])["format"] == (2 if compresses else form)
-
-
-def test_without_zstandard_a_compressed_bucket_is_not_taken(world, store, monkeypatch):
-    world.end(store)
-    world.compresses = False
-    monkeypatch.setitem(sys.modules, "zstandard", None)
-    with pytest.raises(StoreAway, match="pip install"):
-        world.open("two")
