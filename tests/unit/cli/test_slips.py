@@ -57,7 +57,7 @@ from importlib.abc import MetaPathFinder
 
 class Missing(MetaPathFinder):
     def find_spec(self, name, path, target=None):
-        if name in "awscrt multipart obstore zstandard backports grpc google fsspec torch pyverbs".split():
+        if name in "awscrt multipart obstore grpc google fsspec torch pyverbs".split():
             raise ModuleNotFoundError(name, name=name)
 
 sys.meta_path.insert(0, Missing())

@@ -11,11 +11,11 @@ from unittest.mock import Mock
 
 import pytest
 import trio
-import zstandard
 
 from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept, make
 from shoalfs.base.errors import UserError
+from shoalfs.base.zstd import zstd
 from shoalfs.client.permissions import Permissions
 from shoalfs.client.transfer import local, places
 from shoalfs.client.transfer.selection import Selection
@@ -30,7 +30,7 @@ def test_archive_of_gnu_tar_gives_an_equal_tree_and_is_not_copied_twice(tmp_path
         assert kept(tmp_path / "target") == kept(source)
 
 
-@pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress, zstandard.compress])
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress, zstd.compress])
 async def test_archives_in_a_row_are_all_read_and_the_later_name_counts(tmp_path, compress):
     first, second = packed(("d/a", b"old"), ("d/link", tarfile.LNKTYPE, "d/a")), packed(("d/a", b"new"))
     (tmp_path / "tar").write_bytes(compress(first) + compress(second))
