@@ -227,6 +227,14 @@ class UserError(Exception):
     exit_code: Final = 2
 
 
+class ForOperators(UserError):
+    """An ordinary user has tried what needs the cluster's keys, or the rights of its servers' user. It takes the
+    reason."""
+
+    def __str__(self) -> str:
+        return f"this is for operators: {self.args[0]}: ask an operator; `shoal status` shows what concerns you"
+
+
 def leaves(error: BaseException) -> Iterator[BaseException]:
     """The single errors in an exception group: tasks that ran together fail together."""
     if isinstance(error, BaseExceptionGroup):

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from shoalfs.base.errors import UserError
+from shoalfs.base.errors import ForOperators, UserError
 from shoalfs.host import joined, mountinfo, usable_mounts
 from shoalfs.host.local_cluster import peers
 from shoalfs.host.state_dir import StateDir
@@ -42,11 +42,19 @@ class Reach:
     fabric: Fabric = ANY_FABRIC
     cache: str = ""  # mount.cache
     ports: tuple[str, ...] = ()  # net.ports
+    foreign: str = ""  # the point of another user's mount, if this user knows the cluster only by that
+
+    @property
+    def lacks_proof(self) -> bool:
+        """Whether an ordinary user has nothing to prove an identity with. Servers with TLS would only hang up."""
+        return bool(self.foreign) and not all(node.startswith("unix:") for node in self.mds)
 
     def carriers(self) -> "Carriers":
-        """The carriers that may be used. Raises UserError if a TLS file is missing or invalid."""
+        """The carriers that may be used. Raises UserError for a missing or invalid TLS file, and ForOperators."""
         from shoalfs.transport.carriers.addresses import Carriers
 
+        if self.lacks_proof:
+            raise _only_mounted(self.foreign)
         carriers = Carriers.standard(self.tls.paths, self.transport, self.fabric)
         carriers.ports = self.ports
         if self.machine is not None:
@@ -92,7 +100,12 @@ def locate(mds: list[str] | None, config: str | None, state: str | None, mount: 
         file.net.fabric,
         file.mount.cache,
         file.net.ports,
+        mount.point if mount is not None and usable_mounts.is_foreign(mount) and not (mds or config) else "",
     )
+
+
+def _only_mounted(point: str) -> ForOperators:
+    return ForOperators(f"you can use the cluster only through {point}")
 
 
 def call(reach: Reach, work: "Callable[[Operator], Awaitable[T]]") -> T:
@@ -129,10 +142,7 @@ def _of_state(state: StateDir, *, is_named: bool) -> Reach:
     if record is None and not is_named and (mounts := usable_mounts.trusted(mountinfo.mounts())):
         options = shlex.join(word for node in mounts[0].mds for word in ("--mds", node))
         if usable_mounts.is_foreign(mounts[0]):
-            raise UserError(
-                f"this command needs an operator's rights on the cluster that is mounted at {mounts[0].point}: "
-                f"{usable_mounts.ASK_OPERATOR}"
-            )
+            raise _only_mounted(mounts[0].point)
         raise UserError(
             f"cluster: {state.path}: no cluster in this directory, but one is mounted at {mounts[0].point}: "
             f"name it with its --state DIR, its --config FILE, or {options}"

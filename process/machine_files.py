@@ -18,7 +18,7 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from shoalfs.base.errors import UserError
+from shoalfs.base.errors import ForOperators, UserError
 from shoalfs.base.user_files import TEXT_BYTES_MAX, read_up_to
 from shoalfs.process.new_file import new_file
 from shoalfs.transport.carriers.known_hosts import Hosts, KnownHosts
@@ -46,7 +46,7 @@ class MachineFiles:
         except ValueError as error:
             raise UserError(f"{path}: {error}: `shoal cluster leave --force`, then join again") from error
         except PermissionError as error:
-            raise UserError(f"{path}: {error.strerror}: this command needs root's rights: ask an operator") from error
+            raise ForOperators(f"{path}: {error.strerror}") from error
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}: `shoal cluster leave --force`, then join again") from error
 

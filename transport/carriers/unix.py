@@ -33,7 +33,8 @@ class UnixCarrier:
         except PermissionError as error:
             sock.close()
             raise NotAllowed(
-                f"unix:{place}: {error.strerror}: only root and the user whose server it is may ask it: ask an operator"
+                f"this is for operators: unix:{place}: {error.strerror}: only root and the user whose server it is may "
+                "ask it: ask an operator"
             ) from error
         except OSError as error:
             sock.close()

@@ -326,10 +326,10 @@ class Connection:
         if info.peer in self._service.revoked:
             raise Stranger(f"{info.peer} was revoked: run `shoal cluster leave` on its machine, then join again")
         if info.roles is not None and self.peer.role not in info.roles:
-            raise Stranger(
-                f"{info.peer} is for {' and '.join(sorted(info.roles)) or 'nothing'}, not for "
-                f"{self.peer.role[:_NAME_CHARS_MAX]}: use a machine that has joined as metadata"
-            )
+            roles, role = " and ".join(sorted(info.roles)) or "nothing", self.peer.role[:_NAME_CHARS_MAX]
+            able = " or ".join(kind for kind, rights in RIGHTS.items() if role in rights) or "metadata"
+            remedy = f"{'this is for operators: ' * (role == 'admin')}use a machine that has joined as {able}"
+            raise Stranger(f"{info.peer} is for {roles}, not for {role}: {remedy}")
         if self.peer.role in SERVER_ROLES and not info.may_serve:
             raise Stranger(
                 f"{info.peer} is for clients only (extendedKeyUsage), and a {self.peer.role} needs one for servers, too"

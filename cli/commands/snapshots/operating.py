@@ -7,7 +7,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from shoalfs.base.errors import NotAllowed, PosixError, ShoalError, UserError
+from shoalfs.base.errors import ForOperators, NotAllowed, PosixError, ShoalError, UserError
 from shoalfs.host import typed_paths, usable_mounts
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.mds.client.snapshots import SnapshotClient
@@ -44,5 +44,6 @@ def ask(reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T]])
     except (NotAllowed, UserError, PermissionError) as error:
         if str(error).startswith(what) or not usable_mounts.is_not_admitted(error):
             raise
+        reason = "" if isinstance(error, ForOperators) else f" ({str(error).removeprefix('this is for operators: ')})"
         remedy = "ask one; users have `versions`, `diff` and `restore`"
-        raise UserError(f"{what}: this is for operators: {remedy} ({error})") from error
+        raise UserError(f"{what}: this is for operators: {remedy}{reason}") from error
