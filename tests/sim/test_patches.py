@@ -27,9 +27,9 @@ def test_patch_fits_the_code(name):
     assert patch.count
 
 
-@pytest.mark.parametrize("name", catalogue.FAULTS)
-def test_patch_of_the_model_test_fits_the_code(name):
-    for path, text in catalogue.FAULTS[name].patched(Path(shoalfs.__file__).parent).items():
+@pytest.mark.parametrize("name", ON_MOUNTS := catalogue.FAULTS | catalogue.CROWD_FAULTS)
+def test_patch_for_real_mounts_fits_the_code(name):
+    for path, text in ON_MOUNTS[name].patched(Path(shoalfs.__file__).parent).items():
         compile(text, path, "exec")
 
 

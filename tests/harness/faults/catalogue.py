@@ -44,6 +44,7 @@ def _fault(seed: int, verdict: str, *edits: tuple[str, str, str]) -> Fault:
 
 
 _CONTENT = r"\('(read|look|stat|status|end|copy)', "
+_ABANDONED = "fs/fuse/abandoned_calls.py"
 _PROGRESS = "mds/messages/progress.py"
 
 FAULTS = {
@@ -205,3 +206,31 @@ GUARDED = {
     ),
 }
 """What no random test reaches, each with the reason, and the test that was written for it."""
+
+CROWD_FAULTS = {
+    # Fixed in 0.10.0
+    "a_killed_worker_takes_the_stores_of_its_parent": _fault(
+        0,
+        "Mapped: ",
+        (_ABANDONED, "0 if _is_pages(name, request) else request.pid", "request.pid"),
+        (_ABANDONED, "_bytes_of(request) if _is_pages(name, request) else None", "None"),
+    ),
+    "closed_files_die_with_the_process_of_their_mount": _fault(
+        0, "Names: ", ("fs/fuse/mount.py", "return self.is_held or not (", "return self.is_held or False and not (")
+    ),
+    "a_lone_close_returns_before_its_commit": _fault(
+        0, "Names: ", ("fs/fuse/bursts.py", "WAITING_CALLS: Final = 4", "WAITING_CALLS: Final = 0")
+    ),
+    # Never in a release
+    "the_recall_of_a_directory_skips_steps_under_claims": _fault(
+        0, "Names: ", ("fs/pending/commits.py", "self._queue.last_claimed(ino))", "0)")
+    ),
+    "a_name_that_another_mount_caches_is_claimed": _fault(
+        0,
+        "Names: ",
+        ("mds/leader/write_leases.py", "return {*single, *table.name_holders(txn, name)} <= {session}", "return True"),
+    ),
+    "a_successor_forgets_the_claims_of_its_steps": _fault(
+        0, "Names: ", ("fs/pending/changes.py", "add(*entry, claimed_by(*entry))", "add(*entry, [])")
+    ),
+}

@@ -27,8 +27,8 @@ SMALL_TARGET_BYTES = 128 * MIB
 BALLAST_PERCENT = 90
 DYING = Path(__file__).with_name("dying_mount.py")
 
-_CRASH = re.compile(r"^.*(bug in shoalfs(?!, and plain commands)|Traceback).*$", re.MULTILINE)
-_LOSS = re.compile(r"^.*((is|are) lost|plain commands have committed).*$", re.MULTILINE)
+CRASH = re.compile(r"^.*(bug in shoalfs(?!, and plain commands)|Traceback).*$", re.MULTILINE)
+LOSS = re.compile(r"^.*((is|are) lost|plain commands have committed).*$", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -140,7 +140,7 @@ def run(seed: int, rounds: int, extensions: Path, plant: Callable[[Path], None] 
         stack.callback(commands.end, str(scratch))
         stack.callback(os.umask, os.umask(0o022))
         cluster = _start(setup, str(scratch), stack)
-        stack.callback(_check_logs, cluster, _CRASH, AssertionError)
+        stack.callback(check_logs, cluster, CRASH, AssertionError)
         stage = ClusterStage(cluster, setup, seed, scratch / "switch", stack)
         if setup.quotas == "ample":
             stage.command("quota", "set", stage.roots[0], "--size", "1TiB")
@@ -151,9 +151,9 @@ def run(seed: int, rounds: int, extensions: Path, plant: Callable[[Path], None] 
             for _ in range(rounds):
                 with cluster.unhung():
                     next(filter(None, calls))
-                _check_logs(cluster, _LOSS, Broken)
+                check_logs(cluster, LOSS, Broken)
         stage.unmount()
-        _check_logs(cluster, _LOSS, Broken)
+        check_logs(cluster, LOSS, Broken)
         if findings := cluster.findings():
             raise Broken(f"seed {seed}: fsck: {findings}")
         assert not cluster.dead()
@@ -173,7 +173,7 @@ def _start(setup: Setup, release: str, stack: ExitStack) -> Cluster:
     return cluster
 
 
-def _check_logs(cluster: Cluster, symptom: re.Pattern, error: type[AssertionError]) -> None:
+def check_logs(cluster: Cluster, symptom: re.Pattern, error: type[AssertionError]) -> None:
     for log in (cluster.state / "log").glob("*.log"):
         if found := symptom.search(log.read_text()):
             raise error(f"{log.name}: {found[0]}")

@@ -3,6 +3,7 @@
 python -m harness.machine.kernels KERNEL MODULES MODULE...
 """
 
+import fcntl
 import lzma
 import shutil
 import subprocess
@@ -34,7 +35,11 @@ def _packages(apt: tuple[str, ...], name: str) -> list[str]:
 def kernel(processor: str, suite: str, name: str) -> Path:
     """Unpacked once, with busybox if the suite has it. The link `vmlinuz` is made last."""
     place = KEPT / f"{suite}-{name}"
-    if not (place / "vmlinuz").exists():
+    KEPT.mkdir(parents=True, exist_ok=True)
+    with open(KEPT / "kernels.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # several steps of a check need kernels, and there is one private apt
+        if (place / "vmlinuz").exists():
+            return place
         shutil.rmtree(place, ignore_errors=True)
         (place / "usr/lib").mkdir(parents=True)
         apt = private_apt(PROCESSORS[processor], suite)

@@ -174,3 +174,8 @@ def unmap(view: memoryview) -> None:
     view.release()
     if _libc.munmap(ctypes.c_void_p(address), ctypes.c_size_t(size_bytes)) != 0:
         raise _failure(address)
+
+
+def syncfs(descriptor: int) -> None:
+    if _libc.syncfs(descriptor) != 0:
+        raise _failure(descriptor)

@@ -1,0 +1,252 @@
+"""The crowd: several programs at once on three real mounts, among faults. The seed draws the mounts and the rounds.
+
+A round has a cast of programs and one kind of fault. Each program checks its own results, against what the manual
+promises. This process never calls into a mount while a server is frozen, so it can always thaw it.
+"""
+
+import multiprocessing
+import os
+import random
+import re
+import shutil
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from multiprocessing.connection import Connection, wait
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import shoalfs
+from harness import commands
+from harness.cluster import COMMAND_S, PATIENT, Cluster
+from harness.crowd.contents import QUOTA_BYTES, Contents, Mapped, Refused
+from harness.crowd.names import Names
+from harness.crowd.program import DEATHS, Part, Program, Result
+from harness.crowd.rivals import Rival, Table
+from harness.faults.held import CAN_RESEND
+from harness.faults.shrunken_run import CRASH, LOSS, check_logs
+from harness.mount_processes import kill_both, server_of
+from harness.waits import wait_until
+from shoalfs.fs.holder import status
+from shoalfs.host.state_dir import StateDir
+from sim.broken import Broken
+
+MOUNTS = 3
+OUTAGE_S = 1.3  # a mount looks for killed programs twice in a second
+HUNG_S = 300
+CASTS = {
+    "names": (Names, Names, Names, Names),
+    "contents": (Mapped, Mapped, Refused, Refused),
+    "rivals": (Names, Rival, Rival, Rival),
+    "all": (Names, Names, Mapped, Contents),
+}
+FAULTS = {
+    "no fault": 0,
+    "frozen leader": 4,
+    "frozen chunkservers": 1,
+    "frozen mount": 1,
+    "takeover": 6,
+    "takeover in an outage": 4,
+    "killed server": 2,
+    "killed holder": 1,
+    "lost machine": 1,
+    "failover": 1,
+}
+"""Each with how often a round has it. A takeover is the kill of a server whose mount has the option `holder`, and all
+programs go on using that mount. One that is to die is used only by the program that asks for its death."""
+_LOSS = re.compile(f"(?!.*its process was ended by signal 9){LOSS.pattern}", LOSS.flags)
+FROZEN = {"frozen leader": "mds", "frozen chunkservers": "chunkserver", "takeover in an outage": "chunkserver"}
+
+
+@dataclass(frozen=True)
+class Setup:
+    has_holder: bool  # the first mount
+    is_patient: bool  # no timer commits anything, so that a slow machine has the queues of a quick one
+
+    @classmethod
+    def of(cls, seed: int) -> "Setup":
+        return cls(has_holder=seed % 2 == 1 and CAN_RESEND, is_patient=seed % 4 >= 2)
+
+    def instead_of(self, fault: str) -> str:
+        """A patient mount takes all calls for part of a burst, so with its machine any of them may be lost."""
+        if fault.startswith("takeover") and not self.has_holder:
+            return "killed server"
+        return "killed server" if self.is_patient and fault == "lost machine" else fault
+
+
+class Stage:
+    """The mounts, and what can happen to them and to the servers."""
+
+    def __init__(self, cluster: Cluster, setup: Setup) -> None:
+        self.cluster, self.setup = cluster, setup
+        self.points = [self._mount(number) for number in range(MOUNTS)]
+
+    def _mount(self, number: int) -> Path:
+        options = "holder" if self.setup.has_holder and number == 0 else ""
+        return self.cluster.mount(f"m{number}", options, (PATIENT,) if self.setup.is_patient else ("-m", "shoalfs"))
+
+    @contextmanager
+    def fault(self, name: str, mount: int) -> Iterator[None]:
+        """It has begun within the block, and is over afterwards."""
+        holder = self.cluster._mounts[f"m{mount}"]
+        server = server_of(holder.pid)
+        if name == "failover":
+            self.cluster.kill("mds")
+            yield
+            self.cluster.up()
+        elif name in DEATHS:
+            if name == "lost machine":
+                kill_both(holder.pid)
+            else:
+                os.kill(holder.pid if name == "killed holder" else server, signal.SIGKILL)
+            yield
+            holder.wait(COMMAND_S)
+            self._mount(mount)
+            wait_until(lambda: os.path.exists(self.points[mount] / "0"), "the new mount answers", COMMAND_S)
+        else:
+            frozen = [server] if name == "frozen mount" else self._pids(FROZEN.get(name))
+            with _frozen(frozen):
+                if is_takeover := name.startswith("takeover"):
+                    with _frozen([server]):  # a kill in the middle of a copy fails that call (holder.md)
+                        os.kill(server, signal.SIGKILL)
+                yield
+                time.sleep(OUTAGE_S if frozen else 0)
+            if is_takeover:
+                wait_until(partial(self._has_successor, mount, server), "a successor serves", COMMAND_S)
+
+    def _pids(self, kind: str | None) -> list[int]:
+        return [record.process.pid for record in self.cluster.records() if record.kind == kind]
+
+    def _has_successor(self, mount: int, killed: int) -> bool:
+        now = status.read(status.path_of(StateDir(str(self.cluster.state)).session_file(str(self.points[mount]))))
+        return now is not None and now.serving and now.server != killed
+
+
+@contextmanager
+def _frozen(pids: list[int]) -> Iterator[None]:
+    def stands(task: Path) -> bool:
+        with suppress(FileNotFoundError, ProcessLookupError):
+            return (task / "stat").read_text().rpartition(") ")[2][0] != "R"
+        return True
+
+    try:
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+            wait_until(lambda pid=pid: all(map(stands, Path(f"/proc/{pid}/task").iterdir())), "it stands still")
+        yield
+    finally:
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+
+
+def _programs(stage: Stage, seed: str, directory: str, cast: str, fault: str) -> list[Program]:
+    chance, kinds = random.Random(seed), CASTS[cast]
+    roots = tuple(point / directory for point in stage.points)
+    roots[0].mkdir()
+    is_death = fault in DEATHS
+    victims = (chance.randrange(1, MOUNTS),) if is_death else (0,) if fault.startswith("takeover") else ()
+    usable = [mount for mount in range(MOUNTS) if not (is_death and mount in victims)]
+    askers = Counter(chance.sample(range(len(kinds)), 0 if is_death else FAULTS[fault], counts=[2] * len(kinds)))
+    rivals = [number for number, kind in enumerate(kinds) if kind is Rival]
+    programs, table = [], Table(len(rivals) or 1)
+    for number, kind in enumerate(kinds):
+        own = number % len(usable)
+        part = Part(seed, number, roots, (*usable[own:], *usable[:own]), fault, askers[number], victims)
+        if kind is Refused:
+            (limited := roots[0] / f"quota-{number}").mkdir()
+            stage.cluster.run("quota", "set", limited, "--size", QUOTA_BYTES, "--state", stage.cluster.state)
+        programs.append(Rival(part, table, rivals.index(number)) if kind is Rival else kind(part))
+    if is_death:
+        programs.append(Names(Part(seed, len(kinds), roots, (*victims, *usable), fault, FAULTS[fault], victims)))
+    return programs
+
+
+def _play(stage: Stage, programs: list[Program]) -> Counter:
+    """Run them to their ends, and give them the faults that they ask for."""
+    forks, counts, hung_s = multiprocessing.get_context("fork"), Counter(), time.monotonic() + HUNG_S
+    running: dict[Connection, tuple[Program, multiprocessing.Process]] = {}
+    with ExitStack() as stack:
+        for program in programs:
+            ours, theirs = map(stack.enter_context, forks.Pipe())
+            (process := forks.Process(target=_lead, args=(program, theirs))).start()
+            stack.callback(_end_group, process.pid)
+            running[ours] = program, process
+        while running:
+            for program, process in running.values():
+                if process.exitcode:
+                    raise Broken(f"{type(program).__name__}: it has ended with {process.exitcode}")
+            assert time.monotonic() < hung_s, f"{[type(one).__name__ for one, _ in running.values()]} hang"
+            for line in wait([*running], 1):
+                message, part = line.recv(), running[line][0].part
+                if isinstance(message, Result):
+                    counts += _counts_of(message)
+                    running.pop(line)[1].join()
+                elif message is None:  # it waits for the end of the last fault
+                    line.send(None)
+                else:
+                    counts[part.fault] += 1
+                    with stage.fault(part.fault, message):
+                        line.send(None)
+    return counts
+
+
+def _lead(program: Program, line: Connection) -> None:
+    os.setpgid(0, 0)
+    program.main(line)
+
+
+def _end_group(leader: int) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(leader, signal.SIGKILL)
+
+
+def _counts_of(result: Result) -> Counter:
+    if result.verdict:
+        print(result.story)
+        raise Broken(result.verdict)
+    assert not result.story, result.story
+    return result.counts
+
+
+def rounds_of(seed: int, count: int) -> list[tuple[str, str]]:
+    """A cast and a fault for each. All casts come before any comes again, and so do all faults."""
+    chance = random.Random(f"rounds {seed}")
+    cycles = [(chance.sample([*CASTS], len(CASTS)), chance.sample([*FAULTS], len(FAULTS))) for _ in range(count)]
+    casts, faults = (chain(*some) for some in zip(*cycles, strict=True))
+    return [(next(casts), next(faults)) for _ in range(count)]
+
+
+def run(seed: int, rounds: list[tuple[str, str]], plant: Callable[[Path], None] | None = None) -> Counter:
+    """Returns how often what was done. Raises Broken if a program finds a promise broken, a mount has logged a loss,
+    or fsck finds anything. A process that crashes gives an AssertionError instead. ``plant`` changes a copy of the
+    package."""
+    setup, counts, release = Setup.of(seed), Counter(), ""
+    print(f"seed {seed}: {setup}", flush=True)
+    with ExitStack() as stack:
+        stack.callback(os.umask, os.umask(0o022))
+        if plant:
+            release = stack.enter_context(TemporaryDirectory())
+            plant(shutil.copytree(Path(shoalfs.__file__).parent, Path(release, "shoalfs")))
+            stack.callback(commands.end, release)
+        cluster = stack.enter_context(Cluster("--no-ui", release=release))
+        cluster.up()
+        stack.callback(check_logs, cluster, CRASH, AssertionError)
+        stage = Stage(cluster, setup)
+        for number, (cast, drawn) in enumerate(rounds):
+            fault, began = setup.instead_of(drawn), time.monotonic()
+            with cluster.unhung():
+                counts += _play(stage, _programs(stage, f"{seed} {number}", str(number), cast, fault))
+            print(f"round {number}: {cast}, {fault}: {time.monotonic() - began:.1f} s", flush=True)
+            check_logs(cluster, _LOSS, Broken)
+        for number in range(MOUNTS):
+            cluster.umount(f"m{number}")
+        if findings := cluster.findings():
+            raise Broken(f"fsck: {findings}")
+        assert not cluster.dead()
+    return counts
