@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, cast
 
 import trio
 
@@ -48,12 +48,14 @@ from shoalfs.fs.fuse.job_load import JobLoad
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.libraries import check_libraries
 from shoalfs.fs.fuse.loss_report import LossReport
+from shoalfs.fs.fuse.moved_inodes import MovedInodes
 from shoalfs.fs.fuse.native_misses import NativeMisses
 from shoalfs.fs.fuse.native_reads import NativeReads
 from shoalfs.fs.fuse.profiler import Profiler
 from shoalfs.fs.fuse.prompt_handlers import PromptOps
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages
+from shoalfs.fs.fuse.removed_directories import RemovedDirectories
 from shoalfs.fs.fuse.root_inode import find_root
 from shoalfs.fs.fuse.user_reports import UserReports
 from shoalfs.fs.fuse.written_pages import WrittenPages
@@ -463,7 +465,8 @@ def _handlers(
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.table.sync else 0
     timeouts = name_caching.timeouts(options.table)
-    pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts)
+    moved = MovedInodes(cast("Any", loader.shim), kernel, parts.core.metadata, root, nursery)
+    pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, moved.listed)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
     bursts = ThreadBursts(loader.shim, parts.pending, 0 if options.table.close == "early" else WAITING_CALLS)
     operations = Operations(
@@ -494,6 +497,8 @@ def _handlers(
         native.interrupt,
         forget_range,
     )
+    moved.watch(operations)
+    RemovedDirectories(cast("Any", loader.shim), core.metadata, moved.refused).watch(operations, native.handlers)
     abandoned.watch(operations, native.handlers)
     nursery.start_soon(abandoned.run)
     if isinstance(fence, JobFence):

@@ -2,6 +2,7 @@
 
 #include "cache/acls.h"
 #include "cache/expiring.h"
+#include "cache/given.h"
 #include "cache/shared.h"
 #include "core/session.h"
 
@@ -47,6 +48,8 @@ bool answer_lookup(struct session *session, struct request *request)
         return false;
     inode = show(session, request, name->node);
     if (name->node && !inode && !(shared = shared_find(session, request, name->node)))
+        return false;
+    if (name->node && !given_admit(session, request, inode ? &inode->attr : &shared->attr))
         return false;
     if (name->is_loaded) {
         session->counts.loaded_lookups++;

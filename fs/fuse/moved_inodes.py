@@ -1,0 +1,235 @@
+"""MovedInodes: answers the lookup of an inode that the kernel knows by a name from which another mount has moved it.
+
+**One rename has one winner.** Linux looks up the old name, and then the new one. If another mount makes the same rename
+in between, both lead to one inode. Linux takes them for two links, and returns 0 without a request (vfs_rename() in
+fs/namei.c). So a thread that may be renaming gets a **decoy**: the inode under a number that does not exist. The kernel
+then sends the RENAME, and the leader refuses it. Any other call either goes by the name, or asks about the decoy. That
+gives ESTALE, after which Linux repeats the call and gets the real inode. An error in place of the decoy would not do:
+Linux repeats no mkdir or link for that, and takes it for a changed name if it had an entry.
+
+**A moved directory can be opened.** The kernel has one entry for a directory, which a lookup in another parent has to
+move. It only tries the locks for that, and fails with ESTALE if a program holds one (__d_unalias() in fs/dcache.c). So
+the old name is invalidated first. That detaches what is mounted below it, as the next use of the old name would.
+
+The native extension records the names that the kernel gets, and passes these lookups on (`fs/native/cache/given.h`).
+"""
+
+import errno
+import itertools
+import secrets
+import stat
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import trio
+
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.tally import Tally
+from shoalfs.fs.base.root import Root
+from shoalfs.fs.base.thread_state import is_renaming
+from shoalfs.fs.fuse.binding import pyfuse3
+from shoalfs.fs.fuse.kernel_cache import KernelCache
+from shoalfs.fs.fuse.readdirplus import Part
+from shoalfs.fs.meta.expiring_names import RECENT_TICKS
+from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.native.given_interface import Described, FormerName, GivenNames
+from shoalfs.mds.messages import MOUNT_CREDENTIALS
+
+_FIRST_DECOY: Final = 1 << 61  # above all inodes, and below those of snapshots
+_DECOYS_MAX: Final = 1_024  # beyond, a call that meets the oldest is repeated in vain
+_DROPS_MAX: Final = 64  # threads that wait for the lock of a former parent
+_PROC_S: Final = 1.0
+_LOOK_S: Final = 0.05
+# How often to look before a lookup goes on although the former parent is locked, and no request says why. Its own
+# thread may hold that lock. The kernel's second attempt has released it, so that one waits longer.
+_LOOKS, _LOOKS_AGAIN = 2, 20
+_ATTEMPTS: Final = 4  # lookups for one reply, if the name leads to another moved inode each time
+_DOTS: Final = (b".", b"..")
+
+_Handler = Callable[..., Awaitable[Any]]
+
+
+def described(reply: pyfuse3.EntryAttributes) -> Described:
+    """Return what the native extension records of the inode in a reply."""
+    return reply.st_ino, reply.st_mode, reply.st_uid, reply.st_gid, reply.st_mtime_ns, reply.st_ctime_ns
+
+
+class MovedInodes:
+    """Wraps the handlers that give the kernel names, or change them. ``nursery`` runs the invalidations."""
+
+    def __init__(
+        self, given: GivenNames, kernel: KernelCache, metadata: MetadataCache, root: Root, nursery: trio.Nursery
+    ) -> None:
+        self._given = given
+        self._kernel = kernel
+        self._metadata = metadata
+        self._root = root
+        self._nursery = nursery
+        self._numbers = itertools.count(_FIRST_DECOY + secrets.randbits(60))  # a predecessor may have used some
+        self._decoys: dict[int, tuple[int, bytes, Described]] = {}  # what each stands for, the oldest first
+        self._drops: dict[int, trio.Event] = {}  # by the directory whose former name is being invalidated
+        self._changing = Tally[int]()  # the directories whose locks the changes in the handlers hold
+
+    def watch(self, operations: pyfuse3.Operations) -> None:
+        """Wrap the handlers. Nothing here waits after a handler has returned the reply that is sent."""
+        wrappers: dict[str, Callable[[_Handler], _Handler]] = {
+            "lookup": self._looking_up,
+            "rename": self._renaming,
+            "link": self._linking,
+            **dict.fromkeys(("create", "mknod", "mkdir", "symlink"), self._adding),
+            **dict.fromkeys(("unlink", "rmdir"), self._removing),
+        }
+        for name, wrap in wrappers.items():
+            setattr(operations, name, wrap(getattr(operations, name)))
+
+    def listed(self, directory: InodeId, part: Part) -> None:
+        """The kernel gets this part of a listing."""
+        self._given.give_listed(self._root.node(directory), part.entries, part.entry_s > 0)
+
+    def refused(self, node: int) -> None:
+        """A request about this inode gets ESTALE. If it is a decoy, the next lookup of its name gets the real one.
+
+        The kernel has installed the decoy under the directory's lock, so a rename that had the former name is over.
+        """
+        if (meant := self._decoys.pop(node, None)) is not None:
+            self._given.give_name(*meant)
+
+    # --- lookups -----------------------------------------------------------------------------------------------------
+
+    def _looking_up(self, handler: _Handler) -> _Handler:
+        admit = self._given.admit_name
+
+        async def lookup(parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> Any:
+            reply = await handler(parent, name, ctx)
+            if not reply.st_ino or name in _DOTS or reply.generation:
+                return reply
+            if former := admit(parent, name, described(reply)):
+                try:
+                    return await self._moved(lambda: handler(parent, name, ctx), (parent, name), ctx.pid, reply, former)
+                except trio.Cancelled:  # as in `fs/fuse/handlers.py`
+                    raise pyfuse3.FUSEError(errno.EIO) from None
+            return reply
+
+        return lookup
+
+    async def _moved(
+        self,
+        look: Callable[[], Awaitable[pyfuse3.EntryAttributes]],
+        place: tuple[int, bytes],
+        thread: int,
+        reply: pyfuse3.EntryAttributes,
+        former: list[FormerName],
+    ) -> pyfuse3.EntryAttributes:
+        """Return the reply to a lookup that has found an inode with former names. It is made again after each wait."""
+        for _ in range(_ATTEMPTS):
+            node, is_settled = reply.st_ino, True
+            if stat.S_ISDIR(reply.st_mode) and former[0][0] != place[0]:
+                is_settled = await self._drop_former(node, former[0])
+            elif await self._may_be_renaming(thread, reply, former):
+                break
+            elif self._given.is_given(*place):  # the kernel checks an entry without the lock, so also beside a rename
+                is_settled = all(age > RECENT_TICKS for _, _, age, _ in former)
+            reply = await look()
+            if not reply.st_ino or not (former := self._given.admit_name(*place, described(reply))):
+                return reply
+            if reply.st_ino == node:
+                if is_settled:
+                    self._given.give_name(*place, described(reply))
+                return reply
+        return self._decoy(place, reply)
+
+    async def _may_be_renaming(self, thread: int, reply: pyfuse3.EntryAttributes, former: list[FormerName]) -> bool:
+        """Whether the thread may be in a rename of one of these names, which no longer leads to the inode.
+
+        A decoy is not harmless: a descriptor with O_PATH stays on it. So a thread that /proc does not show gets one
+        only for a name that it may have had as lately as a recall still waits for it.
+        """
+        found = None
+        with trio.move_on_after(_PROC_S):
+            found = await is_renaming(thread)
+        if found is False:
+            return False
+        has_one_name = reply.st_nlink == 1 or stat.S_ISDIR(reply.st_mode)
+        for parent, name, age, _ in former:
+            if (found or age <= RECENT_TICKS) and (
+                has_one_name or not await self._leads_to(parent, name, reply.st_ino)
+            ):
+                return True
+        return False
+
+    async def _leads_to(self, parent: int, name: bytes, node: int) -> bool:
+        try:
+            inode = await self._metadata.lookup(MOUNT_CREDENTIALS, self._root.inode(parent), name)
+        except ShoalError:  # the directory is gone, too; and a decoy is the safe answer
+            return False
+        return inode is not None and inode.ino == node
+
+    def _decoy(self, place: tuple[int, bytes], reply: pyfuse3.EntryAttributes) -> pyfuse3.EntryAttributes:
+        if len(self._decoys) >= _DECOYS_MAX:
+            del self._decoys[next(iter(self._decoys))]
+        self._decoys[number := next(self._numbers)] = (*place, described(reply))
+        reply.st_ino, reply.entry_timeout, reply.attr_timeout = pyfuse3.InodeT(number), 0.0, 0.0
+        return reply
+
+    async def _drop_former(self, node: int, former: FormerName) -> bool:
+        """Invalidate the former name of a directory. False: that still waits for the lock of its parent."""
+        parent, name, _, is_replaced = former
+        looks = _LOOKS_AGAIN if node in self._drops else _LOOKS
+        if node not in self._drops:
+            if is_replaced or not self._kernel.forget_attributes(self._root.inode(node)):
+                return True  # the kernel has dropped it already
+            if len(self._drops) >= _DROPS_MAX:
+                return False
+            self._drops[node] = trio.Event()
+            self._nursery.start_soon(self._drop, node, parent, name)
+        dropped, reading = self._drops[node], self._metadata.replies.names.reading
+        while looks and not dropped.is_set():
+            with trio.move_on_after(_LOOK_S):
+                await dropped.wait()
+            looks -= parent not in self._changing and self._root.inode(parent) not in reading.values()
+        return dropped.is_set()
+
+    async def _drop(self, node: int, parent: int, name: bytes) -> None:
+        try:
+            await self._kernel.drop_name(parent, name)
+        finally:
+            self._drops.pop(node).set()
+
+    # --- changes through this mount ----------------------------------------------------------------------------------
+
+    def _adding(self, handler: _Handler) -> _Handler:
+        async def add(parent: int, name: bytes, *arguments: object) -> Any:
+            with self._changing.during((parent,)):
+                result = await handler(parent, name, *arguments)
+            reply = result[1] if isinstance(result, tuple) else result
+            if reply.entry_timeout or stat.S_ISDIR(reply.st_mode):  # otherwise a rename looks the name up first
+                self._given.give_name(parent, name, described(reply))
+            return result
+
+        return add
+
+    def _linking(self, handler: _Handler) -> _Handler:
+        async def link(node: int, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> Any:
+            with self._changing.during((parent,)):
+                reply = await handler(node, parent, name, ctx)
+            self._given.give_name(parent, name, described(reply))
+            return reply
+
+        return link
+
+    def _removing(self, handler: _Handler) -> _Handler:
+        async def remove(parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
+            with self._changing.during((parent,)):
+                await handler(parent, name, ctx)
+            self._given.forget_given(parent, name)
+
+        return remove
+
+    def _renaming(self, handler: _Handler) -> _Handler:
+        async def rename(parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, ctx: object) -> None:
+            with self._changing.during({parent, new_parent}):
+                await handler(parent, name, new_parent, new_name, flags, ctx)
+            self._given.move_given(parent, name, new_parent, new_name, bool(flags & pyfuse3.RENAME_EXCHANGE))
+
+        return rename

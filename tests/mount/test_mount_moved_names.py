@@ -1,0 +1,249 @@
+"""Names that another mount moves, replaces or removes, while the kernel here still has them."""
+
+import errno
+import multiprocessing
+import os
+import stat
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from harness.cluster import Cluster
+from harness.posix.libc import renameat2
+from harness.waits import wait_until
+
+FORK = multiprocessing.get_context("fork")
+TASKS = 24
+EXCHANGE = 2
+
+
+@pytest.fixture(scope="module")
+def blind_root(session_cluster: Cluster | None) -> Iterator[Path]:
+    """A mount that cannot see the programs which use it."""
+    if session_cluster is None or os.geteuid():
+        pytest.skip("NOT RUN: it needs a cluster, and root for a PID namespace")
+    yield session_cluster.mount("blind", own_pids=True)
+    session_cluster.umount("blind")
+
+
+@pytest.fixture(params=["seen", "unseen"])
+def here(request: pytest.FixtureRequest, mnt: Path) -> Path:
+    return mnt if request.param == "seen" else request.getfixturevalue("blind_root") / mnt.name
+
+
+def error_of(call, *arguments) -> str:
+    try:
+        call(*arguments)
+    except OSError as error:
+        return errno.errorcode[error.errno]
+    return ""
+
+
+def race(tops: list[Path], call) -> list[list[str]]:
+    """Make ``call(top, number)`` on all mounts at once. Returns the sorted errors for each number."""
+    barrier, results = FORK.Barrier(len(tops)), FORK.SimpleQueue()
+
+    def work(top: Path) -> None:
+        errors = []
+        for number in range(TASKS):
+            barrier.wait(60)
+            errors.append(error_of(call, top, number))
+        results.put(errors)
+
+    workers = [FORK.Process(target=work, args=(top,)) for top in tops]
+    for worker in workers:
+        worker.start()
+    for worker in workers:
+        worker.join()
+    assert [worker.exitcode for worker in workers] == [0] * len(tops)
+    return [sorted(errors) for errors in zip(*(results.get() for _ in workers), strict=True)]
+
+
+def linked(path: Path) -> None:
+    path.touch()
+    os.link(path, path.parent.parent / f"link-{path.name}")
+
+
+def onto_a_file(path: Path) -> None:
+    path.touch()
+    path.with_name(f"taken-{path.name}").touch()
+
+
+@pytest.mark.parametrize(
+    ("make", "target"),
+    [(Path.touch, "doing"), (linked, "doing"), (onto_a_file, "todo"), (Path.mkdir, "todo"), (Path.mkdir, "doing")],
+    ids=["file", "linked", "replacing", "directory beside", "directory"],
+)
+def test_rename_on_two_mounts_has_one_winner(here: Path, there: Path, make, target: str):
+    for name in ("todo", "doing"):
+        (there / name).mkdir()
+    for number in range(TASKS):
+        make(there / f"todo/{number}")
+    os.listdir(here / "todo")
+    results = race([here, there] * 2, lambda top, n: os.rename(top / f"todo/{n}", top / f"{target}/taken-{n}"))
+    assert results == [["", "ENOENT", "ENOENT", "ENOENT"]] * TASKS
+
+
+def test_exchanges_on_two_mounts_are_both_applied(here: Path, there: Path):
+    for number in range(TASKS):
+        (there / f"a{number}").write_text("a")
+        (there / f"b{number}").write_text("b")
+    assert race([here, there], lambda top, n: renameat2(top / f"a{n}", top / f"b{n}", EXCHANGE)) == [["", ""]] * TASKS
+    assert [(there / f"a{number}").read_text() for number in range(TASKS)] == ["a"] * TASKS
+
+
+CALLS = {
+    "read": (Path.read_bytes, ""),
+    "append": (lambda path: path.open("a").close(), ""),
+    "chmod": (lambda path: path.chmod(0o600), ""),
+    "link from": (lambda path: os.link(path, path.with_suffix(".link")), ""),
+    "link to": (lambda path: os.link(path.with_name("other"), path), "EEXIST"),
+    "mkdir": (Path.mkdir, "EEXIST"),
+    "exclusive": (lambda path: path.open("x"), "EEXIST"),
+    "rename": (lambda path: path.rename(path.with_suffix(".again")).read_bytes(), ""),
+    "unlink": (Path.unlink, ""),
+    "attributes": (os.listxattr, ""),
+}
+
+
+def test_first_call_on_a_moved_file_is_as_on_linux(here: Path, there: Path):
+    (there / "other").touch()
+    for name, (call, expected) in CALLS.items():
+        (there / "old").write_text("bytes")
+        (here / "old").stat()
+        (there / "old").rename(there / name)
+        assert error_of(call, here / name) == expected, name
+    (there / "old").touch()
+    ino = (here / "old").stat().st_ino
+    assert (here / (there / "old").rename(there / "new").name).stat().st_ino == ino
+
+
+def test_descriptor_with_o_path_is_on_the_moved_directory(mnt: Path, there: Path):
+    (there / "old").mkdir()
+    ino = (mnt / "old").stat().st_ino
+    (there / "old").rename(there / "new")
+    fd = os.open(mnt / "new", os.O_PATH | os.O_DIRECTORY)
+    try:
+        assert os.fstat(fd).st_ino == ino
+    finally:
+        os.close(fd)
+
+
+def test_rename_of_one_link_to_another_keeps_both(here: Path, there: Path):
+    (there / "a").touch()
+    (here / "a").stat()
+    os.link(there / "a", there / "b")
+    (here / "a").rename(here / "b")
+    assert sorted(os.listdir(here)) == sorted(os.listdir(there)) == ["a", "b"]
+
+
+@contextmanager
+def neighbour(top: Path, way: str) -> Iterator[None]:
+    """A program that holds the lock of ``staging``, or the mount's lock for renames, nearly all the time."""
+    stop, busy = FORK.Event(), FORK.Event()
+
+    def work() -> None:
+        (top / "x/own").touch()
+        while not stop.is_set():
+            if way == "creates":
+                (top / "staging/own").touch()
+                (top / "staging/own").unlink()
+            else:
+                (top / "x/own").rename(top / "y/own").rename(top / "x/own")
+            busy.set()
+
+    worker = FORK.Process(target=work)
+    worker.start()
+    try:
+        assert busy.wait(60)
+        yield
+    finally:
+        stop.set()
+        worker.join()
+    assert worker.exitcode == 0
+
+
+def stage(here: Path, there: Path, count: int) -> None:
+    for name in ("x", "y", "final", *(f"staging/{number}" for number in range(count))):
+        (there / name).mkdir(parents=True)
+    for number in range(count):
+        (there / f"staging/{number}/part").write_text("whole")
+    os.listdir(here / "staging")
+    for number in range(0, count, 2):  # the kernel may know the others from the listing alone
+        (here / f"staging/{number}/part").stat()
+
+
+@pytest.mark.parametrize("way", ["creates", "renames"])
+def test_moved_directory_opens_beside_a_busy_program(here: Path, there: Path, way: str):
+    stage(here, there, 10)
+    with neighbour(here, way):
+        for number in range(10):
+            (there / f"staging/{number}").rename(there / f"final/{number}")
+            assert (here / f"final/{number}/part").read_text() == "whole"
+
+
+@pytest.mark.parametrize("target", ["x", "staging"])
+def test_moved_directory_can_be_moved_on(here: Path, there: Path, target: str):
+    """The rename itself holds the locks that the kernel needs to move its entry."""
+    stage(here, there, 1)
+    (there / "staging/0").rename(there / "final/0")
+    (here / "final/0").rename(here / target / "1")
+    assert (there / target / "1/part").read_text() == "whole"
+
+
+def test_mount_on_a_new_directory_of_the_old_name_stays(mnt: Path, there: Path):
+    if os.geteuid():
+        pytest.skip("NOT RUN: mounting needs root")
+    stage(mnt, there, 1)
+    fd = os.open(mnt / "staging/0", os.O_RDONLY)  # so the kernel keeps the directory
+    (there / "staging/0").rename(there / "final/0")
+    (mnt / "staging/0").mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "inner", mnt / "staging/0"], check=True)
+    try:
+        assert os.listdir(mnt / "final/0") == ["part"]
+        assert os.path.ismount(mnt / "staging/0")
+    finally:
+        os.close(fd)
+        subprocess.run(["umount", mnt / "staging/0"], check=True)
+
+
+def calls_in(fd: int) -> dict[str, object]:
+    found = os.fstat(fd)
+    return {
+        "stat": (stat.filemode(found.st_mode), found.st_nlink, found.st_uid),
+        "statx": subprocess.check_output(["stat", "-Lc", "%A %h %w", f"/dev/fd/{fd}"], pass_fds=[fd])[:12],
+        "listing": os.listdir(fd),
+        "attributes": os.listxattr(fd),
+        "space": os.statvfs(fd).f_namemax,
+        "lookup": error_of(lambda: os.stat("f", dir_fd=fd)),
+        "create": error_of(lambda: os.open("f", os.O_CREAT, dir_fd=fd)),
+        "mkdir": error_of(lambda: os.mkdir("d", dir_fd=fd)),
+        "symlink": error_of(lambda: os.symlink("f", "l", dir_fd=fd)),
+    }
+
+
+@pytest.mark.parametrize("way", ["here", "elsewhere", "replaced"])
+def test_removed_directory_is_as_on_linux(cluster: Cluster, mnt: Path, there: Path, tmp_path: Path, way: str):
+    def removed(here: Path, there: Path) -> int:
+        for name in ("d", "e"):
+            (here / name).mkdir()
+        fd = os.open(here / "d", os.O_RDONLY)
+        os.fchmod(fd, 0o750)
+        if way == "replaced":
+            (there / "e").rename(there / "d")
+        else:
+            ((here if way == "here" else there) / "d").rmdir()
+        return fd
+
+    fd, local = removed(mnt, there), removed(tmp_path, tmp_path)
+    try:
+        ino, expected = os.fstat(fd).st_ino, calls_in(local)
+        assert calls_in(fd) == expected
+        wait_until(lambda: not cluster.has_inode(ino), "the leader has deleted the directory")
+        assert calls_in(fd) == expected
+    finally:
+        os.close(fd)
+        os.close(local)
