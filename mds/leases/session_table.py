@@ -24,6 +24,7 @@ from shoalfs.base.certificate import is_proof
 from shoalfs.base.errors import NotAllowed, SessionGone
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import COURTESY_MS_DEFAULT, LEASE_TTLS, SESSION_RENEWALS_PER_TTL
+from shoalfs.mds.leases.late_sessions import LateSessions
 from shoalfs.mds.leases.needs import Needs
 from shoalfs.mds.messages import (
     FENCED_CHARS_MAX,
@@ -72,6 +73,7 @@ class SessionTable:
         self.ttl_ms = ttl_ms
         self.courtesy_ms = courtesy_ms
         self.needs = Needs()
+        self.late = LateSessions()
         self.silent: set[SessionId] = set()  # as :meth:`lapse` has found them; not to be changed by others
         self.marked: set[SessionId] = set()  # may be marked as silent in the log: they must not rely on leases
         self.unanswered: dict[SessionId, set[InodeId]] = {}  # those whose recalls it has missed; no empty sets
@@ -106,6 +108,7 @@ class SessionTable:
         self._holders.clear()
         self._removers.clear()
         self.unanswered.clear()
+        self.late = LateSessions()
         self.silent, self.marked = set(silent), set(silent)
 
     def hear(self, now_ms: int) -> None:
@@ -128,6 +131,7 @@ class SessionTable:
         self.silent.discard(session)
         self.marked.discard(session)
         self.unanswered.pop(session, None)
+        self.late.forget(session)
         if live is not None:
             for ino in live.opens:
                 self._drop(ino)
@@ -204,6 +208,7 @@ class SessionTable:
             more_bytes = min(max(0, read_bytes - live.read_bytes), _READ_BYTES_MAX)
             live.read_bytes_per_s = 1000 * more_bytes // (now_ms - live.renewed_ms)
         live.contact_ms += min(now_ms - live.renewed_ms, self.ttl_ms // SESSION_RENEWALS_PER_TTL)
+        self.late.renewed(session, live.contact_ms)
         if now_ms - live.renewed_ms > self.ttl_ms * LEASE_TTLS:
             live.back_ms = now_ms
         self.hear(now_ms)
@@ -240,8 +245,21 @@ class SessionTable:
                 self._drop(ino)
 
     def may_be_open(self, ino: InodeId) -> bool:
-        """Whether a session has the inode open, or might have: in the grace period, or after a missed recall."""
-        return ino in self._holders or bool(self.unreported) or any(ino in inos for inos in self.unanswered.values())
+        """Whether a session has the inode open, or might have: in the grace period, after a missed recall, or because
+        it is late."""
+        if ino in self._holders or self.unreported or self.late.keeps(ino):
+            return True
+        return any(ino in inos for inos in self.unanswered.values())
+
+    def note_late(self, session: SessionId) -> None:
+        """The session has asked for an inode that no longer exists: see :class:`LateSessions`."""
+        if session in self._live and session not in self.silent:
+            self.late.missed(session, self.contact_ms(session))
+
+    def keep_if_late(self, session: SessionId, inos: Iterable[InodeId]) -> None:
+        """A program of the session may be about to open these inodes."""
+        if session in self.late.sessions:
+            self.late.keep(session, inos, self.contact_ms(session))
 
     def is_open_in_live(self, ino: InodeId) -> bool:
         """Whether a session that is not silent is known to have the inode open."""
@@ -268,6 +286,7 @@ class SessionTable:
 
     def note_removed(self, session: SessionId, ino: InodeId) -> None:
         """The session has removed the inode's last name."""
+        self.late.removed(session, ino)
         if ino in self._holders:
             self._removers[ino] = session
             self._newly_removed.append(ino)
@@ -309,6 +328,8 @@ class SessionTable:
 
         found = sorted(set(takewhile(is_over, self._live)) - self.silent)
         self.silent.update(found)
+        for session in found:
+            self.late.forget(session)
         return found
 
     def revoke(self, waiter: SessionId, holders: Iterable[SessionId], now_ms: int) -> bool:
