@@ -27,7 +27,11 @@ LIMITS: Final = (
 
 def limits_of(release: str) -> list[Limit]:
     """Return the limits of a kernel, whose ``release`` is as `uname -r` prints it."""
-    return [limit for limit in LIMITS if _numbers(release) < _numbers(limit.before)]
+    return [limit for limit in LIMITS if is_before(release, limit.before)]
+
+
+def is_before(release: str, other: str) -> bool:
+    return _numbers(release) < _numbers(other)
 
 
 def _numbers(release: str) -> list[int]:

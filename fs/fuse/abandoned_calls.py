@@ -38,6 +38,7 @@ from shoalfs.fs.base.loss_fence import CALL, LossFence
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.base.thread_state import Fate, fates_of
 from shoalfs.fs.fuse.binding import pyfuse3
+from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.raw_handlers import Handler
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Shim
@@ -127,8 +128,7 @@ class AbandonedCalls:
 
     :meth:`run` must be running. ``limit_s`` 0: none. ``drop_caches``: of the mount and of the kernel. ``interrupt``
     gets the number of a SETLKW, and ends its wait. ``forget_range`` gets the node, offset and length of each write(2)
-    that fails, here or in its handler. A READ may have got its bytes, and since Linux 7.3 the kernel also keeps those
-    that it has copied into its pages (fuse_send_write_pages() in fs/fuse/file.c).
+    through the page cache that fails, here or in its handler (`fs/fuse/refused_writes.py`).
     """
 
     def __init__(
@@ -159,12 +159,13 @@ class AbandonedCalls:
         self._orphans: list[bytes] = []  # a RELEASE for each handle that the kernel has not got
         self._release: Callable[[int], Awaitable[None]]
 
-    def watch(self, operations: pyfuse3.Operations, native: dict[int, Handler]) -> None:
+    def watch(self, operations: Operations, native: dict[int, Handler]) -> None:
         """Wrap all handlers that may wait. Other wrappers must come later: only these can hold a request back."""
         for name in (_IN_TURN | _LAST_CLOSES | _LOOKS) - _OF_NATIVE_OPS:
             setattr(operations, name, self._watched(name, getattr(operations, name), is_native=False))
         for opcode, handler in native.items():
             native[opcode] = self._watched(Opcode(opcode).name.lower(), handler, is_native=True)
+        self._refused = operations.refused
         self._release = lambda handle: operations.release(pyfuse3.FileHandleT(handle))
         logging.getLogger("pyfuse3").addFilter(_is_no_second_reply)
 
@@ -187,8 +188,8 @@ class AbandonedCalls:
                     await self._before_handler(name, key, partial(fence.admit, request.pid, request.uid))
                 result = await handler(*arguments)
             except pyfuse3.FUSEError:
-                if name == "write" and wire.write_flags((request := request_of(key)).body) is not None:
-                    self._forget_range(request.ino, *wire.write_range(request.body))
+                if name == "write":
+                    await self._write_failed(key, *arguments)
                 raise
             finally:
                 del calls[key]
@@ -199,6 +200,21 @@ class AbandonedCalls:
             return result
 
         return handle
+
+    async def _write_failed(self, key: _Key, number: int, offset_bytes: int, data: bytes) -> None:
+        request = request_of(key)
+        try:
+            with suppress(trio.Cancelled):  # as in `fs/fuse/handlers.py`
+                if wire.is_direct_write(request.body):
+                    if key not in self._abandoned:
+                        await self._refused.before_rollback(number)
+                elif wire.write_flags(request.body) is not None:
+                    try:
+                        await self._refused.drop_bytes(number, offset_bytes, data)
+                    finally:
+                        self._forget_range(request.ino, offset_bytes, len(data))
+        except Exception as error:  # it would end pyfuse3
+            errno_of("write", request.ino, error)  # logs it
 
     async def _wait_for_turn(self, name: str, key: _Key) -> None:
         request = request_of(key)
@@ -324,6 +340,10 @@ class AbandonedCalls:
             self._interrupt(request.unique)  # the unlock that it waits for would wait for it
         elif name == "flush":
             self._late.add_abandoned(wire.handle(request.body))
+        elif name == "write" and wire.is_direct_write(request.body):
+            self._refused.expect_rollback(wire.handle(request.body))
+        elif name == "setattr":
+            self._refused.truncation_abandoned()
         try:
             self._shim.reply(request.unique, failure, b"")
         except OSError as error:

@@ -11,6 +11,7 @@ pyfuse3 has no method for are in `fs/fuse/raw_handlers.py`. docs/internals/tour.
 import errno
 import functools
 import mmap
+import os
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -23,10 +24,12 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.bursts import Bursts
+from shoalfs.fs.fuse.cleared_tails import ClearedTails
 from shoalfs.fs.fuse.credentials import CredentialsCache, overrides_permissions
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS
 from shoalfs.fs.fuse.readdirplus import Timeouts
+from shoalfs.fs.fuse.refused_writes import RefusedWrites
 from shoalfs.fs.fuse.user_reports import UserReports
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
@@ -119,6 +122,8 @@ class Operations(pyfuse3.Operations):
         self._ino, self._node = root.to_inode, root.node
         self._mapped = mapped
         self._written = written
+        self._tails = ClearedTails(vfs.files.writes.core, kernel)
+        self.refused = RefusedWrites(vfs.files.writes.core, kernel, vfs.attributes)
         self._vfs = vfs
         self._locks = locks
         self._credentials = credentials
@@ -272,7 +277,7 @@ class Operations(pyfuse3.Operations):
             mtime_ns=_time(attr.st_mtime_ns, now=mtime_now) if fields.update_mtime else None,
             by_handle=fh is not None,
         )
-        changed = await self._vfs.attributes.setattr(request, fh if fields.update_size else None)
+        changed = await self._set_attributes(request, fh)
         if fh is None or not fields.update_size:  # ftruncate(2) counts as a write
             await self._bursts.changed(ctx.pid, changed.ino)
         if not fields.update_size:  # during a truncation the kernel writes no dirty page back, so it cannot drop one
@@ -280,6 +285,14 @@ class Operations(pyfuse3.Operations):
         seen, left_s = self._vfs.attributes.for_kernel(changed)
         is_tracked = self._vfs.replies.sent(ctx.pid, (changed.ino,), is_unconditional=True, size_bytes=seen.size_bytes)
         return self._packed(ctx, seen, 0.0, left_s if is_tracked else 0.0)
+
+    async def _set_attributes(self, request: SetAttr, fh: int | None) -> Inode:
+        if request.size_bytes is None:
+            return await self._vfs.attributes.setattr(request)
+        kept = None if fh is None else await self.refused.ignore_rollback(request.ino, fh, request.size_bytes)
+        changed = kept or await self._vfs.attributes.setattr(request, fh)
+        self._tails.truncated(request.ino, changed.size_bytes)
+        return changed
 
     @_handler
     async def readlink(self, inode: int, ctx: pyfuse3.RequestContext) -> bytes:
@@ -397,6 +410,8 @@ class Operations(pyfuse3.Operations):
             if len(data) < expected_bytes and fills_pages:
                 self._kernel.refuse_read(ino, off, off + size)
                 raise PosixError(errno.ESTALE, "the file was shortened")  # see fs/fuse/reads_in_progress.py
+            if fills_pages:
+                self._tails.filled(ino, off + len(data))
             if not data:
                 await reading.wait_turn()
             if reader is not None and len(data) < size:
@@ -408,8 +423,12 @@ class Operations(pyfuse3.Operations):
         """Accept bytes of write(2), or pages of a mapping that the kernel writes back."""
         _, _, node, body, _ = _current()
         if (flags := wire.write_flags(body)) is None:
-            return await self._mapped.write(fh, off, buf)
-        count = await self._vfs.files.writes.write(fh, off, buf, flags)
+            return await self._tails.write_pages(fh, off, buf, functools.partial(self._mapped.write, fh, off))
+        accept = functools.partial(self._vfs.files.writes.write, fh, off, buf, flags)
+        if wire.is_direct_write(body):
+            count = await accept()
+        else:
+            count = await self._tails.write(fh, off, buf, accept, appends=bool(flags & os.O_APPEND))
         if self._vfs.files.writes.are_committed(self._ino(node)):
             loader.shim.count_commit(node)
         if len(buf) >= _LONG_WRITE_BYTES:
@@ -424,6 +443,7 @@ class Operations(pyfuse3.Operations):
             if self._vfs.files.is_writer(fh):
                 await self._vfs.files.flush(fh, may_queue=self._bursts.has(current[4]))
                 self._bursts.count(current[4])
+            self._tails.check_repeated(fh)
             await self._written.keep(fh)
         finally:
             await self._locks.closed(self._ino(current[2]), wire.flush_owner(current[3]))
@@ -432,7 +452,9 @@ class Operations(pyfuse3.Operations):
     async def fsync(self, fh: int, datasync: bool) -> None:
         """Handle fsync(2) and fdatasync(2), which do the same here."""
         await self._adopt(fh)
+        self._tails.syncing(fh)
         await self._vfs.files.fsync(fh)
+        self._tails.check_repeated(fh)
 
     @_handler
     async def release(self, fh: int) -> None:

@@ -29,6 +29,7 @@ import struct
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Container, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import filterfalse
 from typing import Final
@@ -41,6 +42,7 @@ from shoalfs.fs.base.thread_state import reads_of, state_of_own, states_of
 from shoalfs.fs.fuse import reads_in_progress
 from shoalfs.fs.fuse.last_pages import LastPages
 from shoalfs.fs.fuse.reads_in_progress import Pause, Reading
+from shoalfs.host import kernel_limits
 from shoalfs.transport.rpc.threads import Threads
 from shoalfs.transport.runner import Parked, Timer, park, wake
 
@@ -59,6 +61,7 @@ _RESEND: Final = 7  # FUSE_NOTIFY_RESEND
 _INC_EPOCH: Final = 8  # FUSE_NOTIFY_INC_EPOCH
 _PAGES_S: Final = 1.0
 _POLL_S: Final = 0.002
+_QUICK_POLL_S: Final = 0.0003  # where an ordinary write or fsync waits for it
 _BLOCKED_POLLS: Final = 2  # a single poll may meet the thread at another lock
 _RANGES_MAX: Final = 64  # of one file; beyond that, all its pages are dropped
 _THREADS: Final = 16  # threads that drop pages; each may wait for one file that is being read
@@ -87,6 +90,8 @@ class KernelCache:
         self._on_forgetting = on_forgetting
         self.keeps_names = False
         self.has_epochs = False  # known from INIT, because trying one would detach mounts
+        # See `fs/fuse/cleared_tails.py`. Nothing shows whether a later kernel has been mended.
+        self.clears_tails = not kernel_limits.is_before(os.uname().release, "6.17")
         self._spare = spare  # see :meth:`Metering.spare`
         self.last_pages = LastPages(self.reads_of)
         self._is_read_natively = is_read_natively
@@ -100,6 +105,7 @@ class KernelCache:
         self._dropping: dict[InodeId, trio.Event] = {}
         self.stale_tables: tuple[Container[InodeId], ...] = (self._stale, self._dropping)
         self._late: dict[InodeId, Pause] = {}  # inodes whose drop a READ has held up for too long
+        self.postponed: set[InodeId] = set()  # inodes for which no notification may begin now
         self._notified: set[InodeId] = set()  # inodes whose notification has begun
         self._locking: set[int] = set()  # directories for whose locks threads wait, at most _THREADS
         self._idle: Parked = {}
@@ -227,7 +233,36 @@ class KernelCache:
         await self.last_pages.wait(ino)
         return has_ended
 
-    async def _until_blocked(self, function: Callable[..., object], *arguments: object) -> bool:
+    async def drop_unheld(self, ino: InodeId, offset_bytes: int, length_bytes: int) -> None:
+        """As :meth:`drop_range`, to the end. The caller's request must hold none of these pages."""
+        await self._wait_for_reads(ino, offset_bytes, offset_bytes + length_bytes)
+        await self._in_thread(self._forget, self._node_of(ino), offset_bytes, length_bytes)
+        await self.last_pages.wait(ino)
+
+    async def extend_by_last_page(self, ino: InodeId, size_bytes: int) -> bool:
+        """As :meth:`extend`, and the page that the kernel locks is the last one. False: it is locked already."""
+        return await self._until_blocked(self._store_nothing, ino, size_bytes, 1, poll_s=_QUICK_POLL_S)
+
+    async def running_call(self, ino: InodeId, ended: threading.Event) -> bool:
+        """Whether a call holds the lock of the file, as a write(2), truncation or fsync does from beginning to end.
+
+        ``ended`` is set once the lock has been free. The next calls may take it first, for some milliseconds.
+        """
+        return not await self._until_blocked(self._pass_lock, self._node_of(ino), ended, poll_s=_QUICK_POLL_S)
+
+    async def wait_for_call(self, ino: InodeId) -> None:
+        """Wait until the call that holds the lock of the file has ended."""
+        await self._in_thread(self._pass_lock, self._node_of(ino), threading.Event())
+
+    def _pass_lock(self, node: int, ended: threading.Event) -> None:
+        """fuse_reverse_inval_entry() in Linux's fs/fuse/dir.c locks the inode before it checks its type."""
+        with suppress(OSError):
+            self._notify(_INVAL_ENTRY, _ENTRY.pack(node, 1, 0), b"-\0")
+        ended.set()
+
+    async def _until_blocked(
+        self, function: Callable[..., object], *arguments: object, poll_s: float = _POLL_S
+    ) -> bool:
         """Call the function in a thread. Returns whether it has ended."""
         started: list[int] = []
         timer: Timer
@@ -242,10 +277,10 @@ class KernelCache:
             if polls == _BLOCKED_POLLS:
                 scope.cancel()
             else:
-                timer = Timer(trio.current_time() + _POLL_S, partial(look, polls))
+                timer = Timer(trio.current_time() + poll_s, partial(look, polls))
 
         with trio.CancelScope() as scope:
-            timer = Timer(trio.current_time() + _POLL_S, partial(look, 0))
+            timer = Timer(trio.current_time() + poll_s, partial(look, 0))
             try:
                 await self._in_thread(call)
             finally:
@@ -258,9 +293,10 @@ class KernelCache:
         FUSE_NOTIFY_STORE is the only notification that changes a size, and it takes at least one byte. A real byte
         could overwrite a newer one in the page cache. The kernel sets the size first, so unreadable bytes do.
         It then adds an empty page for the first of them. If possible that is a full one (`fs/fuse/last_pages.py`)."""
-        if self._fd < 0 or not size_bytes:
-            return
-        count = min(size_bytes, size_bytes % mmap.PAGESIZE + 1)
+        if self._fd >= 0 and size_bytes:
+            self._store_nothing(ino, size_bytes, min(size_bytes, size_bytes % mmap.PAGESIZE + 1))
+
+    def _store_nothing(self, ino: InodeId, size_bytes: int, count: int) -> None:
         node = self._node_of(ino)
         try:
             self._notify_pages(node, _STORE, _STORED.pack(node, size_bytes - count, count), _UNREADABLE[:count])
@@ -329,6 +365,8 @@ class KernelCache:
                 while ino in self._late and self._late[ino].poll():
                     await trio.sleep(reads_in_progress.POLL_S)
                     await self._wait_for_reads(ino)
+                while ino in self.postponed:  # noqa: ASYNC110 - for milliseconds
+                    await trio.sleep(_POLL_S)
                 self._notified.add(ino)
                 for offset_bytes, length_bytes in sorted(ranges):
                     await self._in_thread(self._forget, self._node_of(ino), offset_bytes, length_bytes)

@@ -25,6 +25,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from mmap import PAGESIZE
 from typing import Final
 from weakref import ref
 
@@ -60,6 +61,7 @@ class _KernelState:
     foreign_changes: tuple[ref[FileData], int] | None = None  # the counter of a FileData at that version
     has_pages: bool = True  # the kernel may have got pages since the last request to drop them
     size_bytes_min: int = 0
+    size_bytes_max: int = 0
     size_bytes_coming: int = 0  # what that becomes when the running extension ends
     has_shrunk: bool = False  # a reply that lowers its size may be in flight
     rights: tuple[int, int, int] | None = None  # None also after they have changed
@@ -107,6 +109,7 @@ class ChangingFiles:
         self.inodes = self._files.keys()
         self.unleased: set[InodeId] = set()  # files of which the kernel has pages that no recall may end
         self.extended: set[InodeId] = set()  # open files whose size a notification has raised
+        self.clears_tails = False  # the kernel has the fault of `fs/fuse/cleared_tails.py`
         self._pageless: set[InodeId] = set()
         # The ranges read since the last WRITE, of files with writers.
         self._read_ranges: dict[InodeId, list[tuple[int, int]]] = {}
@@ -125,7 +128,7 @@ class ChangingFiles:
             inode, state.foreign_changes = file.inode, (ref(file), file.foreign_changes)
         if inode is not None:
             state.data_version, state.size_bytes_min = inode.data_version, inode.size_bytes
-            state.rights = _rights(inode)
+            state.size_bytes_max, state.rights = inode.size_bytes, _rights(inode)
 
     def recalled(self, ino: InodeId, inode: Inode | None) -> None:
         """As :meth:`watch`, and have the pages dropped: mappings and splice(2) use them without any request."""
@@ -185,9 +188,24 @@ class ChangingFiles:
         """Whether the kernel may have a larger size than the file."""
         return ino in self._files and self._files[ino].has_shrunk
 
-    def size_bytes_min(self, ino: InodeId) -> int:
-        """A size that the kernel's is known to have reached; 0 if none is known."""
-        return self._files[ino].size_bytes_min if ino in self._files else 0
+    def size_bytes_max(self, file: FileData) -> int:
+        """The largest size that the kernel may have."""
+        return max(file.size_bytes, self._files[file.ino].size_bytes_max if file.ino in self._files else 0)
+
+    async def raise_size(self, ino: InodeId) -> int:
+        """Give the kernel the size that the open file has here. Returns one that it has reached, maybe 0."""
+        self.watch(ino)
+        state = self._files[ino]
+        state.size_bytes_min = 0
+        with trio.move_on_after(_PAGES_S):
+            await self.update_kernel(ino, is_for_read=True)
+        return state.size_bytes_min
+
+    def exposed(self, file: FileData) -> range:
+        """The bytes that may lie behind the kernel's size, in a page that it may clear during a write(2)."""
+        size_bytes = self._files[file.ino].size_bytes_min if file.ino in self._files else file.size_bytes
+        given = self._handles.mappings.given.get(file.ino) if self.clears_tails else None
+        return range(size_bytes, 0 if given is None else given.filled_bytes + -given.filled_bytes % PAGESIZE)
 
     # --- pages -------------------------------------------------------------------------------------------------------
 
@@ -379,6 +397,7 @@ class ChangingFiles:
         if state.has_pages and inode.data_version != state.data_version and foreign_changes != state.foreign_changes:
             self._drop_pages(ino)
         state.data_version, state.foreign_changes = inode.data_version, foreign_changes
+        state.size_bytes_max = max(state.size_bytes_max, inode.size_bytes)
         if inode.size_bytes < max(state.size_bytes_min, state.size_bytes_coming):
             state.has_shrunk = True
             state.size_bytes_min = min(state.size_bytes_min, inode.size_bytes)

@@ -65,7 +65,7 @@ class GivenPages:
         self._serials = count()
         self._forgotten_at: int | None = None  # the least ``foreign_changes`` of the records that were forgotten
         self._doubtful = RangeMap[None]()  # where one was forgotten after :meth:`outdate`
-        self.cleared_tail: tuple[int, float] | None = None  # where and when; see `fs/vfs/cleared_tails.py`
+        self.filled_bytes = 0  # no page behind this is both valid and the last; see `fs/fuse/cleared_tails.py`
         self.holds_garbage = False  # the leader waits to delete chunks that records refer to
 
     # --- recording ---------------------------------------------------------------------------------------------------
@@ -79,6 +79,7 @@ class GivenPages:
 
     def note_whole(self) -> None:
         """The kernel may have pages from before the records began, all of them current."""
+        self.filled_bytes = self.file.size_bytes
         self.note_present(0, self.file.size_bytes + -self.file.size_bytes % mmap.PAGESIZE)
 
     def note_read(self, start: int, end: int, data: Buffer, foreign_changes: int | None) -> None:

@@ -17,6 +17,7 @@ from typing import Final
 import trio
 from msgspec import Struct
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.tally import Counting, Tally
@@ -44,6 +45,7 @@ class FileHandle(Struct):
     has_pages: bool = True  # False: the kernel drops its pages of the file at this open
     was_closed: bool = False  # close(2) was called; a mapping or a duplicate may keep the handle
     appending: Lock | None = None  # made by the first append
+    unrepeated: tuple[tuple[int, Buffer], ...] = ()  # writes that `fs/fuse/cleared_tails.py` has refused
 
     @classmethod
     def opened(cls, file: FileData, flags: int, losses_seen: int) -> "FileHandle":

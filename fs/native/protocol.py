@@ -99,7 +99,7 @@ _SETXATTR = struct.Struct("=II")
 _INTERRUPT = struct.Struct("=Q")
 _IOCTL = struct.Struct("=QIIQII")
 _WRITE_TAIL = struct.Struct("=20xI8xI")  # write_flags, and flags
-_WRITE_CACHE = 1
+_WRITE_CACHE, _WRITE_LOCKOWNER = 1, 2  # the kernel sets the second on direct writes only
 _FLUSH = struct.Struct("=QIIQ")
 _RELEASE = struct.Struct("=QIIQ")
 
@@ -216,6 +216,11 @@ def write_flags(body: bytes) -> int | None:
     fs/fuse/file.c). None: the kernel writes one of its pages, and not what a program has just given to write(2)."""
     kind, flags = _unpack(_WRITE_TAIL, body)
     return None if kind & _WRITE_CACHE else flags
+
+
+def is_direct_write(body: bytes) -> bool:
+    """Whether this WRITE has bypassed the page cache."""
+    return bool(_unpack(_WRITE_TAIL, body)[0] & _WRITE_LOCKOWNER)
 
 
 def write_range(body: bytes) -> tuple[int, int]:

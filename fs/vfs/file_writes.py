@@ -19,7 +19,6 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
-from shoalfs.fs.vfs.cleared_tails import ClearedTails
 from shoalfs.fs.vfs.page_stores import PageStores, flush_own
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
@@ -34,6 +33,7 @@ class FileWrites:
     """Carries out write(2) on open files. ``fresh`` is shared with :class:`~shoalfs.fs.vfs.open_files.OpenFiles`."""
 
     def __init__(self, core: Core, pending: PendingChanges, attributes: Attributes, fresh: set[InodeId]) -> None:
+        self.core = core
         self._metadata = core.metadata
         self._handles = core.handles
         self._kernel = core.kernel
@@ -43,7 +43,6 @@ class FileWrites:
         self._attributes = attributes
         self._fresh = fresh
         self._file_table = core.files
-        self._tails = ClearedTails(core)
         self._stores = PageStores(core, pending, attributes)
         # Open files that were written past the page cache while no other handle could read from it, with their size
         # before the last such write. Linux drops the outdated pages itself only since 6.6.
@@ -84,7 +83,6 @@ class FileWrites:
                 await append(handle, offset_bytes, data, is_sync=is_sync)
         elif is_cached:
             with self._changing.writing(handle.file.ino, offset_bytes, data):
-                await self._tails.check(handle.file.ino, offset_bytes, data)
                 await self._before_write(handle, is_cached=True)
                 await self._write_at(handle, offset_bytes, data, is_sync=is_sync, is_cached=True)
         else:
@@ -126,7 +124,6 @@ class FileWrites:
         The kernel has put the bytes into its pages, at the size that it knows, which may be the wrong place.
         """
         ino, end_bytes = handle.file.ino, offset_bytes + len(data)
-        await self._tails.check(ino, offset_bytes, data)
         await self._before_write(handle, is_cached=True)
         with self._handles.waiting_write(ino):
             landed = await self._append(handle, data, is_sync=is_sync)
@@ -143,7 +140,6 @@ class FileWrites:
         """Accept mapped pages that the kernel writes back. They keep their offset, even if the handle has O_APPEND."""
         handle = self._handles.file(number)
         file, late = handle.file, self._pending.late
-        self._tails.note_pages(file.ino, offset_bytes + len(pages))
         late.add(file)  # on an older kernel munmap(2) has returned already
         try:
             await self._write_pages(handle, offset_bytes, pages)

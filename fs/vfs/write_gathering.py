@@ -10,8 +10,8 @@ A file with a permit counts as dirty in the file table, and the end of a lease o
 and so need not see them.
 
 Python handles each write itself in these cases: with O_APPEND or O_DSYNC, of the open or of that write; from a mapping;
-after a READ of the file; to a file with set-id bits or a refused commit; when too many handles gather; and when the
-memory for uncommitted data is used up.
+after a READ of the file; into a page that the kernel may clear (`fs/fuse/cleared_tails.py`); to a file with set-id bits
+or a refused commit; when too many handles gather; and when the memory for uncommitted data is used up.
 
 Unless ``memory=`` is set, a long stream is gathered in huge pages (`fs/native/write/slabs.h`). Up to 8 MiB of those for
 each stream may be partly used, which no budget counts.
@@ -149,6 +149,9 @@ class WriteGathering:
         if self._files.fence.is_up or inode.is_sealed or (ino in self._pending and self._pending.has_changed(ino)):
             return False
         start, end = self._pending.ranges.around(handle.file, offset_bytes)
+        if exposed := self._changing.exposed(handle.file):
+            is_behind = offset_bytes >= exposed.stop
+            start, end = (max(start, exposed.stop), end) if is_behind else (start, min(end, exposed.start))
         if offset_bytes + size_bytes > end or not self._changing.takes_writes_at_once(ino):
             return False
         if (reserved_bytes := self._reservation.room_bytes(inode)) < size_bytes + _REQUEST_BYTES_MAX:
@@ -186,5 +189,5 @@ class WriteGathering:
 
 
 def _is_plain(handle: FileHandle) -> bool:
-    is_special = handle.append or handle.sync or handle.is_direct or handle.lost
+    is_special = handle.append or handle.sync or handle.is_direct or handle.lost or handle.unrepeated
     return handle.write and not (is_special or handle.file.is_lost or handle.file.is_refused)

@@ -79,10 +79,26 @@ def test_the_bytes_of_a_refused_write_cannot_be_read(limited, top, flags):
         file.truncate(4 * MIB)
         file.write(b"x" * MIB)
         os.fsync(file)
-        for _ in range(20):
-            with refused():
-                os.pwrite(file.fileno(), b"y" * 10_000, 2 * MIB)
-            assert os.pread(file.fileno(), 10_000, 2 * MIB) == bytes(10_000)
+        with mmap.mmap(file.fileno(), 0) as mapped:
+            for size in (100, 10_000) * 10:
+                assert mapped[2 * MIB : 2 * MIB + size] == bytes(size)
+                with refused():
+                    os.pwrite(file.fileno(), b"y" * size, 2 * MIB)
+                assert mapped[2 * MIB : 2 * MIB + size] == bytes(size)  # which sends no request
+                assert os.pread(file.fileno(), size, 2 * MIB) == bytes(size)
+
+
+def test_the_bytes_of_a_refused_write_are_no_stores_of_a_mapping(limited, top):
+    quota(limited, "set", top, "--size", "100MiB")
+    with (top / "last").open("w+b", 0) as file:
+        file.truncate((16 << 40) - 4_000)
+        with mmap.mmap(file.fileno(), 96, offset=(16 << 40) - 4_096) as mapped:
+            mapped[:5] = b"store"
+            with pytest.raises(OSError, match="too large"):
+                os.pwrite(file.fileno(), b"y" * 5_000, (16 << 40) - 4_050)
+            mapped.flush()
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        assert os.pread(file.fileno(), 4_096, (16 << 40) - 4_096) == b"store".ljust(96, b"\0")
 
 
 def test_a_refused_write_does_not_cost_the_stores_to_other_pages(limited, top):

@@ -1,6 +1,7 @@
 """The flags of each write count, not those of the open: RWF_DSYNC, and O_APPEND that fcntl(2) sets or clears."""
 
 import ctypes
+import errno
 import fcntl
 import mmap
 import os
@@ -17,6 +18,7 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.faults.held import needs_resend
+from harness.refusals import failing
 from shoalfs.host import processes
 
 _AIO_CALLS = {"x86_64": (206, 209, 208, 207), "aarch64": (0, 2, 4, 1)}  # setup, submit, getevents, destroy
@@ -46,19 +48,21 @@ def aligned(data: bytes) -> mmap.mmap:
     return memory
 
 
-def aio_write(fd: int, data: bytes, flags: int = 0) -> None:
-    """One write at offset 0 by io_submit(2), to its end."""
+def aio_write(fd: int, data: bytes, flags: int = 0, at: int = 0) -> None:
+    """One write by io_submit(2), to its end."""
     setup, submit, get_events, destroy = _AIO_CALLS[platform.machine()]
     call, long = ctypes.CDLL(None, use_errno=True).syscall, ctypes.c_long
     context, memory, event = long(), aligned(data), (ctypes.c_int64 * 4)()
     address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
-    request = ctypes.create_string_buffer(struct.pack("=QIIHhIQQq16x", 0, 0, flags, 1, 0, fd, address, len(data), 0))
+    request = ctypes.create_string_buffer(struct.pack("=QIIHhIQQq16x", 0, 0, flags, 1, 0, fd, address, len(data), at))
     assert call(long(setup), long(1), ctypes.byref(context)) == 0
     try:
         assert call(long(submit), context, long(1), ctypes.byref(ctypes.c_void_p(ctypes.addressof(request)))) == 1
         assert call(long(get_events), context, long(1), long(1), event, None) == 1
     finally:
         call(long(destroy), context)
+    if event[2] < 0:
+        raise OSError(-event[2], os.strerror(-event[2]))
     assert event[2] == len(data)
 
 
@@ -157,3 +161,89 @@ def test_parts_of_a_large_asynchronous_append_keep_their_order(mnt: Path, opened
     flags, data = os.O_WRONLY | os.O_DIRECT | os.O_APPEND, random.Random(1).randbytes(8 << 20)
     aio_write(opened(mnt / "f", *((os.O_WRONLY, flags) if is_set_later else (flags,))), data)
     assert (mnt / "f").read_bytes() == data
+
+
+BEYOND = 1 << 50  # the largest file; a full quota would do as well
+
+
+@pytest.mark.parametrize("flags", [os.O_DIRECT, os.O_APPEND, os.O_APPEND | os.O_DIRECT])
+@pytest.mark.parametrize("is_asynchronous", [False, True])
+@pytest.mark.parametrize("size_elsewhere", [100, 1 << 20])
+def test_failed_direct_write_leaves_the_size_that_another_mount_has_set(
+    mnt: Path, there: Path, opened, flags: int, is_asynchronous: bool, size_elsewhere: int
+):
+    """Linux follows it by a truncation to the size that it knows."""
+    (mnt / "f").write_bytes(b"x" * 4096)
+    fd = opened(mnt / "f", os.O_WRONLY | flags, flags & os.O_DIRECT)
+    os.fstat(fd)
+    os.truncate(there / "f", size_elsewhere)
+    if is_asynchronous:
+        assert failing(aio_write, fd, bytes(4096), 0, BEYOND) == errno.EFBIG
+    else:
+        assert failing(os.pwrite, fd, aligned(bytes(4096)), BEYOND) == errno.EFBIG
+    assert (there / "f").stat().st_size == os.fstat(fd).st_size == size_elsewhere
+
+
+@pytest.mark.parametrize("flags", [os.O_DIRECT, os.O_APPEND])
+@pytest.mark.parametrize("size", [0, 4096, 8192, 1 << 20])
+def test_truncation_of_a_program_after_its_failed_write_is_carried_out(mnt: Path, there: Path, opened, flags, size):
+    fd = opened(mnt / "f", os.O_WRONLY | flags, flags & os.O_DIRECT)
+    os.write(fd, aligned(b"x" * 8192))
+    assert failing(os.pwrite, fd, aligned(bytes(4096)), BEYOND) == errno.EFBIG
+    assert ctypes.CDLL(None).ftruncate(fd, ctypes.c_long(size)) == 0  # Python would repeat it after EINTR
+    assert (there / "f").read_bytes() == (b"x" * 8192).ljust(size, b"\0")[:size]
+
+
+@pytest.mark.parametrize("write_back", ["msync", "munmap", "close", "another mount", "an own append"])
+def test_real_zeros_behind_a_page_that_was_written_back_are_accepted(mnt: Path, there: Path, opened, write_back):
+    (mnt / "f").write_bytes(b"head")
+    fd = opened(mnt / "f", os.O_RDWR)
+    with mmap.mmap(fd, 4) as mapped:
+        act = {
+            "msync": mapped.flush,
+            "munmap": lambda: mmap.mmap(fd, 4).close(),
+            "close": lambda: os.close(os.dup(fd)),
+            "another mount": lambda: os.pwrite(opened(there / "f", os.O_WRONLY), b"e", 1),
+            "an own append": lambda: os.write(fd, b"own"),
+        }[write_back]
+        for _ in range(5):
+            os.lseek(fd, 0, os.SEEK_END)
+            mapped[0:1] = b"H"
+            act()
+            mapped[0:1] = b"H"
+            assert ctypes.CDLL(None).write(fd, bytes(10), 10) == 10
+    os.fsync(fd)
+    assert (there / "f").read_bytes() == b"Head" + (b"own" * (write_back == "an own append") + bytes(10)) * 5
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("flags", [0, os.O_APPEND])
+def test_records_that_are_appended_during_write_backs_get_no_zeros(mnt: Path, there: Path, opened, flags: int):
+    """It takes a kernel with the fault of `fs/fuse/cleared_tails.py`, as in the release check."""
+    record, count, appended = b"r" * 23 + b"?", 150, [1]
+    (mnt / "f").write_bytes(record)
+    fd, libc = opened(mnt / "f", os.O_RDWR, flags), ctypes.CDLL(None)
+    libc.mmap.restype = ctypes.c_void_p
+    size, access = ctypes.c_size_t(count * len(record)), mmap.PROT_READ | mmap.PROT_WRITE
+    address = ctypes.c_void_p(libc.mmap(None, size, access, mmap.MAP_SHARED, fd, ctypes.c_long()))
+
+    def mark_and_write_back() -> None:
+        while appended:
+            for done in appended[:]:
+                ctypes.memset(address.value + done * len(record) - 1, ord("!"), 1)
+            libc.sync_file_range(fd, ctypes.c_long(), ctypes.c_long(), 2)  # SYNC_FILE_RANGE_WRITE
+            time.sleep(0.001)
+
+    with ThreadPoolExecutor() as pool:
+        marking = pool.submit(mark_and_write_back)
+        try:
+            for done in range(1, count):
+                ctypes.memset(address.value + done * len(record) - 1, ord("!"), 1)
+                assert os.pwrite(fd, record, done * len(record)) == len(record)
+                appended[0] = done + 1
+        finally:
+            appended.clear()
+        marking.result()
+    assert libc.munmap(address, size) == 0
+    os.fsync(fd)
+    assert (there / "f").read_bytes()[:-1] == (record.replace(b"?", b"!") * count)[:-1]

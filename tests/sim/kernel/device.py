@@ -164,7 +164,7 @@ class _KernelCache(kernel_cache.KernelCache):
 
     def __init__(self, device: Device) -> None:
         super().__init__()
-        self._device, self._inodes = device, device.inodes
+        self._device, self._inodes, self.clears_tails = device, device.inodes, False
         self._blocking: list[Callable[[], Awaitable[None]]] = []  # the rest of a worker's system call
 
     def state_of_own(self, thread: int) -> ThreadState:

@@ -5,6 +5,7 @@ import os
 import struct
 from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import call, create_autospec
 
 import pytest
 import trio
@@ -14,6 +15,7 @@ from shoalfs.fs.base.thread_state import Fate
 from shoalfs.fs.fuse import abandoned_calls
 from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
 from shoalfs.fs.fuse.binding import pyfuse3
+from shoalfs.fs.fuse.refused_writes import RefusedWrites
 from shoalfs.fs.native.protocol import Opcode, Request
 from shoalfs.mds.client.outages import Outages
 
@@ -40,6 +42,7 @@ class Mount:
         self.replies, self.ended, self.drops, self._unique, self._nursery = [], [], [], 0, nursery
         self.interrupted, self.native = [], {Opcode.SETLKW: lambda request: self.back.wait()}
         self.failed_writes = []
+        self.refused = create_autospec(RefusedWrites, instance=True)
         late = SimpleNamespace(files=(), add_abandoned=id, is_writer=bool, pages_waiting=nullcontext)
         calls = AbandonedCalls(
             self,
@@ -59,7 +62,7 @@ class Mount:
         pass
 
     def __getattr__(self, name):
-        async def handle(waits):
+        async def handle(waits, *rest):
             node = struct.unpack_from("=Q", self._current, 16)[0]
             if waits is True:
                 await self.back.wait()
@@ -83,7 +86,7 @@ class Mount:
     async def ask(self, name, node, thread, waits=False, body=bytes(40)):
         self._unique += 2
         self._current = struct.pack("=IIQQIII4x", 40 + len(body), 0, self._unique, node, 0, 0, thread) + body
-        await getattr(self, name)(waits)
+        await getattr(self, name)(waits, 4_000, b"data")
 
     async def begin(self, *request):
         self._nursery.start_soon(self.ask, *request)
@@ -139,14 +142,24 @@ async def test_reads_and_markers_wait_for_pages_that_a_limit_has_abandoned(
     assert len(mount.ended) == 2
 
 
-async def test_only_a_write_of_a_program_that_fails_has_its_pages_dropped(nursery, autojump_clock):
+DIRECT = struct.pack("=Q12xI16x", 9, 2)  # FUSE_WRITE_LOCKOWNER in struct fuse_write_in
+
+
+async def test_only_a_write_of_a_program_that_fails_is_undone(nursery, autojump_clock):
     mount = Mount(nursery)
     await mount.ask("write", OTHER, LIVING)
-    of_program = struct.pack("=8xQI20x", 4_000, 200)
-    for name, node, body in (("write", FILE, of_program), ("write", OTHER, pages()), ("setattr", OTHER, bytes(40))):
+    for name, body in (("write", bytes(40)), ("write", DIRECT), ("write", pages()), ("setattr", bytes(40))):
         with pytest.raises(pyfuse3.FUSEError):
-            await mount.ask(name, node, LIVING, REFUSED, body)
-    assert mount.failed_writes == [(FILE, 4_000, 200)]
+            await mount.ask(name, FILE, LIVING, REFUSED, body)
+    assert mount.refused.mock_calls == [call.drop_bytes(REFUSED, 4_000, b"data"), call.before_rollback(REFUSED)]
+    assert mount.failed_writes == [(FILE, 4_000, 4)]
+
+
+async def test_direct_write_that_is_abandoned_may_be_followed_by_a_rollback(nursery, autojump_clock):
+    mount = Mount(nursery)
+    await mount.begin("write", FILE, KILLED, True, DIRECT)
+    await mount.begin("setattr", FILE, KILLED)
+    assert mount.refused.mock_calls == [call.expect_rollback(9), call.truncation_abandoned()]
 
 
 async def test_file_that_a_killed_program_was_opening_is_closed(nursery, autojump_clock):

@@ -1,0 +1,209 @@
+"""ClearedTails: keeps Linux from replacing the bytes of a write(2) by zeros.
+
+A write(2) that extends a file copies its bytes into the last page, unlocks that, and sends the WRITE. The kernel raises
+its size only after the reply. If a mapping has made the page dirty, it may be written back meanwhile, and from Linux
+6.17 on that clears all of it behind the size (iomap_writeback_handle_eof() in fs/iomap/buffered-io.c). Only a page that
+the kernel has read is **exposed**: any other stays locked.
+
+* If it is cleared after the WRITE was read, the mount has the bytes, and **repairs** the page: it raises the size and
+  drops the page before it replies. Until then it puts the bytes back into each write-back.
+* If it is cleared earlier, the WRITE has zeros, which look like real ones. The mount refuses it with EINTR, but only if
+  the write-back came during that very call. A write(2) holds the file's lock throughout, which shows that
+  (:meth:`KernelCache.running_call`). Some programs ignore the error, so close and fsync fail until it is repeated.
+"""
+
+import errno
+import logging
+import threading
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from mmap import PAGESIZE
+from typing import Final
+from weakref import WeakKeyDictionary
+
+import trio
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.fuse.kernel_cache import KernelCache
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.given_pages import GivenPages
+from shoalfs.fs.meta.open_handles import FileHandle
+from shoalfs.fs.vfs.page_stores import changes, merged
+
+log = logging.getLogger("shoal.fs.cleared_tails")
+
+# How long a write with zeros waits for a write-back that has cleared the page, and has yet to send it.
+_SOME_ZEROS_S: Final = 0.001
+_ONLY_ZEROS_S: Final = 0.01
+_POLL_S: Final = 0.001
+
+
+@dataclass(slots=True)
+class _Tail:
+    """What happens to the last page of one file. The kernel runs one write(2) of a file at a time."""
+
+    write: tuple[int, Buffer] | None = None  # the offset and bytes of the WRITE in progress, from the size on
+    cleared_at: int | None = None  # the size at a write-back during a call that holds the file's lock
+    call_ended: threading.Event | None = None  # None: the WRITE of that call was here already
+    write_backs_begun: int = 0
+    write_backs_ended: int = 0
+
+    def has_cleared(self, offset_bytes: int, data: Buffer) -> bool:
+        if self.cleared_at is None:
+            return False
+        part = _part(offset_bytes, data, range(self.cleared_at, self.cleared_at + -self.cleared_at % PAGESIZE))
+        if self.call_ended is None:
+            return 0 in part  # the page may have been cleared while it was copied
+        return not self.call_ended.is_set() and len(part) > 0 and not any(part)
+
+
+def _part(offset_bytes: int, data: Buffer, wanted: range) -> memoryview:
+    return memoryview(data)[max(0, wanted.start - offset_bytes) : max(0, wanted.stop - offset_bytes)]
+
+
+def _without_zeros(cleared: Buffer, data: Buffer) -> bytes:
+    """The bytes of ``cleared``, but those of ``data`` where it has zeros."""
+    return merged(data, cleared, changes(bytes(len(cleared)), cleared))
+
+
+class ClearedTails:
+    """Encloses the WRITEs that come through the page cache. It does nothing on a kernel without the fault."""
+
+    def __init__(self, core: Core, kernel: KernelCache) -> None:
+        self._kernel = kernel
+        self._handles = core.handles
+        self._changing = core.changing
+        self._changing.clears_tails = kernel.clears_tails
+        self._given = core.handles.mappings.given if kernel.clears_tails else {}
+        self._tails = WeakKeyDictionary[GivenPages, _Tail]()
+
+    def _tail(self, given: GivenPages) -> _Tail:
+        return self._tails.get(given) or self._tails.setdefault(given, _Tail())
+
+    def filled(self, ino: InodeId, end_bytes: int) -> None:
+        """The kernel has valid pages up to here, as after a READ."""
+        if (given := self._given.get(ino)) is not None:
+            given.filled_bytes = max(given.filled_bytes, end_bytes)
+
+    def truncated(self, ino: InodeId, size_bytes: int) -> None:
+        """Any valid page may be the last one now."""
+        if (given := self._given.get(ino)) is not None:
+            given.filled_bytes, self._tail(given).cleared_at = size_bytes, None
+
+    def syncing(self, number: int) -> None:
+        """An fsync holds the file's lock, so it was not a write(2) that held it during the write-back."""
+        if (given := self._given.get(self._handles.file(number).file.ino)) is not None:
+            self._tail(given).cleared_at = None
+
+    def check_repeated(self, number: int) -> None:
+        """Raise PosixError(EIO) if a write through the handle was refused, and has not been repeated."""
+        if self._handles.has(number) and self._handles.file(number).unrepeated:
+            raise PosixError(errno.EIO, "a write has failed with EINTR, and was not repeated")
+
+    async def write(
+        self, number: int, offset_bytes: int, data: Buffer, accept: Callable[[], Awaitable[int]], *, appends: bool
+    ) -> int:
+        """Carry out the WRITE of a write(2) by ``accept``. Raises PosixError(EINTR) if it may have lost bytes."""
+        handle = self._handles.file(number)
+        if handle.unrepeated:
+            _note_repeated(handle, offset_bytes, data, appends=appends)
+        if (given := self._given.get(handle.file.ino)) is None:
+            return await accept()
+        tail, end_bytes = self._tail(given), offset_bytes + len(data)
+        start = max(offset_bytes, (exposed := self._changing.exposed(handle.file)).start)
+        tail.write = start, memoryview(data)[start - offset_bytes :]
+        try:
+            if 0 in (part := bytes(_part(offset_bytes, data, exposed))) and not tail.has_cleared(offset_bytes, data):
+                await self._wait_for_write_back(handle.file.ino, _SOME_ZEROS_S if any(part) else _ONLY_ZEROS_S)
+            if tail.has_cleared(offset_bytes, data):
+                log.info("inode %d: a write fails with EINTR: a write-back may have cleared it", handle.file.ino)
+                handle.unrepeated = (*handle.unrepeated, (offset_bytes, data))
+                raise PosixError(errno.EINTR, "the kernel may have cleared bytes of this write: repeat it")
+            count = await accept()
+            if start < min(end_bytes, self._changing.exposed(handle.file).stop):
+                await self._repair(given, start, end_bytes)
+        finally:
+            tail.write = tail.cleared_at = None
+        return count
+
+    async def _wait_for_write_back(self, ino: InodeId, wait_s: float) -> None:
+        """One that the mount began now would be harmless, but could not be told from an earlier one."""
+        self._kernel.postponed.add(ino)
+        try:
+            await trio.sleep(wait_s)
+        finally:
+            self._kernel.postponed.discard(ino)
+
+    async def _repair(self, given: GivenPages, start: int, end_bytes: int) -> None:
+        """Raise the kernel's size to the end of the WRITE, and drop its exposed pages."""
+        ino, stop = given.file.ino, min(end_bytes, self._changing.exposed(given.file).stop)
+        if min(given.filled_bytes, given.file.size_bytes) <= end_bytes:
+            given.filled_bytes = start - start % PAGESIZE
+        if stop < end_bytes:
+            await self._kernel.extend(ino, end_bytes)
+        elif await self._holds_last_page(given, end_bytes):
+            stop = (end_bytes - 1) // PAGESIZE * PAGESIZE
+        if start < stop:
+            await self._kernel.drop_unheld(ino, start, stop - start)
+
+    async def _holds_last_page(self, given: GivenPages, end_bytes: int) -> bool:
+        """Raise the size, and return whether the WRITE has its last page locked, because that was not valid after all.
+
+        A store that waits for a write-back holds that lock too (fuse_page_mkwrite() in Linux's fs/fuse/file.c).
+        """
+        tail = self._tail(given)
+        while True:
+            ended = tail.write_backs_ended
+            if await self._kernel.extend_by_last_page(given.file.ino, end_bytes):
+                return False
+            if tail.write_backs_begun == ended:
+                return True
+            while tail.write_backs_ended < tail.write_backs_begun:  # noqa: ASYNC110 - rare, and brief
+                await trio.sleep(_POLL_S)
+
+    async def write_pages(
+        self, number: int, offset_bytes: int, pages: Buffer, accept: Callable[[Buffer], Awaitable[int]]
+    ) -> int:
+        """Carry out a WRITE of mapped pages by ``accept``."""
+        if (given := self._given.get(self._handles.file(number).file.ino)) is None:
+            return await accept(pages)
+        tail, end_bytes = self._tail(given), offset_bytes + len(pages)
+        start, data = tail.write or (0, b"")
+        written = range(max(start, offset_bytes), min(start + len(data), end_bytes))
+        if written:
+            cleared, pages = _part(offset_bytes, pages, written), bytearray(pages)
+            restored = _without_zeros(cleared, _part(start, data, written))
+            pages[written.start - offset_bytes : written.stop - offset_bytes] = restored
+        elif not end_bytes % PAGESIZE:
+            return await accept(pages)
+        elif tail.write is not None:
+            tail.cleared_at, tail.call_ended = end_bytes, None
+        tail.write_backs_begun += 1
+        try:
+            if tail.write is None:
+                await self._look_for_write(given, end_bytes)
+            return await accept(pages)
+        finally:
+            if tail.write is None and end_bytes < given.file.size_bytes:
+                await self._kernel.drop_range(given.file.ino, end_bytes, 1)  # the size lags behind an answered WRITE
+            tail.write_backs_ended += 1
+
+    async def _look_for_write(self, given: GivenPages, size_bytes: int) -> None:
+        """The page was cleared behind this size. A write(2) that has lost bytes waits for the reply to this write-back,
+        or has its WRITE on the way."""
+        tail, ended = self._tail(given), threading.Event()
+        given.filled_bytes = max(given.filled_bytes, size_bytes)
+        tail.cleared_at, tail.call_ended = size_bytes, ended
+        await self._kernel.running_call(given.file.ino, ended)
+
+
+def _note_repeated(handle: FileHandle, offset_bytes: int, data: Buffer, *, appends: bool) -> None:
+    """A repetition has the same bytes wherever the refused WRITE had no zeros. The kernel may split it otherwise."""
+    for at, (start, refused) in enumerate(handle.unrepeated):
+        count = min(len(refused), len(data))
+        if (appends or start == offset_bytes) and _without_zeros(refused[:count], data[:count]) == data[:count]:
+            rest = [(start + count, refused[count:])] * (count < len(refused))
+            handle.unrepeated = (*handle.unrepeated[:at], *rest, *handle.unrepeated[at + 1 :])
+            return
