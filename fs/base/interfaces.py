@@ -82,6 +82,9 @@ class Metadata(Protocol):
     def room(self) -> Room:
         """The room for uncommitted writes, as the leader has last reported it."""
 
+    def now_ns(self) -> int:
+        """The cluster's time of day, for a change that is made here."""
+
     async def refresh_map(self) -> ClusterMap:
         """Fetch the current cluster map."""
 

@@ -10,7 +10,6 @@ version first, so a reader sees every write that has returned on another mount.
 
 import errno
 import logging
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
@@ -235,7 +234,7 @@ class FileData(FileView):
         if offset_bytes + len(data) > FILE_SIZE_BYTES_MAX:
             raise PosixError(errno.EFBIG)
         await self.wait_room()
-        self._put(offset_bytes, data, time.time_ns(), is_kept=is_kept)
+        self._put(offset_bytes, data, self._services.metadata.now_ns(), is_kept=is_kept)
         return len(data)
 
     def _put(
@@ -294,7 +293,7 @@ class FileData(FileView):
         sent_bytes = max(committed_bytes, self.backlog.end_bytes, self._hole.taken_bytes or 0)
         if not sent_bytes <= size_bytes <= FILE_SIZE_BYTES_MAX:
             return False
-        self.resize(size_bytes, time.time_ns())
+        self.resize(size_bytes, self._services.metadata.now_ns())
         return True
 
     def resize(self, size_bytes: int, at_ns: int) -> None:
@@ -320,9 +319,9 @@ class FileData(FileView):
             return False
         if not (self._dirty.cost_bytes or self.backlog.cost_bytes or self._hole.cost_bytes):
             appends.add(data)
-            self._wrote(time.time_ns())
+            self._wrote(self._services.metadata.now_ns())
         elif is_new:
-            self._put(self.size_bytes, bytes(data), time.time_ns(), is_given=True)
+            self._put(self.size_bytes, bytes(data), self._services.metadata.now_ns(), is_given=True)
         else:
             return False
         return True
@@ -553,7 +552,7 @@ class FileData(FileView):
         bits. ``may_wait``: it is the truncation at an open, under the write lease, which may be committed like
         a write."""
         if may_wait and self._lock.free and not (self.is_dirty or self._lost):
-            self._truncate_later(time.time_ns())
+            self._truncate_later(self._services.metadata.now_ns())
             return self.inode
         session = self._services.metadata.session
         if self._committer.truncation:

@@ -1,7 +1,8 @@
 """WriteTimes: the mtime and ctime that this mount's uncommitted writes give a file. It reads no clock.
 
-A write is dated by the writing machine, because a program may see its time before the commit. That clock may be behind
-the one that dated the file's last change, and the change must be visible in the mtime all the same.
+A write is dated by the writing mount, because a program may see its time before the commit. The mount follows the
+leader's clock (`mds/client/cluster_clock.py`), but may lag a little, and that clock may have been set back. Each write
+must be visible in the mtime all the same.
 """
 
 from shoalfs.mds.messages import Inode
@@ -10,13 +11,13 @@ _SKEW_NS_MAX = 100_000_000  # a clock that is further behind would hide changes,
 
 
 def is_far_behind(now_ns: int, committed: Inode) -> bool:
-    """Whether this machine's clock shows a time well before the file's last change."""
+    """Whether the clock shows a time well before the file's last change."""
     return 0 < now_ns < committed.ctime_ns - _SKEW_NS_MAX
 
 
 def mtime_after(now_ns: int, committed: Inode) -> int:
-    """Return the mtime of a write at ``now_ns`` by this machine's clock: just after the old one, if that is later."""
-    return committed.mtime_ns + 1 if 0 < now_ns < _written_ns(committed) else now_ns
+    """Return the mtime of a write at ``now_ns``: just after the old one, if that is later."""
+    return committed.mtime_ns + 1 if 0 < now_ns <= _written_ns(committed) else now_ns
 
 
 def _written_ns(inode: Inode) -> int:
@@ -33,10 +34,11 @@ class WriteTimes:
         self.is_clock_behind = False  # the write that made the file dirty seemed much older than its last change
 
     def wrote(self, now_ns: int, committed: Inode, *, was_clean: bool) -> None:
-        """Note a write at ``now_ns`` by this machine's clock. With 0 the inode has its time."""
+        """Note a write at ``now_ns``. With 0 the inode has its time."""
         if was_clean:
             self.is_clock_behind = is_far_behind(now_ns, committed)
-        self.last_ns = mtime_after(now_ns, committed)
+        at_ns = mtime_after(now_ns, committed)
+        self.last_ns = at_ns if was_clean or not at_ns else max(at_ns, self.last_ns + 1)
 
     def after_all(self, committed: Inode) -> tuple[int, int]:
         """Return the mtime and the ctime with all writes."""

@@ -25,15 +25,15 @@ _Name = tuple[InodeId, bytes]
 
 class HeldClaim(Struct):
     serial: int
-    directory: Inode  # as the leader showed it at the grant; its rights stay as they are while the claim lasts
+    directory: Inode  # dated with the grant; its rights stay as they are while the claim lasts
     granted_s: float
     is_lasting: bool  # False: the cluster is older than version 15, and the claim ends with the commit of one file
     ino: InodeId | None = None  # where the name leads
     used_s: float = 0.0
 
-    def directory_at(self, now_s: float) -> Inode:
-        """Return the directory, dated with the earliest time that the leader's clock may show now."""
-        now_ns = self.directory.ctime_ns + int((now_s - self.granted_s) * 1e9)
+    def directory_at(self, now_ns: int) -> Inode:
+        """Return the directory after a change under this claim. That follows the grant, whatever the clock says."""
+        now_ns = max(now_ns, self.directory.ctime_ns)
         return replace(self.directory, mtime_ns=now_ns, ctime_ns=now_ns)
 
 

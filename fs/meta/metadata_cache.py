@@ -60,7 +60,6 @@ _USED_MAX: Final = 10_000  # inodes in one renewal, about 60 KB
 _OVERTAKEN_MAX = 5  # requests; then others change the directory all the time, and any reply is as good
 _LOOK_S = 0.1  # the pause while the leases are about to expire, or replies and names need it
 _IDLE_LOOK_S = 0.5  # the longest delay before the native extension learns of a renewal
-_AHEAD_S_MAX = 1.0
 _LOOKS_PER_LEASE = 10
 
 
@@ -151,6 +150,8 @@ class MetadataCache:
     ) -> None:
         self.outages, self.renew_soon = session.outages, session.renew_soon
         self.refresh_map, self.chunk_sequence = session.refresh_map, session.chunk_sequence
+        self.now_ns = session.clock.now_ns
+        session.clock.follow(handles.native.set_clock)
         self._views = SnapshotViews()
         self.hits = 0  # requests answered from the cache
         self.replies = changing.replies
@@ -266,7 +267,6 @@ class MetadataCache:
             ):
                 spent, is_lasting = self._spent(parent, name), self.room.keeps_claims
                 request = msgspec.structs.replace(request, claim=self.next_serial(), spent=spent, is_lasting=is_lasting)
-            sent_s = self._clock()
             found = (await self.read_in_session(m.LOOKUP, request)).body
             if found.inode is not None and is_list(parent) and self._views.is_reused(found.inode):
                 self.drop_everything()
@@ -280,11 +280,11 @@ class MetadataCache:
             if found.single_leased and found.inode is not None:
                 self.shared.learn_name(asking, parent, name, found.inode.ino)
             if found.rights_leased and found.inode is not None:
-                self.shared.learn(asking, found.inode, sent_s, is_whole=found.inode.is_file)
+                self.shared.learn(asking, found.inode, is_whole=found.inode.is_file)
             if found.claimed_in is not None:
                 self._cache.has_quotas = found.has_quotas
                 claim = HeldClaim(request.claim, found.claimed_in, self._clock(), request.is_lasting)
-                self._learn_claim(asking, (parent, name), claim, sent_s)
+                self._learn_claim(asking, (parent, name), claim, found.times_ns)
         if found.inode is None and found.is_shared:
             self.early.missing(parent)
         self._looked_up(request, found)
@@ -299,13 +299,13 @@ class MetadataCache:
             return
         wanted = m.ClaimedName(parent, name, ino or InodeId(0), self.next_serial())
         with self._cache.ask() as asking:
-            request, sent_s = m.Claim(who, self.session, wanted, spent=self._spent(parent, name)), self._clock()
+            request = m.Claim(who, self.session, wanted, spent=self._spent(parent, name))
             reply = (await self.read_in_session(m.CLAIM, request)).body
             self._cache.shared.note(parent, is_shared=reply.is_shared)
             if reply.directory is not None:
                 self._cache.has_quotas = reply.has_quotas
                 claim = HeldClaim(wanted.serial, reply.directory, self._clock(), is_lasting=True, ino=ino)
-                self._learn_claim(asking, (parent, name), claim, sent_s)
+                self._learn_claim(asking, (parent, name), claim, reply.times_ns)
 
     def _may_claim(self, parent: InodeId, name: bytes) -> bool:
         claims = self._cache.shared.claims
@@ -317,8 +317,8 @@ class MetadataCache:
         ended = self._cache.shared.claims.ended.get((parent, name))
         return () if ended is None else (m.SpentClaim(ended.serial),)
 
-    def _learn_claim(self, asking: Asking, name: Name, claim: HeldClaim, sent_s: float) -> None:
-        self.shared.learn_claim(asking, name, claim, sent_s)
+    def _learn_claim(self, asking: Asking, name: Name, claim: HeldClaim, times_ns: tuple[int, int] | None) -> None:
+        self.shared.learn_claim(asking, name, claim, times_ns)
         if self._cache.is_stuck():
             self._cache.shared.claims.end((name,))
 
@@ -336,10 +336,11 @@ class MetadataCache:
             cache.learn_inodes(asking, [item.inode for item in answer.items if item.leased and item.inode is not None])
         return answer.items, payload
 
-    async def getattr(self, ino: InodeId) -> m.Inode:
+    async def getattr(self, ino: InodeId, *, may_lag: bool = False) -> m.Inode:
         """Return an inode, from the cache or the leader. Raises ShoalError.
 
-        If a change overtakes the reply, the request is repeated a few times.
+        If a change overtakes the reply, the request is repeated a few times. ``may_lag``: rather than wait for its
+        own commits, the mount shows the cached size of a shared directory.
         """
         left = _OVERTAKEN_MAX
         while True:
@@ -350,8 +351,7 @@ class MetadataCache:
             with self._cache.ask() as asking:
                 # If so, another open is likely to follow.
                 was_opened = _closed_file(self._changing, self._handles, ino) is not None
-                request = self._cache.shared.request(ino, self.session, with_content=was_opened)
-                sent_s = self._clock()
+                request = self._cache.shared.request(ino, self.session, with_content=was_opened, may_lag=may_lag)
                 entry = (await self.read_in_session(m.GETATTR, request)).body
                 if entry.leased:
                     self._learn(asking, entry.inode)
@@ -359,10 +359,11 @@ class MetadataCache:
                     if content is not None and (file := _closed_file(self._changing, self._handles, ino)) is not None:
                         file.fetched(entry.inode, content.data, content.extents)
                 elif entry.rights_leased:
-                    self.shared.learn(asking, entry.inode, sent_s, is_whole=entry.inode.is_file)
+                    self.shared.learn(asking, entry.inode, is_whole=entry.inode.is_file)
             left -= 1
-            if not left or not (asking.is_overtaken(entry.inode) or self._own_entries(ino) is None):
-                return self._listener.view(entry.inode)
+            if not left or not (asking.is_overtaken(entry.inode) or self.shared.is_size_unsure(request)):
+                inode = self._listener.view(entry.inode)
+                return inode if entry.leased else self.shared.shown(inode)
 
     async def readdir(self, request: m.ReadDir) -> m.Listing:
         """Fetch a page of a listing, never from the cache, and cache the entries that are leased. Raises ShoalError."""
@@ -526,7 +527,7 @@ class MetadataCache:
                 elif answer.end_bytes and asking.may_learn_write(ino):
                     on_range(answer)
                 elif answer.rights_leased and answer.inode is not None:
-                    self.shared.learn(asking, answer.inode, self._clock())
+                    self.shared.learn(asking, answer.inode)
                 elif answer.through_ms:
                     self.contended.add(ino, answer.through_ms)
         finally:
@@ -577,6 +578,7 @@ class MetadataCache:
                         found.append((effects(request, answer), leased))
                         for directory, entries in added_entries(request, answer) if names else ():
                             cache.shared.resized(directory, entries, sent_s)
+                        self._note_change(found[-1][0])
                 self._learn_effects(asking, found, directories)
                 for answer, leased in answers:
                     if leased and op == m.Op.CREATE and isinstance(answer, m.Created) and answer.created:
@@ -589,6 +591,11 @@ class MetadataCache:
                     if isinstance(request, CHANGES_ATTRIBUTES):
                         self._listener.revoke(request.ino)  # a directory may have been granted with its old ones
             return [answer for answer, _ in answers]
+
+    def _note_change(self, done: Effects) -> None:
+        """A change of names gives its directories the ctime of the inode that it concerns."""
+        for directory in self._cache.shared.leased & done.stale if done.names and done.updated else ():
+            self._cache.shared.changed(directory, done.updated[0].ctime_ns)
 
     def _learn_effects(self, asking: Asking, found: list[tuple[Effects, bool]], directories: Iterable[m.Inode]) -> None:
         """Invalidate what mutations of this mount have changed, and cache what their own replies contain, which is
@@ -638,14 +645,11 @@ class MetadataCache:
             return m.Invalidated()
         for directory in {*request.directories, *request.inodes, *dict(request.names)}:
             self._listener.revoke(directory)
-        ahead_s = self._cache.shared.ahead_s(request.directories, self._clock())
         moved = self.moved.of(request.inodes)
         kept = self._kept.choose(request)
         overtaken = await self.recalls.recall(request, kept)
         if moved:
             self._kernel.forget_names()
-        if ahead_s > 0:
-            await trio.sleep(min(ahead_s, _AHEAD_S_MAX))  # or the leader's next time could be an earlier one
         names: Names = [*request.names, *moved.values(), *((ino, None) for ino in {*request.directories} - {*kept})]
         await self._wait_for_replies(overtaken, names)
         self.moved.ended(moved)

@@ -4,24 +4,22 @@ from collections.abc import Sequence
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.meta.shared_inodes import NoCopies, Rights
+from shoalfs.fs.meta.shared_inodes import NoCopies, Times
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Part
+from shoalfs.mds.messages import Inode
 
 
 class SharedCopies(NoCopies):
     def __init__(self, handles: OpenHandles) -> None:
         self._handles = handles
 
-    def offer(self, rights: Rights, shown_ns: int) -> None:
-        if (node := self._node(rights.inode.ino)) is None:
-            return
-        inode, clock = rights.at(shown_ns), (rights.leader_ns, rights.sent_s, rights.received_s, rights.until_s)
-        self._handles.native.offer_shared(
-            node, wire.attributes(inode), inode.is_bare, clock, shown_ns, rights.stats_left
-        )
+    def offer(self, directory: Inode, times: Times) -> None:
+        if (node := self._node(directory.ino)) is not None:
+            state = times.ctime_ns, times.shown_ns, times.changed_s
+            self._handles.native.offer_shared(node, wire.attributes(directory), directory.is_bare, state)
 
-    def withdraw(self, ino: InodeId) -> tuple[int, int] | None:
+    def withdraw(self, ino: InodeId) -> tuple[int, int, float] | None:
         return None if (node := self._node(ino)) is None else self._handles.native.withdraw_shared(node)
 
     def _node(self, ino: InodeId) -> int | None:

@@ -3,8 +3,8 @@
 That is their rights, and single names (`mds/leases/partial_leases.py`). The kernel gets no copy, so a recall of them
 disturbs no other program. Callers check the lease clock.
 
-The native extension answers the stats of a directory while it is **offered**. Its time and its count of stats are then
-there, so the offer is withdrawn before either is used here, and before the rights change.
+The native extension answers some stats of a directory while it is **offered**. Its times are then there, so the offer
+is withdrawn before they are used here, and before the rights change.
 """
 
 import math
@@ -21,36 +21,29 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import CONTENDED_READS_MAX
 from shoalfs.base.tally import Counting, Tally
 from shoalfs.fs.meta.held_claims import HeldClaims
-from shoalfs.mds.messages import SHOWN_REPORTED_MAX, WHOLE_FILE, GetAttr, Inode
+from shoalfs.mds.messages import WHOLE_FILE, GetAttr, Inode
 
 _COUNT_MAX: Final = 4_096
-_CLOCK_S: Final = 60.0  # after this time the leader is asked for its time again, because clocks drift
+_NEWS_S: Final = 0.01  # a stat that follows a reply so closely is most likely a part of the same call
 _UNKNOWN_LINKS: Final = 1  # by convention, the link count of a directory whose subdirectories are not counted
 
 _Name = tuple[InodeId, bytes]
 
 
 class Rights(Struct):
-    """The leader's clock showed ``leader_ns`` at some moment between ``sent_s`` and ``received_s``."""
-
     inode: Inode
-    leader_ns: int = 0
-    sent_s: float = 0.0
     received_s: float = 0.0
-    stats_left: int = CONTENDED_READS_MAX
+    stats_left: int = CONTENDED_READS_MAX  # of a file
     is_unsure: bool = False  # whether its size counts a change of this mount twice
 
-    @property
-    def until_s(self) -> float:
-        return self.received_s + _CLOCK_S
 
-    def at(self, time_ns: int) -> Inode:
-        """The directory, as a stat shows it then."""
-        return replace(self.inode, nlink=_UNKNOWN_LINKS, mtime_ns=time_ns, ctime_ns=time_ns)
+class Times(Struct):
+    """The latest times of a shared directory that a stat has shown here, or that a change here has given it."""
 
-    def leader_time_ns(self, now_s: float) -> tuple[int, int]:
-        """The earliest and the latest time that the leader's clock may show now."""
-        return self.leader_ns + int((now_s - self.received_s) * 1e9), self.leader_ns + int((now_s - self.sent_s) * 1e9)
+    mtime_ns: int = 0
+    ctime_ns: int = 0
+    shown_ns: int = 0  # the last ctime that a stat has shown
+    changed_s: float = -math.inf  # when this mount has last changed a name there
 
 
 @dataclass(slots=True)
@@ -62,11 +55,11 @@ class _Leased:
 class NoCopies:
     """Stands in for `fs/meta/shared_copies.py` where no extension keeps copies."""
 
-    def offer(self, rights: Rights, shown_ns: int) -> None:
-        """Answer stats of the directory, with later times than this."""
+    def offer(self, directory: Inode, times: Times) -> None:
+        """Answer for the directory, as `fs/native/cache/shared.h` describes."""
 
-    def withdraw(self, ino: InodeId) -> tuple[int, int] | None:
-        """The last time that was shown, and the stats that are left. None: the offer was not taken."""
+    def withdraw(self, ino: InodeId) -> tuple[int, int, float] | None:
+        """Return ``ctime_ns``, ``shown_ns`` and ``changed_s`` as they are now. None: the offer was not taken."""
         return None
 
     def drop_names(self, names: Sequence[tuple[InodeId, bytes | None]]) -> None:
@@ -83,12 +76,13 @@ class SharedInodes:
     def __init__(self, copies: NoCopies | None = None, clock: Callable[[], float] = float) -> None:
         self._copies = copies or NoCopies()
         self.claims = HeldClaims(self._copies.drop_names, clock)
-        self._offered: dict[InodeId, Rights] = {}
+        self._clock = clock
+        self._offered: set[InodeId] = set()
         self._withheld: Counter[InodeId] = Counter()  # no zero entries
         self._hints: dict[InodeId, bool] = {}  # each with whether its new subdirectories are shared, too
         self._leased: dict[InodeId, _Leased] = {}
         self.changing = Tally[_Name]()  # the names, also WHOLE_FILE, that mutations of this mount are changing
-        self._shown_ns: dict[InodeId, int] = {}  # outlasts the leases, for a new leader
+        self._times: dict[InodeId, Times] = {}  # they outlast the leases, as uncommitted changes do
         self.claimable = self._hints.keys()
         self.leased = self._leased.keys()
 
@@ -112,9 +106,8 @@ class SharedInodes:
             entry.names.pop(WHOLE_FILE, None)
             return
         self._withdraw(ino)
-        if entry.rights is None or entry.rights.leader_ns <= rights.leader_ns:
+        if entry.rights is None or entry.rights.inode.version <= rights.inode.version:
             entry.rights = rights
-        self._note_shown(ino, rights.leader_ns)  # a client without a kernel shows the reply as it is
         self.note(ino, is_shared=True)
         self._offer(ino)
 
@@ -184,47 +177,59 @@ class SharedInodes:
 
     # --- times -------------------------------------------------------------------------------------------------------
 
-    def request(self, ino: InodeId, session: SessionId, *, with_content: bool = False) -> GetAttr:
-        """A GetAttr for the inode, which also reports the stats that this mount has answered by itself."""
-        self._withdraw(ino)
+    def request(
+        self, ino: InodeId, session: SessionId, *, with_content: bool = False, may_lag: bool = False
+    ) -> GetAttr:
+        """A GetAttr for the inode, which also reports what this mount has done by itself."""
         rights = self._rights(ino)
         answered = (0, 0) if rights is None else (rights.inode.version, CONTENDED_READS_MAX - rights.stats_left)
-        return GetAttr(ino, session, answered=answered, shown_ns=self._shown_ns.get(ino, 0), with_content=with_content)
+        return GetAttr(
+            ino, session, may_lag, answered=answered, with_content=with_content, changed_ns=self.ctime_ns(ino)
+        )
 
-    def stat(self, ino: InodeId, before_s: float, wall_ns: int, after_s: float) -> Inode | None:
-        """A directory with running times (`mds/leases/running_times.py`): this machine's time of day, which was read
-        between those two moments, as far as the leader's can be the same. None: the leader has to be asked."""
-        self._withdraw(ino)
-        if (rights := self._running(ino)) is None or after_s > rights.until_s:
+    def ctime_ns(self, directory: InodeId) -> int:
+        """Return the latest ctime of the directory, without the extension's buffered files; 0 if none is known."""
+        return self._times[directory].ctime_ns if directory in self._times else 0
+
+    def changed(self, directory: InodeId, at_ns: int, *, is_new: bool = True) -> None:
+        """This mount has changed a name in the directory. ``is_new``: just now."""
+        self._withdraw(directory)
+        times = self._times_of(directory)
+        if at_ns > times.ctime_ns:
+            times.mtime_ns = times.ctime_ns = at_ns
+        if is_new:
+            times.changed_s = self._clock()
+        self._offer(directory)
+
+    def shown(self, inode: Inode) -> Inode:
+        """Return an inode from a reply without a lease as a stat shows it. The reply may lack this mount's changes, and
+        a later one may have overtaken it."""
+        if not inode.is_dir or (inode.ino not in self._times and inode.ino not in self._leased):
+            return inode
+        self._withdraw(inode.ino)
+        times = self._times_of(inode.ino)
+        if inode.ctime_ns >= times.ctime_ns:
+            times.mtime_ns, times.ctime_ns = inode.mtime_ns, inode.ctime_ns
+        times.shown_ns = times.ctime_ns
+        self._offer(inode.ino)
+        return replace(inode, mtime_ns=times.mtime_ns, ctime_ns=times.ctime_ns)
+
+    def news(self, directory: InodeId) -> Inode | None:
+        """Answer a stat from a reply that has just come, if no stat here has shown its times: so it hides no change
+        from a program that polls. The kernel asks right after it has looked up the directory, or a name in it."""
+        rights = self._rights(directory)
+        if rights is None or rights.is_unsure or self._clock() - rights.received_s > _NEWS_S:
             return None
-        rights.stats_left -= 1
-        now_ns = min(max(wall_ns, rights.leader_time_ns(before_s)[0]), rights.leader_time_ns(after_s)[1])
-        now_ns = max(now_ns, self._shown_ns.get(ino, 0) + 1)
-        self._note_shown(ino, now_ns)
-        self._offer(ino)
-        return rights.at(now_ns)
-
-    def _running(self, ino: InodeId) -> Rights | None:
-        """The rights from which a stat may be answered."""
-        rights = self._rights(ino)
-        if rights is None or not rights.inode.is_dir:
+        if not rights.inode.is_dir or rights.inode.ctime_ns <= self.ctime_ns(directory):
             return None
-        return rights if rights.stats_left and not rights.is_unsure else None
+        return self.shown(rights.inode)
 
-    def _note_shown(self, ino: InodeId, time_ns: int) -> None:
-        self._shown_ns[ino] = max(time_ns, self._shown_ns.get(ino, 0))
-        if len(self._shown_ns) > SHOWN_REPORTED_MAX:
-            del self._shown_ns[min(self._shown_ns, key=self._shown_ns.__getitem__)]
-
-    def ahead_s(self, inos: Collection[InodeId], now_s: float) -> float:
-        """How long the leader's clock may need to pass all times that were shown of these."""
-        self._withdraw(*inos)
-        known = ((rights, self._shown_ns[ino]) for ino in self._shown_ns.keys() & inos if (rights := self._rights(ino)))
-        return max((shown_ns + 1 - rights.leader_time_ns(now_s)[0] for rights, shown_ns in known), default=0) / 1e9
-
-    def shown(self) -> Collection[tuple[InodeId, int]]:
-        self.withdraw_all()
-        return self._shown_ns.items()
+    def _times_of(self, directory: InodeId) -> Times:
+        times = self._times[directory] = self._times.pop(directory, Times())
+        if len(self._times) > _COUNT_MAX:
+            self._withdraw(oldest := next(iter(self._times)))
+            del self._times[oldest]
+        return times
 
     # --- offers ------------------------------------------------------------------------------------------------------
 
@@ -236,18 +241,22 @@ class SharedInodes:
         self._offer(ino)
 
     def withdraw_all(self) -> None:
-        self._withdraw(*self._offered)
+        for ino in tuple(self._offered):
+            self._withdraw(ino)
 
     def _offer(self, ino: InodeId) -> None:
-        if ino not in self._withheld and (rights := self._running(ino)) is not None:
-            self._offered[ino] = rights
-            self._copies.offer(rights, self._shown_ns.get(ino, rights.leader_ns))
+        rights = self._rights(ino)
+        if rights is not None and rights.inode.is_dir and not rights.is_unsure and ino not in self._withheld:
+            self._copies.offer(replace(rights.inode, nlink=_UNKNOWN_LINKS), self._times_of(ino))
+            self._offered.add(ino)
 
-    def _withdraw(self, *inos: InodeId) -> None:
-        for ino in inos:
-            if (rights := self._offered.pop(ino, None)) is not None and (state := self._copies.withdraw(ino)):
-                shown_ns, rights.stats_left = state
-                self._note_shown(ino, shown_ns)
+    def _withdraw(self, ino: InodeId) -> None:
+        if ino in self._offered:
+            self._offered.remove(ino)
+            if (state := self._copies.withdraw(ino)) is not None:
+                times, (ctime_ns, times.shown_ns, times.changed_s) = self._times[ino], state
+                if ctime_ns > times.ctime_ns:
+                    times.mtime_ns = times.ctime_ns = ctime_ns
 
     # --- dropping ----------------------------------------------------------------------------------------------------
 
@@ -269,14 +278,15 @@ class SharedInodes:
 
     def recalled(self, inos: Collection[InodeId]) -> None:
         """Drop these inodes. A recall lists them among its directories, even if they are files."""
-        self.claims.end_in(inos)  # a further change would not show in times that stand still
+        self.claims.end_in(inos)
         for ino in self.leased & inos:
             self._withdraw(ino)
             del self._leased[ino]
+            if ino in self._times:
+                self._times[ino].changed_s = -math.inf  # a program may be setting the mtime
 
     def clear(self) -> None:
         self.claims.end_all()
-        self.withdraw_all()
         self._copies.drop_names([(ino, None) for ino in self._leased])
         self._hints.clear()
-        self._leased.clear()
+        self.recalled(tuple(self._leased))

@@ -1,6 +1,5 @@
 """SharedView: :class:`~shoalfs.fs.meta.shared_inodes.SharedInodes` with the clocks that it needs."""
 
-import time
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -9,7 +8,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.held_claims import HeldClaim
 from shoalfs.fs.meta.lease_table import Asking, Name
 from shoalfs.fs.meta.shared_inodes import Rights, SharedInodes
-from shoalfs.mds.messages import WHOLE_FILE, Inode
+from shoalfs.mds.messages import WHOLE_FILE, GetAttr, Inode
 
 
 class SharedView:
@@ -31,17 +30,17 @@ class SharedView:
         self._inodes = inodes
         self._left_s = left_s
         self._is_in_doubt = is_in_doubt
-        self.clock = clock
+        self._clock = clock
         self.withhold = inodes.withhold
 
-    def learn(self, asking: Asking, inode: Inode, sent_s: float, *, is_whole: bool = False) -> None:
-        """The reply to a request of that time has leased the rights."""
+    def learn(self, asking: Asking, inode: Inode, *, is_whole: bool = False) -> None:
+        """A reply has leased the rights."""
         if asking.everything or inode.ino in asking.directories:
             return
         if not asking.may_learn_inode(inode.ino):
             self._inodes.learn_leased(inode)
         else:
-            self._inodes.learn_rights(self._with_own_entries(Rights(inode, inode.ctime_ns, sent_s, self.clock())))
+            self._inodes.learn_rights(self._with_own_entries(Rights(inode, self._clock())))
             if is_whole:
                 self.learn_name(asking, inode.ino, WHOLE_FILE, inode.ino)
 
@@ -55,15 +54,16 @@ class SharedView:
             rights.inode = inode if size_bytes is None else replace(inode, size_bytes=max(0, size_bytes))
         return rights
 
-    def learn_claim(self, asking: Asking, name: Name, claim: HeldClaim, sent_s: float) -> None:
-        """Record the claim that a reply has granted, with the rights of its directory.
+    def learn_claim(self, asking: Asking, name: Name, claim: HeldClaim, times_ns: tuple[int, int] | None) -> None:
+        """Record the claim that a reply has granted, with the rights and the times of its directory.
 
         It is of no use if, since the request was sent, it was recalled, the leader or the session has changed, or a
         call here has used the name.
         """
         is_free = asking.may_learn_name(*name) and name not in self._inodes.changing and not self._is_in_doubt()
         self._inodes.claims.add(name, claim, is_valid=is_free and asking.may_learn_write(name[0]))
-        self.learn(asking, claim.directory, sent_s)
+        mtime_ns, ctime_ns = times_ns or (claim.directory.mtime_ns, claim.directory.ctime_ns)
+        self.learn(asking, replace(claim.directory, mtime_ns=mtime_ns, ctime_ns=ctime_ns))
 
     def learn_name(self, asking: Asking, directory: InodeId, name: bytes, ino: InodeId) -> None:
         if asking.may_learn_name(directory, name) and not self._is_in_doubt():
@@ -80,7 +80,16 @@ class SharedView:
         inode = self.rights_of(ino)
         return inode if inode is not None and inode.is_dir else None
 
-    def stat(self, ino: InodeId) -> Inode | None:
-        if ino not in self._inodes.leased or self.directory(ino) is None:
-            return None
-        return self._inodes.stat(ino, self.clock(), time.time_ns(), self.clock())
+    def news(self, ino: InodeId) -> Inode | None:
+        return self._inodes.news(ino) if ino in self._inodes.leased and self._left_s() else None
+
+    def is_size_unsure(self, request: GetAttr) -> bool:
+        """Whether the reply may have some changes of this mount or not, and no cached size stands in."""
+        has_other = request.may_lag and self._inodes.own_size(request.ino) is not None
+        return not has_other and self._own_entries(request.ino) is None
+
+    def shown(self, inode: Inode) -> Inode:
+        """As :meth:`SharedInodes.shown`, and with a size that counts each change of this mount once."""
+        if self._own_entries(inode.ino) is None and (size_bytes := self._inodes.own_size(inode.ino)) is not None:
+            inode = replace(inode, size_bytes=size_bytes)
+        return self._inodes.shown(inode)

@@ -36,8 +36,8 @@ NOT_INHERITED: Final = -1
 NO_USER: Final = -1
 OUTSIDERS_MAX: Final = 16
 
-LeaderClock = tuple[int, float, float, float]
-"""A time of the leader in nanoseconds; on the clock of leases, the two moments that enclose it, and its expiry."""
+SharedTimes = tuple[int, int, float]
+"""The last three fields of :class:`~shoalfs.fs.meta.shared_inodes.Times`."""
 
 
 class Part(IntFlag):
@@ -129,13 +129,14 @@ class Records(Protocol):
     def offer_single(self, parent: int, name: bytes, node: int, /) -> None:
         """A name in a shared directory, which the kernel may not cache. The inode's attributes are offered apart."""
 
-    def offer_shared(
-        self, node: int, attributes: bytes, is_bare: bool, clock: LeaderClock, shown_ns: int, stats_left: int, /
-    ) -> None:
+    def offer_shared(self, node: int, attributes: bytes, is_bare: bool, times: SharedTimes, /) -> None:
         """A shared directory that is not offered yet (`fs/native/cache/shared.h`). No invalidation ends this."""
 
-    def withdraw_shared(self, node: int, /) -> tuple[int, int] | None:
-        """End the offer of a shared directory. Returns its last ``shown_ns`` and ``stats_left``, or None."""
+    def withdraw_shared(self, node: int, /) -> SharedTimes | None:
+        """End the offer of a shared directory. Returns its times as they are now, or None."""
+
+    def set_clock(self, offset_ns: int, /) -> None:
+        """From now on the time of day is CLOCK_BOOTTIME plus this (`mds/client/cluster_clock.py`)."""
 
     def offer_attributes(self, node: int, attributes: bytes, /) -> None:
         """Set the attributes of the inode, a struct fuse_attr."""
@@ -528,13 +529,14 @@ class NothingNative(Tables):
     def offer_single(self, parent: int, name: bytes, node: int, /) -> None:
         pass
 
-    def offer_shared(
-        self, node: int, attributes: bytes, is_bare: bool, clock: LeaderClock, shown_ns: int, stats_left: int, /
-    ) -> None:
+    def offer_shared(self, node: int, attributes: bytes, is_bare: bool, times: SharedTimes, /) -> None:
         pass
 
-    def withdraw_shared(self, node: int, /) -> tuple[int, int] | None:
+    def withdraw_shared(self, node: int, /) -> SharedTimes | None:
         return None
+
+    def set_clock(self, offset_ns: int, /) -> None:
+        pass
 
     def offer_attributes(self, node: int, attributes: bytes, /) -> None:
         pass

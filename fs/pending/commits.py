@@ -54,6 +54,7 @@ class Commits:
         self.offer_empty = sender.offer_empty
         self._session = core.session
         self._cache = core.cache
+        self._metadata = core.metadata
         self._sender = sender
         self._queue = sender.queue
         self._new_files = sender.queue.files
@@ -69,7 +70,7 @@ class Commits:
             await self._sender.wait_committed(last, partial(self._may_pass, request))
         if self._queue.claimed and (last := self._last_claimed_for(request)):
             await self._sender.wait_committed(last)
-        if type(request) is m.GetAttr and self.own_entries(request.ino) is None:
+        if type(request) is m.GetAttr and self._metadata.shared.is_size_unsure(request):
             await self._sender.wait_reply()
         if self._new_files and (files := dict.fromkeys(self._files_for(request))):
             await self._sender.create(files)

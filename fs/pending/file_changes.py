@@ -11,7 +11,6 @@ import enum
 import mmap
 import os
 import stat
-import time
 from typing import Final
 
 from msgspec.structs import replace
@@ -75,7 +74,8 @@ class FileChanges:
     def add(self, directory: m.Inode, request: m.Create, made_ns: int, directory_ns: int | None) -> m.Inode:
         """Add a pending file. ``request`` has its number. ``directory_ns``: see :meth:`ChangeQueue.add_file`."""
         inode = empty_file(directory, request, made_ns)
-        self._sender.add_file(request, directory_ns, max(0, time.time_ns() - made_ns) / 1e9, len(inode.acl))
+        age_s = max(0, self._core.metadata.now_ns() - made_ns) / 1e9
+        self._sender.add_file(request, directory_ns, age_s, len(inode.acl))
         if directory_ns is None:
             self._queue.files[request.ino].is_contested = (
                 request.parent,

@@ -46,7 +46,8 @@ class LeasedView:
         if (claim := self._claims.get(name)) is None:
             return self.under_lease(name[0])
         is_valid = self._session.takes_steps and self._metadata.left_s()
-        return claim.directory_at(self._metadata.shared.clock()) if is_valid else None
+        now_ns = max(self._metadata.now_ns(), self._cache.shared.ctime_ns(name[0]) + 1)
+        return claim.directory_at(now_ns) if is_valid else None
 
     def is_claimed(self, name: Name) -> bool:
         return name in self._claims

@@ -4,8 +4,6 @@ Other clients cannot observe the difference (docs/internals/steps.md). Until suc
 attributes and its name are changed here, as long as no other call comes between (`fs/pending/change_queue.py`).
 """
 
-import time
-
 import msgspec
 
 from shoalfs.base.ids import InodeId
@@ -71,10 +69,11 @@ class LocalCreates:
         self._native.admit(request.parent, request.who)
         self._native.changed(request.parent)
         self._native.may_exist(*name)
-        numbered, now_ns = msgspec.structs.replace(allowed, ino=self._commits.number()), time.time_ns()
+        numbered, now_ns = msgspec.structs.replace(allowed, ino=self._commits.number()), self._metadata.now_ns()
         if self._view.is_claimed(name):
             dated = msgspec.structs.replace(allowed.attributes or m.NewAttributes(), claimed_ns=directory.mtime_ns)
             made = self._files.add(directory, msgspec.structs.replace(numbered, attributes=dated), now_ns, None)
+            self._cache.shared.changed(request.parent, directory.mtime_ns)
             self._metadata.offer_bare(made.ino)  # the kernel asks before the first write
         else:
             made = self._files.add(directory, numbered, now_ns, self._directory_ns(directory, now_ns))
@@ -83,7 +82,7 @@ class LocalCreates:
         return made
 
     def _directory_ns(self, directory: m.Inode, now_ns: int) -> int:
-        """The time that a new name gives the directory. Its ctime rises, whatever this machine's clock says."""
+        """The time that a new name gives the directory. Its ctime rises, whatever the clock says."""
         return max(now_ns, self._queue.files.dated(directory, directory.size_bytes).ctime_ns + 1)
 
     def set_attributes(self, request: m.SetAttr, inode: m.Inode) -> m.Inode | None:
@@ -91,7 +90,7 @@ class LocalCreates:
         file = self._queue.files.get(request.ino)
         if file is None or not self._queue.may_amend(file):
             return None
-        now_ns, allowed = time.time_ns(), self._view.allowed(request, file.request.who)
+        now_ns, allowed = self._metadata.now_ns(), self._view.allowed(request, file.request.who)
         asked = None if allowed is None else file.set_attributes(allowed, now_ns)
         if asked is None:
             return None
@@ -114,11 +113,12 @@ class LocalCreates:
         file, is_claimed = self._queue.files.get(ino), self._view.is_claimed(new)
         if file is None or not is_claimed == file.has_claim == self._view.is_claimed(old):
             return None
-        directory_ns = None if is_claimed else self._directory_ns(directory, time.time_ns())
+        directory_ns = None if is_claimed else self._directory_ns(directory, self._metadata.now_ns())
         if self._view.allowed(request) is None or not self._queue.rename_file(ino, request.new_name, directory_ns):
             return None
         if is_claimed:
             file.attach(m.NewAttributes(claimed_ns=directory.mtime_ns), 0)
+            self._cache.shared.changed(request.parent, directory.mtime_ns)
             self._queue.record(file)
         else:
             self._native.changed(request.parent)

@@ -12,7 +12,6 @@ A method may wait for leases, credits or inode numbers first. From the first che
 queue it does not wait.
 """
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import Final
@@ -104,7 +103,7 @@ class LocalNames:
         allowed = self._view.allowed(request)
         if allowed is None or not self._session.owners.has(allowed.who.uid, group_in(parent, allowed.who)):
             return None
-        request, ino, at_ns = allowed, self._commits.number(), _now_ns(parent)
+        request, ino, at_ns = allowed, self._commits.number(), self._now_ns(parent)
         if isinstance(request, m.Mkdir):
             op, inode = m.Op.MKDIR, effects.new_directory(parent, request, ino, at_ns)
         else:
@@ -140,7 +139,7 @@ class LocalNames:
             return None  # the leader says EXDEV
         if (allowed := self._view.allowed(request)) is None or not self._credits.take_for_link(inode, parent.ino):
             return None
-        request, at_ns = allowed, _now_ns(parent, inode)
+        request, at_ns = allowed, self._now_ns(parent, inode)
         linked = effects.linked(inode, at_ns)
         self.add(step_of(m.Op.LINK, request, ino, at_ns), (linked, effects.with_entries(parent, at_ns, 1)), {name: ino})
         return linked
@@ -194,7 +193,7 @@ class LocalNames:
             return None
         if not (is_new or self._may_lose_name(inode)):
             return None
-        at_ns = _now_ns(parent, inode)
+        at_ns = self._now_ns(parent, inode)
         removed = effects.unlinked(inode, at_ns)
         changed = (removed, effects.with_entries(parent, at_ns, -1, -is_rmdir))
         self.add(step_of(m.Op.RMDIR if is_rmdir else m.Op.UNLINK, request, inode.ino, at_ns), changed, {name: None})
@@ -272,7 +271,7 @@ class LocalNames:
             return None
         if source.ino != target.ino and not self._credits.take_for_rename(moved, target.ino):
             return None
-        request, at_ns = allowed, _now_ns(source, target, moved, replaced or moved)
+        request, at_ns = allowed, self._now_ns(source, target, moved, replaced or moved)
         changed = effects.renamed(source, target, moved, replaced, at_ns)
         step = step_of(m.Op.RENAME, request, moved.ino, at_ns, InodeId(0) if replaced is None else replaced.ino)
         self.add(step, changed, {old: None, new: moved.ino})
@@ -316,7 +315,7 @@ class LocalNames:
         for name, ino in zip(names, found, strict=True):
             if name in to_claim and isinstance(ino, int):
                 self._directories.changed_without_lease()
-                # A claim lets the directory's times run, which a call that fails must not do.
+                # A claim may move the directory's times, which a call that fails must not do.
                 if self._cache.writes.issuperset(inos) and not self._has_entries(InodeId(ino)):
                     await self._claims.claim(who, name, InodeId(ino))
         return True
@@ -338,7 +337,7 @@ class LocalNames:
         inode = self._held(ino, or_open=True)
         if inode is None or not all(file.is_promised for file in self._queue.files.within(ino).values()):
             return None  # files that are still open were created under the old attributes
-        at_ns = _now_ns(inode)
+        at_ns = self._now_ns(inode)
         changed = effects.with_attributes(inode, request, at_ns)
         if changed is None or (allowed := self._view.allowed(request)) is None:
             return None
@@ -353,7 +352,7 @@ class LocalNames:
         if file is None or not self._takes(request.who) or self._held(request.ino, or_pending=True) is None:
             return None
         inode = self._queue.shown(inode)
-        changed = effects.with_attributes(inode, request, at_ns := _now_ns(inode))
+        changed = effects.with_attributes(inode, request, at_ns := self._now_ns(inode))
         if changed is None or (allowed := self._view.allowed(request)) is None:
             return None
         if not self._credits.take_for_owner(inode, request):
@@ -379,7 +378,7 @@ class LocalNames:
             or not (allowed := self._view.allowed(request))
         ):
             return None
-        at_ns = _now_ns(inode)
+        at_ns = self._now_ns(inode)
         changed = self._xattrs.set(inode, request, at_ns)
         self.add(step_of(m.Op.SETXATTR, allowed, inode.ino, at_ns), (changed,), {})
         return changed
@@ -426,6 +425,8 @@ class LocalNames:
         shared = {name[0] for name in names if self._view.is_claimed(name)}
         changed = [inode for inode in changed if inode.ino not in shared] if shared else changed
         self._queue.add(step, changed, claimed_by(step, changed) if shared else ())
+        for directory in shared:
+            self._cache.shared.changed(directory, step.at_ns or 0)
         for (directory, name), ino in names.items():
             self._cache.own_name(directory, name, ino)
             if ino is not None:
@@ -463,7 +464,6 @@ class LocalNames:
         await self._commits.commit_queue()
         self._losses.report(handle, ino)
 
-
-def _now_ns(*changed: m.Inode) -> int:
-    """The time of a step. No ctime goes back, whatever this machine's clock says."""
-    return max(time.time_ns(), *map(_ctime_of, changed))
+    def _now_ns(self, *changed: m.Inode) -> int:
+        """The time of a step. Each ctime rises, whatever the clock says."""
+        return max(self._core.metadata.now_ns(), max(map(_ctime_of, changed)) + 1)

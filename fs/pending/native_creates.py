@@ -15,7 +15,6 @@ import logging
 import os
 import stat
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -129,6 +128,7 @@ class NativeCreates:
         self._offered: set[Name] = set()
         self._unclaimed: set[InodeId] = set()  # shared ones in which claims have ended since the last tick
         self._claims = core.cache.shared.claims
+        self._changed = core.cache.shared.changed
         self._claims.before_end = self._withdraw
         self._metadata = core.metadata
         self._creators = MappedCreators(self._native, core, self._granted, self.take_over)
@@ -207,7 +207,7 @@ class NativeCreates:
     def _take_due(self) -> None:
         """Commit closed files, as far as earlier ones have left room, and take over those that stay open."""
         room = 0 if self._queue.has_many_files else self._closes.room
-        self._take_files(self._native.take_closed(room, time.time_ns() - _OPEN_NS))
+        self._take_files(self._native.take_closed(room, self._metadata.now_ns() - _OPEN_NS))
 
     async def make_room(self, directory: InodeId) -> bool:
         """A program has not found a name, which it may create next. The native extension leaves that to Python when it
@@ -452,8 +452,8 @@ class NativeCreates:
 
     def _take_claimed(self, buffered: Buffered) -> None:
         name = (self._granted[buffered.parent_node].ino, buffered.name)
-        claim, age_s = self._claims.held[name], max(0, time.time_ns() - buffered.directory_ns) / 1e9
-        directory = claim.directory_at(max(claim.granted_s, self._metadata.shared.clock() - age_s))
+        directory = self._claims.held[name].directory_at(buffered.directory_ns)
+        self._changed(name[0], directory.mtime_ns, is_new=False)
         self._offered.discard(name)
         self._changes.take_over(directory, buffered._replace(claimed_ns=directory.mtime_ns))
 

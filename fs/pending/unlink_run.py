@@ -8,7 +8,6 @@ A run takes only the last name of a file; it leaves all else to single calls.
 
 from collections.abc import Callable, Container
 from stat import S_ISDIR
-from time import time_ns
 from typing import Final
 
 from msgspec.structs import replace
@@ -50,6 +49,7 @@ class UnlinkRun:
         self._directory = directory
         self._at_leader = at_leader
         self._ended = ended
+        self._now_ns = core.metadata.now_ns
         self._at_ns = directory.ctime_ns
         self._removed: dict[bytes, m.Inode] = {}
         self._steps: list[m.Step] = []
@@ -66,7 +66,7 @@ class UnlinkRun:
         if inode.nlink != 1 or S_ISDIR(inode.mode) or self._is_dirty(ino) or self._handles.holders(ino):
             return None
         self._handles.invalidator.attributes(ino)  # without these it does not answer for the name either
-        self._at_ns = at_ns = max(time_ns(), self._at_ns, inode.ctime_ns)
+        self._at_ns = at_ns = max(self._now_ns(), self._at_ns + 1, inode.ctime_ns + 1)
         removed[name] = inode = replace(inode, nlink=0, ctime_ns=at_ns)
         self._steps.append(step := step_of(_UNLINK, m.Unlink(self._who, self._directory.ino, name), ino, at_ns))
         self._records.put(queue.last + len(removed), RecordedStep(step, (inode, self._directory)))

@@ -19,8 +19,7 @@ second which files with chunks were opened. That is a hint, which the leader onl
 
 import logging
 import os
-import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Final
 
@@ -52,9 +51,7 @@ class AccessTimes:
     ``notes``: whether the reads of this mount are recorded. :meth:`opened_natively` must precede each recall.
     """
 
-    def __init__(
-        self, core: Core, pending: PendingChanges, *, notes: bool, now_ns: Callable[[], int] = time.time_ns
-    ) -> None:
+    def __init__(self, core: Core, pending: PendingChanges, *, notes: bool) -> None:
         self._cache = core.cache
         self._metadata = core.metadata
         self._file_table = core.files
@@ -63,7 +60,7 @@ class AccessTimes:
         self._pages = core.pages
         self._pending = pending
         self._notes = notes
-        self._now_ns = now_ns
+        self._now_ns = core.metadata.now_ns
         # In the order of the reads. The mount shows these times at once.
         self._unsent: dict[InodeId, m.ReadFile] = {}
         self.unsent = self._unsent.keys()

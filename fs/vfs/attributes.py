@@ -50,11 +50,11 @@ class Attributes:
         self._pending = pending
         self.access_times = access_times
 
-    async def getattr(self, ino: InodeId) -> m.Inode:
+    async def getattr(self, ino: InodeId, *, may_lag: bool = False) -> m.Inode:
         file = self._file_table.find(ino)
         if file is not None and (closed := await self._pending.closing.closed_attributes(file)) is not None:
             return closed
-        return self.seen(await self._metadata.getattr(ino))
+        return self.seen(await self._metadata.getattr(ino, may_lag=may_lag))
 
     async def by_handle(self, ino: InodeId) -> m.Inode:
         """As :meth:`getattr`, for a number from a file handle. Another mount may have just created that file."""
@@ -70,11 +70,11 @@ class Attributes:
         """As :meth:`getattr`, for the kernel: see :meth:`ChangingFiles.update_kernel`."""
         if ino in self._unopened:
             return self._of_unopened(ino)
-        if (running := self._metadata.shared.stat(ino)) is not None:
-            return running
-        found = await self.getattr(ino)
+        if (news := self._metadata.shared.news(ino)) is not None:
+            return news
+        found = await self.getattr(ino, may_lag=True)  # the kernel asks in each path
         await self.update_kernel(ino, is_for_read=is_for_read)
-        return self._metadata.shared.stat(ino) or found
+        return found
 
     async def directory(self, ino: InodeId) -> m.Inode:
         """As :meth:`getattr`, for a caller that needs neither the size nor the times."""

@@ -74,7 +74,6 @@ class Dispatcher:
             writes=lambda: self.parts.pending.leased_inodes() if self.parts else (),
             claims=lambda: self.parts.pending.claimed_names() if self.parts else (),
             ranges=lambda: self.parts.pending.ranges.reported() if self.parts else (),
-            shown_ns=lambda: self.parts.core.cache.shared.shown() if self.parts else (),
             take_used=lambda: self.parts.core.metadata.take_used() if self.parts else (),
             on_new_leader=self._meet_new_leader,
             on_lost=lambda: self.parts.session_lost() if self.parts else None,

@@ -1,8 +1,9 @@
-"""StillDirectories: stops the running times of a shared directory (docs/internals/sharing.md) for an archiver.
+"""StillDirectories: has the changes of a shared directory (docs/internals/sharing.md) committed for an archiver.
 
 GNU tar opens a directory like any file, without O_DIRECTORY. It calls fstat before and after it reads the subtree, and
-fails if the ctime differs. So the first stat of a thread after such an open ends the sharing. That recalls all mounts,
-which programs that only list or sync a directory must not cause.
+fails if the ctime differs. Its listing would commit the changes of other mounts, and so bring their times. So the first
+stat of a thread after such an open ends the sharing. That recalls all mounts, which programs that only sync a directory
+must not cause.
 """
 
 from shoalfs.base.ids import InodeId
@@ -11,7 +12,7 @@ from shoalfs.mds import messages as m
 
 
 class StillDirectories:
-    """Stops the running times of shared directories for an archiver's stat.
+    """Ends the sharing of directories for an archiver's stat.
 
     ``opened``: the directories that await that stat, each with the thread, and the handle for them.
     """

@@ -42,6 +42,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.client import map_updates
 from shoalfs.mds.client.ample_owners import AmpleOwners
+from shoalfs.mds.client.cluster_clock import ClusterClock
 from shoalfs.mds.client.id_mapping import IdMapping
 from shoalfs.mds.client.leader_finder import RETRY_MS, LeaderFinder
 from shoalfs.mds.client.ledger import Ledger, NoLedger
@@ -138,7 +139,6 @@ class SessionOwner:
     writes: Callable[[], Iterable[InodeId]] = tuple  # those of them with written bytes kept under a write lease
     claims: Callable[[], Iterable[ClaimedName]] = tuple  # and its parts of shared directories and files
     ranges: Callable[[], Iterable[LeasedRange]] = tuple
-    shown_ns: Callable[[], Iterable[tuple[InodeId, int]]] = tuple  # and the running times of directories
     take_used: Callable[[], tuple[InodeId, ...]] = tuple  # the leased inodes that were used since the last call
     on_new_leader: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint  # invalidates what is cached under leases
     on_lost: Callable[[], None] = lambda: None  # the service has ended the session
@@ -158,8 +158,7 @@ class SessionOwner:
     def report(self) -> Renew:
         """What a new leader has to know, without the session."""
         opens, writes = tuple(self.opens()), tuple(self.writes())
-        claims, ranges, shown_ns = tuple(self.claims()), tuple(self.ranges()), tuple(self.shown_ns())
-        return Renew(NO_SESSION, opens, writes, claims=claims, ranges=ranges, shown_ns=shown_ns)
+        return Renew(NO_SESSION, opens, writes, claims=tuple(self.claims()), ranges=tuple(self.ranges()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,6 +182,15 @@ def boot_time() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+def boot_ns() -> int:
+    return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+
+
+def wall_ns() -> int:
+    """This machine's time of day."""
+    return time.time_ns()
+
+
 class MdsClient:
     """One session with the metadata service. Created by :func:`open_session`."""
 
@@ -191,6 +199,7 @@ class MdsClient:
     ) -> None:
         self._leader = leader
         self.ids = IdMapping()
+        self.clock = ClusterClock(boot_ns, wall_ns)
         self.owners = AmpleOwners(leader, self.ids)
         self._mutations = RequestBatcher(self.owners)
         self._places = WaitingPlaces(leader)
@@ -506,7 +515,7 @@ class MdsClient:
         session, term = self.session, 0
         report = nothing = Renew(NO_SESSION)
         while session == self.session:
-            sent, period_ms = boot_time(), self.ttl_ms // SESSION_RENEWALS_PER_TTL
+            sent, sent_ns, period_ms = boot_time(), boot_ns(), self.ttl_ms // SESSION_RENEWALS_PER_TTL
             self._pause, (extra_wanted, extra_held) = trio.CancelScope(), self._owner.extra()
             self.room = msgspec.structs.replace(self.room, extra=min(self.room.extra, extra_wanted))
             renew = msgspec.structs.replace(
@@ -533,6 +542,8 @@ class MdsClient:
                 with self.outages.waiting("the metadata service", is_for_leader=True):
                     reply = (await self._leader.call(RENEW, renew, min(2 * period_ms, REQUEST_TIMEOUT_MS_MAX))).body
                 self._leader.note_contact()
+                if reply.time_ns:
+                    self.clock.heard(reply.time_ns, sent_ns)
                 term = reply.term
                 await self.locks.leader_is(term)
             except SessionGone:

@@ -208,8 +208,6 @@ def _renew(reach: Reach, request: m.Renew) -> m.Renew:
     claims = (one for one in request.claims if reach.may_write(one.parent))
     files = set(filter(reach.may_write, {one.ino for one in request.ranges}))
     ranges = (one for one in request.ranges if one.ino in files)
-    shown = (one for one in request.shown_ns[: m.SHOWN_REPORTED_MAX] if reach.may_write(one[0]))
-    request = replace(request, shown_ns=tuple(shown))
     return replace(request, opens=tuple(opens), writes=tuple(writes), claims=tuple(claims), ranges=tuple(ranges))
 
 

@@ -151,17 +151,20 @@ def _readdir_many(coherence: Coherence, txn: BulkTxn, request: m.ReadDirMany, en
     return StoredListings(tuple(listings))
 
 
-async def _date(batcher: GroupCommit, is_current: Callable[[], bool], ino: InodeId, dated: Callable[[], None]) -> None:
-    """Have a shared directory dated through the log, and call ``dated`` if that is applied. See :class:`Dating`."""
-    ended = trio.Event()
+async def _date(txn: ReadTxn, batcher: GroupCommit, is_current: Callable[[], bool], request: m.DateDirectory) -> bool:
+    """See :class:`Dating`."""
 
-    def applied(_index: int, _outcomes: list[m.Outcome]) -> None:
-        dated()
-        ended.set()
+    def is_done() -> bool:
+        stored = _find(txn, request.ino)
+        return stored is None or not stored.nlink or stored.ctime_ns >= request.times_ns[1]
 
-    command = m.command_of(m.Op.DATE_DIRECTORY, m.DateDirectory(ino))
-    batcher.begin(SessionId(0), [command], applied, lambda _: ended.set(), is_current, (ino,))
-    await ended.wait()
+    if not is_done():
+        ended, command = trio.Event(), m.command_of(m.Op.DATE_DIRECTORY, request)
+        batcher.begin(
+            SessionId(0), [command], lambda *_: ended.set(), lambda _: ended.set(), is_current, (request.ino,)
+        )
+        await ended.wait()
+    return is_done()
 
 
 class _Result(msgspec.Struct):
@@ -387,7 +390,7 @@ class MdsService:
             def is_current() -> bool:
                 return self._log.term_as_leader() == term
 
-            dating = Dating(self._batcher.now_ns, partial(_date, self._batcher, is_current))
+            dating = Dating(self._batcher.now_ns, partial(_date, self._txn, self._batcher, is_current))
             coherence = Coherence(
                 self._pushes, self._state.sessions, is_current, self._now_ms, dating, StoredTree(self._store)
             )
@@ -416,7 +419,7 @@ class MdsService:
             reply = msgspec.structs.replace(reply, single_leased=single)
             if found.ino in sharing.inodes:
                 rights = sharing.lease_for_stat(session, found)
-                reply = msgspec.structs.replace(reply, inode=sharing.shown(txn, found), rights_leased=rights)
+                reply = msgspec.structs.replace(reply, inode=sharing.shown(txn, session, found), rights_leased=rights)
         if found is None or not (request.with_content and reply.leased):
             return reply
         return msgspec.structs.replace(reply, content=reads.content_of(txn, found))
@@ -439,15 +442,13 @@ class MdsService:
             inode = coherence.write_backs.shown(session, inode)
         version, stats = request.answered
         coherence.conflicts.read(inode.ino, session, stats if version == inode.version else 0, is_poll=inode.is_dir)
-        if self._state.sessions.unreported and inode.is_dir and self._writes.leases_partly(txn, session):
-            return m.Stat(self._writes.shown_before_report(txn, request, inode))
         if inode.ino not in coherence.sharing.inodes:
             leased = coherence.lease(session, inode)
             return m.Stat(
                 inode, leased, content=reads.content_of(txn, inode) if leased and request.with_content else None
             )
         rights_leased = self._writes.leases_partly(txn, session) and coherence.sharing.lease_for_stat(session, inode)
-        return m.Stat(coherence.sharing.shown(txn, inode), rights_leased=rights_leased)
+        return m.Stat(coherence.sharing.shown(txn, session, inode, request.changed_ns), rights_leased=rights_leased)
 
     def _readdir(self, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, Payload]:
         """Read a page of a listing, and lease its names and inodes."""
@@ -536,6 +537,7 @@ class MdsService:
             cleartext_networks=self._state.setting(txn, load_policy).cleartext_networks,
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
+            time_ns=self._batcher.now_ns(),
         )
 
     async def _release_files(self, call: Call, request: m.Release, payload: memoryview) -> Any:

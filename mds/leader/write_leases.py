@@ -25,7 +25,6 @@ from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import CLAIMS_PER_SESSION_MAX, Claims
 from shoalfs.mds.leases.coherence import THROUGH_MS, Coherence
-from shoalfs.mds.leases.running_times import RunningTimes
 from shoalfs.mds.leases.sharing import Shared
 from shoalfs.mds.model import dentry, permission
 from shoalfs.mds.model import inode as inodes
@@ -103,12 +102,13 @@ class WriteLeases:
         if directory is None or not self._may_claim(txn, session, directory, wanted):
             return m.Claimed(None)
         if wanted.serial:
-            sharing.changed(shared, session)  # the name will be changed, so the times may run
+            sharing.changed(shared, session)  # the name will be changed, so the rights may be leased
             if not (self.leases_partly(txn, session) and sharing.lease_rights(session, directory)):
                 return m.Claimed(None)
             if not self._add_lasting(txn, claims, session, wanted.serial, wanted.name):
                 return m.Claimed(None)
-            return m.Claimed(sharing.shown(txn, directory), rights_leased=True, has_quotas=has_quotas(txn))
+            dated, times_ns = self._at_claim(txn, session, directory)
+            return m.Claimed(dated, rights_leased=True, has_quotas=has_quotas(txn), times_ns=times_ns)
         now_ns = sharing.now_ns()
         if not claims.add(session, wanted.ino, wanted.name, self._now_ms(), now_ns, is_rename=request.is_rename):
             return m.Claimed(None)
@@ -116,15 +116,21 @@ class WriteLeases:
         if not self.leases_partly(txn, session):
             return m.Claimed(directory, has_quotas=has_quotas(txn), claimed_ns=now_ns)
         rights_leased = sharing.lease_rights(session, directory)
-        shown = sharing.shown(txn, directory)
-        return m.Claimed(shown, rights_leased=rights_leased, has_quotas=has_quotas(txn), claimed_ns=now_ns)
+        dated, times_ns = self._at_claim(txn, session, directory)
+        return m.Claimed(dated, True, rights_leased, has_quotas(txn), claimed_ns=now_ns, times_ns=times_ns)
+
+    def _at_claim(self, txn: ReadTxn, session: SessionId, directory: m.Inode) -> tuple[m.Inode, tuple[int, int]]:
+        """Return ``directory`` and ``times_ns`` of :class:`Claimed`."""
+        shown = self._coherence.sharing.shown(txn, session, directory)
+        now_ns = max(self._coherence.sharing.now_ns(), shown.ctime_ns)
+        return replace(shown, mtime_ns=now_ns, ctime_ns=now_ns), (shown.mtime_ns, shown.ctime_ns)
 
     def _add_lasting(self, txn: ReadTxn, claims: Claims, session: SessionId, serial: int, name: bytes) -> bool:
         return self._state.setting(txn, keeps_claims) and claims.add_lasting(session, serial, name, self._now_ms())
 
     def claim_early(self, txn: ReadTxn, request: m.Lookup, directory: m.Inode) -> m.LookedUp | None:
-        """The reply to a lookup that has found no such name, if it gets a claim. That is only while the directory's
-        times run: they then hide no file of which the leader does not know."""
+        """The reply to a lookup that has found no such name, if it gets a claim. That is only while the directory
+        is changing: a claim may move its mtime, and a lookup must not move one that a program has set."""
         session, name, coherence = request.session, request.name, self._coherence
         shared = (sharing := coherence.sharing).inodes.get(directory.ino)
         if shared is None or not isinstance(claims := shared.parts, Claims) or not shared.may_grant(session):
@@ -143,8 +149,9 @@ class WriteLeases:
         elif not claims.add_early(session, request.claim, name, self._now_ms()):
             return None
         sharing.changed(shared, session)
-        shown, shares = sharing.shown(txn, directory), sharing.shares_subdirectories(directory.ino)
-        return m.LookedUp(None, is_shared=True, claimed_in=shown, has_quotas=is_limited, shares_subdirectories=shares)
+        dated, times_ns = self._at_claim(txn, session, directory)
+        reply = m.LookedUp(None, is_shared=True, claimed_in=dated, has_quotas=is_limited, times_ns=times_ns)
+        return replace(reply, shares_subdirectories=sharing.shares_subdirectories(directory.ino))
 
     def _may_claim(self, txn: ReadTxn, session: SessionId, directory: m.Inode, wanted: m.ClaimedName) -> bool:
         """Whether the name is as the session expects, and could become its own without a recall, unless it is claimed.
@@ -313,16 +320,6 @@ class WriteLeases:
     def _stored(self, ino: InodeId) -> m.Inode:
         return inodes.load(self._txn, ino)
 
-    def shown_before_report(self, txn: ReadTxn, request: m.GetAttr, directory: m.Inode) -> m.Inode:
-        """The directory as a stat by the last session to report shows it: times that ran under the previous leader run
-        on.
-        """
-        sharing = self._coherence.sharing
-        if directory.ctime_ns < request.shown_ns:
-            sharing.ahead[directory.ino] = request.session
-        times = RunningTimes(are_ahead=directory.ino in sharing.ahead)
-        return times.shown(sharing.shown(txn, directory), sharing.now_ns())
-
     def restore(self, txn: ReadTxn, report: m.Renew) -> None:
         """A session that an earlier leader knew reports what it has not committed."""
         session, sharing = report.session, self._coherence.sharing
@@ -332,6 +329,7 @@ class WriteLeases:
                 shared = sharing.share(one.parent, Claims, session, is_needed=True)
                 if shared is None or not isinstance(shared.parts, Claims):
                     continue
+                shared.times.claimed(session, sharing.now_ns())
                 if one.serial:
                     shared.parts.add_lasting(session, one.serial, one.name, self._now_ms())
                 else:
@@ -341,11 +339,6 @@ class WriteLeases:
                 shared = sharing.share(leased.ino, ByteRanges, session, is_needed=True)
                 if shared is not None and isinstance(shared.parts, ByteRanges):
                     shared.parts.add(session, leased.start_bytes, leased.end_bytes)
-        for ino, shown_ns in report.shown_ns[: m.SHOWN_REPORTED_MAX] if takes_partial_leases(txn) else ():
-            if _is_kind(txn, ino, is_dir=True) and inodes.load(txn, ino).ctime_ns < shown_ns:
-                sharing.ahead[ino] = session
-        if not self._state.sessions.unreported:
-            sharing.resume()
 
 
 def _in_the_way(shared: Shared, session: SessionId, wanted: m.WantedRange) -> set[SessionId]:

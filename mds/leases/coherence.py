@@ -27,7 +27,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import itemgetter
-from stat import S_ISDIR
 from typing import Final
 
 import msgspec
@@ -253,8 +252,6 @@ class Coherence:
         """Lease an inode to the session if possible. Returns whether it may cache the inode as the reply has it."""
         if not session or not self._may_last(session, inode):
             return False
-        if self._sessions.unreported and S_ISDIR(inode.mode):
-            return False  # its times may have run ahead of the store
         leased = not self._sessions.in_grace(session) and self._lease(session, inode)
         self.relieve(session)
         return leased
@@ -648,8 +645,6 @@ class Coherence:
         self.table.forget(session)
         self.sharing.ended(session)
         self.recalls.ended(session)
-        if self._sessions.unreported <= {session}:
-            self.sharing.resume()
 
     def evict(self, session: SessionId, dropped: Callable[[], None]) -> None:
         """Have the session drop all caches; ``dropped`` is called when it has done so, is silent, or has ended."""

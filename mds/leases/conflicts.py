@@ -17,8 +17,8 @@ from shoalfs.base.limits import CONTENDED_READS_MAX as READS_MAX
 
 CONFLICTS_MIN: Final = 2
 REFUSALS_MIN: Final = 3  # of a directory's write lease; one or two new files are no reason to share it
-# What a listing of a shared directory counts for. Each stat shows a new mtime there, so programs that watch it, such
-# as Python's importer, list it again and again. The fourth listing without a change ends the sharing.
+# What a listing of a shared directory counts for: it costs far more than a stat, and could be cached. The fourth
+# listing without a change ends the sharing.
 LISTING_READS: Final = READS_MAX // 4
 INODES_MAX: Final = 65_536  # beyond, the one that was changed longest ago is forgotten
 

@@ -31,13 +31,13 @@ from shoalfs.base.limits import NEW_FILE_MS
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.byte_ranges import ByteRanges
+from shoalfs.mds.leases.claim_times import ClaimTimes
 from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.conflicts import Conflicts
 from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.needs import Needs
 from shoalfs.mds.leases.partial_leases import PartialLeases
 from shoalfs.mds.leases.recalls import Recalls
-from shoalfs.mds.leases.running_times import RunningTimes
 from shoalfs.mds.leases.subdirectories import Subdirectories
 from shoalfs.mds.leases.write_backs import WriteBacks
 from shoalfs.mds.locks.contention import Contention
@@ -50,14 +50,14 @@ from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.waiting import wait_for
 
 SHARED_MAX: Final = 4_096  # inodes; further ones are leased and recalled as a whole
-PAUSE_MS: Final = 3_000  # without a change; then a directory's times stand still, and readers get leases
+PAUSE_MS: Final = 3_000  # without a change; then readers get leases
 ATTRIBUTES: Final = b""
 """In place of a name: the request is for the inode itself."""
 
 
 _LOOK_MS: Final = 500
 _APPENDS_PAUSE_MS: Final = 600_000  # instead of PAUSE_MS, for a file whose rights are leased: its times are exact
-_STILL_READS_MAX: Final = 16  # of one session while the times may not run; then the expected change is not coming
+_STILL_READS_MAX: Final = 16  # of one session before a change; then the expected change is not coming
 _UNUSED_MS: Final = 2 * NEW_FILE_MS  # a mount commits a file sooner, so an older claim is of a call that has failed
 _CREATING: Final = frozenset({m.Op.STEPS, m.Op.CREATE})
 _ADDING: Final = _CREATING | {op for op, one in m.FOOTPRINTS.items() if one.effect is m.Effect.ADDS_NAMES} - {
@@ -96,14 +96,14 @@ class Leases(Protocol):
 
 
 class Dating(NamedTuple):
-    """The means to give a shared directory new times.
+    """The means to store the times that a shared directory has shown.
 
-    ``now_ns``: the clock of the log. ``date`` queues a DATE_DIRECTORY before it waits, and calls its second argument in
-    the step in which that is applied, if it is; it raises ShoalError.
+    ``now_ns``: the clock of the log. ``date`` returns whether the store has these times, or later ones; it raises
+    ShoalError.
     """
 
     now_ns: Callable[[], int] = time.time_ns
-    date: Callable[[InodeId, Callable[[], None]], Awaitable[None]] | None = None
+    date: Callable[[m.DateDirectory], Awaitable[bool]] | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -116,10 +116,11 @@ class Shared:
     altering: int = 0  # mutations
     guessed_in: InodeId | None = None  # its parent, if it is shared because writers have met beside it
     has_met: bool = False  # a second session has changed it
+    is_changing: bool = False  # a name has changed or is about to, and no program has set the mtime since
     is_closing: bool = False  # no partial lease is granted any more
     is_ending: bool = False  # nor any part
     removing: set[bytes] = field(default_factory=set)  # names that admitted mutations may remove or replace
-    times: RunningTimes = field(default_factory=RunningTimes)
+    times: ClaimTimes = field(default_factory=ClaimTimes)
     ready: trio.Event = field(default_factory=trio.Event)
     ended: trio.Event = field(default_factory=trio.Event)
     calm: trio.Event = field(default_factory=trio.Event)
@@ -144,13 +145,11 @@ class _Admitted(msgspec.Struct):
 class Sharing:
     """Begins and ends the sharing of inodes, and admits the changes of those that are shared.
 
-    ``nursery`` runs one task for each shared inode. ``ahead``: directories whose times ran under the previous leader,
-    each with a session that has reported that; see :meth:`resume`.
+    ``nursery`` runs one task for each shared inode.
     """
 
     def __init__(self, nursery: trio.Nursery, leases: Leases, now_ms: Callable[[], int], dating: Dating) -> None:
         self.inodes: dict[InodeId, Shared] = {}
-        self.ahead: dict[InodeId, SessionId] = {}
         self.now_ns, self._date = dating
         self._subdirectories = Subdirectories()
         self._nursery = nursery
@@ -177,13 +176,6 @@ class Sharing:
         self._nursery.start_soon(self._last, shared, change)
         return shared
 
-    def resume(self) -> None:
-        """All sessions have reported to this leader, so sharing keeps none from restoring a write lease."""
-        while self.ahead:
-            ino, session = self.ahead.popitem()
-            if self._leases.table.writer(ino) is None and (shared := self.share(ino, Claims, session)) is not None:
-                shared.times.are_ahead = True
-
     def calm(self, ino: InodeId) -> None:
         """Let the sharing of an inode end, because it is not contended any more."""
         if (shared := self.inodes.get(ino)) is not None:
@@ -193,7 +185,7 @@ class Sharing:
 
     async def end_directory(self, session: SessionId, ino: InodeId) -> None:
         """Return when the present sharing of this directory has ended, if there is one, or if only stuck mounts keep it
-        from ending. Its times do not run then either."""
+        from ending."""
         if (shared := self.inodes.get(ino)) is not None and isinstance(claims := shared.parts, Claims):
             shared.is_closing = True
             shared.calm.set()
@@ -209,11 +201,11 @@ class Sharing:
             await self._wait_unused(shared)
             shared.is_closing = True
             await self._recall_partial(shared)
-            await self._stop_times(shared)
             shared.is_ending = True
             while shared.parts.members and not self._leases.is_over:
                 for recalled in [self.recall(shared, member) for member in shared.parts.members]:
                     await wait_for(recalled)  # no client needs these parts, so a silent member keeps them
+            await self._store_times(shared)
         finally:
             shared.is_closing = shared.is_ending = True
             shared.ready.set()
@@ -259,34 +251,30 @@ class Sharing:
             await wait_for(event)
         shared.leases = PartialLeases(shared.ino)
 
-    async def _stop_times(self, shared: Shared) -> None:
-        """The new date must not follow a mutation that sets the mtime."""
-        while shared.times.are_ahead and self._date is not None and not self._leases.is_over:
-            if not shared.altering:
-                shared.times.stop(self.now_ns())
-                with suppress(ShoalError):  # the log is overloaded
-                    await self._date(shared.ino, shared.times.stored)
-            if shared.times.are_ahead:
-                await trio.sleep(_LOOK_MS / 1000)
+    async def _store_times(self, shared: Shared) -> None:
+        request = m.DateDirectory(shared.ino, shared.times.ahead_ns)
+        while any(request.times_ns) and self._date is not None and not self._leases.is_over:
+            with suppress(ShoalError):  # the log is overloaded
+                if await self._date(request):
+                    return
+            await trio.sleep(_LOOK_MS / 1000)
 
     # --- reads -------------------------------------------------------------------------------------------------------
 
     def lease_rights(self, session: SessionId, inode: m.Inode) -> bool:
         """Lease the rights of a shared inode to the session, if that is safe. Returns whether it has the lease.
 
-        A directory's are leased only while its times may run, and :meth:`shown` must follow. A file's are leased only
-        if no commit can change them.
+        A directory's are leased only while it is changing. A file's are leased only if no commit can change them.
         """
         shared = self.inodes.get(inode.ino)
         if shared is None or shared.is_closing or not shared.ready.is_set() or not inode.nlink:
             return False
         if inode.is_dir:
-            if not shared.times.may_run and self._leases.conflicts.reads(inode.ino, session) > _STILL_READS_MAX:
+            if not shared.is_changing and self._leases.conflicts.reads(inode.ino, session) > _STILL_READS_MAX:
                 shared.changed_ms = self._now_ms() - PAUSE_MS
                 shared.calm.set()
-            if shared.altering or not shared.times.may_run:
+            if shared.altering or not shared.is_changing:
                 return False
-            shared.times.are_ahead = True
         elif inode.xattr_bytes or inode.mode & _SET_ID or (shared.altering and _changes_rights(shared, self._admitted)):
             return False
         shared.leases.lease_rights(session)
@@ -309,15 +297,17 @@ class Sharing:
         is_changing = shared.altering or name in shared.removing or self.others(session, directory, name)
         return not is_changing and shared.leases.lease_name(session, name, is_dir=found.is_dir)
 
-    def shown(self, txn: ReadTxn, inode: m.Inode) -> m.Inode:
-        """The attributes of a directory with the files that are claimed in it, for a stat."""
+    def shown(self, txn: ReadTxn, session: SessionId, inode: m.Inode, changed_ns: int = 0) -> m.Inode:
+        """The attributes of a directory with its claims, for a stat by the session. ``changed_ns``: as in GetAttr."""
         shared = self.inodes.get(inode.ino)
         if shared is None or not isinstance(claims := shared.parts, Claims):
             return inode
         if claims.committing and claims.version_seen != inode.version:
             claims.note_stored(partial(child_of, txn, inode.ino))
             claims.version_seen = inode.version
-        return shared.times.shown(claims.shown(inode), self.now_ns())
+        if changed_ns > inode.ctime_ns and session in claims.holders():
+            shared.times.changed(min(changed_ns, self.now_ns()))
+        return shared.times.shown(claims.shown(inode), session, claims.holders())
 
     # --- waiting for holders -----------------------------------------------------------------------------------------
 
@@ -417,6 +407,8 @@ class Sharing:
 
     def changed(self, shared: Shared, session: SessionId) -> None:
         """The session has got a part."""
+        if isinstance(shared.parts, Claims):
+            shared.times.claimed(session, self.now_ns())
         self._note_change(shared, session)
         self._leases.conflicts.changed(shared.ino, session)
 
@@ -426,7 +418,7 @@ class Sharing:
             if shared.guessed_in is not None and not shared.has_met:
                 self._subdirectories.confirm(shared.guessed_in)
             shared.has_met = True
-        shared.changer, shared.changed_ms, shared.times.may_run = session, self._now_ms(), True
+        shared.changer, shared.changed_ms, shared.is_changing = session, self._now_ms(), True
 
     def applied(self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
         """A mutation has these outcomes, and its marks are still set."""
@@ -452,7 +444,7 @@ class Sharing:
                 with suppress(msgspec.DecodeError):  # a repetition gets the first outcome, whatever its request is
                     request = _set_attr(command.body)
                     if request.mtime_ns is not None and request.ino in self.inodes:
-                        self.inodes[request.ino].times.stored()
+                        self.inodes[request.ino].is_changing = False
             elif command.op == m.Op.MKDIR and self.inodes:
                 self._inherit(change, outcome)
 
@@ -461,7 +453,7 @@ class Sharing:
         for shared in () if admitted.only_commits else admitted.altered:
             shared.leases = PartialLeases(shared.ino)
             if (inode := _stored(admitted.txn, shared.ino)) is None or not inode.nlink:
-                shared.times.stored()
+                shared.is_changing = False
                 self._leases.conflicts.forget(shared.ino)
         for ino in self.inodes.keys() & change.touched.inodes:
             if isinstance(self.inodes[ino].parts, ByteRanges):
@@ -511,7 +503,7 @@ class Sharing:
             made = _entry(outcome.body).inode
             is_new = made.is_dir and _stored(self._admitted[change].txn, made.ino) == made  # or this is a repetition
             if is_new and (shared := self._share_new(made, change.session)) is not None:
-                shared.times.may_run = shared.ready.is_set()
+                shared.is_changing = shared.ready.is_set()
 
     def inherit_stepped(self, change: Change, directories: Iterable[InodeId]) -> list[InodeId]:
         """As :meth:`_inherit`, for directories that steps have made. Returns those that are now shared.
@@ -522,7 +514,7 @@ class Sharing:
         for ino in directories if self.inodes else ():
             made = _stored(txn, ino)
             if made is not None and (shared := self._share_new(made, change.session)) is not None:
-                self._nursery.start_soon(self._let_times_run, shared, txn)
+                self._nursery.start_soon(self._expect_changes, shared, txn)
                 inherited.append(ino)
         return inherited
 
@@ -531,11 +523,11 @@ class Sharing:
             return None
         return self._share_guessed(made, session)
 
-    async def _let_times_run(self, shared: Shared, txn: ReadTxn) -> None:
-        """Let the times of a new directory run once its maker has committed all, unless that has set its mtime."""
+    async def _expect_changes(self, shared: Shared, txn: ReadTxn) -> None:
+        """Count a new directory as changing once its maker has committed all, unless that has set its mtime."""
         await wait_for(shared.ready)
         if not self._leases.is_over and (directory := _stored(txn, shared.ino)) is not None:
-            shared.times.may_run |= directory.mtime_ns == directory.ctime_ns
+            shared.is_changing |= directory.mtime_ns == directory.ctime_ns
 
     def end(self, change: Change) -> None:
         """End the claims on the names that the mutation has made."""

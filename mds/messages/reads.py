@@ -42,7 +42,8 @@ class LookedUp(Message, frozen=True):
     ``leased``: the session may cache the inode. ``name_leased``: it may cache that the name leads to that inode, or
     does not exist. ``is_shared``: the directory is leased to no session, and names in it may be claimed.
     ``single_leased``: the session may cache this one name all the same. ``rights_leased``: as in Stat. ``claimed_in``:
-    the name is claimed, and the rights of this directory are leased. Its size lacks that name.
+    the name is claimed, and the rights of this directory are leased. Its size lacks that name. Its times and
+    ``times_ns`` are as in :class:`Claimed`.
     """
 
     inode: Inode | None
@@ -55,6 +56,7 @@ class LookedUp(Message, frozen=True):
     claimed_in: Inode | None = None
     has_quotas: bool = True  # as in Claimed
     shares_subdirectories: bool = False  # one that the leader makes here is shared at once, since others will come
+    times_ns: tuple[int, int] | None = None
 
 
 class LookupMany(Message, frozen=True):
@@ -124,14 +126,15 @@ class FetchedMany(Message, frozen=True):
 class GetAttr(Message, frozen=True):
     ino: InodeId
     session: SessionId = SessionId(0)  # set: the reply grants a lease on the inode
-    is_for_rights: bool = False  # mounts of 0.4.0 set it; it has no effect
+    may_lag: bool = False  # the mount may show a shared directory's cached size; no effect on the leader
     is_by_handle: bool = False  # the number may be that of a new inode that another mount has yet to commit
-    answered: tuple[int, int] = (0, 0)  # a shared directory's version, and the stats that the mount has answered since
+    answered: tuple[int, int] = (0, 0)  # a shared file's version, and the stats that the mount has answered since
     ends_sharing: bool = False  # of a directory, first; so its times stand still until the next change
-    shown_ns: int = 0  # the last running time of this directory that the mount has shown
+    shown_ns: int = 0  # mounts of 0.9.0 set it; it has no effect
     with_content: bool = False  # as in Lookup
     spent: tuple[SpentClaim, ...] = ()  # likewise
     is_as_stored: bool = False  # for a report: no other session has to commit, and no lease is granted. From 0.9.0 on
+    changed_ns: int = 0  # the mount's latest ctime of this shared directory, perhaps of an uncommitted change
 
 
 WHOLE_FILE: Final = b""
@@ -141,9 +144,8 @@ WHOLE_FILE: Final = b""
 class Stat(Entry, frozen=True):
     """The reply to GETATTR: an inode, and what the session may cache of it.
 
-    ``rights_leased``: the inode is shared, and the session may cache its rights (`mds/leases/partial_leases.py`). The
-    times of a directory then run, and its ctime is the leader's present time. Of a file it may cache WHOLE_FILE too,
-    until it sends a commit.
+    ``rights_leased``: the inode is shared, and the session may cache its rights (`mds/leases/partial_leases.py`). Of a
+    file it may cache WHOLE_FILE too, until it sends a commit.
     """
 
     rights_leased: bool = False

@@ -25,7 +25,6 @@ LOST_LOCK_CHARS_MAX: Final = 250
 FENCED_REPORTED_MAX: Final = 8
 FENCED_CHARS_MAX: Final = 80
 LOST_LOCKS_REPORTED_MAX: Final = 4
-SHOWN_REPORTED_MAX: Final = 256
 SLOW_REPORTED_MAX: Final = 16
 WAITS_REPORTED_MAX: Final = 4
 WAIT_CHARS_MAX: Final = 200
@@ -62,7 +61,7 @@ class Renew(Message, frozen=True):
     waits: tuple[str, ...] = ()  # the servers that it is waiting for, as text for operators
     reserves: bool = False  # the client uses a share of the targets' reserves
     lost: int = 0  # changes and files that it has lost after their calls had returned, since its start
-    shown_ns: tuple[tuple[InodeId, int], ...] = ()  # like ``writes``: the last running times of the newest directories
+    shown_ns: tuple[tuple[InodeId, int], ...] = ()  # mounts of 0.9.0 set it; it has no effect
     locks_lost: int = 0  # since its start
     last_locks_lost: tuple[str, ...] = ()  # at most LOST_LOCKS_REPORTED_MAX of them, as text for operators
     extra_wanted: int = 0  # in addition to its equal share of the reserves; see ``Room.extra``
@@ -115,6 +114,7 @@ class Renewed(Message, frozen=True):
     room: Room = Room()
     takes_parts: bool = False  # the leader knows ``Renew.is_partial``
     cleartext_networks: tuple[str, ...] = ()  # as in GrantPolicy; none for a restricted client
+    time_ns: int = 0  # the leader's time of day (`mds/client/cluster_clock.py`); 0: it is unknown
 
 
 RECLAIMED_LOCKS_MAX: Final = 16_384  # in one message
@@ -323,6 +323,9 @@ class Claimed(Message, frozen=True):
     If ``directory`` is None the claim is refused: the mutation has to be sent, and gets the error if there is one.
     Otherwise its owner, mode and access control lists stay as they are until the claim ends; before cluster version 12,
     until such a WRITE_BACK. ``is_shared`` and ``rights_leased``: as in LookedUp.
+
+    The times of ``directory`` are those of the grant, before which no change is dated. A stat shows the mtime and the
+    ctime in ``times_ns``; None: the leader is of 0.9.0.
     """
 
     directory: Inode | None
@@ -330,6 +333,7 @@ class Claimed(Message, frozen=True):
     rights_leased: bool = False
     has_quotas: bool = True  # as in WriteLeased
     claimed_ns: int | None = None  # the leader's time, which the file's commit gives the directory as its mtime
+    times_ns: tuple[int, int] | None = None
 
 
 LEASED_TOGETHER_MAX: Final = 2_048

@@ -29,7 +29,7 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import ERROR_TEXT_BYTES_MAX, OUTCOME_BYTES_MAX, SLOTS_PER_SESSION
-from shoalfs.base.versions import ENTRY_ROWS, PROMISES
+from shoalfs.base.versions import ENTRY_ROWS, PROMISES, SHOWN_TIMES
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.messages.change_log import Phase
 from shoalfs.mds.messages.membership import Members
@@ -52,6 +52,7 @@ _OPS: Final = {int(op): op for op in Op}
 _FEATURES: Final = {int(op): row.feature for op, row in OPERATIONS.items() if row.feature is not None}
 _DECODERS: Final = {op: msgspec.msgpack.Decoder(row.request) for op, row in OPERATIONS.items()}
 _COMMITS: Final = (Op.COMMIT_INLINE, Op.COMMIT_EXTENTS)
+_LEAST_STEP_NS: Final = 1_000  # leaves room for mounts, which add a nanosecond for each change
 _SET_CHANGE_LOG: Final = int(Op.SET_CHANGE_LOG)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -142,7 +143,7 @@ class Machine:
                     if version > made.cluster_version:
                         made = msgspec.structs.replace(made, cluster_version=version)
                         records.FORMAT.store(batch, keys.FORMAT, made)
-                    now_ns = max(now_ns, entry.now_ns)
+                    now_ns = _time_of(entry.now_ns, now_ns, version)
                     bounds = BOUNDS if version >= ENTRY_ROWS.version else WIDE_BOUNDS if is_bounded else UNBOUNDED
                     for position, (session, command) in enumerate(entry.commands):
                         place = (index, position)
@@ -250,6 +251,13 @@ def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw
         context.changes.replied(request, reply)
         context.changes.save()
     return Outcome(0, "", msgspec.Raw(_encode(reply)))
+
+
+def _time_of(proposed_ns: int, last_ns: int, cluster_version: int) -> int:
+    """Return the time of an entry. It rises even while the leader's clock is behind, so that each change shows."""
+    if proposed_ns >= last_ns:
+        return proposed_ns
+    return last_ns + _LEAST_STEP_NS if SHOWN_TIMES.is_in(cluster_version) else last_ns
 
 
 def _outcome_of(error: ShoalError) -> Outcome:

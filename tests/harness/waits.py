@@ -39,12 +39,11 @@ def sync(path: Path) -> None:
 
 
 def until_leased(directory: Path) -> None:
-    """Read a directory that has just been changed until it is not shared: then its times stand still. They also do
-    while sharing begins, until all mounts have answered its recall. So it takes as many reads as end the contention."""
-    last_ns, equal = None, 0
-    for _ in range(200_000):
-        now_ns = directory.stat().st_ctime_ns
-        last_ns, equal = now_ns, equal + 1 if now_ns == last_ns else 0
-        if equal > CONTENDED_READS_MAX:
-            return
-    raise AssertionError(f"{directory} stays shared")
+    """Read a directory that has just been changed until it is not contended, and then end its sharing as tar does."""
+    for _ in range(CONTENDED_READS_MAX + 1):
+        directory.stat()
+    fd = os.open(directory, os.O_RDONLY)
+    try:
+        os.fstat(fd)
+    finally:
+        os.close(fd)

@@ -128,13 +128,10 @@ def test_no_mount_sees_an_old_state(two: list[Path], seed: int):
         elif what == "remove":
             path.unlink()
             assert not path.exists()
-        is_leased = step % 10 == 0  # otherwise the directories are soon shared, and their times run
+        is_leased = step % 10 == 0  # otherwise the directories are soon shared, and a commit may move their times
         for directory in (here, here / "sub") if is_leased else ():
             until_leased(directory)
         views = [{name: seen(root / name) for name in [*names, "sub", "new"]} for root in two]
-        first_ns, second_ns = (view["sub"][-1] for view in views)
-        # If the sharing has ended between the two looks, the mtime has gone back on both mounts.
-        assert first_ns <= second_ns or seen(two[0] / "sub")[-1] == second_ns
         for view in () if is_leased else views:
             ino, mode, _, entries, _ = view["sub"]
             view["sub"] = ino, mode, entries

@@ -193,6 +193,16 @@ static PyObject *copies(PyObject *module, PyObject *Py_UNUSED(args))
     return Py_BuildValue("NN", inodes, names);
 }
 
+static PyObject *set_clock(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    long long offset_ns;
+
+    if (!PyArg_ParseTuple(args, "L", &offset_ns))
+        return NULL;
+    set_present(offset_ns);
+    Py_RETURN_NONE;
+}
+
 static PyObject *believe_until(PyObject *module, PyObject *args)
 {
     double until_s;
@@ -223,6 +233,7 @@ PyMethodDef offers_methods[] = {
     {"offer_bare", offer_bare, METH_VARARGS, NULL},
     {"offer_acl", offer_acl, METH_VARARGS, NULL},
     {"copies", copies, METH_NOARGS, NULL},
+    {"set_clock", set_clock, METH_VARARGS, NULL},
     {"believe_until", believe_until, METH_VARARGS, NULL},
     {"keep_names", keep_names, METH_VARARGS, NULL},
     {0},

@@ -1,9 +1,18 @@
 #include "cache/shared.h"
 
-#include <time.h>
-
 #include "core/session.h"
 #include "create/granted.h"
+
+#define PAUSE_S 0.1 /* ends a run */
+#define CHANGED_S 2.0 /* for so long after a change of the directory a run gets answers */
+#define ANSWERS_MAX 256 /* after one change */
+#define CHANGERS 256
+
+/* A thread's run of changes of names. No lock: threads that share a slot only get more answers, or fewer. */
+static struct changer {
+    _Atomic uint32_t thread;
+    _Atomic double began_s, last_s;
+} changers[CHANGERS];
 
 static uint64_t shared_hash(const struct hash_link *link)
 {
@@ -28,24 +37,52 @@ struct shared_directory *shared_find(const struct session *session, const struct
     return directory;
 }
 
-/* The same rule as SharedInodes.stat(). False: the leader has to be asked. */
-static bool advance(struct shared_directory *directory, double before_s)
+static bool goes_on(const struct changer *changer, const struct request *request)
 {
-    long long least_ns, most_ns, now_ns;
-    struct timespec wall;
-    double after_s;
+    return changer->thread == request->header.pid && request->now_s - changer->last_s < PAUSE_S;
+}
 
-    if (!directory->stats_left || clock_gettime(CLOCK_REALTIME, &wall))
+void shared_heard(const struct request *request)
+{
+    struct changer *changer = &changers[request->header.pid % CHANGERS];
+
+    switch (request->header.opcode) {
+    case FUSE_CREATE:
+    case FUSE_MKNOD:
+    case FUSE_MKDIR:
+    case FUSE_SYMLINK:
+    case FUSE_LINK:
+    case FUSE_UNLINK:
+    case FUSE_RMDIR:
+    case FUSE_RENAME:
+    case FUSE_RENAME2:
+        if (!goes_on(changer, request))
+            changer->began_s = request->now_s;
+        changer->thread = request->header.pid;
+        changer->last_s = request->now_s;
+        break;
+    case FUSE_OPENDIR:
+        if (changer->thread == request->header.pid)
+            changer->last_s = 0;
+        break;
+    default:
+        break;
+    }
+}
+
+static bool is_in_run(const struct request *request, double changed_s)
+{
+    const struct changer *changer = &changers[request->header.pid % CHANGERS];
+
+    return goes_on(changer, request) && changed_s >= changer->began_s && request->now_s - changed_s < CHANGED_S;
+}
+
+/* False: all times up to that of the last change were shown. */
+static bool advance(struct shared_directory *directory)
+{
+    if (directory->shown_ns >= directory->ctime_ns)
         return false;
-    after_s = lease_now_s();
-    if (after_s > directory->until_s)
-        return false;
-    least_ns = directory->leader_ns + (long long)((before_s - directory->received_s) * 1e9);
-    most_ns = directory->leader_ns + (long long)((after_s - directory->sent_s) * 1e9);
-    now_ns = Py_MAX(wall.tv_sec * NS + wall.tv_nsec, least_ns);
-    now_ns = Py_MIN(now_ns, most_ns);
-    directory->shown_ns = Py_MAX(now_ns, directory->shown_ns + 1);
-    directory->stats_left--;
+    directory->shown_ns = Py_MAX(directory->shown_ns, directory->ctime_ns - ANSWERS_MAX) + 1;
     directory->attr.mtime = directory->attr.ctime = (uint64_t)(directory->shown_ns / NS);
     directory->attr.mtimensec = directory->attr.ctimensec = (uint32_t)(directory->shown_ns % NS);
     return true;
@@ -56,21 +93,24 @@ bool answer_shared_getattr(struct session *session, struct request *request)
     struct shared_directory *directory = shared_find(session, request, request->header.nodeid);
 
     assert_held(&session->records.lock);
-    if (!directory || !advance(directory, request->now_s))
+    if (!directory || !is_in_run(request, directory->changed_s) || !advance(directory))
         return false;
     request->reply.attr.attr = directory->attr;
     return reply_with(request, &request->reply.attr, sizeof request->reply.attr);
 }
 
-void shared_count_entry(struct session *session, uint64_t node, int change)
+int64_t shared_count_entry(struct session *session, uint64_t node, int change, int64_t at_ns)
 {
     struct shared_directory *directory = find(session, node);
 
     if (!directory)
-        return;
+        return at_ns;
     mutex_lock(&session->records.lock);
     directory->attr.size += change;
+    directory->ctime_ns = at_ns = Py_MAX(at_ns, directory->ctime_ns + 1);
+    directory->changed_s = lease_now_s();
     mutex_unlock(&session->records.lock);
+    return at_ns;
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
@@ -85,8 +125,8 @@ static PyObject *offer_shared(PyObject *module, PyObject *args)
     Py_ssize_t size;
     int is_bare;
 
-    if (!PyArg_ParseTuple(args, "Ky#p(Lddd)LI", &node, &attributes, &size, &is_bare, &given.leader_ns, &given.sent_s,
-                          &given.received_s, &given.until_s, &given.shown_ns, &given.stats_left))
+    if (!PyArg_ParseTuple(args, "Ky#p(LLd)", &node, &attributes, &size, &is_bare, &given.ctime_ns, &given.shown_ns,
+                          &given.changed_s))
         return NULL;
     if (size != sizeof given.attr || given.shown_ns < 0 || find(session, node))
         return PyErr_Format(PyExc_ValueError, "a directory that is not offered, a struct fuse_attr, and a time");
@@ -117,7 +157,7 @@ static PyObject *withdraw_shared(PyObject *module, PyObject *number)
         Py_RETURN_NONE;
     hash_table_remove(&session->shared, &directory->link, shared_hash, &session->records.lock);
     sections_wait_for(&session->replying, node);
-    state = Py_BuildValue("LI", directory->shown_ns, directory->stats_left);
+    state = Py_BuildValue("LLd", directory->ctime_ns, directory->shown_ns, directory->changed_s);
     free(directory);
     return state;
 }

@@ -11,6 +11,22 @@ double lease_now_s(void)
     return (double)now.tv_sec + (double)now.tv_nsec / 1e9;
 }
 
+static _Atomic int64_t present_offset_ns; /* 0: it is not set */
+
+int64_t present_ns(void)
+{
+    int64_t offset_ns = present_offset_ns;
+    struct timespec now;
+
+    clock_gettime(offset_ns ? CLOCK_BOOTTIME : CLOCK_REALTIME, &now);
+    return (int64_t)now.tv_sec * NS + now.tv_nsec + offset_ns;
+}
+
+void set_present(int64_t offset_ns)
+{
+    present_offset_ns = offset_ns;
+}
+
 void split_seconds(double valid_s, uint64_t *seconds, uint32_t *nanoseconds)
 {
     *seconds = (uint64_t)valid_s;

@@ -15,6 +15,11 @@ struct lease_clock {
 /* CLOCK_BOOTTIME. */
 double lease_now_s(void);
 
+/* The cluster's time of day (mds/client/cluster_clock.py): CLOCK_BOOTTIME plus an offset, or until that is set the
+ * machine's. A process has one mount, so the offset is the process's. */
+int64_t present_ns(void);
+void set_present(int64_t offset_ns);
+
 /* As reply_with(), for as long as the kernel may cache it. An entry with ``attr`` NULL: the name does not exist. */
 bool reply_entry(struct request *request, const struct lease_clock *leases, const struct fuse_attr *attr);
 bool reply_attributes(struct request *request, const struct lease_clock *leases, const struct fuse_attr *attr);

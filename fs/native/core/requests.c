@@ -6,6 +6,7 @@
 #include "cache/misses.h"
 #include "cache/names.h"
 #include "cache/opens.h"
+#include "cache/shared.h"
 #include "core/askers.h"
 #include "core/reply.h"
 #include "core/session.h"
@@ -141,6 +142,7 @@ bool request_decide(struct session *session, struct request *request, struct sec
     trace_request(&session->device.trace, request);
     if (kind->is_waited_for)
         asker_heard(&session->askers, request->header.pid);
+    shared_heard(request);
     is_answered = kind->unlocked && kind->unlocked(session, request);
     if (is_answered || !kind->cached) {
         if (replying)

@@ -118,14 +118,6 @@ void buffered_files_remove(struct buffered_files *files, struct buffered_file *f
 
 /* --- attributes --------------------------------------------------------------------------------------------------- */
 
-int64_t present_ns(void)
-{
-    struct timespec now;
-
-    clock_gettime(CLOCK_REALTIME, &now);
-    return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
-}
-
 static void set_time(int64_t time_ns, uint64_t *seconds, uint32_t *nanoseconds)
 {
     int64_t rest = (time_ns % NS + NS) % NS;

@@ -39,7 +39,7 @@ struct buffered_file {
     uint32_t mode, umask, flags, uid, gid; /* the values in the request */
     uint32_t first_mode, first_gid; /* the new file's mode and group, with what it inherits from its directory */
     bool closed;
-    int64_t made_ns, written_ns; /* CLOCK_REALTIME; written_ns 0: never */
+    int64_t made_ns, written_ns; /* by present_ns(); written_ns 0: never */
     int64_t directory_ns; /* the mtime and ctime that it gave its directory */
     uint32_t set; /* which of these were set: FATTR_MODE and so on; the mode has no set-id bits */
     uint32_t set_mode, set_uid, set_gid;
@@ -108,9 +108,6 @@ static inline size_t buffered_file_run_bytes(const struct buffered_file *file)
 
 /* Removes the file, and frees it. */
 void buffered_files_remove(struct buffered_files *files, struct buffered_file *file);
-
-/* CLOCK_REALTIME. */
-int64_t present_ns(void);
 
 /* The attributes that programs see. */
 void buffered_file_describe(const struct buffered_file *file, struct fuse_attr *attr);

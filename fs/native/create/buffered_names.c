@@ -55,7 +55,7 @@ void show_in_directory(struct session *session, struct grant *grant, struct buff
     if (grant->is_shared) {
         grant->made++;
         grant->buffered += more;
-        shared_count_entry(session, file->parent, more);
+        file->directory_ns = shared_count_entry(session, file->parent, more, file->directory_ns);
     } else {
         file->directory_ns =
             (int64_t)inode_count_entry(&session->records, file->parent, more, (uint64_t)file->directory_ns);

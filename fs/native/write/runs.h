@@ -12,7 +12,7 @@ struct write_run {
     uint64_t handle, node, offset;
     size_t size, capacity;
     unsigned writes;
-    int64_t written_ns; /* CLOCK_REALTIME, of the last write */
+    int64_t written_ns; /* by present_ns(), of the last write */
     char *data; /* owned: from malloc(), or in ``slab`` */
     struct slab *slab; /* or NULL */
 };

@@ -12,7 +12,7 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, INLINE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
-from shoalfs.base.versions import CHANGE_TIMES, CREATE_SIZES, DIRECTORY_TIMES, LASTING_CLAIMS
+from shoalfs.base.versions import CHANGE_TIMES, CREATE_SIZES, DIRECTORY_TIMES, LASTING_CLAIMS, SHOWN_TIMES
 from shoalfs.mds.messages import CommitInline, Create, Created, Inode, NewAttributes, Patch, SetAttr
 from shoalfs.mds.messages.inheritance import group_in
 from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, is_plain_mode, may_own
@@ -74,8 +74,11 @@ def directory_times(request: Create, before: tuple[int, int], now_ns: int, clust
         seen_ns = min(given.directory_ns, now_ns)
         return (seen_ns, seen_ns) if given.directory_ns > before[1] else before
     if given.claimed_ns is not None and CHANGE_TIMES.is_in(cluster_version):
+        at_ns = min(max(given.claimed_ns, 0), now_ns)
+        if SHOWN_TIMES.is_in(cluster_version):
+            return (at_ns, at_ns) if at_ns > before[1] else times_after_late_step(before, at_ns, cluster_version)
         ctime_ns = max(now_ns, before[1]) if LASTING_CLAIMS.is_in(cluster_version) else now_ns
-        return inodes.mtime_after(*before, min(max(given.claimed_ns, 0), now_ns)), ctime_ns
+        return inodes.mtime_after(*before, at_ns), ctime_ns
     return now_ns, now_ns
 
 

@@ -1,8 +1,8 @@
-"""DATE_DIRECTORY: set the ctime of a directory to the present, because mounts have shown times that ran ahead of the
-stored ones (`mds/leases/running_times.py`). Before cluster version 13 it sets the mtime, too."""
+"""DATE_DIRECTORY: store the times that a shared directory has shown (`mds/leases/claim_times.py`), unless it has later
+ones. Before cluster version 16 the ctime becomes the present instead, and before version 13 the mtime, too."""
 
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import CHANGE_TIMES
+from shoalfs.base.versions import CHANGE_TIMES, SHOWN_TIMES
 from shoalfs.mds.messages import DateDirectory
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store.context import Context
@@ -10,9 +10,14 @@ from shoalfs.mds.store.txn import Txn
 
 
 def date_directory(txn: Txn, context: Context, request: DateDirectory) -> Nothing:
-    """Give a directory the present time. Raises ESTALE. Changes nothing but a directory that has a name."""
+    """Raises ESTALE. Changes nothing but a directory that has a name."""
     inode = inodes.load(txn, request.ino)
-    if inode.is_dir and inode.nlink:
+    if not (inode.is_dir and inode.nlink):
+        return Nothing()
+    mtime_ns, ctime_ns = request.times_ns
+    if not SHOWN_TIMES.is_in(context.cluster_version):
         mtime_ns = inode.mtime_ns if CHANGE_TIMES.is_in(context.cluster_version) else context.now_ns
         inodes.store_changed(txn, inode, context.now_ns, mtime_ns=mtime_ns)
+    elif ctime_ns > inode.ctime_ns:
+        inodes.store_changed(txn, inode, ctime_ns, mtime_ns=mtime_ns)
     return Nothing()

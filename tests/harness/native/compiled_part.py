@@ -222,12 +222,15 @@ class CompiledPart:
             self.names[parent, name] = node
             self.singles.add((parent, name))
 
-    def offer_shared(self, node, attributes, is_bare, clock, shown_ns, stats_left, /) -> None:
+    def offer_shared(self, node, attributes, is_bare, times, /) -> None:
         assert node not in self.shared
-        self.shared[node] = shown_ns, stats_left
+        self.shared[node] = times
 
-    def withdraw_shared(self, node: int, /) -> tuple[int, int] | None:
+    def withdraw_shared(self, node: int, /) -> tuple[int, int, float] | None:
         return self.shared.pop(node, None)
+
+    def set_clock(self, offset_ns: int, /) -> None:
+        """The machines of these tests have right clocks."""
 
     def offer_attributes(self, node: int, attributes: bytes, /) -> None:
         if node not in self.granted:

@@ -253,14 +253,13 @@ def _check_claimed_names(maker: Maker) -> None:
     """In a shared directory only offered names are free, each for one file, and the kernel may cache none."""
 
     def offer_directory(size: int) -> None:
-        now_s = time.clock_gettime(time.CLOCK_BOOTTIME)
         shim.withdraw_shared(DIRECTORY)
-        shim.offer_shared(
-            DIRECTORY, directory_attributes(size), True, (time.time_ns(), now_s, now_s, _FOREVER_S), 0, 99
-        )
+        shim.offer_shared(DIRECTORY, directory_attributes(size), True, (time.time_ns(), 0, _FOREVER_S))
 
     def size() -> int:
-        return ATTR.unpack(maker.ask(GETATTR, bytes(16))[1][ATTR_OUT.size :])[1]
+        maker.ask(MKDIR, bytes(8) + b"mkdir\0")  # only a thread that changes names gets an answer
+        offered = maker.ask(GETATTR, bytes(16))
+        return ATTR.unpack(offered[1][ATTR_OUT.size :])[1]
 
     def rename(old: bytes, new: bytes, to: int = DIRECTORY):
         return maker.ask(RENAME, struct.pack("=Q", to) + b"%s\0%s\0" % (old, new))

@@ -4,60 +4,70 @@ import errno
 import time
 
 from harness.native.shim_driver_names import Asker
-from harness.native.shim_session import ATTR, FOREVER_S, GETXATTR, Session, attributes
+from harness.native.shim_session import ATTR, FOREVER_S, GETATTR, GETXATTR, Session, attributes
 from shoalfs.fs.native.interface import Part
 
 NODE = 70
-HOUR_NS = 3_600 * 10**9
+MKDIR, OPENDIR = 9, 27
+CHANGED_NS = 1_800_000_000 * 10**9
 
 
 def _now_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-def offer(shim, node=NODE, *, ahead_ns=0, shown_ns=0, stats=3, lasts_s=600.0, is_bare=True) -> None:
-    sent_s, leader_ns, received_s = _now_s(), time.time_ns() + ahead_ns, _now_s()
+def offer(shim, node=NODE, *, shown_ns=0, changed_s=FOREVER_S, is_bare=True) -> None:
     shim.withdraw_shared(node)
-    shim.offer_shared(
-        node, attributes(node), is_bare, (leader_ns, sent_s, received_s, sent_s + lasts_s), shown_ns, stats
-    )
+    shim.offer_shared(node, attributes(node), is_bare, (CHANGED_NS, shown_ns, changed_s))
 
 
 def check_shared(shim, session: Session) -> None:
     asker = Asker(shim, session)
     shim.keep_names(30.0, 0.5)
-    _check_times(shim, asker)
     _check_names(shim, asker)
+    _check_times(shim, session)
     _check_xattrs(shim, session)
     shim.withdraw_shared(NODE)
     shim.invalidate(None, None, Part.ATTRIBUTES)
 
 
-def _check_times(shim, asker: Asker) -> None:
-    def time_ns() -> int:
-        valid_s, told = asker.stat(NODE)
-        mtime, ctime, _, mtime_ns, ctime_ns = ATTR.unpack(told)[4:9]
-        assert (valid_s, mtime, mtime_ns) == (0, ctime, ctime_ns)
-        return mtime * 10**9 + mtime_ns
+def _check_times(shim, session: Session) -> None:
+    def time_ns(*before: int, pause_s: float = 0.0, is_other_thread: bool = False) -> int | None:
+        """What a stat shows after these requests. It is repeated if this process was held up."""
+        while True:
+            began_s, thread = _now_s(), session.thread
+            for opcode in before:
+                session.ask(opcode, 1999, bytes(8) + b"name\0", NODE + 9)
+            asker.taken.clear()
+            time.sleep(pause_s)
+            session.thread += is_other_thread
+            answer, session.thread = asker.stat(NODE), thread
+            if answer is not None:
+                mtime, ctime, _, mtime_ns, ctime_ns = ATTR.unpack(answer[1])[4:9]
+                assert (answer[0], mtime, mtime_ns) == (0, ctime, ctime_ns)
+                return mtime * 10**9 + mtime_ns
+            if pause_s or _now_s() - began_s < 0.1:
+                return None
 
-    for ahead_ns in (0, HOUR_NS, -HOUR_NS):
-        offer(shim, ahead_ns=ahead_ns)
-        first, second = time_ns(), time_ns()
-        assert first < second
-        assert abs(first - ahead_ns - time.time_ns()) < HOUR_NS / 10, "the leader's clock counts"
-        assert shim.withdraw_shared(NODE) == (second, 1)
-        assert (asker.stat(NODE), shim.withdraw_shared(NODE)) == (None, None)
-    offer(shim, shown_ns=(shown_ns := time.time_ns() + HOUR_NS), stats=2)
-    assert (time_ns(), time_ns(), asker.stat(NODE)) == (shown_ns + 1, shown_ns + 2, None)
-    offer(shim, lasts_s=-1.0)
-    assert asker.stat(NODE) is None
+    asker = Asker(shim, session)
+    shim.install(lambda *request: asker.taken.append(request) or True, bytes([GETATTR, MKDIR, OPENDIR]), 0, 0)
+    offer(shim)
+    assert (time_ns(MKDIR), time_ns(MKDIR)) == (CHANGED_NS - 255, CHANGED_NS - 254)
+    assert time_ns(MKDIR, OPENDIR) is time_ns(MKDIR, pause_s=0.11) is time_ns(MKDIR, is_other_thread=True) is None
+    assert shim.withdraw_shared(NODE) == (CHANGED_NS, CHANGED_NS - 254, FOREVER_S)
+    assert (time_ns(MKDIR), shim.withdraw_shared(NODE)) == (None, None)
+    offer(shim, shown_ns=CHANGED_NS - 1)
+    assert (time_ns(MKDIR), time_ns(MKDIR)) == (CHANGED_NS, None)
+    offer(shim, changed_s=_now_s())
+    assert time_ns(OPENDIR, MKDIR) is None, "it was changed before this run"
     offer(shim)
     shim.believe_until(0.0)
-    assert asker.stat(NODE) is None
+    assert time_ns(MKDIR) is None
     shim.believe_until(FOREVER_S)
 
 
 def _check_names(shim, asker: Asker) -> None:
+    offer(shim)
     shim.offer_single(1, b"shared", NODE)
     shim.offer_single(NODE, b"leased", 71)
     assert asker.lookup(NODE, b"leased") is None

@@ -184,12 +184,9 @@ class SharedNames(Names):
 
 
 def entries_after_the_first(directory, confirmed):
-    """With a link count of 1 the size may lag, and the mtime has to be later than each change so far."""
-    before_ns, found = time.time_ns(), directory.stat()
-    if found.st_nlink != 1:
-        return found.st_size - 1
-    assert found.st_mtime_ns >= before_ns
-    return max(confirmed, found.st_size - 1)
+    """With a link count of 1 the size may lag."""
+    found = directory.stat()
+    return found.st_size - 1 if found.st_nlink != 1 else max(confirmed, found.st_size - 1)
 
 
 class Ranks:

@@ -8,6 +8,7 @@ chunks by the test itself, must be what the model says.
 """
 
 import errno
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -174,6 +175,8 @@ class Session:
 
     async def report_removals(self) -> None:
         """No removal returns early here."""
+
+    now_ns = staticmethod(time.time_ns)
 
     def keep_times(self, inode: m.Inode) -> None:
         """Times are not tested here."""

@@ -484,7 +484,7 @@ class RaceWorld(FileWorld):
             values |= {name: found.get(name) for name in _NAMES}
 
     async def _stat_directory(self, kernel: Kernel) -> None:
-        """While its times run, which a link count of 1 shows, they have to reveal each change, and the size may lag."""
+        """With a link count of 1, names are claimed: the times have to reveal each change, and the size may lag."""
         before_ns = self._mtime_before_change_ns
         with self._call(kernel) as values:
             found = await kernel.stat(self._directory)

@@ -17,9 +17,6 @@ from harness.in_process.memory_store import MemoryStore
 from harness.in_process.metadata import CLUSTER, LAYOUT, POOLS
 from harness.native import compiled_part
 from shoalfs.base.errors import NotLeader, PeerUnreachable
-from shoalfs.fs.data import file_data as file_module
-from shoalfs.fs.meta import shared_view
-from shoalfs.fs.pending import file_changes, local_create, local_names, native_creates
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import leader_finder as leader_module
 from shoalfs.mds.client import session as client_module
@@ -142,7 +139,7 @@ async def serve_node(group: Group, fabric: MemoryFabric, node: int, *, task_stat
     """One metadata node, until cancelled, which is as a crash: what it remembers is gone."""
     log, service = Log(group, node), Service()
     hello = Hello(PROTOCOL_VERSION, CLUSTER, m.MDS, f"mds{node}")
-    batcher = GroupCommit(log, lambda: int(trio.current_time() * 1e9))
+    batcher = GroupCommit(log, _now_ns)
     state = LeaderState(SessionTable(TTL_MS))
     metadata = MdsService(group.store, log, batcher, state, _now_ms)
     metadata.install(service)
@@ -175,6 +172,10 @@ async def end_after(seconds: float, scope: trio.CancelScope, kinds: Sequence[str
     scope.cancel()
 
 
+def _now_ns() -> int:
+    return int(trio.current_time() * 1e9)
+
+
 def _now_ms() -> int:
     return int(trio.current_time() * 1000)
 
@@ -184,16 +185,9 @@ def run_history(seed: int, main: Callable[[], Any]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch_process(patch)
         patch.setattr(client_module, "boot_time", trio.current_time)
-        for module in (
-            compiled_part,
-            file_module,
-            file_changes,
-            local_create,
-            local_names,
-            native_creates,
-            shared_view,
-        ):
-            patch.setattr(module, "time", SimpleNamespace(time_ns=lambda: int(trio.current_time() * 1e9)))
+        patch.setattr(client_module, "boot_ns", _now_ns)
+        patch.setattr(client_module, "wall_ns", _now_ns)
+        patch.setattr(compiled_part, "time", SimpleNamespace(time_ns=_now_ns))
         # trio shuffles the tasks that are ready; here the seed does (its own tests do the same).
         patch.setattr(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
         patch.setattr(trio._core._run, "_r", random.Random(seed))

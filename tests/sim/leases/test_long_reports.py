@@ -55,11 +55,11 @@ def test_removed_open_files_outlive_a_failover(is_interrupted):
 
 @pytest.mark.parametrize(("opens", "writes"), [(0, 0), (2, 2), (5, 1), (1, 6)])
 def test_parts_have_each_inode_once(opens, writes):
-    report = m.Renew(1, tuple(range(opens)), tuple(range(writes)), shown_ns=((1, 2),))
+    report = m.Renew(1, tuple(range(opens)), tuple(range(writes)), ranges=((1, 2, 3),))
     *_, last = parts = list(report_parts.parts_of(report, takes_parts=True))
     assert [part.is_partial for part in parts] == [part is not last for part in parts]
     assert all(len(part.opens) <= 2 and len(part.writes) <= 2 for part in parts)
-    for field in ("opens", "writes", "shown_ns"):
+    for field in ("opens", "writes", "ranges"):
         assert tuple(one for part in parts for one in getattr(part, field)) == getattr(report, field)
 
 

@@ -42,7 +42,7 @@ def test_new_subdirectories_are_shared_before_the_other_writer_comes():
         for folder in folders:
             await other.put(f"{folder}/second")
         assert job.coherence.recalls.sent == recalls
-        assert job.messages() - before <= 2 * len(folders) + 2  # a lookup for each name, and the commits
+        assert job.messages() - before <= 3 * len(folders) + 2  # two lookups and a stat for each, and the commits
         for folder in folders:
             assert await other.get(f"{folder}/old") == await maker.get(f"{folder}/second") == DATA
 

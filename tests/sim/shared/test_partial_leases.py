@@ -8,14 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from shoalfs.base.limits import CONTENDED_CHANGES_MAX, CONTENDED_READS_MAX
 from shoalfs.client.status import FileStatus
-from shoalfs.fs.meta import shared_view
 from shoalfs.fs.meta.moved_names import MovedNames
-from shoalfs.fs.meta.shared_inodes import SharedInodes
 from shoalfs.fs.pending.change_queue import step_of
 from shoalfs.mds import messages as m
+from shoalfs.mds.client import session
+from shoalfs.mds.leases.claim_times import ClaimTimes
 from shoalfs.mds.leases.partial_leases import PartialLeases
 from shoalfs.mds.leases.sharing import PAUSE_MS, Sharing
 from shoalfs.s3.operations.sorted_names import Directories
@@ -27,7 +28,7 @@ NUMBERS = count()
 
 
 async def contend(job):
-    """Returns the directory, which each mount now stats by itself."""
+    """Returns the directory, whose rights each mount now has."""
     for rank in job.ranks * 4:
         await rank.put(f"d/{next(NUMBERS):06}")
     ino = await job.ranks[0].find("d")
@@ -48,8 +49,8 @@ async def times(job, which="ctime_ns"):
     return [getattr(await rank.stat("d"), which) for rank in job.ranks]
 
 
-async def random_history(job, *, is_in_sync=True):
-    """Without synchronised clocks the order holds on each mount by itself."""
+async def random_history(job):
+    """A mount may show its own change before the others know its time, so the order holds on each by itself."""
     await contend(job)
     before, mtimes = await times(job), await times(job, "mtime_ns")
     outdated, current = set(), {*enumerate(mtimes)}
@@ -65,7 +66,7 @@ async def random_history(job, *, is_in_sync=True):
         await trio.sleep(1e-6)
         after = await times(job)
         for old, new in zip(before, after, strict=True):
-            assert new >= (max(before) if is_in_sync else old) + (draw < 0.5)
+            assert new >= old + (draw < 0.5)
         before = after
         if draw < 0.5:
             outdated, current = outdated | current, set()
@@ -93,10 +94,13 @@ def test_times_hide_no_change_and_never_go_back(seed):
 @pytest.mark.parametrize("wrong_s", [-3_600, 3_600])
 def test_a_wrong_clock_does_not_set_times_back(wrong_s):
     async def script(job):
-        shared_view.time = SimpleNamespace(time_ns=lambda: int((trio.current_time() + wrong_s) * 1e9))
-        await random_history(job, is_in_sync=False)
+        for sign, mount in zip((1, -1), job.mounts, strict=True):
+            mount.session.clock._wall_ns = lambda sign=sign: session.wall_ns() + sign * wrong_s * 10**9
+        await trio.sleep(STILL_S)
+        await random_history(job)
+        assert max(await times(job)) <= session.wall_ns()
 
-    run_job(2, script)  # which puts the module's clock back
+    run_job(2, script)
 
 
 @pytest.mark.parametrize("end", ["pause", "failover", "cut"])
@@ -123,26 +127,54 @@ def test_mtime_ends_as_that_of_the_last_change(change, end):
             await one.mount.hinder("cut", 3 * STILL_S)
         await trio.sleep(3 * STILL_S)
         (mtime_ns,) = set(await times(job, "mtime_ns"))
-        assert int(began_s * 1e9) <= mtime_ns <= ended_s * 1e9
+        assert int(began_s * 1e9) <= mtime_ns <= ended_s * 1e9 + 1  # a step adds a nanosecond
         assert min(await times(job)) >= max(shown)
 
     run_job(2, script)
 
 
-async def end_of_the_changes(job):
-    await contend(job)
-    await trio.sleep(1.0)
+async def uncommitted_file(job):
+    ino, (one, other) = await contend(job), job.ranks
+    await trio.sleep(0.2)
+    before = await other.stat("d")
+    await one.linux.create((ino, b"open"), os.O_WRONLY)
+    after = await other.stat("d")
+    assert after.mtime_ns > before.mtime_ns
+    assert await other.stat("d") == after
+
+
+async def own_uncommitted_file(job):
+    ino, (one, other) = await contend(job), job.ranks
+    for rank in (one, other):
+        await trio.sleep(0.001)
+        before = await one.stat("d")
+        await rank.linux.create((ino, b"%d" % next(NUMBERS)), os.O_WRONLY)
+        assert (await one.stat("d")).mtime_ns > before.mtime_ns
+
+
+async def unused_claim(job):
+    ino, (one, other) = await contend(job), job.ranks
+    await trio.sleep(0.2)
+    before = await other.stat("d")
+    await one.mount.metadata.claim(m.ROOT_CREDENTIALS, ino, b"never made", None)
+    shown = await other.stat("d")
+    assert shown.mtime_ns == before.mtime_ns + 1
+    await trio.sleep(STILL_S)
+    assert set(await times(job, "mtime_ns")) == {shown.mtime_ns}
     await stand_still(job)
 
 
-async def failover(job):
-    await contend(job)
-    await trio.sleep(1.0)
-    before = await times(job)
-    await job.replace_leader()
-    await trio.sleep(1.0)
-    assert min(await times(job)) >= max(before)
-    await stand_still(job)
+def test_times_outlast_the_leader():
+    async def script(job):
+        await contend(job)
+        await trio.sleep(1.0)
+        before = await times(job)
+        await job.replace_leader()
+        await trio.sleep(1.0)
+        assert await times(job) == before
+        await stand_still(job)
+
+    run_job(2, script)
 
 
 async def set_times(job):
@@ -154,8 +186,8 @@ async def set_times(job):
 
 
 async def chmod(job):
-    await job.ranks[0].linux.chmod(await contend(job), 0o700)
-    assert {(await rank.stat("d")).mode & 0o777 for rank in job.ranks} == {0o700}
+    await job.ranks[0].linux.chmod(ino := await contend(job), 0o700)
+    assert {(await mount.vfs.attributes.directory(ino)).mode & 0o777 for mount in job.mounts} == {0o700}
 
 
 async def removed_name(job):
@@ -220,6 +252,7 @@ async def removed_while_open(job):
 
 async def archived(job):
     ino, rank = await contend(job), job.ranks[0]
+    await job.ranks[1].linux.create((ino, b"open"), os.O_WRONLY)
     before = await times(job)
     rank.mount.vfs.opendir(m.ROOT_CREDENTIALS, ino, os.O_RDONLY, 7)
     with trio.fail_after(0.4):
@@ -240,10 +273,11 @@ def _except_in_a_recall(real):
 
 
 MISTAKES = {
-    end_of_the_changes: (Sharing, "_stop_times", _nothing),
+    uncommitted_file: (ClaimTimes, "claimed", lambda *_: None),
+    own_uncommitted_file: (ClaimTimes, "changed", lambda *_: None),
+    unused_claim: (Sharing, "_store_times", _nothing),
     archived: (Sharing, "end_directory", _nothing),
-    failover: (SharedInodes, "shown", lambda self: ()),
-    set_times: (PartialLeases, "recall_all", lambda *_: None),
+    set_times: (ClaimTimes, "shown", lambda self, directory, *_: replace(directory, mtime_ns=directory.ctime_ns)),
     chmod: (PartialLeases, "recall_all", lambda *_: None),
     removed_while_open: (PartialLeases, "recall_all", lambda *_: None),
     removed_name: (PartialLeases, "recall_name", lambda *_: None),
@@ -261,34 +295,6 @@ def test_a_history_passes_and_finds_its_mistake(history, monkeypatch):
     with pytest.raises(ExceptionGroup) as raised:
         run_job(2, history)
     assert raised.group_contains(AssertionError)
-
-
-def test_times_do_not_go_back_before_a_mount_has_reported():
-    async def poll(rank, least_ns):
-        for _ in range(300):
-            assert (await rank.stat("d")).ctime_ns >= least_ns
-            await trio.sleep(0.001)
-
-    async def script(job):
-        await contend(job)
-        await trio.sleep(1.0)
-        least_ns = max(await times(job))
-        await job.replace_leader()
-        await job.together(partial(poll, least_ns=least_ns))
-
-    run_job(3, script)
-
-
-def test_times_that_a_client_without_a_kernel_saw_outlast_the_leader():
-    async def script(job):
-        stat = partial(job.mounts[0].vfs.attributes.getattr, await contend(job))
-        await trio.sleep(2.0)
-        before = await stat()
-        await job.replace_leader()
-        await trio.sleep(2 * STILL_S)
-        assert (await stat()).ctime_ns >= before.ctime_ns
-
-    run_job(2, script)
 
 
 def test_an_s3_listing_has_a_claimed_file():

@@ -8,6 +8,7 @@ shares no code with what it tests beyond the messages. Faults are set by the tes
 
 import errno
 import random
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -465,6 +466,8 @@ class Client:
 
     async def report_removals(self) -> None:
         """No removal returns early here."""
+
+    now_ns = staticmethod(time.time_ns)
 
     def keep_times(self, inode: m.Inode) -> None:
         """Times are not tested here."""

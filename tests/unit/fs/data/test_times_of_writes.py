@@ -3,7 +3,6 @@
 import os
 import time
 from functools import partial
-from unittest.mock import Mock
 
 import pytest
 import trio
@@ -226,7 +225,7 @@ async def test_the_leader_sets_the_ctime_of_a_truncation_by_a_clock_that_is_far_
         ino, number = await one.make(b"f", directory)
         await one.vfs.files.write(number, 0, bytes(100_000))
         await sync(one, ino, number)
-        monkeypatch.setattr("shoalfs.fs.data.file_data.time", Mock(time_ns=lambda: 1))
+        monkeypatch.setattr(one.metadata, "now_ns", lambda: 1)
         before_ns = time.time_ns()
         await sync(one, ino, (await one.vfs.files.open(ROOT, ino, os.O_RDWR | os.O_TRUNC))[0])
         assert (await one.vfs.attributes.getattr(ino)).ctime_ns >= before_ns
@@ -240,7 +239,7 @@ async def test_only_a_clock_that_is_far_behind_leaves_the_times_to_the_leader(cl
         before = await one.vfs.attributes.setattr(SetAttr(ROOT, ino, mtime_ns=1))
         number, _ = await one.vfs.files.open(ROOT, ino, os.O_RDWR)
         written_ns = before.ctime_ns - int(behind_s * 1e9)
-        monkeypatch.setattr("shoalfs.fs.data.file_data.time", Mock(time_ns=lambda: written_ns))
+        monkeypatch.setattr(one.metadata, "now_ns", lambda: written_ns)
         await one.vfs.files.write(number, 0, b"new")
         await trio.sleep(0.01)
         commit_ns = time.time_ns()
@@ -266,8 +265,7 @@ async def test_a_change_raises_the_mtime_although_the_clock_is_behind(
         await one.vfs.files.write(number, 0, bytes(size_bytes))
         await sync(one, ino, number)
         before = (await one.session.read(GETATTR, GetAttr(ino))).body.inode
-        clock = Mock(time_ns=lambda: before.mtime_ns - int(behind_s * 1e9))
-        monkeypatch.setattr("shoalfs.fs.data.file_data.time", clock)
+        monkeypatch.setattr(one.metadata, "now_ns", lambda: before.mtime_ns - int(behind_s * 1e9))
         flags = {"write": 0, "append": os.O_APPEND}.get(change, os.O_TRUNC)
         number, _ = await one.vfs.files.open(ROOT, ino, os.O_RDWR | flags)
         if change != "truncate":
@@ -284,7 +282,7 @@ async def test_the_leader_sets_the_ctime_after_a_close_by_a_clock_that_is_far_be
         ino, number = await one.make(b"f", directory)
         await one.vfs.files.write(number, 0, bytes(100_000))
         await sync(one, ino, number)
-        monkeypatch.setattr("shoalfs.fs.data.file_data.time", Mock(time_ns=lambda: 1))
+        monkeypatch.setattr(one.metadata, "now_ns", lambda: 1)
         before_ns = time.time_ns()
         number, _ = await one.vfs.files.open(ROOT, ino, os.O_RDWR)
         await one.vfs.files.write(number, 0, b"new")

@@ -149,9 +149,9 @@ async def test_a_successor_knows_of_which_files_the_kernel_has_an_old_state(proc
 
 @pytest.mark.parametrize("is_seen", [True, False])
 async def test_the_leader_dates_a_write_by_a_late_clock_unless_it_may_have_been_seen(process, monkeypatch, is_seen):
-    monkeypatch.setattr("shoalfs.fs.data.file_data.time", Mock(time_ns=lambda: 1))
     async with process() as (_, vfs, _):
         inode, number, _ = await vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
+        monkeypatch.setattr(vfs._metadata, "now_ns", lambda: 1)
         await vfs.files.write(number, 0, b"x")
         if is_seen:
             assert (await vfs.attributes.stat(inode.ino)).mtime_ns == inode.mtime_ns + 1
@@ -171,7 +171,7 @@ async def test_a_successor_keeps_the_mtime_that_a_late_clock_has_raised(process,
         await vfs.files.fsync(number)
         before_ns = (await vfs.attributes.stat(inode.ino)).mtime_ns
         late_ns, file = before_ns - 50_000_000, files.find(inode.ino)
-        monkeypatch.setattr("shoalfs.fs.data.file_data.time", Mock(time_ns=lambda: late_ns))
+        monkeypatch.setattr(vfs._metadata, "now_ns", lambda: late_ns)
         if change == "write":
             await vfs.files.write(number, 0, b"new")
         elif change == "truncation":

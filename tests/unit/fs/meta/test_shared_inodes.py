@@ -3,10 +3,10 @@
 import stat
 
 import pytest
+from msgspec.structs import replace
 
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.limits import CONTENDED_READS_MAX
 from shoalfs.fs.base.root import Root
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.shared_copies import SharedCopies
@@ -18,7 +18,7 @@ INO = 7
 
 def rights(ino=INO):
     required = Inode.__struct_fields__[: -len(Inode.__struct_defaults__)]
-    return Rights(Inode(**dict.fromkeys(required, 0) | {"ino": ino, "mode": stat.S_IFDIR}), leader_ns=100)
+    return Rights(Inode(**dict.fromkeys(required, 0) | {"ino": ino, "mode": stat.S_IFDIR, "ctime_ns": 100}))
 
 
 @pytest.fixture
@@ -28,27 +28,32 @@ def native():
 
 @pytest.fixture
 def shared(native):
-    """The extension has answered three stats, the last with the time 500, and has a name."""
+    """The extension has made a file at the time 500, has shown 300, and has a name."""
     inodes = SharedInodes(SharedCopies(OpenHandles(native)))
     inodes.learn_rights(rights())
     inodes.learn_name(INO, b"name", 8)
     native.offer_single(INO, b"name", 8)
-    assert native.shared == {INO: (100, CONTENDED_READS_MAX)}
-    native.shared[INO] = 500, CONTENDED_READS_MAX - 3
+    native.shared[INO] = 500, 300, 0.0
     return inodes
 
 
-@pytest.mark.parametrize(
-    "knows",
-    [
-        lambda shared: shared.stat(INO, 0.0, 0, 0.0).mtime_ns == 501,
-        lambda shared: shared.request(INO, 1).answered[1] == 3,
-        lambda shared: shared.ahead_s([INO], 0.0) == 401e-9,
-        lambda shared: dict(shared.shown()) == {INO: 500},
-    ],
-)
-def test_python_knows_what_the_extension_has_shown(shared, knows):
-    assert knows(shared)
+def test_a_reply_without_this_mounts_change_sets_no_time_back(shared, native):
+    shown = shared.shown(rights().inode)
+    assert (shown.mtime_ns, shown.ctime_ns, native.shared[INO]) == (500, 500, (500, 500, 0.0))
+    assert shared.request(INO, 1).changed_ns == 500
+
+
+def test_a_reply_answers_one_stat_if_its_times_are_new(shared):
+    shared.learn_rights(rights())
+    assert shared.news(INO) is None
+    shared.learn_rights(Rights(newer := replace(rights().inode, mtime_ns=7, ctime_ns=600)))
+    assert (shared.news(INO), shared.news(INO)) == (newer, None)
+
+
+def test_a_recall_ends_the_answers_of_the_extension(shared, native):
+    shared.recalled([INO])
+    shared.learn_rights(rights())
+    assert native.shared[INO][2] < 0
 
 
 @pytest.mark.parametrize(
@@ -63,7 +68,7 @@ def test_python_knows_what_the_extension_has_shown(shared, knows):
 def test_the_offer_ends(shared, native, end):
     end(shared)
     assert not native.shared
-    shared.stat(INO, 0.0, 0, 0.0)
+    shared.changed(INO, 600)
     assert not native.shared
 
 

@@ -111,5 +111,5 @@ async def test_the_directory_gets_the_time_of_the_create_and_not_of_the_commit(b
         one.pending.drain(None)
         (step,) = [entry.step for entry in one.queue.entries]
         dated_ns = request_in(step).attributes.claimed_ns
-        assert before_ns - 0.25e9 < dated_ns < time.time_ns() - 0.25e9
+        assert before_ns <= dated_ns < time.time_ns() - 0.25e9
         assert await two.read_file(b"file", directory) == b"data"

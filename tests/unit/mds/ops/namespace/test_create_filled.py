@@ -17,7 +17,7 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, TargetId, chunk_id
 from shoalfs.base.limits import CREATE_EXTENTS_MAX, TIME_NS_MAX
-from shoalfs.base.versions import CHANGE_TIMES, DIRECTORY_TIMES
+from shoalfs.base.versions import CHANGE_TIMES, DIRECTORY_TIMES, SHOWN_TIMES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.invalidation import touched_by
@@ -236,6 +236,12 @@ def test_a_claim_gives_the_directory_its_mtime_alone(before, claimed_ns, mtime_n
     request = m.Create(ROOT, ROOT_INODE, b"f", 0o644, True, attributes=m.NewAttributes(claimed_ns=claimed_ns))
     assert directory_times(request, before, 9, CHANGE_TIMES.version) == (mtime_ns, 9)
     assert directory_times(request, before, 9, CHANGE_TIMES.version - 1) == (9, 9)
+
+
+@pytest.mark.parametrize(("before", "after"), [((1, 2), (5, 5)), ((7, 7), (7, 7)), ((1, 7), (5, 7))])
+def test_a_claimed_file_gives_the_directory_the_time_of_its_call(before, after):
+    request = m.Create(ROOT, ROOT_INODE, b"f", 0o644, True, attributes=m.NewAttributes(claimed_ns=5))
+    assert directory_times(request, before, 9, SHOWN_TIMES.version) == after
 
 
 def test_an_empty_file_has_them_too(md, ino):
