@@ -8,10 +8,12 @@ committed in the order of their closes, so that happens soon. Space is free only
 committed.
 """
 
-import errno
+import mmap
 import os
 from collections.abc import Collection, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import InodeId
@@ -24,7 +26,7 @@ SEGMENT_BYTES: Final = 2 * CLOSED_BYTES_MAX
 _START_BYTES: Final = 1 << 30  # the beginning of the memfd is for `fs/handover/buffered.py`
 
 
-class ClosedFile(NamedTuple):
+class ClosedFile(msgspec.Struct, array_like=True, gc=False):
     """What a close has promised, without the bytes."""
 
     inode: Inode  # as it is committed
@@ -34,7 +36,7 @@ class ClosedFile(NamedTuple):
     hole_end_bytes: int = 0  # its size, if it ends with a hole that is not committed
 
 
-class _Row(NamedTuple):
+class _Row(msgspec.Struct, array_like=True, gc=False):
     file: ClosedFile
     position: int
     runs: list[tuple[int, int]]  # the offset and the length of each; their bytes follow each other
@@ -47,33 +49,36 @@ class ClosedCopies:
         self._table = Table[InodeId, _Row](records, "closed bytes", InodeId, _Row)
         self._fd = fd
         self._segment_of: dict[InodeId, int] = {}
-        self._files_in = [0]  # by segment
+        self.inodes: Collection[InodeId] = self._segment_of.keys()
+        self._memory: list[mmap.mmap] = []  # by segment
+        self._files_in: list[int] = []  # likewise
         self._free: list[int] = []
         self._leaving: list[int] = []  # the segment of each row whose removal is not committed yet
         self._segment = self._filled_bytes = 0
-
-    def __contains__(self, ino: InodeId) -> bool:
-        return ino in self._segment_of
+        self._is_used = False
 
     def put(self, file: ClosedFile, pieces: Sequence[tuple[int, Buffer]]) -> None:
         """Copy a file, in the place of an earlier copy. Raises OSError, and has then changed nothing."""
         runs = [(offset_bytes, len(data)) for offset_bytes, data in pieces]
         data = pieces[0][1] if len(pieces) == 1 else b"".join([data for _, data in pieces])
-        assert len(data) <= SEGMENT_BYTES, len(data)
-        if self._filled_bytes + len(data) > SEGMENT_BYTES:
+        if not self._memory or self._filled_bytes + len(data) > SEGMENT_BYTES:
             self._begin_segment()
         position = _START_BYTES + self._segment * SEGMENT_BYTES + self._filled_bytes
-        if os.pwrite(self._fd, data, position) < len(data):
-            raise OSError(errno.ENOSPC, "no memory for the holder's copy of a closed file")
+        self._memory[self._segment][self._filled_bytes : self._filled_bytes + len(data)] = data
         self._filled_bytes += len(data)
+        self._is_used = True
         self._files_in[self._segment] += 1
-        self.remove(ino := file.inode.ino)
+        if (ino := file.inode.ino) in self._segment_of:
+            self._leaving.append(self._segment_of[ino])
         self._segment_of[ino] = self._segment
         self._table.put(ino, _Row(file, position, runs))
 
     def _begin_segment(self) -> None:
-        if self._files_in[self._segment]:
+        if not self._memory or self._files_in[self._segment]:
             if not self._free:
+                start = _START_BYTES + len(self._memory) * SEGMENT_BYTES
+                os.ftruncate(self._fd, start + SEGMENT_BYTES)
+                self._memory.append(mmap.mmap(self._fd, SEGMENT_BYTES, offset=start))
                 self._free.append(len(self._files_in))
                 self._files_in.append(0)
             self._segment = self._free.pop()
@@ -93,22 +98,24 @@ class ClosedCopies:
                 self._free.append(segment)
 
     def give_back(self) -> None:
-        """Free the memory, if it has no file."""
-        if len(self._files_in) > 1 and not any(self._files_in):
+        """Free the memory, if it has no file and is unused since the last call. New pages cost more than the copy."""
+        was_used, self._is_used = self._is_used, False
+        if self._memory and not was_used and not any(self._files_in):
+            self._memory, self._files_in, self._free = [], [], []
             os.ftruncate(self._fd, _START_BYTES)
-            self._files_in, self._free, self._segment, self._filled_bytes = [0], [], 0, 0
 
     def take_left(self, queued: Collection[InodeId]) -> Iterator[tuple[Inode, list[tuple[Entry, bytes]]]]:
         """Remove the copies of a predecessor, and yield each with the entries for a journal.
 
         Only those of ``queued`` files count: the others are committed, and may have changed since.
         """
-        for ino, (file, position, runs) in self._table.read().items():
+        for ino, row in self._table.read().items():
             self._table.remove(ino)
             if ino not in queued:
                 continue
-            entries, at = [(Entry(ino, TRUNCATED, 0, file.ctime_ns), b"")] * file.is_truncated, position
-            for offset_bytes, length_bytes in runs:
+            file, at = row.file, row.position
+            entries = [(Entry(ino, TRUNCATED, 0, file.ctime_ns), b"")] * file.is_truncated
+            for offset_bytes, length_bytes in row.runs:
                 data, at = os.pread(self._fd, length_bytes, at), at + length_bytes
                 entries.append((Entry(ino, offset_bytes, length_bytes, file.ctime_ns), data))
             if file.hole_end_bytes:

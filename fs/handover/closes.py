@@ -19,12 +19,12 @@ from shoalfs.fs.handover.requests import Requests
 from shoalfs.fs.handover.steps import KeptQueue
 from shoalfs.fs.handover.succession import BEGAN, Inheritance
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.step_records import BufferedRecords, Recorded, RecordedFile
+from shoalfs.fs.meta.step_records import BufferedRecords
 from shoalfs.fs.native.interface import Buffered, BufferedCopies
 from shoalfs.fs.vfs.parts import Handover
 from shoalfs.mds.messages import Inode
 
-_GIVE_BACK_S: Final = 10.0
+_GIVE_BACK_S: Final = 30.0
 
 
 class KeptCloses(Handover):
@@ -35,7 +35,7 @@ class KeptCloses(Handover):
         self._records = records = Records(inheritance.memory.records, self._committed)
         self._copies = ClosedCopies(records, inheritance.memory.opens)
         self._buffered = None if native is None else _Buffered(records, native, inheritance.memory.opens, self._copies)
-        self.steps = _Promised(records, self._buffered or BufferedRecords())
+        self.steps = KeptQueue(records, self._buffered or BufferedRecords())
         self.requests = Requests(records)
         self.requests.restored.set()
 
@@ -58,14 +58,6 @@ class KeptCloses(Handover):
             await trio.sleep(_GIVE_BACK_S)
             self._records.commit()
             self._copies.give_back()
-
-
-class _Promised(KeptQueue):
-    """The queue without the new files that are still open."""
-
-    def put(self, number: int, entry: Recorded) -> None:
-        if not isinstance(entry, RecordedFile) or entry.is_promised:
-            super().put(number, entry)
 
 
 class _CopiedAtClose(FileData):
@@ -101,7 +93,7 @@ class _Buffered(KeptGrants):
         self._copies = copies
 
     def filled(self, buffered: Buffered, inode: Inode) -> None:
-        if buffered.is_closed and inode.ino not in self._copies:
+        if buffered.is_closed and inode.ino not in self._copies.inodes:
             self._copies.put(ClosedFile(inode, inode.mtime_ns, inode.ctime_ns), [(0, buffered.data)])
 
     def committed_unopened(self, ino: InodeId) -> None:

@@ -46,7 +46,7 @@ class Records:
         self._environment = lmdb.open(
             f"/proc/self/fd/{fd}", map_size=_MAP_BYTES, subdir=False, lock=False, sync=False, metasync=False
         )
-        self._changes: dict[bytes, bytes | None] = {}
+        self.changes: Final[dict[bytes, bytes | None]] = {}  # for the next commit; None removes a row
         self._is_together = False
         self._committed = committed
         os.ftruncate(fd, _MAP_BYTES + _WORD_BYTES + LOG_BYTES)
@@ -60,9 +60,6 @@ class Records:
             at = start + int.from_bytes(self._log[at:start])
             self._logged.update(_decode_changes(self._log[start:at]))
 
-    def change(self, key: bytes, value: bytes | None) -> None:
-        self._changes[key] = value
-
     @contextmanager
     def together(self) -> Iterator[None]:
         """All changes of the block, which must not wait or reply, take effect with the first commit after it."""
@@ -73,10 +70,10 @@ class Records:
             self._is_together = before
 
     def commit(self) -> None:
-        if not self._changes or self._is_together:
+        if not self.changes or self._is_together:
             return
-        self.write(self._changes)
-        self._changes.clear()
+        self.write(self.changes)
+        self.changes.clear()
         self._committed()
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
@@ -84,15 +81,16 @@ class Records:
         if not changes:
             return
         data = _encode(changes)
-        data = len(data).to_bytes(_WORD_BYTES) + data
-        if self._length[0] + len(data) > LOG_BYTES:
+        size_bytes = _WORD_BYTES + len(data)
+        if self._length[0] + size_bytes > LOG_BYTES:
             self._empty_log()
-        if len(data) > LOG_BYTES:
+        if size_bytes > LOG_BYTES:
             self._apply(changes)
             return
-        start = self._length[0]
-        self._log[start : start + len(data)] = data
-        self._length[0] = start + len(data)
+        at = self._length[0]
+        self._log[at : at + _WORD_BYTES] = len(data).to_bytes(_WORD_BYTES)
+        self._log[at + _WORD_BYTES : at + size_bytes] = data
+        self._length[0] = at + size_bytes
         self._logged.update(changes)
 
     def _empty_log(self) -> None:
@@ -132,12 +130,13 @@ class Table(Generic[K, V]):
     def __init__(self, records: Records, name: str, key_type: Any, value_type: Any) -> None:
         self.commit = records.commit
         self._records = records
+        self._changes = records.changes
         self._prefix = f"{name}/".encode()
         self._key = msgspec.msgpack.Decoder(key_type).decode
         self._value = msgspec.msgpack.Decoder(value_type).decode
 
     def put(self, key: K, value: V) -> None:
-        self._records.change(self._prefix + _encode(key), _encode(value))
+        self._changes[self._prefix + _encode(key)] = _encode(value)
 
     def put_now(self, rows: Mapping[K, V], without: Iterable[K] = ()) -> None:
         """Commit these rows, the removal of those ``without``, and nothing else: the caller may be in the middle of
@@ -146,7 +145,7 @@ class Table(Generic[K, V]):
         self._records.write(changes | {self._prefix + _encode(key): None for key in without})
 
     def remove(self, key: K) -> None:
-        self._records.change(self._prefix + _encode(key), None)
+        self._changes[self._prefix + _encode(key)] = None
 
     def read(self) -> dict[K, V]:
         """All committed rows."""

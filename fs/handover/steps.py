@@ -7,7 +7,7 @@ entries are recorded with its sequence number. A successor first learns the outc
 
 from collections.abc import Collection, Iterable
 from itertools import chain
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -44,27 +44,26 @@ class KeptQueue(StepRecords):
     """Records the mount's queue of uncommitted changes for a successor."""
 
     are_kept = True
+    _has_open_files = False  # whether new files are recorded before they have a place
 
     def __init__(self, records: Records, buffered: BufferedRecords) -> None:
         self.buffered = buffered
         self._entries = Table[int, _Entry](records, "step", int, _Entry)
         self._closes = Table[int, InodeId](records, "close", int, InodeId)  # entries, too
-        self._recorded_closes: set[int] = set()
+        self._table_of: dict[int, Table[int, Any]] = {}  # for each recorded entry
         self._batch = Table[int, list[int]](records, "batch", int, list[int])  # by slot
 
     def put(self, number: int, entry: Recorded) -> None:
         if isinstance(entry, RecordedClose):
             self._closes.put(number, entry.ino)
-            self._recorded_closes.add(number)
-        else:
+            self._table_of[number] = self._closes
+        elif isinstance(entry, RecordedStep) or entry.is_promised or self._has_open_files:
             self._entries.put(number, (entry, None) if isinstance(entry, RecordedStep) else (None, entry))
+            self._table_of[number] = self._entries
 
     def remove(self, number: int) -> None:
-        if number in self._recorded_closes:
-            self._recorded_closes.remove(number)
-            self._closes.remove(number)
-        else:
-            self._entries.remove(number)
+        if (table := self._table_of.pop(number, None)) is not None:
+            table.remove(number)
 
     def sending(self, commands: Iterable[Iterable[int]]) -> None:
         for slot, numbers in zip(STEPS_SLOTS, commands, strict=False):
@@ -81,6 +80,8 @@ class KeptSteps(KeptQueue):
     ``unreleased``: the inodes that the leader may count as open although no program has them open. It keeps a removed
     file until then.
     """
+
+    _has_open_files = True
 
     def __init__(self, records: Records, requests: Requests, handles: KeptHandles, buffered: BufferedRecords) -> None:
         super().__init__(records, buffered)

@@ -4,8 +4,7 @@
  * The extension is loaded with RTLD_GLOBAL before pyfuse3, so pyfuse3's calls of fuse_session_process_buf() arrive here
  * first. A request with a handler in the table of requests (requests.h) is answered here if possible. A request whose
  * opcode Python has registered with install() goes to a Python function as raw bytes, and is answered with reply(). All
- * others go to libfuse unchanged. From INIT on (handshake.h) the extension receives the requests (serve.h), not
- * libfuse.
+ * others go to libfuse unchanged. From INIT on (handshake.h) the extension receives the requests (serve.h) itself.
  *
  * It uses only what is the same in all releases of libfuse from 3.10 on, so that one source serves all distributions.
  *
@@ -364,6 +363,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         buffered_handover_methods,
         kept_files_methods,
         creates_methods,
+        bursts_methods,
         names_methods,
         offers_methods,
         opens_methods,

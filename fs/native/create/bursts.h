@@ -30,3 +30,5 @@ bool is_in_burst(struct bursts *bursts, uint32_t thread, double now_s);
 
 /* A change of the thread returns. The time since is_in_burst() was spent in the call, and is no pause. */
 void count_in_burst(struct bursts *bursts, uint32_t thread, double now_s);
+
+extern PyMethodDef bursts_methods[];

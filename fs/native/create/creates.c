@@ -382,38 +382,7 @@ static PyObject *created(PyObject *module, PyObject *Py_UNUSED(args))
     return PyLong_FromUnsignedLongLong(creates->created);
 }
 
-static PyObject *define_bursts(PyObject *module, PyObject *args)
-{
-    struct bursts *bursts = &session_of(module)->creates.bursts;
-
-    if (!PyArg_ParseTuple(args, "dd", &bursts->threshold, &bursts->falls_per_s))
-        return NULL;
-    Py_RETURN_NONE;
-}
-
-static PyObject *ask_burst(PyObject *module, PyObject *args)
-{
-    unsigned int thread;
-
-    if (!PyArg_ParseTuple(args, "I", &thread))
-        return NULL;
-    return PyBool_FromLong(is_in_burst(&session_of(module)->creates.bursts, thread, lease_now_s()));
-}
-
-static PyObject *count_burst(PyObject *module, PyObject *args)
-{
-    unsigned int thread;
-
-    if (!PyArg_ParseTuple(args, "I", &thread))
-        return NULL;
-    count_in_burst(&session_of(module)->creates.bursts, thread, lease_now_s());
-    Py_RETURN_NONE;
-}
-
 PyMethodDef creates_methods[] = {
-    {"define_bursts", define_bursts, METH_VARARGS, NULL},
-    {"is_in_burst", ask_burst, METH_VARARGS, NULL},
-    {"count_in_burst", count_burst, METH_VARARGS, NULL},
     {"create_in", create_in, METH_VARARGS, NULL},
     {"may_exist", may_exist, METH_VARARGS, NULL},
     {"offer_claimed", offer_claimed, METH_VARARGS, NULL},

@@ -3,7 +3,9 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/param.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "core/session.h"
@@ -80,7 +82,8 @@ bool keep_bytes(struct kept_files *kept, const struct buffered_file *file, size_
     if (end > BUFFERED_BYTES_MAX)
         return false;
     set_size(kept, slot, MAX(kept->slots[slot].size, end));
-    return write_whole(kept, data, size, data_at(kept, slot) + (off_t)offset);
+    memcpy(kept->memory + data_at(kept, slot) + offset, data, size);
+    return true;
 }
 
 /* Drops the copy in a slot whose file is no longer here. */
@@ -132,6 +135,29 @@ static bool append_left(struct kept_files *kept, size_t slot, struct buffered_fi
     return is_appended;
 }
 
+/* Uses the memfd from that offset on. False: errno is set. */
+static bool map_memory(struct kept_files *kept, int fd, off_t start)
+{
+    struct stat status;
+    void *memory;
+    off_t end;
+
+    if (kept->memory)
+        munmap(kept->memory, (size_t)data_at(kept, BUFFERED_FILES_MAX));
+    kept->memory = NULL;
+    kept->is_on = false;
+    kept->fd = fd;
+    kept->start = start;
+    end = data_at(kept, BUFFERED_FILES_MAX);
+    if (fstat(fd, &status) || (status.st_size < end && ftruncate(fd, end)))
+        return false;
+    memory = mmap(NULL, (size_t)end, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    if (memory == MAP_FAILED)
+        return false;
+    kept->memory = memory;
+    return true;
+}
+
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 static PyObject *keep_buffered(PyObject *module, PyObject *args)
@@ -140,10 +166,12 @@ static PyObject *keep_buffered(PyObject *module, PyObject *args)
     struct buffered_file *file;
     long long start;
     PyObject *left;
+    int fd;
 
-    if (!PyArg_ParseTuple(args, "iLK", &creates->kept.fd, &start, &creates->first_handle))
+    if (!PyArg_ParseTuple(args, "iLK", &fd, &start, &creates->first_handle))
         return NULL;
-    creates->kept.start = start;
+    if (!map_memory(&creates->kept, fd, start))
+        return PyErr_SetFromErrno(PyExc_OSError);
     creates->kept.is_on = creates->kept.is_behind = true;
     creates->files.limit_bytes = creates->files.bytes_max = KEPT_BYTES_ALL_MAX;
     file = calloc(1, COPIED_FROM + COPY_BYTES + BUFFERED_BYTES_MAX);

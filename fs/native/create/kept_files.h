@@ -20,6 +20,7 @@ struct kept_files {
     bool is_behind; /* Python has yet to commit its records */
     int fd;
     off_t start; /* the offset of the part of the memfd that is used here */
+    char *memory; /* the memfd up to the end of that part. Copying to it takes a third of the time of pwrite(2) */
     struct {
         bool has_copy;
         uint32_t size; /* the size of the data that was ever written to the slot */

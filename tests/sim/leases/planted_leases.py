@@ -211,7 +211,7 @@ def a_close_reports_an_open_that_is_under_way(patch: Patch) -> None:
 
 @mistake()
 def a_close_does_not_commit(patch: Patch) -> None:
-    async def flush(self: Any, number: int) -> None:
+    async def flush(self: Any, number: int, **_: Any) -> None:
         await trio.lowlevel.checkpoint()
 
     patch.setattr(OpenFiles, "flush", flush)
