@@ -1,1 +1,1 @@
-"""The holder: a process that keeps a mount while the process that serves it is replaced."""
+"""The holder: the process that keeps a mount's records, and replaces the process that serves it."""
