@@ -322,11 +322,11 @@ class _Holder:
         raise ShoalError(f"mount: {self._point}: {why}: the mount is dead{lost}: read the log, then mount it again")
 
     def _publish_status(self) -> None:
-        identity = processes.identity(os.getpid())
+        identity = processes.identity(int(os.readlink("/proc/self")))
         assert identity is not None
         server = self._server
         current = status.Status(
-            *(identity.pid, server.pid, self._takeovers, server.is_serving, identity, self._handovers, self._refusal),
+            *(os.getpid(), server.pid, self._takeovers, server.is_serving, identity, self._handovers, self._refusal),
             programs_go_on=self._programs_go_on,
             stopping=self._is_stopping,
         )

@@ -36,8 +36,6 @@ class Server:
     :class:`~shoalfs.process.daemon.Readiness`."""
 
     def __init__(self, pid: int, channel: socket.socket, *, is_serving: bool = False) -> None:
-        identity = processes.identity(pid)
-        assert identity is not None, "a child is there until it is reaped"
         self.pid = pid
         self.channel = channel
         self.is_serving = is_serving
@@ -45,7 +43,8 @@ class Server:
         self.heard_s = time.monotonic()  # its last message for the watchdog
         self.failure = ""  # the server's last line
         self.exit_code: int | None = None  # set once the server is reaped; negative: the signal
-        self._identity = identity
+        # In the /proc of an outer PID namespace, its number is another process's.
+        self._identity = processes.identity(pid) if os.readlink("/proc/self") == str(os.getpid()) else None
         channel.setblocking(False)
 
     def messages(self) -> Iterator[tuple[bytes, list[int]]]:
@@ -72,7 +71,7 @@ class Server:
         Only that thread answers requests and writes records. Another one may outlast it, even SIGKILL, while it waits
         for a page whose READ has no answer: then the process can be reaped only after its successor serves.
         """
-        return processes.is_running(self._identity)
+        return self._identity is None or processes.is_running(self._identity)
 
     @property
     def end(self) -> str:
