@@ -1,6 +1,7 @@
 """The commands of `shoal client`: what the machines that mount may do."""
 
 import enum
+import errno
 import os
 import re
 import time
@@ -25,6 +26,7 @@ from shoalfs.mds.messages.grants import (
     GrantsChanged,
     IdRange,
     ListGrants,
+    Urgency,
 )
 from shoalfs.process.progress import say
 
@@ -42,6 +44,9 @@ class Squash(enum.StrEnum):
 
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the machine, as in its certificate.")]
+ForceOption = Annotated[
+    bool, typer.Option("--force", help="Make the change even if programs lose file locks, removed files or writes.")
+]
 
 
 @app.command()
@@ -65,14 +70,14 @@ def allow(
         list[str] | None,
         typer.Option(metavar="FIRST-LAST:TO", help="Map group ids in the same way; default: the same as --uids."),
     ] = None,
+    force: ForceOption = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
     """Grant a machine access to a directory, or change that grant. Once a machine has a grant, it can access only its
-    granted directories. Sessions that a change affects are ended at once: their uncommitted writes are lost, but their
-    mounts keep working."""
+    granted directories. Mounts that a change affects first commit their writes, while their programs wait."""
     users = _ranges("--uids", uids or [])
     groups = _ranges("--gids", gids) if gids else users
 
@@ -86,6 +91,7 @@ def allow(
             uids=users,
             gids=groups,
             progress=_progress(path),
+            urgency=Urgency.SOON if force else Urgency.HARMLESS,
         )
 
     _change(locate(mds, config, state), name, f"--path {path}", give, output)
@@ -108,23 +114,28 @@ def revoke(
             "--forget", help="Also remove the machine's record, so that it is treated as if it had never had a grant."
         ),
     ] = False,
+    now: Annotated[
+        bool, typer.Option("--now", help="Do not let the mounts commit: their last writes are lost.")
+    ] = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Revoke grants at once, also for mounts that are using them. A machine whose last grant is revoked can access
-    nothing."""
+    """Revoke grants, also for mounts that are using them; these first get a few seconds to commit their writes. A
+    machine whose last grant is revoked can access nothing."""
     if forget and path is not None:
         raise UserError("--forget applies to all grants of a machine: leave out --path")
 
+    urgency = Urgency.NOW if now else Urgency.SOON
+
     async def withdraw(operator: Operator) -> GrantsChanged:
         if path is None:
-            return await grants.revoke(operator.leader, name, forgets=forget)
+            return await grants.revoke(operator.leader, name, forgets=forget, urgency=urgency)
         held = await grants.grants_of(operator.leader, name)
         if held is None or grants.normal(_from_root(path)) not in {grant.path for grant in held.grants}:
             raise UserError(f"{name} has no grant for {path}: see `shoal client list`")
-        return await grants.revoke(operator.leader, name, _from_root(path))
+        return await grants.revoke(operator.leader, name, _from_root(path), urgency=urgency)
 
     _change(locate(mds, config, state), name, "revoke", withdraw, output)
 
@@ -134,6 +145,7 @@ def enforce(
     off: Annotated[
         bool, typer.Option("--off", help="Stop enforcing: clients without a grant can access everything again.")
     ] = False,
+    force: ForceOption = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
@@ -142,7 +154,7 @@ def enforce(
     """Enforce grants: clients without a grant can access nothing, and certificates without a role are refused."""
 
     async def switch(operator: Operator) -> GrantsChanged:
-        return await grants.enforce(operator.leader, not off)
+        return await grants.enforce(operator.leader, not off, Urgency.SOON if force else Urgency.HARMLESS)
 
     _change(locate(mds, config, state), None, "enforce", switch, output)
 
@@ -175,7 +187,8 @@ def _change(
         try:
             changed = await work(Operator(operator.network, LeaderFinder(operator.network, reach.mds, _TIMEOUT_MS)))
         except PosixError as error:
-            raise UserError(f"{what}: {error}") from error
+            is_harmful = error.errno == errno.EBUSY and str(error).startswith("nothing was changed")
+            raise UserError(f"{what}: {error}{': try again later, or add --force' * is_harmful}") from error
         if name is None:
             return changed, await grants.list_all(operator.leader)
         page = (await operator.leader.call(LIST_GRANTS, ListGrants(name, 1))).body
@@ -184,6 +197,8 @@ def _change(
         )
 
     changed, listing = call(reach, change)
+    for loss in changed.losses:
+        say(f"programs may get errors: {loss}")
     if changed.chunkservers_behind:
         say(f"{changed.chunkservers_behind} chunkservers have not confirmed the change yet")
     if output is Format.JSON:

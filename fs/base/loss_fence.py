@@ -7,6 +7,8 @@ from collections.abc import Collection
 from contextvars import ContextVar
 from typing import Any, Final
 
+import trio
+
 ANY_USER: Final = -1  # stands for a user who is not known
 
 CALL: Final[ContextVar[tuple[int, Any]]] = ContextVar("call")
@@ -16,11 +18,21 @@ CALL: Final[ContextVar[tuple[int, Any]]] = ContextVar("call")
 class LossFence:
     """Refuses the changes of programs that have lost earlier ones.
 
-    While it ``is_up``, each change has to pass :meth:`admit`, so the native extension may accept none.
+    While it ``is_up``, each change has to pass :meth:`admit`, so the native extension may accept none. It is
+    also up during a pause (`fs/fuse/pause.py`), in which each change waits for ``resumed`` first.
     """
 
     is_up = False
+    resumed: trio.Event | None = None
     losses = 0  # how often programs were fenced
+
+    def pause(self) -> None:
+        self.resumed, self.is_up = self.resumed or trio.Event(), True
+
+    def resume(self) -> None:
+        if self.resumed is not None:
+            self.resumed.set()
+        self.resumed, self.is_up = None, bool(self.names())
 
     def changed(self, uid: int, name: str, container: str) -> None:
         """The job of this name has written, or made another change. ``container``: as `base/job_names.py` has it."""

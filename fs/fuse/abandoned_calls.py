@@ -153,6 +153,7 @@ class AbandonedCalls:
         self._forget_range = forget_range
         self._fates = fates
         self._calls: dict[_Key, str] = {}  # all calls that are in a handler, with its name
+        self._paused: set[_Key] = set()
         # For each call that waits: since when, and the last look at /proc.
         self._seen: dict[_Key, tuple[float, float]] = {}
         self._abandoned: dict[_Key, _Abandoned] = {}
@@ -180,6 +181,8 @@ class AbandonedCalls:
             calls[key] = name
             CALL.set((fence.losses, key))
             try:
+                if fence.resumed is not None:
+                    await self._wait_out_pause(name, key)
                 if abandoned:
                     await self._wait_for_turn(name, key)
                 if late and (name != "open" or _is_change(name, request_of(key))):
@@ -200,6 +203,19 @@ class AbandonedCalls:
             return result
 
         return handle
+
+    async def _wait_out_pause(self, name: str, key: _Key) -> None:
+        """Hold back a change, or a lock, until the fence is resumed (`fs/fuse/pause.py`)."""
+        request = request_of(key)
+        if not (_is_change(name, request) or name in ("setlk", "setlkw", "tmpfile")):
+            return
+        self._paused.add(key)
+        try:
+            with self._late.pages_waiting(wire.handle(request.body)) if _is_pages(name, request) else nullcontext():
+                while (resumed := self._fence.resumed) is not None:
+                    await self._before_handler(name, key, resumed.wait)
+        finally:
+            self._paused.remove(key)
 
     async def _write_failed(self, key: _Key, number: int, offset_bytes: int, data: bytes) -> None:
         request = request_of(key)
@@ -246,8 +262,9 @@ class AbandonedCalls:
         return _is_change(name, request) or name in ("fsync", "fsyncdir", "setlk")
 
     def changing_users(self) -> set[int]:
-        """The users with a change in a handler."""
-        return {request_of(key).uid for key, name in self._calls.items() if _is_change(name, request_of(key))}
+        """The users with a change in a handler, unless it waits for the end of a pause."""
+        begun = ((name, request_of(key)) for key, name in self._calls.items() if key not in self._paused)
+        return {request.uid for name, request in begun if _is_change(name, request)}
 
     async def _before_handler(self, name: str, key: _Key, wait: Callable[[], Awaitable[None]]) -> None:
         if not isinstance(key, bytes):

@@ -179,7 +179,7 @@ class JobFence(LossFence):
             log.warning("%s may make changes again: %s", ", ".join(_names(jobs)), reason)
 
     def _set(self, fenced: set[Job]) -> None:
-        self._fenced, self.is_up = fenced, bool(fenced)
+        self._fenced, self.is_up = fenced, bool(fenced) or self.resumed is not None
         self._pods = {name: self._pods[name] for name in self._pods.keys() & _names(fenced)}
         if self._held is not None:
             self._held.fenced_pods.put_now({0: dict(self._pods)})

@@ -51,6 +51,7 @@ from shoalfs.fs.fuse.loss_report import LossReport
 from shoalfs.fs.fuse.moved_inodes import MovedInodes
 from shoalfs.fs.fuse.native_misses import NativeMisses
 from shoalfs.fs.fuse.native_reads import NativeReads
+from shoalfs.fs.fuse.pause import Pauses
 from shoalfs.fs.fuse.profiler import Profiler
 from shoalfs.fs.fuse.prompt_handlers import PromptOps
 from shoalfs.fs.fuse.raw_handlers import NativeOps
@@ -427,7 +428,7 @@ async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 nursery.start_soon(mount.losses.name_paths, parts, root.ino)
                 reports = UserReports(parts, root.ino, load.limits_of)
-                handlers = _handlers(mount, parts, root, locks, written, reports, nursery)
+                handlers = _handlers(mount, connection, root, locks, written, reports, nursery)
                 operations, native, _ = handlers
                 kept = None if held is None else held.files
                 nursery.start_soon(parts.gathering.run, loader.shim, kept)
@@ -453,7 +454,7 @@ def _reading_natively(options: MountOptions, core: Core) -> AbstractAsyncContext
 
 def _handlers(
     mount: _Mount,
-    parts: Parts,
+    connection: Connection,
     root: Root,
     locks: FileLocks,
     written: WrittenPages,
@@ -461,7 +462,7 @@ def _handlers(
     nursery: trio.Nursery,
 ) -> _Handlers:
     """Build the handlers of the kernel's requests. ``nursery`` watches the requests that wait."""
-    options, kernel, vfs = mount.options, mount.kernel, parts.vfs
+    options, kernel, parts, vfs = mount.options, mount.kernel, connection.parts, connection.parts.vfs
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.table.sync else 0
     timeouts = name_caching.timeouts(options.table)
@@ -503,6 +504,7 @@ def _handlers(
     nursery.start_soon(abandoned.run)
     if isinstance(fence, JobFence):
         nursery.start_soon(fence.run, abandoned.changing_users)
+    nursery.start_soon(Pauses(parts, abandoned.changing_users).run, connection.calls.service)
     if options.waits.abort_s:
         log.warning("Linux limits requests to %d s, so longer calls fail: see `shoal doctor`", options.waits.abort_s)
         native.flags |= InitFlags.REQUEST_TIMEOUT

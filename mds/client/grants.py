@@ -23,6 +23,7 @@ from shoalfs.mds.messages.grants import (
     IdRange,
     ListGrants,
     MarkRealm,
+    Urgency,
     Withdraw,
 )
 
@@ -42,6 +43,7 @@ async def allow(
     uids: Sequence[IdRange] = (),
     gids: Sequence[IdRange] = (),
     progress: Progress = lambda names: None,
+    urgency: Urgency = Urgency.SOON,
 ) -> GrantsChanged:
     """Give ``name`` the directory, or change its grant for it. The first grant of a directory walks all below it.
     Raises PosixError: ENOENT, ENOTDIR, and EXDEV if a file there has a hard link outside."""
@@ -52,22 +54,29 @@ async def allow(
     if root.ino != ROOT_INODE and not root.is_marked:
         await _make_realm(leader, root.ino, path, progress)
     grant = Grant(path, root.ino, read_only, squashes_root, tuple(uids), tuple(gids))
-    return await _change(leader, ChangeGrants(allow=Allow(name, grant)))
+    return await _change(leader, ChangeGrants(allow=Allow(name, grant), urgency=urgency))
 
 
-async def revoke(leader: LeaderFinder, name: str, path: bytes | None = None, *, forgets: bool = False) -> GrantsChanged:
+async def revoke(
+    leader: LeaderFinder,
+    name: str,
+    path: bytes | None = None,
+    *,
+    forgets: bool = False,
+    urgency: Urgency = Urgency.SOON,
+) -> GrantsChanged:
     """Withdraw the grant of ``name`` that was given for ``path``, if it has one; None: all. The name stays restricted,
     unless it ``forgets`` the name."""
     held = await grants_of(leader, name)
     roots = tuple(one.root for one in (held or Grants()).grants if path is None or one.path == normal(path))
     if path is not None and not roots:
         return GrantsChanged()
-    return await _change(leader, ChangeGrants(withdraw=Withdraw(name, roots, forgets)))
+    return await _change(leader, ChangeGrants(withdraw=Withdraw(name, roots, forgets), urgency=urgency))
 
 
-async def enforce(leader: LeaderFinder, is_enforced: bool) -> GrantsChanged:
+async def enforce(leader: LeaderFinder, is_enforced: bool, urgency: Urgency = Urgency.SOON) -> GrantsChanged:
     """See :class:`GrantPolicy`."""
-    return await _change(leader, ChangeGrants(enforce=is_enforced))
+    return await _change(leader, ChangeGrants(enforce=is_enforced, urgency=urgency))
 
 
 async def allow_cleartext(leader: LeaderFinder, networks: tuple[str, ...]) -> GrantsChanged:

@@ -2,7 +2,8 @@
 guard.
 
 A session may hold leases, locks and open files under a grant, which it would keep without another request. So a change
-ends the sessions that have used the grant. Their clients open new ones, under the new terms.
+ends the sessions that have used the grant, once they have committed (`mds/grants/pausing.py`). Their clients open new
+ones, under the new terms.
 """
 
 import errno
@@ -10,7 +11,7 @@ import logging
 import secrets
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 import trio
@@ -22,6 +23,7 @@ from shoalfs.base.limits import LISTING_BYTES_MAX
 from shoalfs.base.versions import CLEARTEXT
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants.guard import Guard
+from shoalfs.mds.grants.pausing import Pausing
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
@@ -39,13 +41,17 @@ from shoalfs.mds.messages.grants import (
     Grants,
     GrantsChanged,
     ListGrants,
+    Urgency,
 )
 from shoalfs.mds.messages.roster import REVOCATION_MS
 from shoalfs.mds.model.access import grants, roster
+from shoalfs.mds.ops.access.change_grants import change_grants
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.mds.store.write_batch import WriteBatch
 from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.service import Call, Service
 
@@ -56,6 +62,10 @@ log: Final = logging.getLogger("shoal.mds.grants")
 
 _SPREAD_S: Final = 2.5  # a change waits so long for chunkservers and clients; sessions are fenced at once
 _LOOK_S: Final = 0.02
+_LOSSES_MAX: Final = 3  # that are named
+
+Concerned = Callable[[ReadTxn], list[SessionId]]
+"""Returns the sessions that have to end, given the store after the change."""
 
 
 class GrantService:
@@ -101,7 +111,10 @@ class GrantService:
                 self._check(txn, request)
                 before = {name: grants.restrictions(txn, name) for name in _named(request)}
                 begins_to_enforce = bool(request.enforce) and not grants.load_policy(txn).is_enforced
-            ended = await self._apply(call, request, partial(self._concerned, before, begins_to_enforce))
+            keyed = msgspec.structs.replace(request, key=secrets.token_bytes(PERMIT_KEY_BYTES))
+            ended, losses = await self._prepare_and_apply(
+                call, keyed, partial(self._concerned, before, begins_to_enforce)
+            )
         if (networks := request.cleartext_networks) is None:
             log.info("%s has changed grants, which ends %d sessions", call.connection, len(ended))
         else:
@@ -115,11 +128,34 @@ class GrantService:
                 await event.wait()
             while self._behind(changes):  # noqa: ASYNC110 - they ask once a second
                 await trio.sleep(_LOOK_S)
-        return GrantsChanged(len(ended), self._behind(changes))
+        return GrantsChanged(len(ended), self._behind(changes), tuple(losses))
 
-    async def _apply(
-        self, call: Call, request: ChangeGrants, concerned: Callable[[], list[SessionId]]
-    ) -> list[trio.Event]:
+    async def _prepare_and_apply(
+        self, call: Call, request: ChangeGrants, concerned: Concerned
+    ) -> tuple[list[trio.Event], list[str]]:
+        """Returns what :meth:`_apply` does, and the losses. Raises PosixError(EBUSY), too."""
+        pausing = Pausing(self._state)
+        try:
+            while request.urgency is not Urgency.NOW and (more := self._would_end(request, concerned) - pausing.asked):
+                await pausing.prepare(more)
+                await self._leading()
+            losses = _first(pausing.losses())
+            if losses and request.urgency is Urgency.HARMLESS:
+                raise PosixError(errno.EBUSY, f"nothing was changed, because {'; '.join(losses)}")
+            return await self._apply(call, request, concerned), losses
+        except ShoalError:
+            await pausing.resume()
+            raise
+
+    def _would_end(self, request: ChangeGrants, concerned: Concerned) -> set[SessionId]:
+        """Try the change in a batch that is never saved, and so allows no range. Raises what the operation does."""
+        with self._store.read() as txn:
+            trial = WriteBatch(cast("Txn", txn))
+            version = records.FORMAT.require(txn, keys.FORMAT).cluster_version
+            change_grants(trial, Context(0, SessionId(0), cluster_version=version), request)
+            return set(concerned(trial))
+
+    async def _apply(self, call: Call, request: ChangeGrants, concerned: Concerned) -> list[trio.Event]:
         """The ``concerned`` sessions are fenced in the step in which the change is applied, also if this is cancelled.
         Returns what :meth:`_end` does for each. Raises ShoalError."""
         answered = trio.Event()
@@ -134,14 +170,14 @@ class GrantService:
             try:
                 if outcomes[0].code:
                     raise from_wire(outcomes[0].code, outcomes[0].text)
-                ended.extend(self._end(call, session) for session in concerned())
+                with self._store.read() as txn:
+                    ended.extend(self._end(call, session) for session in concerned(txn))
             except ShoalError as error:
                 errors.append(error)
             self._follow_policy()
             answered.set()
 
-        keyed = msgspec.structs.replace(request, key=secrets.token_bytes(PERMIT_KEY_BYTES))
-        self._batcher.begin(SessionId(0), [m.command_of(m.Op.CHANGE_GRANTS, keyed)], applied, failed)
+        self._batcher.begin(SessionId(0), [m.command_of(m.Op.CHANGE_GRANTS, request)], applied, failed)
         await answered.wait()
         if errors:
             raise errors[0]
@@ -168,22 +204,21 @@ class GrantService:
                 f"the certificate of {request.allow.name} is for more than the role client, so no grant would bind it",
             )
 
-    def _concerned(self, before: dict[str, Grants | None], begins_to_enforce: bool) -> list[SessionId]:
+    def _concerned(self, before: dict[str, Grants | None], begins_to_enforce: bool, txn: ReadTxn) -> list[SessionId]:
         """The sessions of names that are newly restricted, and those that have used a grant that was revoked, has
         changed, or has a new one inside. ``before``: the previous grants of the name that has changed."""
         unbound = {one.proved for one in self._service.accepted if not one.client_name}
         found = []
-        with self._store.read() as txn:
-            after = {name: grants.restrictions(txn, name) for name in before}
-            outdated = {name: _outdated(txn, name, before[name], after[name]) for name in before}
-            for session, owner in scans.session_owners(txn).items():
-                if not owner or owner in unbound or not self._state.sessions.accepts(session):
-                    continue
-                name = certificate.name_of(owner)
-                is_newly_restricted = name in before and before[name] is None and after[name] is not None
-                is_newly_restricted |= begins_to_enforce and txn.get(keys.grants(name)) is None
-                if is_newly_restricted or outdated.get(name, set()) & self._guard.used_by(session):
-                    found.append(session)
+        after = {name: grants.restrictions(txn, name) for name in before}
+        outdated = {name: _outdated(txn, name, before[name], after[name]) for name in before}
+        for session, owner in scans.session_owners(self._store.now).items():
+            if not owner or owner in unbound or not self._state.sessions.accepts(session):
+                continue
+            name = certificate.name_of(owner)
+            is_newly_restricted = name in before and before[name] is None and after[name] is not None
+            is_newly_restricted |= begins_to_enforce and txn.get(keys.grants(name)) is None
+            if is_newly_restricted or outdated.get(name, set()) & self._guard.used_by(session):
+                found.append(session)
         return found
 
     def _end(self, call: Call, session: SessionId) -> trio.Event:
@@ -245,6 +280,11 @@ def _check_networks(txn: ReadTxn, networks: ip_networks.Networks) -> None:
         ip_networks.checked(networks)
     except ValueError as error:
         raise PosixError(errno.EINVAL, str(error)) from error
+
+
+def _first(losses: list[str]) -> list[str]:
+    more = len(losses) - _LOSSES_MAX
+    return losses if more <= 0 else [*losses[:_LOSSES_MAX], f"so it is with {more} more clients"]
 
 
 def _named(request: ChangeGrants) -> set[str]:

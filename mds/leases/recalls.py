@@ -347,13 +347,20 @@ class Recalls:
 
     async def end_credits(self, session: SessionId) -> None:
         """Notify the session that a quota was set, with one attempt. If that fails, its credits are bounded."""
+        await self.ask_once(session, INVALIDATE, Invalidate(session, credits=True))
+
+    async def ask_once(
+        self, session: SessionId, method: Method[Q, A], request: Q, timeout_ms: int = RECALL_ATTEMPT_MS
+    ) -> A | None:
+        """Send a request on which no lease depends. None: the session's client has not answered, or has refused it."""
         if (link := self._links.get(session)) is None:
-            return
+            return None
         self.sent += 1
         try:
-            await link.call(INVALIDATE, Invalidate(session, credits=True), timeout_ms=RECALL_ATTEMPT_MS)
+            return (await link.call(method, request, timeout_ms=timeout_ms)).body
         except ShoalError as error:
-            log.debug("session %d has not heard of a new quota: %s", session, error)
+            log.debug("session %d has not answered %s: %s", session, method.name, error)
+            return None
 
     def _begin(self, asked: _Asked[Q, A], ended: Callable[[A | None], None]) -> None:
         """As :meth:`_call`. ``ended`` gets the result later."""

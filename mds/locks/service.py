@@ -126,6 +126,10 @@ class LeaderLocks:
         """A session that begins under this leadership has no locks to reclaim."""
         self.unreclaimed.discard(session)
 
+    def has_any(self, session: SessionId) -> bool:
+        """Whether the session holds a lock, or waits for one."""
+        return bool(self._table.count(session) or self._table.waits(session))
+
     def ended(self, session: SessionId) -> None:
         self.unreclaimed.discard(session)
         for (sid, _), parked in list(self._parked.items()):

@@ -1,14 +1,15 @@
 """Grants: what the holder of a certificate's name may do in which directory (docs/operations/access.md). Pure: data
 only."""
 
+import enum
 from typing import Annotated, Final
 
 from msgspec import Meta, field
 
-from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.ip_networks import NETWORKS_MAX
 from shoalfs.base.method import Message, Method
-from shoalfs.mds.messages.methods import CHUNKSERVER, OPERATORS
+from shoalfs.mds.messages.methods import CHUNKSERVER, MDS, OPERATORS
 from shoalfs.mds.messages.namespace import ChunksReserved
 
 NOBODY: Final = 65_534  # the user and the group of a squashed root, and of ids that no range maps
@@ -96,6 +97,14 @@ class Withdraw(Message, frozen=True):
     forgets: bool = False
 
 
+class Urgency(enum.IntEnum):
+    """How a change of grants treats the sessions that it ends (`mds/grants/pausing.py`)."""
+
+    SOON = 0  # they commit first, for a few seconds
+    HARMLESS = 1  # likewise, and it is refused with EBUSY if one would lose anything all the same
+    NOW = 2
+
+
 class ChangeGrants(Message, frozen=True):
     """Makes the changes that are not None. ``key`` is set by the leader, and used if the cluster has none yet."""
 
@@ -104,16 +113,31 @@ class ChangeGrants(Message, frozen=True):
     enforce: bool | None = None
     key: bytes = b""
     cleartext_networks: _Networks | None = None
+    urgency: Urgency = Urgency.SOON
 
 
 class GrantsChanged(Message, frozen=True):
     """The reply to a change of grants.
 
-    ``chunkservers_behind`` counts the connected chunkservers that have not confirmed the change in time.
+    ``chunkservers_behind`` counts the connected chunkservers that have not confirmed the change in time. ``losses``:
+    what ended sessions may have lost, as text for operators.
     """
 
     sessions_ended: int = 0
     chunkservers_behind: int = 0
+    losses: tuple[str, ...] = ()
+
+
+class Pause(Message, frozen=True):
+    """Have programs' changes wait until the session has ended, or for ``for_ms``; with 0 they go on. The reply comes
+    when no change is in progress any more."""
+
+    session: SessionId
+    for_ms: int
+
+
+class Paused(Message, frozen=True):
+    has_removed_files: bool = False  # programs have files open that have no name, and would end with the session
 
 
 class ListGrants(Message, frozen=True):
@@ -163,6 +187,7 @@ class ChunkRulesReply(Message, frozen=True):
 
 CHANGE_GRANTS: Final = Method(360, "grants.change", ChangeGrants, GrantsChanged, roles=OPERATORS)
 LIST_GRANTS: Final = Method(361, "grants.list", ListGrants, GrantListing, roles=OPERATORS)
+PAUSE: Final = Method(363, "client.pause", Pause, Paused, roles=frozenset({MDS}))
 GET_CHUNK_RULES: Final = Method(
     362, "grants.chunk_rules", GetChunkRules, ChunkRulesReply, roles=frozenset({CHUNKSERVER}), has_long_reply=True
 )

@@ -8,6 +8,8 @@ import random
 import re
 import shutil
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import PurePath
 
 import pytest
@@ -189,6 +191,54 @@ def test_python_client_of_a_narrowed_machine(site, top):
         assert foreign.errno == code(client.read, f"{inside(top)}/../other/small") == errno.EACCES
 
 
+def test_job_that_keeps_its_rights_loses_nothing_when_its_grant_changes(site, top):
+    name = site.machine()
+    point, stop = site.mount(name, f"subdir={inside(top)}"), threading.Event()
+    done = dict.fromkeys(("written", "appended", "created"), 0)
+
+    def work(kind):
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND * (kind == "appended")
+        with open(os.open(point / kind, flags), "wb", buffering=0) as file:
+            while not stop.wait(0.002):
+                file.write(b"%9d\n" % done[kind])
+                if kind == "created":
+                    (point / f"new-{done[kind]}").write_bytes(b"new")
+                done[kind] += 1
+            os.fsync(file.fileno())
+
+    def go_on():
+        before = dict(done)
+        wait_until(lambda: any(job.done() for job in jobs) or all(done[k] > before[k] + 30 for k in done), "progress")
+
+    with ThreadPoolExecutor() as pool:
+        jobs = [pool.submit(work, kind) for kind in done]
+        try:
+            for options in ((), ("--uids", "0-999")):
+                go_on()
+                assert site.allow(name, inside(top), *options)["sessions_ended"] == 1
+            go_on()
+        finally:
+            stop.set()
+        assert [job.result() for job in jobs] == [None] * 3
+    for kind, count in done.items():
+        assert (top / "team" / kind).read_bytes() == b"".join(b"%9d\n" % number for number in range(count))
+    assert [path.read_bytes() for path in (top / "team").glob("new-*")] == [b"new"] * done["created"]
+
+
+def test_revoke_lets_a_mount_commit_and_says_what_it_loses(site, top):
+    name = site.machine()
+    site.allow(name, inside(top))
+    point = site.mount(name, f"subdir={inside(top)}")
+    log, removed = (os.open(point / file, os.O_RDWR | os.O_CREAT) for file in ("log", "removed"))
+    os.unlink(point / "removed")
+    assert "has removed files open" in refusal(site, "allow", name, "--path", inside(top), "--read-only")
+    os.write(log, b"last line")
+    done = site.attempt("client", "revoke", name)
+    assert (done.returncode, "has removed files open" in done.stderr) == (0, True), done
+    assert (top / "team/log").read_bytes() == b"last line"
+    code(os.close, log), code(os.close, removed)
+
+
 def test_grant_is_changed_and_withdrawn_under_a_mount_that_goes_on(site, top):
     name = site.machine()
     point = site.mount(name, f"subdir={inside(top)}")
@@ -203,7 +253,10 @@ def test_grant_is_changed_and_withdrawn_under_a_mount_that_goes_on(site, top):
     with open(point / "small", "r+b") as locked, open(beside / "unsynced", "wb", buffering=0) as unsynced:
         fcntl.flock(locked, fcntl.LOCK_EX)
         unsynced.write(LARGE)
-        assert site.allow(name, inside(top), "--read-only")["sessions_ended"] == 1
+        said = refusal(site, "allow", name, "--path", inside(top), "--read-only")
+        assert re.search("nothing was changed, because .* file locks: .* --force", said), said
+        (point / "goes on").write_text("x")
+        assert site.allow(name, inside(top), "--read-only", "--force")["sessions_ended"] == 1
         with open(top / "team/small") as outside:
             fcntl.flock(outside, fcntl.LOCK_EX)
         assert code((point / "new").write_text, "x") == errno.EROFS
