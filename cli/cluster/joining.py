@@ -30,6 +30,7 @@ from shoalfs.mds.messages.roster import Enrolled, check_name
 from shoalfs.process.config import Config
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.known_hosts import KnownHosts
+from shoalfs.transport.carriers.tls_session import CIPHER_BITS_DEFAULT
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 
@@ -68,6 +69,8 @@ def join(token: JoinToken, options: MachineOptions, state: StateDir) -> Installa
     if (holder.name, holder.address) != (options.name, host):
         flags = f"--name {holder.name}" + (f" --address {holder.address}" if holder.address else "")
         raise UserError(f"this machine has an unfinished join with other options: repeat the command with {flags}")
+    if enrolled.cipher_bits > CIPHER_BITS_DEFAULT:
+        tables["tls"]["cipher"] = f"aes{enrolled.cipher_bits}"
     files = local.files
     files.write(files.ca, authority)
     if enrolled.authority_key:

@@ -132,7 +132,8 @@ def report(
     """:func:`as_json`, with the health that follows from all of these."""
     refused, ending = checked
     health = assess(found, members).with_reasons([*refused, *backups.failures(nodes.dumps)])
-    return as_json(found, members, health, links, [*ending, *backups.notes(nodes.dumps, len(members))], nodes)
+    notes = [*ending, *connections.cipher_notes(links), *backups.notes(nodes.dumps, len(members))]
+    return as_json(found, members, health, links, notes, nodes)
 
 
 async def _ask_all(

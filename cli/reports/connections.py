@@ -19,6 +19,7 @@ _CARRIERS: Final = {
     "unix": "Unix sockets",
     "verbs": "RDMA",
 }
+_NAMED_MAX: Final = 5
 _SHOWN_MAX: Final = 40  # on the screen; the JSON output has all that the servers report
 
 
@@ -68,6 +69,16 @@ def as_rows(replies: Mapping[Server, Links], own_name: str) -> list[dict[str, An
 def left_out(replies: Mapping[Server, Links]) -> int:
     """The number of connections that did not fit into the servers' reports."""
     return sum(links.left_out for links in replies.values())
+
+
+def cipher_notes(replies: Mapping[Server, Links]) -> list[str]:
+    """Name the servers that accept shorter keys than others do."""
+    most = max((links.cipher_bits for links in replies.values()), default=0)
+    weaker = sorted(server.name for server, links in replies.items() if 0 < links.cipher_bits < most)
+    more = f" and {len(weaker) - _NAMED_MAX} more" if len(weaker) > _NAMED_MAX else ""
+    remedy = f'set cipher = "aes{most}" in [tls] there, and restart them'
+    names = ", ".join(weaker[:_NAMED_MAX])
+    return [f"unlike other servers, these accept keys below {most} bits: {names}{more}: {remedy}"] if weaker else []
 
 
 def summary(rows: Sequence[Mapping[str, Any]], left_out: int) -> str:

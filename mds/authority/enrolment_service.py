@@ -129,7 +129,7 @@ class EnrolmentService:
             await client.remove(Token, ident)
         log.info("%s joins as %s, with token %s", machine.name, machine.role, ident)
         certificate = self._sign(_holder(machine, request.public_key), now_s)
-        return Enrolled(certificate, self._key if machine.role == "metadata" else b"")
+        return Enrolled(certificate, self._key if machine.role == "metadata" else b"", self._carriers.cipher_bits)
 
     async def _renew(self, call: Call, request: Proof, payload: memoryview) -> Enrolled:
         certified, public_key = self._proved(request, RENEW_CERTIFICATE)

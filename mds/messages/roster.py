@@ -147,6 +147,7 @@ class Enrol(Message, frozen=True):
 class Enrolled(Message, frozen=True):
     certificate: bytes
     authority_key: bytes = b""  # for a metadata machine
+    cipher_bits: int = 0  # the shortest key that this node accepts, which a machine that joins takes over; 0: unknown
 
 
 class Proof(Message, frozen=True):

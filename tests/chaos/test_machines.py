@@ -101,6 +101,24 @@ def test_client_token_warns_of_full_access_and_readmit_keeps_grants(make_machine
     assert server.attempt("shoal cluster token create client").stderr == ""
 
 
+def test_server_that_joins_later_gets_the_cipher_and_status_names_one_without_it(make_machines):
+    a, b = make_machines("a", "b")
+    a.run("shoal cluster init --disk /srv/disk1 --replicas 1")
+    a.run("""sed -i '/^\\[tls\\]/a cipher = "aes256"' /etc/shoalfs/shoal.toml""")
+    a.run("shoal cluster stop && shoal cluster start")
+    b.run(f"{a.run('shoal cluster token create storage').strip()} --disk /srv/disk1")
+
+    def takes(suite):
+        address = a.json("shoal target list")[-1]["address"].removeprefix("tcp:")
+        probe = f"openssl s_client -connect {address} -tls1_3 -ciphersuites {suite} </dev/null"
+        return f"Cipher is {suite}" in a.attempt(probe).stdout
+
+    assert (takes("TLS_AES_256_GCM_SHA384"), takes("TLS_AES_128_GCM_SHA256")) == (True, False)
+    assert "accept keys" not in a.attempt("shoal status").stdout
+    b.run("sed -i /^cipher/d /etc/shoalfs/shoal.toml && shoal cluster stop && shoal cluster start")
+    eventually(lambda: "accept keys below 256 bits: b:" in a.attempt("shoal status").stdout, "status names it")
+
+
 def test_interrupted_replace_and_rejoin_can_be_finished(make_machines):
     a, b = make_machines("a", "b")
     b.run(a.run("shoal cluster init --disk /srv/disk1 --replicas 1"))

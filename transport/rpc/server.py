@@ -46,6 +46,7 @@ async def serve(
     room = PayloadBudget(PAYLOAD_IN_FLIGHT_BYTES_MAX, service.further_bytes)
     counters, limit, served = service.counters, service.limit, set[Connection]()
     limit.most = connections_max()
+    service.cipher_bits = carriers.cipher_bits if carriers.has_tls else service.cipher_bits
 
     async def serve_one(connection: Connection, name: str) -> None:
         await _serve_connection(connection, name, service)

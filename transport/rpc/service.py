@@ -75,6 +75,7 @@ class Service:
         self.limit = ConnectionLimit(self.counters)
         self.revoked: frozenset[str] = frozenset()
         self.needs_roles = False
+        self.cipher_bits = 0  # as in Links
         self.cleartext = Cleartext()
         self.gate: CrowdGate | None = None  # of a server that has timers to keep
         self.adopter: Adopter | None = None
@@ -165,7 +166,7 @@ class Service:
                 first.counters.update({name: first.counters[name] + count for name, count in status.counters.items()})
             elif len(statuses) < LINKS_REPORTED_MAX:
                 statuses.append(status)
-        return Links(tuple(statuses), left_out)
+        return Links(tuple(statuses), left_out, self.cipher_bits)
 
     async def _activity(self, call: Call, request: GetActivity, payload: memoryview) -> Activity:
         return activity.report(call.connection, self.accepted, self.collect(), pauses=request.pauses)

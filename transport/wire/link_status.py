@@ -43,10 +43,12 @@ class LinkStatus(Message, frozen=True):
 
 
 class Links(Message, frozen=True):
-    """A server's open connections. ``left_out`` is how many more than LINKS_REPORTED_MAX there are."""
+    """A server's open connections. ``left_out`` is how many more than LINKS_REPORTED_MAX there are.
+    ``cipher_bits``: the shortest key that it accepts; 0: it has no TLS, or does not say."""
 
     links: tuple[LinkStatus, ...]
     left_out: int = 0
+    cipher_bits: int = 0
 
 
 class GetActivity(Message, frozen=True):
