@@ -123,8 +123,16 @@ class MdsOptions:
 
     @property
     def pool(self) -> Pool:
-        """The first pool of a new filesystem."""
-        return Pool(PoolId(1), "default", self.table.replicas, self.table.acknowledgements)
+        """The first pool of a new filesystem. Up to 0.9.0 a configuration without ``replicas`` has made one copy."""
+        return Pool(PoolId(1), "default", self.table.replicas or 1, self.table.acknowledgements)
+
+    def check_may_found(self) -> None:
+        """Raise UserError unless the number of copies was chosen: no default suits both one disk and a cluster."""
+        if self.table.replicas is None:
+            raise UserError(
+                f"mds: {self.data_dir}: a new cluster needs mds.replicas: set it to 2, or give --replicas 2; with 1, "
+                "a lost disk loses files"
+            )
 
     @property
     def layout(self) -> Layout:
@@ -141,6 +149,8 @@ async def run(
     os.makedirs(directory, mode=0o700, exist_ok=True)
     if not (directory / STORE).exists():
         (await carriers.listen(options.listen)).close()  # a start that is refused leaves no filesystem behind
+        if joined_number(directory) is None:
+            options.check_may_found()
     status = _StartedOnce(task_status)
     while True:
         try:
@@ -263,6 +273,7 @@ def _cluster_id(store: LmdbStore, options: MdsOptions) -> bytes:
     if made is None:
         if not options.cluster_id and len(options.table.peers) > 1:
             raise UserError("mds: cluster.id: several nodes need the same one: set it to 32 hex digits on all of them")
+        options.check_may_found()
         return options.cluster_id or secrets.token_bytes(CLUSTER_ID_BYTES)
     if options.cluster_id not in (b"", made.cluster_id):
         raise UserError(

@@ -107,9 +107,9 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     store_bytes_max: ByteSize = ByteSize(STORE_BYTES_MAX_DEFAULT)
     """Maximum size of the metadata store. Once it is 90 % full, nothing new can be created. Must be the same on all
     nodes."""
-    replicas: Annotated[int, Meta(ge=1, le=8)] = 1
-    """Copies of each chunk in the pool `default`. The default is for a file written by hand: `shoal up` and `shoal
-    cluster init` write 2 unless they get `--replicas`, and `shoal up` writes 1 if it starts a single chunkserver."""
+    replicas: Annotated[int, Meta(ge=1, le=8)] | None = None
+    """Copies of each chunk in the pool `default`. A new cluster needs it. `shoal up` and `shoal cluster init` write 2
+    unless they get `--replicas`, and `shoal up` writes 1 if it starts a single chunkserver."""
     min_ack: Annotated[int, Meta(ge=0, le=8)] = 0
     """Copies that must be stored before a write is committed. 0: half of `replicas`, rounded up."""
     chunk_bytes: ByteSize = ByteSize(CHUNK_BYTES_DEFAULT)
@@ -157,7 +157,7 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     (docs/operations/monitoring.md). Empty: metrics are not served."""
 
     def __post_init__(self) -> None:
-        if self.min_ack > self.replicas:
+        if self.replicas is not None and self.min_ack > self.replicas:
             raise ValueError(f"min_ack is {self.min_ack}, more than replicas = {self.replicas}")
         if not CHUNK_BYTES_MIN <= self.chunk_bytes <= CHUNK_BYTES_MAX or self.chunk_bytes % BLOCK_BYTES:
             raise ValueError("chunk_bytes: expected 64KiB to 64MiB, a multiple of 64KiB")
@@ -173,7 +173,7 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     @property
     def acknowledgements(self) -> int:
         """How many replicas must be stored before a commit; ``min_ack`` with its default worked out."""
-        return self.min_ack or self.replicas - self.replicas // 2
+        return self.min_ack or ((self.replicas or 1) + 1) // 2
 
 
 class TargetTable(_Table, frozen=True, kw_only=True):
@@ -335,7 +335,8 @@ class TlsTable(_Table, frozen=True, kw_only=True):
     """Private key of this machine."""
     cipher: Literal["aes128", "aes256"] = "aes128"
     """Connections use AES-128, which takes less processor time, unless one of their ends has `aes256`. Such a process
-    accepts no key of less than 256 bits. Set it on all servers to cover a whole cluster."""
+    accepts no key of less than 256 bits from the cluster's other processes. Set it on all servers to cover a whole
+    cluster; machines that join later get it. It does not apply to the HTTPS of the S3 gateway and the web page."""
 
     def __post_init__(self) -> None:
         if any((self.ca, self.cert, self.key)) and not all((self.ca, self.cert, self.key)):

@@ -141,7 +141,8 @@ def start_nodes(stack: ExitStack, shoal: Path, root: Path, count: int) -> dict[i
         (config := root / f"{node}.toml").write_text(
             f'[cluster]\nid = "{CLUSTER.hex()}"\n'
             f'[tls]\nca = "{root}/ca.pem"\ncert = "{root}/metadata.pem"\nkey = "{root}/metadata.key"\n'
-            f'[mds]\nnode = {node}\nlisten = "{address}"\ndata_dir = "{root}/{node}"\npeers = {{ {peers} }}\n'
+            "[mds]\nreplicas = 1\n"
+            f'node = {node}\nlisten = "{address}"\ndata_dir = "{root}/{node}"\npeers = {{ {peers} }}\n'
             "session_ttl_ms = 20000\n"
         )
         with open(root / "log", "ab") as log:

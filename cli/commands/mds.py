@@ -46,7 +46,7 @@ def run(
     listen: ListenOption = None,
     data_dir: DataDirOption = None,
     replicas: Annotated[
-        int | None, typer.Option(help="Copies of each chunk; applies only when a new cluster is created.")
+        int | None, typer.Option(help="Copies of each chunk, which a new cluster needs; default: mds.replicas.")
     ] = None,
 ) -> None:
     """Run a metadata node in the foreground, until SIGTERM.
@@ -113,12 +113,13 @@ def rebuild(
     ],
     config: ConfigOption = None,
     data_dir: DataDirOption = None,
-    replicas: Annotated[int | None, typer.Option(help="Copies of each chunk.")] = None,
+    replicas: Annotated[int | None, typer.Option(help="Copies of each chunk; default: mds.replicas.")] = None,
 ) -> None:
     """Recover files from chunks when all metadata and dumps are lost. They appear in /lost+found, without names and
     owners; small files are lost. Nothing is deleted from the chunkservers until `shoal gc release`."""
     chosen = load(config, {"mds.data_dir": data_dir, "mds.replicas": replicas})
     options = server_options(chosen)
+    options.check_may_found()
     found = salvage.Headers()
     for name in headers:
         try:

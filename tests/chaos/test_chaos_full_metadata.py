@@ -43,7 +43,7 @@ class Node:
 
     def configure(self, store_bytes_max: str) -> None:
         address = f"unix:{self.root}/mds.sock"
-        mds = {"listen": address, "data_dir": str(self.data_dir), "inline_bytes": 65_000}
+        mds = {"listen": address, "data_dir": str(self.data_dir), "inline_bytes": 65_000, "replicas": 1}
         mds["store_bytes_max"] = store_bytes_max
         self.config.write_text(render({"mds": mds, "mount": {"mds": [address]}}))
 

@@ -149,7 +149,9 @@ def test_lost_disk_and_foreign_log_are_refused_by_the_group(group: MdsGroup, nem
     data = follower.root / "mds"
     # The log of another cluster in its place.
     other = group.root / "other.toml"
-    other.write_text(f'[cluster]\nid = "{"ab" * 16}"\n[mds]\nnode = 9\nlisten = "unix:{group.root}/o.sock"\n')
+    other.write_text(
+        f'[cluster]\nid = "{"ab" * 16}"\n[mds]\nreplicas = 1\nnode = 9\nlisten = "unix:{group.root}/o.sock"\n'
+    )
     shutil.move(data, follower.root / "kept")
     stranger = follower.start(
         [*_shoal(), "mds", "run", "--config", other, "--data-dir", data], group.root / "stranger.log"

@@ -20,7 +20,9 @@ class Group(Nodes):
     def configure(self, name: str, *founders: str) -> None:
         number = "abc".index(name) + 1
         peers = ", ".join(f'{"abc".index(peer) + 1} = "{self.address(peer)}"' for peer in founders)
-        text = f'[cluster]\nid = "{CLUSTER}"\n[mds]\nnode = {number}\n' + (f"peers = {{ {peers} }}\n" if peers else "")
+        text = f'[cluster]\nid = "{CLUSTER}"\n[mds]\nreplicas = 1\nnode = {number}\n' + (
+            f"peers = {{ {peers} }}\n" if peers else ""
+        )
         (self.root / f"{name}.toml").write_text(text)
 
     def run(self, *names: str) -> None:
@@ -131,6 +133,19 @@ def test_who_joined_before_a_restore_is_told_to_join_again(group: Group) -> None
     os.rename(group.root / "b", group.root / "b.aside")
     group.start("b", "join", "--mds", group.address("a"))
     wait_for(group, voting(1, 2), "b votes again")
+
+
+def test_a_new_cluster_needs_replicas_and_an_existing_one_does_not(group: Group) -> None:
+    group.configure("a")
+    config, data_dir = group.root / "a.toml", group.root / "a"
+    config.write_text(config.read_text().replace("replicas = 1\n", ""))
+    done = shoal("mds", "run", "--config", config, "--listen", f"unix:{group.root}/a.sock", "--data-dir", data_dir)
+    assert (done.returncode, "a new cluster needs mds.replicas" in done.stderr) == (2, True), done.stderr
+    assert not (data_dir / "store").exists()
+    for options in (("--replicas", "2"), ()):
+        group.start("a", "run", "--config", str(config), *options)
+        wait_for(group, voting(1), "a leads")
+        group.stop("a")
 
 
 def test_a_first_start_that_is_refused_leaves_no_filesystem(group: Group) -> None:

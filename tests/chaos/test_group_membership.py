@@ -43,6 +43,8 @@ class Nodes:
         return f"unix:{self.root}/{name}.sock"
 
     def start(self, name: str, command: str, *arguments: str) -> None:
+        if command == "run" and "--config" not in arguments:
+            arguments += ("--replicas", "1")
         with open(self.root / f"{name}.log", "ab") as log:
             self.processes[name] = subprocess.Popen(
                 [*SHOAL, command, "--listen", self.address(name), "--data-dir", str(self.root / name), *arguments],
@@ -141,7 +143,9 @@ async def test_one_node_becomes_three_and_a_dead_one_is_replaced(nodes: Nodes) -
         shutil.rmtree(nodes.root / "d")
         founders = f'{{ 1 = "{nodes.address("a")}", 2 = "{nodes.address("b")}", 4 = "{nodes.address("d")}" }}'
         cluster = next(line for line in nodes.log("b").splitlines() if "joining cluster" in line).split()[-4]
-        (nodes.root / "d.toml").write_text(f'[cluster]\nid = "{cluster}"\n[mds]\nnode = 4\npeers = {founders}\n')
+        (nodes.root / "d.toml").write_text(
+            f'[cluster]\nid = "{cluster}"\n[mds]\nreplicas = 1\nnode = 4\npeers = {founders}\n'
+        )
         nodes.start("d", "run", "--config", str(nodes.root / "d.toml"))
         assert nodes.processes.pop("d").wait(90.0) == 2
         assert "node 4 has lost the log that the group knows it by" in nodes.log("d")

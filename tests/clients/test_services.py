@@ -85,7 +85,7 @@ def configure(root, log_format="json", **of_mds):
     mds = f"unix:{root}/m.sock"
     tables = {
         "log": {"format": log_format},
-        "mds": {"listen": mds, "data_dir": f"{root}/mds", "metrics": f"{own_host()}:19800", **of_mds},
+        "mds": {"listen": mds, "replicas": 1, "data_dir": f"{root}/mds", "metrics": f"{own_host()}:19800", **of_mds},
         "chunkserver": {"listen": f"unix:{root}/c.sock", "mds": [mds], "targets": [{"path": f"{root}/disk"}]},
         "mount": {"mds": [mds]},
     }

@@ -24,7 +24,7 @@ def source(tmp_path: Path):
     """A metadata node, which is enough for small files."""
     address = f"unix:{tmp_path}/mds.sock"
     config = tmp_path / "mds.toml"
-    config.write_text(render({"mds": {"listen": address, "data_dir": str(tmp_path / "metadata")}}))
+    config.write_text(render({"mds": {"listen": address, "data_dir": str(tmp_path / "metadata"), "replicas": 1}}))
     node = Starting("mds", ["mds", "run", "--config", str(config)], str(tmp_path / "log"))
     node.wait_ready(START_S)
     yield address

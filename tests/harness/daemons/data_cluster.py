@@ -41,7 +41,7 @@ class DataCluster:
         self.mds: subprocess.Popen[bytes] | None = None
         self.mount: subprocess.Popen[bytes] | None = None
         self.others: dict[Path, subprocess.Popen[bytes]] = {}
-        self._mds = {"listen": self.address, "data_dir": str(self.root / "mds"), **mds}
+        self._mds = {"listen": self.address, "data_dir": str(self.root / "mds"), "replicas": 1, **mds}
         self._mount = {"mds": [self.address], **NEW_CLUSTER, **mount}
         self.write_configurations()
 

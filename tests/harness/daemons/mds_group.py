@@ -48,7 +48,7 @@ class MdsGroup:
             return text + f"[mount]\nmds = {json.dumps(self.addresses)}\n"
         peers = ", ".join(f'{number} = "{address}"' for number, address in enumerate(self.addresses, 1))
         return text + (
-            f'[mds]\nnode = {host.number}\nlisten = "tcp:{host.address}:{PORT}"\n'
+            f'[mds]\nreplicas = 1\nnode = {host.number}\nlisten = "tcp:{host.address}:{PORT}"\n'
             f'data_dir = "{host.root}/mds"\npeers = {{ {peers} }}\n'
         )
 

@@ -41,7 +41,7 @@ def test_origin_is_option_then_file_then_default(file):
     assert found["log.level"] == ("error", "--log-level or SHOAL_LOG_LEVEL")
     assert found["mds.node"] == (1, str(file))
     assert found["mds.chunk_bytes"] == (1 << 20, str(file))
-    assert found["mds.replicas"] == (1, "default")
+    assert found["mds.min_ack"] == (0, "default")
 
 
 @pytest.mark.parametrize(
