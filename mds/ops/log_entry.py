@@ -34,7 +34,9 @@ An entry is a version byte, then msgpack. Each version adds something to the one
        dump; CHANGE_GRANTS stores the networks for cleartext; all garbage has its size; REAP marks a file that it
        has partly removed; a step that is older than its directory's ctime keeps that, and still moves the mtime
 19     the trash records the removing process, keeps every name of a hard link (rows `u`), and notes early purges;
-       each of its entries has a microsecond of its own; PURGE_OWN
+       each of its entries has a microsecond of its own; PURGE_OWN;
+       quotas count open files in the trash (rows `h`) and large extended attributes, keep hard links within their
+       tree, and refuse no promised change
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later

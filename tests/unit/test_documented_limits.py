@@ -15,8 +15,7 @@ from shoalfs.fs.holder import restart_policy
 from shoalfs.mds.leader import background_plan, group_commit, peer_pace
 from shoalfs.mds.leases import directory_leases, fair_share, session_table
 from shoalfs.mds.locks.service import LOCKS_PER_SESSION_MAX
-from shoalfs.mds.messages import acl, grants, history, jobs
-from shoalfs.mds.model import quota
+from shoalfs.mds.messages import FREE_XATTR_BYTES, acl, grants, history, jobs
 from shoalfs.mds.ops.cluster.create_pool import POOLS_MAX
 from shoalfs.mds.ops.namespace.setxattr import XATTR_TOTAL_BYTES_MAX
 from shoalfs.mds.ops.session.open_session import SESSIONS_MAX
@@ -105,10 +104,7 @@ STATED = {
         f"{restart_policy.ENDS_MAX} servers end within",
     ],
     "operations/quotas.md": [
-        (
-            f"at most {size(quota.OVERDRAFT_WITH_CREDIT_BYTES + b.LARGE_CREDIT_BYTES_MAX)} and "
-            f"{quota.OVERDRAFT_FILES:,} files beyond the limit"
-        ),
+        f"more than {size(FREE_XATTR_BYTES)} of them",
         f"buffer up to {size(b.QUOTA_CREDIT_BYTES)} of other writes",
     ],
     "operations/teams.md": [
