@@ -32,6 +32,7 @@ from shoalfs.client.read_many import held, prefetch, read_many
 from shoalfs.client.shared import Shared
 from shoalfs.client.status import Entry, FileStatus, Status
 from shoalfs.client.write_many import write_many
+from shoalfs.fs.vfs.removals import Process, new_process
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
@@ -66,6 +67,7 @@ class AsyncClient:
         self.shared = shared
         self._vfs = shared.vfs
         self._meter = shared.meter
+        self._remover: Process | None = None  # as the trash records it; None: this process
 
     def as_user(self, uid: int, gid: int, groups: Iterable[int] = ()) -> "AsyncClient":
         """The same client with the rights of another user."""
@@ -372,13 +374,13 @@ class AsyncClient:
     async def unlink(self, path: Path) -> None:
         with os_errors(path):
             place = await self._old_name(path)
-            await self._vfs.unlink(self.user, place.parent.ino, place.name)
+            await self._vfs.unlink(self.user, place.parent.ino, place.name, self._remover)
 
     @metered(changes=1)
     async def rmdir(self, path: Path) -> None:
         with os_errors(path):
             place = await self._old_name(path)
-            await self._vfs.rmdir(self.user, place.parent.ino, place.name)
+            await self._vfs.rmdir(self.user, place.parent.ino, place.name, self._remover)
 
     async def remove_tree(self, path: Path) -> None:
         """Remove a directory with everything in it. Raises NotADirectoryError for a symlink, also to a directory.
@@ -391,14 +393,15 @@ class AsyncClient:
         with suppress(FileNotFoundError):
             if (await self.stat(root, follow_symlinks=False)).is_symlink:
                 raise NotADirectoryError(errno.ENOTDIR, "a symlink: remove it with unlink", path)
-        directories = []
+        directories, remover = [], copy.copy(self)
+        remover._remover = new_process(b"remove_tree", is_command=True)
         async with aclosing(self.walk(root)) as tree:
             async for directory, entries in tree:
                 directories.append(directory)
                 files = [directory + b"/" + entry.raw_name for entry in entries if not entry.status.is_dir]
-                await do_each(self.unlink, files, AT_A_TIME)
+                await do_each(remover.unlink, files, AT_A_TIME)
         for directory in reversed(directories):
-            await self.rmdir(directory)
+            await remover.rmdir(directory)
 
     @metered(changes=1)
     async def rename(self, path: Path, new_path: Path, *, replace: bool = True) -> None:
@@ -486,6 +489,8 @@ def rooted(files: AsyncClient, ino: int) -> AsyncClient:
 
 @metered()
 async def _page(client: AsyncClient, request: m.ReadDir) -> m.Listing:
+    if not request.cookie:
+        client.shared.vfs.removals.listed(request.ino)
     return await client.shared.metadata.readdir(request)
 
 

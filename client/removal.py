@@ -9,7 +9,7 @@ import os
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -25,6 +25,7 @@ from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import do_each, os_errors
 from shoalfs.client.mounted.client import MountClient, local_path
 from shoalfs.client.mounted.system_calls import closed_after, in_thread
+from shoalfs.fs.vfs.removals import Process, new_process
 from shoalfs.host import mountinfo
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
@@ -38,7 +39,8 @@ class Report:
     """Counts what a removal does, and passes it on.
 
     ``on_failure`` gets a path relative to the tree, and the reason. The directories above it stay, and are not
-    reported. ``is_dry``: nothing is removed, and the counts are those that the permissions let one expect.
+    reported. ``is_dry``: nothing is removed, and the counts are those that the permissions let one expect. For the
+    trash, all that one report counts is one removal.
     """
 
     on_removed: Callable[[int], None]
@@ -47,6 +49,7 @@ class Report:
     files: int = 0
     directories: int = 0
     failed: int = 0
+    process: Process = field(default_factory=partial(new_process, b"shoal rm", is_command=True))
 
     def removed(self, count: int, *, is_dir: bool = False) -> None:
         self.directories += count * is_dir
@@ -121,6 +124,7 @@ class _Removal:
     def __init__(self, client: AsyncClient, report: Report) -> None:
         self._shared, self._who = client.shared, client.user
         self._report = report
+        self._removals = client.shared.vfs.removals
         self._to_list: list[_Directory] = []  # the deepest last, which bounds it by the tree's depth
 
     async def run(self, parent: m.Inode, name: bytes, inode: m.Inode) -> None:
@@ -138,6 +142,7 @@ class _Removal:
         return _Directory(above, name, path, inode, listing)
 
     async def _remove_page(self, directory: _Directory) -> None:
+        self._removals.listed(directory.inode.ino)
         try:
             page = await self._shared.metadata.readdir(directory.next_page)
         except PosixError as error:
@@ -172,7 +177,8 @@ class _Removal:
         session, parent = self._shared.session, directory.inode.ino
         with suppress(PosixError):
             while files and session.takes_steps and session.room.takes_tree_steps and not session.room.is_store_full:
-                steps = [_step(m.Unlink(self._who, parent, one.name), one.inode.ino) for one in files]
+                removal = self._removals.of(parent, self._report.process)
+                steps = [_step(m.Unlink(self._who, parent, one.name, removal=removal), one.inode.ino) for one in files]
                 await self._shared.meter.use(changes=len(steps))
                 outcomes = (await session.mutate(m.Op.STEPS, m.Steps(tuple(steps)), m.Stepped)).outcomes
                 self._report.removed(done := sum(not outcome.code for outcome in outcomes))
@@ -195,7 +201,8 @@ class _Removal:
             else:
                 await self._shared.meter.use(changes=1)
                 op, request = (m.Op.RMDIR, m.Rmdir) if inode.is_dir else (m.Op.UNLINK, m.Unlink)
-                await session.mutate(op, request(who, parent.inode.ino, name), m.Unlinked)
+                removal = self._removals.of(parent.inode.ino, self._report.process)
+                await session.mutate(op, request(who, parent.inode.ino, name, removal=removal), m.Unlinked)
         except PosixError as error:
             parent.stays |= self._report.refused(path, error, unlisted)
         else:

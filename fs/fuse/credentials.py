@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from shoalfs.fs.base.thread_state import off_loop
+from shoalfs.fs.fuse.processes import Processes
 from shoalfs.mds.messages import Credentials
 
 GROUPS_MAX: Final = 1024  # supplementary groups in one request; Linux allows 65,536, NFS sends 16
@@ -44,10 +45,11 @@ class CredentialsCache:
     """Makes :class:`Credentials` from the uid, gid and pid of a FUSE request.
 
     ``groups_of(pid)`` returns the supplementary groups, and raises OSError if the process has ended; it is called in
-    another thread. ``clock`` returns seconds.
+    another thread. ``clock`` returns seconds. ``processes`` finds the caller's process, which only a removal needs.
     """
 
     def __init__(self, groups_of: Callable[[int], set[int]], clock: Callable[[], float]) -> None:
+        self.processes = Processes(clock)
         self._groups_of = groups_of
         self._clock = clock
         self._known: OrderedDict[tuple[int, int, int], tuple[float, Credentials]] = OrderedDict()

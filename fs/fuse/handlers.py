@@ -127,6 +127,7 @@ class Operations(pyfuse3.Operations):
         self._vfs = vfs
         self._locks = locks
         self._credentials = credentials
+        self._process = credentials.processes.of
         self._timeouts = timeouts
 
     def init(self) -> None:
@@ -332,13 +333,13 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def unlink(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
-        await self._vfs.unlink(await self._who(ctx), self._ino(parent), name)
+        await self._vfs.unlink(await self._who(ctx), self._ino(parent), name, await self._process(ctx.pid))
         await self._bursts.changed(ctx.pid, self._ino(parent))
         self._vfs.changed(self._ino(parent))
 
     @_handler
     async def rmdir(self, parent: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:
-        await self._vfs.rmdir(await self._who(ctx), self._ino(parent), name)
+        await self._vfs.rmdir(await self._who(ctx), self._ino(parent), name, await self._process(ctx.pid))
         await self._bursts.changed(ctx.pid, self._ino(parent))
         self._vfs.changed(self._ino(parent))
 

@@ -58,6 +58,7 @@ class PromptOps:
         self._shim = shim
         self._vfs = vfs
         self._who = credentials.cached
+        self._process = credentials.processes.cached
         self._late = vfs.files.late.files  # changes have to wait for these
         self._fence = fence
         self._bursts = bursts
@@ -107,17 +108,18 @@ class PromptOps:
         """As :meth:`_one`, with those that follow in the same directory."""
         _, _, node, uid, gid, pid, _ = first
         self._listed = None
-        who = self._who(pid, uid, gid)
-        if who is None or not self._may_change(pid):
+        who, process = self._who(pid, uid, gid), self._process(pid)
+        if who is None or process is None or not self._may_change(pid):
             return first
         if (run := self._vfs.begin_unlinks(who, self._ino(node))) is None:
             return first
         request: RawRequest | None = first
+        removal = self._vfs.removals.of(self._ino(node), process)
         unlink, reply, timed, place = run.unlink, self._shim.reply_and_peek, self._timed, first[2:6]
         try:
             while request is not None and request[0] == _UNLINK and request[2:6] == place:
                 began_s = perf_counter()
-                if (began_s > until_s and request is not first) or (at_ns := unlink(request[-1][:-1])) is None:
+                if (began_s > until_s and request is not first) or (at_ns := unlink(request[-1][:-1], removal)) is None:
                     break
                 if timed is not None:
                     timed(_UNLINK, perf_counter() - began_s)
@@ -146,7 +148,7 @@ class PromptOps:
         self._listed = None
         if not self._may_change(pid) or (who := self._who(pid, uid, gid)) is None:
             return None
-        if not self._vfs.rmdir_now(who, self._ino(node), body[:-1]):
+        if (process := self._process(pid)) is None or not self._vfs.rmdir_now(who, self._ino(node), body[:-1], process):
             return None
         self._bursts.count(pid)
         return b""

@@ -54,7 +54,7 @@ class UnlinkRun:
         self._removed: dict[bytes, m.Inode] = {}
         self._steps: list[m.Step] = []
 
-    def unlink(self, name: bytes) -> int | None:
+    def unlink(self, name: bytes, removal: m.Removal | None = None) -> int | None:
         """The time of the change. None: the run does not take it. The leases must not have expired."""
         ino, cache, queue, removed = self._names.get(name), self._cache, self._queue, self._removed
         if ino is None or ino not in cache.writes or (inode := cache.inode(ino)) is None:
@@ -68,7 +68,8 @@ class UnlinkRun:
         self._handles.invalidator.attributes(ino)  # without these it does not answer for the name either
         self._at_ns = at_ns = max(self._now_ns(), self._at_ns + 1, inode.ctime_ns + 1)
         removed[name] = inode = replace(inode, nlink=0, ctime_ns=at_ns)
-        self._steps.append(step := step_of(_UNLINK, m.Unlink(self._who, self._directory.ino, name), ino, at_ns))
+        request = m.Unlink(self._who, self._directory.ino, name, removal=removal)
+        self._steps.append(step := step_of(_UNLINK, request, ino, at_ns))
         self._records.put(queue.last + len(removed), RecordedStep(step, (inode, self._directory)))
         self._records.commit()
         return at_ns

@@ -32,6 +32,7 @@ from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 from shoalfs.fs.vfs.link_targets import LinkTargets
 from shoalfs.fs.vfs.open_files import Caching, OpenFiles
 from shoalfs.fs.vfs.outsiders import Outsiders
+from shoalfs.fs.vfs.removals import Process, Removals
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.still_directories import StillDirectories
 from shoalfs.fs.vfs.trash_requests import TrashRequests
@@ -62,6 +63,7 @@ class Vfs:
         self.trash = trash = TrashRequests(core.metadata, pending)
         self.xattrs = Xattrs(core.metadata, pending, derived, trash, attributes.seen, files.commit_written)
         self.repeats = RepeatedAnswers(core.handles, attributes)
+        self.removals = Removals(core.metadata.now_ns)
         self.still = StillDirectories(core.metadata)
         self.outsiders = outsiders
         self.replies = core.metadata.replies
@@ -135,9 +137,9 @@ class Vfs:
         link = partial(self.attributes.change, m.Op.LINK, request)
         return await again_after_trim(link, partial(self._metadata.getattr, ino))
 
-    async def unlink(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
-        """Remove the name of a file, and return its inode as it is afterwards."""
-        request = await self._pending.credits.removal(m.Unlink(who, parent, name))
+    async def unlink(self, who: m.Credentials, parent: InodeId, name: bytes, by: Process | None = None) -> m.Inode:
+        """Remove the name of a file, and return its inode as it is afterwards. ``by`` None: this process."""
+        request = await self._pending.credits.removal(m.Unlink(who, parent, name, removal=self.removals.of(parent, by)))
         removed = await self._pending.change_name(request)
         if removed is None:
             async with self.files.unlinked_here(who, parent, name):
@@ -151,9 +153,9 @@ class Vfs:
         """Begin a run of unlinks in the directory. Returns None if each needs :meth:`unlink`."""
         return self._pending.begin_unlinks(who, parent)
 
-    async def rmdir(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
+    async def rmdir(self, who: m.Credentials, parent: InodeId, name: bytes, by: Process | None = None) -> m.Inode:
         """Remove an empty directory, and return its inode as it is afterwards."""
-        request = m.Rmdir(who, parent, name)
+        request = m.Rmdir(who, parent, name, self.removals.of(parent, by))
         removed = await self._pending.change_name(request)
         if removed is None:
             removed = (await self._metadata.mutate(m.Op.RMDIR, request, m.Unlinked)).inode
@@ -161,9 +163,9 @@ class Vfs:
         self.files.removed(removed)
         return self.attributes.seen(removed)
 
-    def rmdir_now(self, who: m.Credentials, parent: InodeId, name: bytes) -> bool:
+    def rmdir_now(self, who: m.Credentials, parent: InodeId, name: bytes, by: Process | None = None) -> bool:
         """Remove a directory without waiting. Returns False if that is not possible: then use :meth:`rmdir`."""
-        if (removed := self._pending.remove_now(m.Rmdir(who, parent, name))) is not None:
+        if (removed := self._pending.remove_now(m.Rmdir(who, parent, name, self.removals.of(parent, by)))) is not None:
             self.trash.removed(removed.ino)
             self.files.removed(removed)
         return removed is not None
@@ -286,6 +288,7 @@ class Vfs:
     def opendir(self, who: m.Credentials, ino: InodeId, flags: int = os.O_DIRECTORY, thread: int = 0) -> int:
         """Begin a listing, and return its handle."""
         number = self.listings.open(who, ino)
+        self.removals.listed(ino, thread, number)
         if not flags & os.O_DIRECTORY:
             self.still.open(number, ino, thread)
         return number
@@ -354,6 +357,7 @@ class Vfs:
 
     def releasedir(self, number: int) -> None:
         self.still.close(number)
+        self.removals.closed(number, was_listing=True)
         self.listings.close(number)
         self.replies.listing_continued(number)
 
@@ -364,6 +368,7 @@ class Vfs:
     async def fsyncdir(self, number: int) -> None:
         """Commit the pending files of the directory, and all earlier changes of names."""
         listing = self.listings.get(number)
+        self.removals.closed(number, was_listing=False)
         await self._pending.sync_directory(listing, listing.ino)
 
     async def syncfs(self) -> None:

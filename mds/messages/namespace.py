@@ -8,6 +8,7 @@ import msgspec
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.records import FREE_XATTR_BYTES, ClusterMap, Credentials, Extent, Inode, Receipt
+from shoalfs.mds.messages.trash import Removal
 
 
 class Entry(Message, frozen=True):
@@ -164,6 +165,7 @@ class Unlink(Message, frozen=True):
     parent: InodeId
     name: bytes
     stays_open: bool = False  # the file goes on counting in quotas; from cluster version 16 on
+    removal: Removal | None = None  # for the trash, from cluster version 16 on
 
 
 class Unlinked(Message, frozen=True):
@@ -176,6 +178,7 @@ class Rmdir(Message, frozen=True):
     who: Credentials
     parent: InodeId
     name: bytes
+    removal: Removal | None = None  # as in Unlink
 
 
 class RenameFlags(enum.IntFlag):

@@ -14,7 +14,7 @@ TrashPosition = tuple[int, InodeId]
 
 
 class Removal(Message, frozen=True, gc=False):
-    """Who removes a name, as its client has seen it. By this a restore finds the names that went
+    """Who removes a name, as its client has seen it (`fs/vfs/removals.py`). By this a restore finds the names that went
     together. Both times are by the client's clock."""
 
     process: int  # a random number

@@ -161,7 +161,7 @@ class FileRun:
         version, is_scratch = file.version + 1, file.is_scratch or directory.is_scratch
         file = replace(file, nlink=0, ctime_ns=now_ns, version=version, parent=directory.limited, is_scratch=is_scratch)
         records.INODE.store(txn, keys.inode(ino), file)
-        row = records.TrashRow(now_ns + late_ns, parent.ino, request.name, request.who.uid, None)
+        row = records.TrashRow(now_ns + late_ns, parent.ino, request.name, request.who.uid, request.removal)
         if directory.is_scratch or not trash.keep(txn, self._context, file, row):
             txn.put(keys.orphan(ino), b"")
             self._orphans += 1

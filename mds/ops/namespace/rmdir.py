@@ -26,4 +26,4 @@ def rmdir(txn: Txn, context: Context, request: Rmdir) -> Unlinked:
     if child.size_bytes:
         raise PosixError(errno.ENOTEMPTY)
     inodes.store(txn, dentry.remove(txn, parent, request.name, entry, context.now_ns))
-    return Unlinked(inodes.unlinked(txn, context, request.who, child, parent.ino, request.name, None))
+    return Unlinked(inodes.unlinked(txn, context, request.who, child, parent.ino, request.name, request.removal))

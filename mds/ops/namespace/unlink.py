@@ -28,4 +28,4 @@ def unlink(txn: Txn, context: Context, request: Unlink) -> Unlinked:
     inodes.store(txn, dentry.remove(txn, parent, request.name, entry, context.now_ns))
     if request.stays_open and child.is_file and child.nlink == 1 and STRICT_QUOTAS.is_in(context.cluster_version):
         child = replace(child, is_held=True)
-    return Unlinked(inodes.unlinked(txn, context, request.who, child, parent.ino, request.name, None))
+    return Unlinked(inodes.unlinked(txn, context, request.who, child, parent.ino, request.name, request.removal))

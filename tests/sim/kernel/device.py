@@ -51,6 +51,10 @@ def _after(timeout_s: float) -> Callable[[], float]:
     return lambda: end_s - trio.current_time()
 
 
+async def _no_process(thread: int) -> None:
+    pass
+
+
 class Device:
     def __init__(self, inodes: InodeTable, expire_name: Callable[[tuple[int, bytes]], Awaitable[None]]) -> None:
         self.inodes, self.scheduler, self.expire_name = inodes, inodes.scheduler, expire_name
@@ -72,6 +76,7 @@ class Device:
         self.pages = DirectoryPages(vfs, lambda: self.cache.keeps_names, _TIMEOUTS)
         locks = FileLocks(SimpleNamespace(holds=lambda *_, flock: False), vfs.files)
         credentials = CredentialsCache(lambda pid: set(), trio.current_time)
+        credentials.processes = SimpleNamespace(of=_no_process)  # the threads are not those of /proc
         self.operations = handlers.Operations(
             vfs, locks, credentials, self.cache, Root(), _TIMEOUTS, mapped, SimpleNamespace(keep=keep)
         )
