@@ -6,12 +6,13 @@ Keys end with their unit, so a table needs only the key to format a value: see :
 import pwd
 import time
 from collections.abc import Callable, Mapping
+from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final
 
 from shoalfs.base.units import duration, period, size
 
-__all__ = ["ago", "cell", "date", "duration", "limit_name", "period", "size", "user"]
+__all__ = ["ago", "cell", "date", "duration", "exact_date", "limit_name", "period", "size", "user"]
 
 
 def ago(ms: int) -> str:
@@ -22,6 +23,12 @@ def ago(ms: int) -> str:
 def date(at_ns: int) -> str:
     """ "2026-12-19 00:02:30", in the time of this machine."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ns / 1e9)) if at_ns else "never"
+
+
+def exact_date(at_ns: int, separator: str = " ") -> str:
+    """ "2026-12-19 00:02:30.123456". A time of day that comes twice, at the end of summer time, gets its zone."""
+    local = datetime.fromtimestamp(at_ns // 10**9).replace(microsecond=at_ns // 1_000 % 10**6)
+    return (local.astimezone() if local.fold else local).isoformat(separator, "microseconds")
 
 
 @lru_cache(maxsize=4_096)

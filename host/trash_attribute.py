@@ -1,4 +1,4 @@
-"""The extended attribute by which a user searches and restores the trash through a mount. Both ends use this module.
+"""The extended attribute by which a user searches, restores and purges the trash through a mount. For both ends.
 
 A program sets the attribute of a directory to a request, and then reads it; reading carries the request out. The kernel
 lets it set an attribute only in a directory that it has reached, on a mount that is not read-only. No request names a
@@ -8,6 +8,7 @@ user or a directory: the mount takes both from the kernel (`fs/vfs/trash_request
 import errno
 import os
 import secrets
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Annotated, Final, TypeVar
 
@@ -20,7 +21,7 @@ from shoalfs.mds.messages import ListTrash, TrashListing
 T = TypeVar("T")
 
 PREFIX: Final = b"system.shoal.trash."  # then any text, which keeps the programs of one user apart
-RESTORED_TOGETHER_MAX: Final = 128
+ENTRIES_TOGETHER_MAX: Final = 128
 
 RENEWAL: Final = b"shoal-renew".ljust(
     NAME_BYTES_MAX + 1, b"-"
@@ -29,6 +30,7 @@ RENEWAL: Final = b"shoal-renew".ljust(
 _TRIES: Final = 3
 
 Inode = Annotated[int, msgspec.Meta(ge=1)]
+Time = Annotated[int, msgspec.Meta(ge=0)]
 Name = Annotated[bytes, msgspec.Meta(min_length=1, max_length=255)]
 
 
@@ -40,19 +42,28 @@ class Search(Message, frozen=True, tag=1):
 
 class Restore(Message, frozen=True, tag=2):
     """Give these inodes these names here. This directory is the nearest above their old names that still exists. The
-    answer has a Result for each. ``only_in_place``: as in RestoreOwn."""
+    answer has a Result for each. ``only_in_place``, and for each entry its ``deleted_ns``: as in RestoreOwn."""
 
-    entries: Annotated[tuple[tuple[Inode, Name], ...], msgspec.Meta(min_length=1, max_length=RESTORED_TOGETHER_MAX)]
+    entries: Annotated[tuple[tuple[Inode, Name], ...], msgspec.Meta(min_length=1, max_length=ENTRIES_TOGETHER_MAX)]
     only_in_place: bool = False
+    deleted_ns: Annotated[tuple[Time, ...], msgspec.Meta(max_length=ENTRIES_TOGETHER_MAX)] = ()
 
 
 class Destination(Message, frozen=True, tag=3):
     """The Restore that was set before gives its names in this directory instead, and is read here."""
 
 
-Request = Search | Restore | Destination
+class Purge(Message, frozen=True, tag=4):
+    """Purge the entries with these times and inodes. This directory and the answer are as for a Restore."""
+
+    entries: Annotated[tuple[tuple[Time, Inode], ...], msgspec.Meta(min_length=1, max_length=ENTRIES_TOGETHER_MAX)]
+
+
+Request = Search | Restore | Destination | Purge
+Naming = tuple[int, bytes, int]
+"""The inode of an entry, its new name, and the entry's time; 0: that of the inode's last name."""
 Result = tuple[int, str]
-"""An errno and its text; 0: it is restored."""
+"""An errno and its text; 0: it is done."""
 
 
 def renew(directory: bytes) -> None:
@@ -80,7 +91,7 @@ def _is_dead(directory: bytes) -> bool:
 
 
 class TrashAttribute:
-    """Searches and restores the trash through a mount. For one thread. All methods raise OSError."""
+    """Searches, restores and purges the trash through a mount. For one thread. All methods raise OSError."""
 
     def __init__(self) -> None:
         self._name = PREFIX + secrets.token_hex(16).encode()
@@ -88,14 +99,18 @@ class TrashAttribute:
     def search(self, directory: bytes, query: ListTrash) -> TrashListing:
         return self._ask([(directory, Search(query))], TrashListing)
 
-    def restore(self, origin: bytes | None, directory: bytes, entries: tuple[tuple[int, bytes], ...]) -> list[Result]:
+    def restore(self, origin: bytes | None, directory: bytes, entries: Sequence[Naming]) -> list[Result]:
         """Restore entries that were removed from ``origin`` into ``directory``, and return a result for each.
 
         If ``origin`` is None, only entries that had these names in this very directory are restored.
         """
+        request = Restore(tuple(one[:2] for one in entries), origin is None, tuple(one[2] for one in entries))
         if origin is None:
-            return self._ask([(directory, Restore(entries, only_in_place=True))], list[Result])
-        return self._ask([(origin, Restore(entries)), (directory, Destination())], list[Result])
+            return self._ask([(directory, request)], list[Result])
+        return self._ask([(origin, request), (directory, Destination())], list[Result])
+
+    def purge(self, origin: bytes, entries: tuple[tuple[int, int], ...]) -> list[Result]:
+        return self._ask([(origin, Purge(entries))], list[Result])
 
     def _ask(self, requests: list[tuple[bytes, Request]], kind: type[T]) -> T:
         """A mount forgets requests when it has too many, or is handed over. All may be repeated."""

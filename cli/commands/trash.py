@@ -2,9 +2,12 @@
 
 import os
 import pwd
+import re
+import sys
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
+from time import time_ns
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 import trio
@@ -12,10 +15,8 @@ import typer
 
 from shoalfs.base import values
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, UserError, leaves
-from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import TRASH_LIST_MAX
 from shoalfs.cli import readable
-from shoalfs.cli.commands import trash_restore
+from shoalfs.cli.commands import trash_choice, trash_purge, trash_restore
 from shoalfs.cli.commands.trash_sources import MountedTrash, OperatorsTrash, Source, is_within
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
 from shoalfs.cli.output import Format, JsonList, OutputOption, print_json, print_line
@@ -23,20 +24,26 @@ from shoalfs.host import mountinfo, trash_attribute, typed_paths, usable_mounts
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.typed_paths import TypedPath
-from shoalfs.mds.messages import LIST_TRASH, ListTrash, Op, PurgeTrash, Trashed, TrashListing, Upkeep
-from shoalfs.process.progress import Meter, say
+from shoalfs.mds.messages import LIST_TRASH, REPLACEMENT, ListTrash, Op, Trashed, TrashKind, TrashListing, Upkeep
+from shoalfs.process.progress import say
 
 T = TypeVar("T")
 
 app = typer.Typer(rich_markup_mode=None)
-_NOTHING: Final = "no deleted file had this path: see `shoal trash list`"
-_ROW: Final = "{:>19}  {:>10}  {:>8}  {:<10}  {}"  # fixed widths, so that millions of rows need not be held
+_NOTHING: Final = "the trash has nothing with this path: see `shoal trash list`"
+_ROW: Final = "{:>26}  {:<8}  {:>10}  {:>8}  {:<10}  {}"  # fixed widths, so that millions of rows need not be held
+_PATH_BYTES_MAX: Final = 4096  # as PATH_MAX; the leader follows no longer one
+_SECONDS: Final = re.compile(r"(?<![\d:+-])\d{1,2}:\d\d:\d\d(?:[.,](\d{1,6}))?")
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 SinceOption = Annotated[
     str | None,
     typer.Option(metavar="TIME", help="Only what was removed since a time such as today or 15:00, or an age: 2h."),
 ]
-UntilOption = Annotated[str | None, typer.Option(metavar="TIME", help="Only what was removed before this time.")]
+UntilOption = Annotated[
+    str | None, typer.Option(metavar="TIME", help="Only what was removed up to this time, as `list` shows it.")
+]
+YesOption = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 UserOption = Annotated[str | None, typer.Option("--user", metavar="USER", help="Only what this user owns.")]
 
 
@@ -82,7 +89,7 @@ def list_(
 ) -> None:
     """List the files in the trash, oldest first. Operators see all. Other users see, through their mount, the files
     that they own or have removed, in directories that they may write to."""
-    query, typed = _query(since, until, user), None if path is None else typed_paths.read_path(path, follow=False)
+    query, typed = _query(since, until, user), None if path is None else _read(path)
     way = _way(mds, config, state, typed)
     top = way.path_of(typed) if typed else os.fsencode("/" if way.mount is None else way.mount.point)
 
@@ -90,11 +97,12 @@ def list_(
 
     def print_page(page: TrashListing) -> None:
         nonlocal count, withheld
+        items = [item for item in page.items if item.kind is not TrashKind.RESTORED]
         if output is Format.JSON:
-            rows.add([as_json(item) for item in page.items])
+            rows.add([as_json(item) for item in items])
         else:
-            _print_rows(page.items, is_first=not count)
-        count, withheld = count + len(page.items), withheld + page.withheld
+            _print_rows(items, is_first=not count)
+        count, withheld = count + len(items), withheld + page.withheld
 
     way.run(lambda source: source.search(top, query, print_page))
     if output is Format.JSON:
@@ -111,6 +119,13 @@ def restore(
     to: Annotated[
         str | None, typer.Option(metavar="PATH", help="Restore to this path instead. Its parent directory must exist.")
     ] = None,
+    removal: Annotated[
+        list[str] | None,
+        typer.Option(metavar="ID", help="Undo this removal of `list`, or those by a program such as rm. Repeatable."),
+    ] = None,
+    takes_all: Annotated[
+        bool, typer.Option("--all", help="The newest file of each path, also stale journals and locks of programs.")
+    ] = False,
     since: SinceOption = None,
     until: UntilOption = None,
     user: UserOption = None,
@@ -119,10 +134,11 @@ def restore(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Restore a removed file, or a directory with everything that was removed below it. If a path was removed more than
-    once, the newest file is restored. Nothing that exists is replaced. Users who are no operators restore what `list`
-    shows them. It fails if something stays in the trash."""
-    query, typed = _query(since, until, user), typed_paths.read_path(path, follow=False)
+    """Restore a removed file, or a directory as it was before its last removal. If it is not clear which names went
+    together, nothing is restored, and the removals to choose from are listed. Nothing that exists is replaced. Users
+    who are no operators restore what `list` shows them. It fails if a part of the removal does not come back."""
+    query, typed = _query(since, until, user), _read(path)
+    asked = trash_choice.Asked(frozenset(removal or ()), takes_all)
     way = _way(mds, config, state, typed)
     top, place = way.path_of(typed), None if to is None else _destination(way, to)
 
@@ -133,14 +149,14 @@ def restore(
             say(f"restored {os.fsdecode(name)}")
 
     async def restore_path(source: Source) -> trash_restore.Report:
-        report = await trash_restore.restore(source, top, place, query, on_restored)
+        report = await trash_restore.restore(source, top, place, query, asked, on_restored)
         if not report.has_found and way.mount is None and (listed := _as_listed(path)) and listed != top:
-            report = await trash_restore.restore(source, listed, place, query, on_restored)
+            report = await trash_restore.restore(source, listed, place, query, asked, on_restored)
         return report
 
     report = way.run(restore_path)
     if not report.has_found:
-        raise UserError(f"trash: {path}: {_NOTHING}")
+        raise UserError(f"trash: {path}: {_NOTHING}" + f"; {_dropped(report.dropped_ns)}" * bool(report.dropped_ns))
     if output is Format.JSON:
         print_json(report_as_json(report))
     _raise_failures(path, report)
@@ -151,44 +167,76 @@ def purge(
     path: Annotated[
         str | None, typer.Argument(metavar="PATH", help="A removed file, or a directory with everything below it.")
     ] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Purge everything in the trash.")] = False,
+    everything: Annotated[bool, typer.Option("--all", help="Purge all of the trash, or all of yours.")] = False,
+    user: UserOption = None,
+    yes: YesOption = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Permanently delete files from the trash, as an operator. Their space is freed soon after their last close."""
+    """Permanently delete files from the trash. Their space is freed soon after their last close. Users who are no
+    operators purge the files that they own. It asks first if PATH ends with a slash and still exists."""
     if (path is None) is not everything:
         raise UserError("trash purge: name a PATH, or use --all")
-    typed = typed_paths.read_path("shoal://" if path is None else path, follow=False)
-    if typed.mount is not None and os.geteuid() and _way(mds, config, state, typed).reach is None:
-        raise UserError(f"trash: {path}: only operators can purge: it expires by itself, and counts towards no quota")
-    reach = locate(mds, config, state, None if mds or config or state else typed.mount)
-    _check_cluster(reach, typed)
-    count = call(reach, partial(empty, path=os.fsencode(typed.path), typed=typed.text))
-    if path is not None and not count:
-        raise UserError(f"trash: {path}: {_NOTHING}")
+    query, typed = _query(None, None, user), None if path is None else _read(path)
+    if typed is not None and typed.path == "/":
+        raise UserError(
+            f"trash purge: {path} is the whole filesystem, as an empty variable leaves it: use --all for that"
+        )
+    way = _way(mds, config, state, typed)
+    if way.mount is not None:
+        if query.uid not in (None, os.geteuid()):
+            raise UserError(f"trash purge: --user {user}: only operators can purge the files of others")
+        query = ListTrash(uid=os.geteuid())
+    top = way.path_of(typed) if typed else os.fsencode("/" if way.mount is None else way.mount.point)
+    plan = way.run(partial(plan_purge, top=top, query=query, typed=path if way.mount is None else None))
+    if path is not None and not (plan.count or plan.kept):
+        raise UserError(
+            f"trash: {path}: {_NOTHING}" + ("" if way.mount is None else "; you can purge only what you own")
+        )
+    if path is not None and path.endswith("/") and not yes and any(is_within(one.origin, top) for one in plan.entries):
+        _confirm(f"trash purge: {path} still exists, and this purges all that was removed below it: {_amount(plan)}")
+    way.run(partial(trash_purge.purge, plan=plan))
     if output is Format.JSON:
-        print_json(purged_as_json(count))
+        print_json(purged_as_json(plan.count))
     else:
-        say(f"purged {count} entries from the trash")
+        say(f"purged {plan.count} entries {'' if way.mount is None else 'of yours '}from the trash")
+    if plan.kept:
+        say(f"{plan.kept} directories stay until they expire, because files of others may have been in them")
+
+
+async def plan_purge(source: Source, *, top: bytes, query: ListTrash, typed: str | None) -> trash_purge.Plan:
+    """``typed``: the path as an operator has written it. Raises UserError if that has two meanings."""
+    if (
+        typed
+        and (listed := _as_listed(typed))
+        and listed != top
+        and (await trash_purge.find(source, listed, query)).count
+    ):
+        meanings = f"shoal://{os.fsdecode(top)[1:]} or shoal://{typed.lstrip('/')}"
+        raise UserError(f"trash: {typed}: this is a path in a mount, and another in the cluster: write {meanings}")
+    return await trash_purge.find(source, top, query)
 
 
 @app.command()
 def retention(
     duration: Annotated[
-        str | None, typer.Argument(help="Retention period, such as 7d, 12h, 30m or 90s; 0 disables the trash.")
+        str | None, typer.Argument(help="Retention period, such as 7d, 12h or 30min; 0 disables the trash.")
     ] = None,
+    yes: YesOption = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
     """Show or set how long deleted files stay in the trash. A new value also applies to files that are already
-    there."""
+    there, so it asks first if a shorter one would purge some."""
     reach = locate(mds, config, state)
     if duration is not None:
-        request = Upkeep(trash_retention_ms=parsed("trash retention", duration, values.duration_ms))
+        request = Upkeep(trash_retention_ms=(new_ms := parsed("trash retention", duration, values.retention_ms)))
+        if not yes and (plan := call(reach, partial(_outlived, retention_ms=new_ms))).count:
+            _confirm(f"trash retention: {readable.period(new_ms) if new_ms else 0} purges at once: {_amount(plan)}")
         call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     kept_ms = call(reach, ask_status).upkeep.trash_retention_ms or 0
     if output is Format.JSON:
@@ -199,15 +247,49 @@ def retention(
         print_line("removed files are not kept")
 
 
-def _query(since: str | None, until: str | None, user: str | None) -> ListTrash:
-    def time_ns(option: str, text: str) -> int:
-        return int(parsed(option, text, partial(values.past_time, now=datetime.now(UTC))).timestamp() * 1e6) * 1000
+async def _outlived(operator: Operator, *, retention_ms: int) -> trash_purge.Plan:
+    """What the leader would purge under a new retention, if that is shorter."""
+    if retention_ms >= ((await ask_status(operator)).upkeep.trash_retention_ms or 0):
+        return trash_purge.Plan()
+    until_ns = max(0, time_ns() - retention_ms * 1_000_000) if retention_ms else None
+    return await trash_purge.find(OperatorsTrash(operator), b"/", ListTrash(until_ns=until_ns))
 
+
+def _amount(plan: trash_purge.Plan) -> str:
+    names = sorted(map(readable.user, plan.owners))
+    owners = ", ".join(names[:5]) + (f" and {len(names) - 5} more users" if len(names) > 5 else "")
+    return f"{plan.count} entries with {readable.size(plan.size_bytes)}, of {owners}"
+
+
+def _confirm(what: str) -> None:
+    if not sys.stdin.isatty():
+        raise UserError(f"{what}: add --yes to confirm")
+    typer.confirm(f"{what}. Go on?", abort=True, err=True)
+
+
+def _read(path: str) -> TypedPath:
+    if len(os.fsencode(path)) > _PATH_BYTES_MAX:
+        raise UserError(f"trash: {path[:60]}...: it is longer than {_PATH_BYTES_MAX} bytes: name a directory above it")
+    return typed_paths.read_path(path, follow=False)
+
+
+def _query(since: str | None, until: str | None, user: str | None) -> ListTrash:
     return ListTrash(
-        after_ns=0 if since is None else time_ns("--since", since),
-        until_ns=None if until is None else time_ns("--until", until),
+        after_ns=0 if since is None else _time_ns("--since", since),
+        until_ns=None if until is None else _time_ns("--until", until) + _last_digit_ns(until),
         uid=None if user is None else _uid(user),
     )
+
+
+def _time_ns(option: str, text: str) -> int:
+    at = parsed(option, text, partial(values.past_time, now=datetime.now(UTC)))
+    return (at - _EPOCH) // timedelta(microseconds=1) * 1_000
+
+
+def _last_digit_ns(text: str) -> int:
+    """How long a time with seconds lasts. So that of an entry includes the entry, also if it is cut short."""
+    found = _SECONDS.search(text)
+    return 0 if found is None else int(10 ** (9 - len(found[1] or "")))
 
 
 def _uid(user: str) -> int:
@@ -284,7 +366,7 @@ def _renew(directory: bytes) -> None:
 
 
 def _destination(way: _Way, to: str) -> bytes:
-    typed = typed_paths.read_path(to, follow=False)
+    typed = _read(to)
     if typed.path == "/":
         raise UserError(f"trash: --to {to}: expected the new PATH, including its name")
     return way.path_of(typed)
@@ -295,50 +377,49 @@ def _as_listed(typed: str) -> bytes | None:
     return b"/" + os.fsencode(typed).strip(b"/") if typed.startswith("/") else None
 
 
-def _print_rows(items: tuple[Trashed, ...], *, is_first: bool) -> None:
+def _print_rows(items: list[Trashed], *, is_first: bool) -> None:
     if items and is_first:
-        print_line(_ROW.format("removed", "size", "inode", "user", "path"))
+        print_line(_ROW.format("removed", "removal", "size", "inode", "user", "path"))
     for item in items:
         size = "directory" if item.inode.is_dir else readable.size(item.inode.size_bytes)
-        owner = readable.user(item.inode.uid)
-        print_line(_ROW.format(readable.date(item.deleted_ns), size, item.inode.ino, owner, os.fsdecode(item.path)))
+        size = "purged" if item.kind is TrashKind.PURGED else size
+        removal = "replaced" if item.removal == REPLACEMENT else trash_choice.id_of(item.removal) or "-"
+        at, owner = readable.exact_date(item.deleted_ns), readable.user(item.inode.uid)
+        print_line(_ROW.format(at, removal, size, item.inode.ino, owner, os.fsdecode(item.path)))
 
 
 def _withheld(count: int) -> str:
     return f"you have removed {count} more there that you may not read or put back: ask their owners, or an operator"
 
 
+def _dropped(dropped_ns: int) -> str:
+    when = readable.date(dropped_ns)
+    return (
+        f"files may be missing: some that were removed up to {when} were purged early, as the metadata store was full"
+    )
+
+
 def _raise_failures(path: str, report: trash_restore.Report) -> None:
+    if report.is_in_doubt:
+        for one in report.candidates:
+            paths = ", ".join(map(os.fsdecode, one.paths))
+            by = f"by {one.program}" if one.program else "by an unknown program"
+            say(f"{one.options}: {one.entries} entries, removed {readable.date(one.last_ns)} {by}: {paths}")
+        remedy = "add the options of a line above" if report.candidates else "add --all"
+        raise UserError(f"trash: {path}: it is not clear which removal to undo: {remedy}, or name a single file")
+    if report.others:
+        say(f"{report.others} entries of other removals stay in the trash: see `shoal trash list`, and --removal")
     lines = [f"{os.fsdecode(name)}: {reason}" for name, reason in report.failed]
     if report.left > 1:
         lines.append(f"{path}: {report.left} entries stay in the trash, for the reasons above")
     if report.withheld:
         lines.append(f"{path}: {_withheld(report.withheld)}")
+    if report.dropped_ns:
+        lines.append(f"{path}: {_dropped(report.dropped_ns)}")
     for line in lines[:-1]:
         say(f"trash: {line}")
     if lines:
         raise UserError(f"trash: {lines[-1]}")
-
-
-async def empty(operator: Operator, *, path: bytes, typed: str = "") -> int:
-    """Purge what was removed at ``path`` and below it. Returns how many entries that were."""
-
-    async def removed_at(top: bytes) -> list[InodeId]:
-        found: list[InodeId] = []
-        await OperatorsTrash(operator).search(
-            top, ListTrash(), lambda page: found.extend(one.inode.ino for one in page.items)
-        )
-        return found
-
-    if (listed := _as_listed(typed)) and listed != path and await removed_at(listed):
-        meanings = f"shoal://{os.fsdecode(path)[1:]} or shoal://{typed.lstrip('/')}"
-        raise UserError(f"trash: {typed}: this is a path in a mount, and another in the cluster: write {meanings}")
-    inos = await removed_at(path)  # all of them first: a file's path is unknown once its directory is purged
-    with Meter("purging", "files", len(inos)) as meter:
-        for at in range(0, len(inos), TRASH_LIST_MAX):
-            await mutate(operator, Op.PURGE_TRASH, PurgeTrash(some := tuple(inos[at : at + TRASH_LIST_MAX])))
-            meter.advance(len(some))
-    return len(inos)
 
 
 def retention_as_json(kept_ms: int) -> dict[str, int]:
@@ -355,6 +436,11 @@ def report_as_json(report: trash_restore.Report) -> dict[str, Any]:
         "failed": [{"path": os.fsdecode(path), "error": reason} for path, reason in report.failed],
         "left": report.left,
         "withheld": report.withheld,
+        "others": report.others,
+        "candidates": [
+            {"options": one.options, "last_ns": one.last_ns, "program": one.program, "entries": one.entries}
+            for one in report.candidates
+        ],
     }
 
 
@@ -368,4 +454,7 @@ def as_json(item: Trashed) -> dict[str, Any]:
         "uid": item.inode.uid,
         "user": readable.user(item.inode.uid),
         "removed_by_uid": item.remover,
+        "removal": trash_choice.id_of(item.removal),
+        "program": os.fsdecode(item.removal.program) or None if item.removal else None,
+        "purged": item.kind is TrashKind.PURGED,
     }

@@ -1,19 +1,21 @@
-"""Restores a path from the trash: chooses among its versions, and brings back directories before their contents."""
+"""Restores a path from the trash: brings back what `cli/commands/trash_choice.py` chooses, directories first."""
 
 import errno
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import Final, NamedTuple
 
 from shoalfs.base.errors import UserError
+from shoalfs.cli.commands import trash_choice
+from shoalfs.cli.commands.trash_choice import Asked, Candidate, Entry
 from shoalfs.cli.commands.trash_sources import Source, is_within, origin_of
-from shoalfs.host.trash_attribute import RESTORED_TOGETHER_MAX
-from shoalfs.mds.messages import ListTrash, TrashListing
+from shoalfs.host.trash_attribute import ENTRIES_TOGETHER_MAX
+from shoalfs.mds.messages import ListTrash, TrashKind, TrashListing
 from shoalfs.process.progress import Meter
 
+_PURGED: Final = "it was purged early, because its pool was nearly full, or went with its last hard link"
 _ELSEWHERE: Final = "restore it elsewhere with --to PATH"
 _ADVICE: Final = {
     errno.EEXIST: _ELSEWHERE,
@@ -21,7 +23,8 @@ _ADVICE: Final = {
     errno.EACCES: "name a directory that you may write to with --to PATH",
     errno.EDQUOT: "make room, and run this again",
     errno.ENOSPC: "make room, and run this again",
-    errno.EXDEV: "restore it where it was, and copy it",
+    errno.EXDEV: "restore it where it was, or a hard link beside its other name, and copy it",
+    errno.EPERM: "ask its owner, or an operator",
 }
 
 
@@ -29,15 +32,10 @@ OnRestored = Callable[[bytes, bool], None]
 """Gets a new path, and whether it is a directory; before anything is restored in it."""
 
 
-class _Entry(NamedTuple):
-    path: bytes
-    ino: int
-    removed_above: tuple[int, ...]
-
-
 class _Chosen(NamedTuple):
     removed_parent: int  # 0: its directory exists
     ino: int
+    deleted_ns: int = 0  # 0: a directory that comes back for what was in it
 
 
 @dataclass
@@ -45,55 +43,83 @@ class Report:
     """What a restore has done.
 
     ``restored`` has the new paths. ``failed`` has old paths with their reasons, except those in a directory that
-    failed; ``left`` counts these, too. ``withheld`` is as in TrashListing.
+    failed; ``left`` counts all of them that are still in the trash. ``withheld`` is as in TrashListing. ``others``: the
+    entries that match, and were not chosen. ``is_in_doubt``: none was, and the user has ``candidates`` to choose from.
+    ``dropped_ns``: files that were removed up to then were purged without a trace, and may be missing.
     """
 
     restored: list[bytes] = field(default_factory=list)
     failed: list[tuple[bytes, str]] = field(default_factory=list)
     left: int = 0
     withheld: int = 0
+    others: int = 0
+    is_in_doubt: bool = False
+    candidates: list[Candidate] = field(default_factory=list)
+    dropped_ns: int = 0
 
     @property
     def has_found(self) -> bool:
-        return bool(self.restored or self.left or self.withheld)
+        return bool(self.restored or self.failed or self.withheld or self.others)
 
 
-def _newest(entries: Iterable[_Entry]) -> dict[bytes, _Chosen]:
-    """An inode for each path, also for the removed directories above. ``entries`` come newest first. What was in an
-    earlier directory of the same path stays in the trash with it."""
-    chosen: dict[bytes, _Chosen] = {}
-    for path, ino, above in entries:
-        upwards = reversed(list(pairwise((0, *above, ino))))
-        chain = {path.rsplit(b"/", level)[0]: _Chosen(*one) for level, one in enumerate(upwards)}
-        if all(chosen.get(at, one) == one for at, one in chain.items()):
-            chosen.update(chain)
-    return chosen
-
-
-async def restore(source: Source, path: bytes, to: bytes | None, query: ListTrash, on_restored: OnRestored) -> Report:
-    """Restore what matches at ``path`` and below it, there or as ``to``. A failure stops only what lies below it.
+async def restore(
+    source: Source, path: bytes, to: bytes | None, query: ListTrash, asked: Asked, on_restored: OnRestored
+) -> Report:
+    """Restore one removal at ``path`` and below it, there or as ``to``. A failure stops only what lies below it.
     Raises UserError, ShoalError."""
-    report, entries, directories = Report(), list[_Entry](), set[int]()
-
-    def take(page: TrashListing) -> None:
-        report.withheld += page.withheld
-        entries.extend(_Entry(item.path, item.inode.ino, item.removed_above) for item in page.items)
-        for item in page.items:
-            directories.update(item.removed_above, [item.inode.ino] if item.inode.is_dir else ())
-
-    await source.search(path, query, take)
+    report = Report()
+    entries = await _search(source, path, query, report)
     if to is not None and entries:
+        entries = [one for one in entries if one.kind is not TrashKind.RESTORED]
         entries = [one for one in entries if not is_within(origin_of(one.path, one.removed_above), path)]
         if not entries:
             raise UserError(f"trash: {os.fsdecode(path)}: this directory still exists: with --to, name a removed one")
-    chosen = {at: one for at, one in _newest(reversed(entries)).items() if to is None or is_within(at, path)}
+    picked = trash_choice.choose(entries, path, asked, has_since=bool(query.after_ns))
+    waiting = [one for one in picked or () if one.kind is not TrashKind.RESTORED]
+    report.others = sum(one.kind is not TrashKind.RESTORED for one in entries) - len(waiting)
+    if report.others and not waiting:
+        report.is_in_doubt, report.candidates = True, trash_choice.candidates(entries)
+    if waiting and report.dropped_ns < min(
+        min(one.deleted_ns, one.record.listed_ns or one.deleted_ns) for one in waiting
+    ):
+        report.dropped_ns = 0
+    report.failed += [(one.path, _PURGED) for one in waiting if one.kind is TrashKind.PURGED]
+    waiting = [one for one in waiting if one.kind is not TrashKind.PURGED]
+    chosen = {at: one for at, one in _with_directories(waiting).items() if to is None or is_within(at, path)}
+    directories = {one.ino for one in waiting if one.is_dir}.union(*{one.removed_above for one in waiting})
+    on_the_way = {one.ino for one in chosen.values() if not one.deleted_ns}
+    report.others -= sum(one.ino in on_the_way and one.kind is TrashKind.INODE for one in entries)
     with Meter("restoring", "files", len(chosen)) as meter:
         run = _Run(source, report, meter, lambda new, ino: on_restored(new, ino in directories))
         if to is not None and chosen:
-            top = {path: (chosen.pop(path).ino, os.path.basename(to))}
-            await run.restore(os.path.dirname(to), top, origin_of(entries[-1].path, entries[-1].removed_above))
+            top = {path: (chosen.pop(path), os.path.basename(to))}
+            await run.restore(os.path.dirname(to), top, origin_of(waiting[-1].path, waiting[-1].removed_above))
         await run.restore_in_place(chosen, lambda old: old if to is None else to + old[len(path) :])
     return report
+
+
+async def _search(source: Source, path: bytes, query: ListTrash, report: Report) -> list[Entry]:
+    entries: list[Entry] = []
+
+    def take(page: TrashListing) -> None:
+        report.withheld += page.withheld
+        report.dropped_ns = max(report.dropped_ns, page.dropped_ns)
+        entries.extend(map(Entry.of, page.items))
+
+    await source.search(path, query, take)
+    return sorted(entries, key=lambda one: one.deleted_ns)
+
+
+def _with_directories(entries: Sequence[Entry]) -> dict[bytes, _Chosen]:
+    """An inode for each path, also for the removed directories above."""
+    chosen: dict[bytes, _Chosen] = {}
+    for one in entries:
+        for path, parent, ino in trash_choice.way_to(one):
+            if path == one.path:
+                chosen[path] = _Chosen(parent, ino, one.deleted_ns)
+            elif path not in chosen:
+                chosen[path] = _Chosen(parent, ino)
+    return chosen
 
 
 class _Run:
@@ -114,15 +140,18 @@ class _Run:
                 self._leave([chosen[path].ino for path in paths])
                 continue
             paths.sort()
-            for at in range(0, len(paths), RESTORED_TOGETHER_MAX):
-                some = paths[at : at + RESTORED_TOGETHER_MAX]
-                entries = {path: (chosen[path].ino, os.path.basename(path)) for path in some}
+            for at in range(0, len(paths), ENTRIES_TOGETHER_MAX):
+                some = paths[at : at + ENTRIES_TOGETHER_MAX]
+                entries = {path: (chosen[path], os.path.basename(path)) for path in some}
                 await self.restore(path_now(directory), entries, None)
 
-    async def restore(self, directory: bytes, entries: dict[bytes, tuple[int, bytes]], origin: bytes | None) -> None:
+    async def restore(
+        self, directory: bytes, entries: dict[bytes, tuple[_Chosen, bytes]], origin: bytes | None
+    ) -> None:
         """Restore ``entries``, which are by old path, into one directory, and report each result."""
-        results = await self._source.restore(directory, list(entries.values()), origin)
-        for (path, (ino, name)), (code, text) in zip(entries.items(), results, strict=True):
+        namings = [(one.ino, name, one.deleted_ns) for one, name in entries.values()]
+        results = await self._source.restore(directory, namings, origin)
+        for path, (ino, name, _), (code, text) in zip(entries, namings, results, strict=True):
             if code:
                 self._report.failed.append((path, f"{text}: {_ADVICE[code]}" if code in _ADVICE else text))
                 self._leave([ino])

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError, UserError
 from shoalfs.base.ids import NO_SESSION, InodeId
 from shoalfs.host.connection import Operator
-from shoalfs.host.trash_attribute import Result, TrashAttribute
+from shoalfs.host.operator_calls import mutate
+from shoalfs.host.trash_attribute import Naming, Result, TrashAttribute
 from shoalfs.mds import messages as m
 
 _ADVICE: Final = {
@@ -26,20 +27,26 @@ _ADVICE: Final = {
     errno.EPERM: "root needs CAP_DAC_OVERRIDE and CAP_FOWNER: run this as the files' owner, or ask an operator",
     errno.EOPNOTSUPP: "the mount or the cluster runs a release before 0.9.0: ask an operator to restore it",
 }
-
+_CANNOT_PURGE: Final = "this mount or the cluster is not upgraded to 0.10.0 yet: ask an operator to purge it"
 
 OnPage = Callable[[m.TrashListing], None]
 
 
+Purged = Sequence[tuple[m.TrashPosition, m.TrashKind]]
+
+
 class Source(Protocol):
+    needs_origin: bool  # for a purge
+
     async def search(self, path: bytes, query: m.ListTrash, on_page: OnPage) -> None:
         """Find what was removed at ``path`` and below it, and matches the query. Raises UserError, ShoalError."""
 
-    async def restore(
-        self, directory: bytes, entries: Sequence[tuple[int, bytes]], origin: bytes | None
-    ) -> list[Result]:
-        """Give at most RESTORED_TOGETHER_MAX inodes these names. ``origin``: the nearest directory above their old
+    async def restore(self, directory: bytes, entries: Sequence[Naming], origin: bytes | None) -> list[Result]:
+        """Give at most ENTRIES_TOGETHER_MAX inodes these names. ``origin``: the nearest directory above their old
         names that still exists; None: they return to where they were."""
+
+    async def purge(self, origin: bytes, entries: Purged) -> None:
+        """Purge at most as many. Raises UserError, ShoalError."""
 
 
 def origin_of(path: bytes, removed_above: Sequence[int]) -> bytes:
@@ -62,7 +69,7 @@ def _matching(page: m.TrashListing, path: bytes, query: m.ListTrash) -> m.TrashL
 
 
 async def _search(ask: Callable[[m.ListTrash], Awaitable[m.TrashListing]], query: m.ListTrash, on_page: OnPage) -> None:
-    query = replace(query, is_resumable=True, search=secrets.randbits(63))
+    query = replace(query, is_resumable=True, search=secrets.randbits(63), has_kinds=True)
     while True:
         on_page(page := await ask(query))
         if page.eof:
@@ -74,7 +81,10 @@ async def _search(ask: Callable[[m.ListTrash], Awaitable[m.TrashListing]], query
 class OperatorsTrash:
     """All of the trash."""
 
+    needs_origin = False
+
     def __init__(self, operator: Operator) -> None:
+        self._operator = operator
         self._leader = operator.leader
 
     async def search(self, path: bytes, query: m.ListTrash, on_page: OnPage) -> None:
@@ -93,19 +103,23 @@ class OperatorsTrash:
     async def _ask(self, query: m.ListTrash) -> m.TrashListing:
         return (await self._leader.call(m.LIST_TRASH, query)).body
 
-    async def restore(
-        self, directory: bytes, entries: Sequence[tuple[int, bytes]], origin: bytes | None
-    ) -> list[Result]:
+    async def restore(self, directory: bytes, entries: Sequence[Naming], origin: bytes | None) -> list[Result]:
         parent = InodeId(0)
         if origin is not None:
             try:
                 parent = (await self._leader.call(m.RESOLVE, m.ResolvePath(directory))).body.inode.ino
             except PosixError as error:
                 return [(error.errno, f"{os.fsdecode(directory)}: {error}")] * len(entries)
-        requests = [m.RestoreTrash(InodeId(ino), parent, name) for ino, name in entries]
+        requests = [m.RestoreTrash(InodeId(ino), parent, name, deleted_ns) for ino, name, deleted_ns in entries]
         commands = tuple(m.command_of(m.Op.RESTORE_TRASH, request) for request in requests)
         mutated = (await self._leader.call(m.MUTATE, m.Mutate(NO_SESSION, commands))).body
         return [(outcome.code, outcome.text) for outcome in mutated.outcomes]
+
+    async def purge(self, origin: bytes, entries: Purged) -> None:
+        """A cluster before version 16 has only the first kind, and knows no positions."""
+        inos = tuple(ino for (_, ino), kind in entries if kind is m.TrashKind.INODE)
+        others = tuple(position for position, kind in entries if kind is not m.TrashKind.INODE)
+        await mutate(self._operator, m.Op.PURGE_TRASH, m.PurgeTrash(inos, others))
 
 
 def _with_directories(items: Sequence[m.Trashed]) -> tuple[m.Trashed, ...]:
@@ -126,7 +140,9 @@ def _is_directory(path: bytes) -> bool:
 
 
 class MountedTrash:
-    """What the caller may restore through the mount at ``point``."""
+    """What the caller may restore or purge through the mount at ``point``."""
+
+    needs_origin = True
 
     def __init__(self, point: bytes) -> None:
         self._point = point
@@ -142,7 +158,7 @@ class MountedTrash:
 
         def take_earlier(page: m.TrashListing) -> None:
             items = [one for one in page.items if not is_within(origin_of(one.path, one.removed_above), nearest)]
-            on_page(m.TrashListing(tuple(items), page.eof))
+            on_page(replace(page, items=tuple(items), withheld=0))
 
         if highest := next(filter(self._is_open, reversed(way[way.index(nearest) + 1 :])), None):
             await self._search_from(highest, path, query, take_earlier)
@@ -171,11 +187,22 @@ class MountedTrash:
             advice = _ADVICE.get(error.errno or 0, "see `shoal status`")
             raise UserError(f"trash: {os.fsdecode(top)}: {error.strerror}: {advice}") from error
 
-    async def restore(
-        self, directory: bytes, entries: Sequence[tuple[int, bytes]], origin: bytes | None
-    ) -> list[Result]:
+    async def purge(self, origin: bytes, entries: Purged) -> None:
+        await trio.lowlevel.checkpoint()
         try:
-            return self._attribute.restore(origin, directory, tuple(entries))
+            results = self._attribute.purge(origin, tuple(position for position, _ in entries))
+        except OSError as error:
+            is_old = error.errno in (errno.EOPNOTSUPP, errno.EINVAL)
+            why = (
+                _CANNOT_PURGE if is_old else f"{error.strerror}: {_ADVICE.get(error.errno or 0, 'see `shoal status`')}"
+            )
+            raise UserError(f"trash: {os.fsdecode(origin)}: {why}") from error
+        if texts := [text for code, text in results if code]:
+            raise UserError(f"trash: {os.fsdecode(origin)}: an entry was not purged: {texts[0]}: ask an operator")
+
+    async def restore(self, directory: bytes, entries: Sequence[Naming], origin: bytes | None) -> list[Result]:
+        try:
+            return self._attribute.restore(origin, directory, entries)
         except OSError as error:
             if error.errno == errno.EOPNOTSUPP:
                 return [(error.errno, "the cluster's upgrade is not finished: ask an operator")] * len(entries)

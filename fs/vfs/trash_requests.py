@@ -1,13 +1,15 @@
-"""TrashRequests: searches and restores the trash for the users of a mount, as `host/trash_attribute.py` describes.
+"""TrashRequests: searches, restores and purges the trash for a mount's users, as `host/trash_attribute.py` describes.
 
-The leader decides what the user may see and restore. A restore is sent outside of the session, like an operator's, so
+The leader decides what the user may see and do. A restore is sent outside of the session, like an operator's, so
 the leader recalls this mount's leases too. That invalidates names in the kernel, which needs the directory's lock.
 setxattr(2) holds that lock and getxattr(2) does not, which is why a request is carried out only when it is read.
 """
 
 import errno
 from collections import Counter, deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import chain, repeat
 from typing import Final
 
 import msgspec
@@ -16,7 +18,7 @@ from shoalfs.base.errors import NotAllowed, PosixError, UnknownMethod, from_wire
 from shoalfs.base.ids import NO_SESSION, InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.pending.changes import PendingChanges
-from shoalfs.host.trash_attribute import RENEWAL, Destination, Request, Restore, Result, Search
+from shoalfs.host.trash_attribute import RENEWAL, Destination, Purge, Request, Restore, Result, Search
 from shoalfs.mds import messages as m
 
 KEPT_MAX: Final = 64  # requests, each with an answer of up to 64 KiB; the user who has the most loses the oldest
@@ -28,7 +30,7 @@ _created: Final = msgspec.msgpack.Decoder(m.Created).decode
 
 @dataclass(slots=True)
 class _Kept:
-    request: Search | Restore
+    request: Search | Restore | Purge
     origin: InodeId
     directory: InodeId
     answer: bytes | None = None  # programs read an attribute again if their buffer was too small
@@ -36,7 +38,7 @@ class _Kept:
 
 
 class TrashRequests:
-    """Searches and restores the trash for the users of a mount. All methods raise ShoalError."""
+    """Searches, restores and purges the trash for the users of a mount. All methods raise ShoalError."""
 
     def __init__(self, metadata: MetadataCache, pending: PendingChanges) -> None:
         self._metadata = metadata
@@ -80,15 +82,24 @@ class TrashRequests:
         if isinstance(kept.request, Search):
             search = m.ListOwnTrash(who, kept.directory, kept.request.query)
             return (await self._metadata.read(m.LIST_OWN_TRASH, search)).body
-        requests = (
-            m.RestoreOwn(who, InodeId(ino), kept.origin, kept.directory, name, kept.request.only_in_place)
-            for ino, name in kept.request.entries
-        )
-        commands = tuple(m.command_of(m.Op.RESTORE_OWN, request) for request in requests)
-        mutated = (await self._metadata.read(m.MUTATE, m.Mutate(NO_SESSION, commands))).body
-        replies = [_created(outcome.body) for outcome in mutated.outcomes if not outcome.code]
+        if isinstance(kept.request, Purge):
+            purges = [
+                m.PurgeOwn(who, InodeId(ino), deleted_ns, kept.origin) for deleted_ns, ino in kept.request.entries
+            ]
+            return list(map(_result, await self._apply(m.Op.PURGE_OWN, purges)))
+        times = chain(kept.request.deleted_ns, repeat(0))  # `shoal trash` of 0.9.0 sends none
+        restores = [
+            m.RestoreOwn(who, InodeId(ino), kept.origin, kept.directory, name, kept.request.only_in_place, deleted_ns)
+            for (ino, name), deleted_ns in zip(kept.request.entries, times, strict=False)
+        ]
+        outcomes = await self._apply(m.Op.RESTORE_OWN, restores)
+        replies = [_created(outcome.body) for outcome in outcomes if not outcome.code]
         kept.restored = {reply.inode.ino for reply in replies if reply.created}
-        return [_result(outcome) for outcome in mutated.outcomes]
+        return list(map(_result, outcomes))
+
+    async def _apply(self, op: m.Op, requests: Iterable[m.RestoreOwn | m.PurgeOwn]) -> tuple[m.Outcome, ...]:
+        commands = tuple(m.command_of(op, request) for request in requests)
+        return (await self._metadata.read(m.MUTATE, m.Mutate(NO_SESSION, commands))).body.outcomes
 
     def removed(self, directory: InodeId) -> None:
         """A program has removed the directory through this mount."""

@@ -733,6 +733,7 @@ class MdsService:
             upkeep=map_store.load_upkeep(txn),
             scrub_period_ms=self._state.scrub_period_ms,
             trashed=counts.trashed,
+            trash_reach=trash.reach(txn, time.time_ns()),
             absences=self._state.absences,
             stuck=index.stuck(),
             nearly_full=self._state.nearly_full,

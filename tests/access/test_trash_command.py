@@ -22,7 +22,7 @@ def test_paths_inside_a_mount_are_restored_and_purged(fresh):
     fresh.run("trash", "restore", top / "a", *state)
     fresh.run("trash", "restore", top / "b", "--to", top / "moved", *state)
     assert {path.name: path.read_text() for path in top.iterdir()} == {"a": "a", "moved": "b"}
-    assert "no deleted file" in shoal("trash", "restore", "/top/c", *state).stderr
+    assert "has nothing with this path" in shoal("trash", "restore", "/top/c", *state).stderr
 
 
 def test_path_in_a_mount_of_another_cluster_is_not_taken_for_one_of_the_named_cluster(fresh, mnt):

@@ -6,9 +6,11 @@ import itertools
 import json
 import os
 import shutil
+import sqlite3
 import subprocess
 import sys
 import tempfile
+import tracemalloc
 
 import msgspec
 import pytest
@@ -19,6 +21,7 @@ from harness.daemons.certified import Certified
 from harness.users import run_as
 from shoalfs.__main__ import main
 from shoalfs.cli.commands import trash_restore
+from shoalfs.cli.commands.trash_choice import Asked
 from shoalfs.cli.commands.trash_sources import MountedTrash
 from shoalfs.fs.vfs.trash_requests import KEPT_MAX
 from shoalfs.host import mountinfo
@@ -135,6 +138,169 @@ def test_user_undoes_the_removal_of_a_shared_tree(site, team):
     assert site.run("trash", "list", f"/{team.name}") == ""
 
 
+def shell(uid, directory, script):
+    env = {"PATH": os.defpath, "HOME": str(directory), "EMAIL": "a@example.org"}
+    env |= dict.fromkeys(("GIT_AUTHOR_NAME", "GIT_COMMITTER_NAME"), "a")
+    subprocess.run(["sh", "-ec", script], cwd=directory, user=uid, group=uid, extra_groups=[TEAM], env=env, check=True)
+
+
+def train(run, *, then=None):
+    """A job that commits rows and keeps its last checkpoint. Returns the names in its directory at the end."""
+    fill(run, {"logs/out": "began"})
+    with contextlib.closing(sqlite3.connect(run / "results.db")) as db:
+        db.execute("create table trials (loss)")
+        for step in range(3):
+            fill(run, {f"step-{step}/weights": str(step)})
+            if step:
+                shutil.rmtree(run / f"step-{step - 1}")
+            with db:
+                db.executemany("insert into trials values (?)", [(step,)] * 100)
+    names = names_in(run)
+    if then is not None:
+        then(run)
+    return names
+
+
+def rows_in(run):
+    with contextlib.closing(sqlite3.connect(f"file:{run}/results.db?mode=ro", uri=True)) as db:
+        return db.execute("select count(*) from trials").fetchone()[0]
+
+
+def names_in(run):
+    return sorted(str(path.relative_to(run)) for path in run.rglob("*"))
+
+
+@pytest.mark.parametrize(
+    ("remover", "how"),
+    [
+        (ALICE, None),
+        (ALICE, "rm -rf run"),
+        (BOB, "rm -rf run"),
+        (BOB, r"find run -depth -exec rm -d {} \;"),
+        (ALICE, "find run -depth -print0 | xargs -0 -n 2 rm -d"),
+    ],
+)
+def test_restore_undoes_the_last_removal_alone(team, remover, how):
+    run = team / "run"
+    before = by(ALICE, lambda: train(run, then=None if how else shutil.rmtree))
+    if how:
+        shell(remover, team, how)
+    code, _, errors = by(remover, command, "restore", run, *(("--since", "10m") if how == "rm -rf run" else ()))
+    assert (code, names_in(run), rows_in(run)) == (0, before, 300), errors
+    assert ("entries of other removals stay in the trash" in errors) == (remover == ALICE), errors
+    code, _, errors = by(ALICE, command, "restore", run)
+    assert (code, names_in(run)) == (2, before), "running it again brings nothing older"
+
+
+@pytest.mark.parametrize("way", ["remove_tree", "shoal rm", "by names"])
+def test_restore_undoes_the_last_removal_of_a_client_without_a_mount(site, team, way):
+    top = f"/{team.name}/run"
+    with site.connect("admin") as client:
+        client.makedirs(f"{top}/sub")
+        for name in ("sub/kept", "journal", "db"):
+            client.write(f"{top}/{name}", b"data")
+        client.unlink(f"{top}/journal")
+        if way == "remove_tree":
+            client.remove_tree(top)
+        elif way == "by names":
+            for directory, entries in reversed(list(client.walk(top))):
+                for entry in entries:
+                    if not entry.status.is_dir:
+                        client.unlink(f"{os.fsdecode(directory)}/{entry.name}")
+                client.rmdir(directory)
+    if way == "shoal rm":
+        site.run("rm", f"shoal:/{top}")
+    site.run("trash", "restore", top)
+    assert names_in(team / "run") == ["db", "sub", "sub/kept"]
+
+
+def test_repository_comes_back_without_its_old_locks(team):
+    shell(ALICE, team, "git init -q repo; cd repo; echo 1 > f; git add f; git commit -qm first; git status > /dev/null")
+    before = names_in(team / "repo")
+    shell(ALICE, team, "rm -rf repo")
+    assert (by(ALICE, command, "restore", team / "repo")[0], names_in(team / "repo")) == (0, before)
+    shell(ALICE, team / "repo", "echo 2 > f; git commit -qam second")
+
+
+def test_directory_that_exists_gets_no_journal_and_the_user_chooses(team):
+    by(ALICE, fill, team / "run", {"notes": "text", "plot": "image"})
+    shell(ALICE, team, "rm run/notes run/plot")
+    before = by(ALICE, train, team / "run")
+    for options in ((), ("--since", "10m")):
+        code, out, errors = by(ALICE, command, "restore", team / "run", "--json", *options)
+        assert (code, "it is not clear which removal" in errors, names_in(team / "run")) == (2, True, before), errors
+    (options,) = [one["options"] for one in json.loads(out)["candidates"] if one["program"] == "rm"]
+    assert f"{options}: 2 entries" in errors
+    assert by(ALICE, command, "restore", team / "run", *options.split())[0] == 0
+    assert (names_in(team / "run"), rows_in(team / "run")) == (sorted([*before, "notes", "plot"]), 300)
+
+
+def test_every_hard_link_comes_back_or_is_named(team):
+    by(ALICE, fill, team / "cache", {"package": "code", "cleaned": "code"})
+    by(BOB, fill, team / "cache", {"of bob": "code"})
+    shell(ALICE, team, "cp -al cache env; ln env/package env/twin; echo own > env/a; ln env/a env/b; rm -rf env")
+    shell(ALICE, team, "rm cache/cleaned")
+    assert by(ALICE, command, "purge", team / "cache/cleaned")[0] == 0
+    by(BOB, os.chmod, team / "cache/of bob", 0o644)
+    code, out, errors = by(ALICE, command, "restore", team / "env", "--json")
+    failed = {os.path.basename(one["path"]): one["error"] for one in json.loads(out)["failed"]}
+    assert (code, sorted(failed)) == (2, ["cleaned", "of bob"]), errors
+    assert "you may not link" in failed["of bob"]
+    links = {path.name: path.stat().st_nlink for path in (team / "env").iterdir()}
+    assert links == {"package": 3, "twin": 3, "a": 2, "b": 2}
+    assert (team / "env/twin").samefile(team / "cache/package")
+    assert by(BOB, command, "restore", team / "env/of bob")[0] == 0
+
+
+def test_time_in_the_list_selects_that_version(team):
+    shell(ALICE, team, "for n in 0 1 2; do echo $n > new; mv new f; done; rm f")
+    rows = [row.split() for row in by(ALICE, command, "list", team / "f")[1].splitlines()[1:]]
+    assert [row[2] for row in rows[:2]] == ["replaced"] * 2
+    for version in (1, 0):
+        at = " ".join(rows[version][:2])
+        assert by(ALICE, command, "restore", team / "f", "--until", at, "--to", team / str(version))[0] == 0
+        assert (team / str(version)).read_text() == f"{version}\n"
+    whole_second = " ".join(rows[2][:2]).partition(".")[0]
+    assert listed(ALICE, team, "--until", whole_second) == [str(team / "f")]
+
+
+def test_users_purge_what_they_own_and_leave_the_way_to_the_rest(team):
+    by(ALICE, fill, team / "d", {"shared/key": "secret", "private/key": "secret"})
+    (team / "d/private").chmod(0o700)
+    by(BOB, fill, team / "d", {"shared/thesis": "text"})
+    shell(ALICE, team, "rm -rf d")
+    assert "only operators can purge the files of others" in by(ALICE, command, "purge", team, "--user", BOB)[2]
+    code, out, errors = by(ALICE, command, "purge", team / "d", "--json")
+    assert (code, json.loads(out), "2 directories stay" in errors) == (0, {"purged": 3}, True), errors
+    assert by(BOB, command, "restore", team / "d")[0] == 0
+    assert names_in(team / "d") == ["shared", "shared/thesis"]
+
+
+def test_slip_purges_nothing(site, team):
+    by(ALICE, fill_and_remove, team / "d", {"thesis": "text"})
+    before, admin = listed(ALICE, team), ("--config", site.config("admin"))
+    for path in ("/", "shoal://", "shoal:///", f"{site.whole}/", site.whole):
+        assert "use --all" in command("purge", path, *admin)[2]
+    assert "2 entries with 4 B, of 41000: add --yes" in command("purge", f"{team}/", *admin)[2]
+    assert "add --yes" in by(ALICE, command, "purge", f"{team}/")[2]
+    for shorter in ("0", "1ms"):
+        code, _, errors = command("retention", shorter, *admin)
+        assert (code, "purges at once" in errors, str(ALICE) in errors) == (2, True, True), errors
+    assert [command("retention", keeps, *admin)[0] for keeps in ("59min", "1h")] == [0, 0]
+    assert listed(ALICE, team) == before != []
+    assert command("purge", f"{team}/", "--yes", *admin)[0] == 0
+    assert listed(ALICE, team) == []
+
+
+def test_very_deep_path_is_refused_at_once(team):
+    def restore():
+        tracemalloc.start()
+        code, _, errors = command("restore", f"{team}{'/d' * 30_000}")
+        return code, "longer than 4096 bytes" in errors, tracemalloc.get_traced_memory()[1] < 20 << 20
+
+    assert by(ALICE, restore) == [2, True, True]
+
+
 def test_restore_replaces_nothing_and_finds_the_tree_before_the_present_one(site, team):
     by(ALICE, fill_and_remove, team / "out", {"sub/result": "old"})
     by(ALICE, fill, team / "out", {"sub/result": "new"})
@@ -175,7 +341,7 @@ def test_symlink_in_place_of_a_restored_directory_does_not_divert_its_files(team
             by(BOB, os.rmdir, path)
             by(BOB, os.symlink, ".", path)
 
-    report = trio.run(trash_restore.restore, MountedTrash(bytes(team)), bytes(team), None, ListTrash(), swap)
+    report = trio.run(trash_restore.restore, MountedTrash(bytes(team)), bytes(team), None, ListTrash(), Asked(), swap)
     assert (os.listdir(team), report.left) == (["private"], 1)
 
 
@@ -199,7 +365,7 @@ def test_root_of_a_container_needs_the_capabilities_that_pass_permissions(team, 
 
 def test_nobody_can_make_the_kernel_discard_a_directory_that_was_not_removed(team):
     by(ALICE, fill, team / "d", {"f": "data"})
-    entries = (((team / "d").stat().st_ino, b"d"),)
+    entries = (((team / "d").stat().st_ino, b"d", 0),)
 
     def after_a_pretended_restore():
         assert TrashAttribute().restore(bytes(team), bytes(team), entries) == [(0, "")]
@@ -234,10 +400,10 @@ def test_volumes_show_only_their_own_trash_and_read_only_ones_none(site, team):
         assert listed(ALICE, site.root / "rw") == [str(site.root / "rw/f")]
         assert "Read-only file system" in by(ALICE, command, "restore", site.root / "ro/f")[2]
         restore = TrashAttribute().restore
-        assert by(ALICE, restore, writable, writable, ((ino, b"taken"),))[0][0] == errno.ENOENT
+        assert by(ALICE, restore, writable, writable, ((ino, b"taken", 0),))[0][0] == errno.ENOENT
         for origin, directory in ((read_only, writable), (writable, read_only)):
             with pytest.raises(OSError, match="Read-only"):
-                by(ALICE, restore, origin, directory, ((ino, b"taken"),))
+                by(ALICE, restore, origin, directory, ((ino, b"taken", 0),))
         assert by(ALICE, command, "restore", site.root / "rw/f")[0] == 0
     point = site.mount("admin", f"subdir=/{team.name}/ro")
     try:
@@ -254,7 +420,10 @@ def test_restricted_machine_restores_for_its_mapped_users_alone(site):
     rows = json.loads(by(1000, command, "list", here, "--user", 1000, "--json")[1])
     assert {row["path"]: row["removed_by_uid"] for row in rows} == {f"{here}/d/f": 1000, f"{here}/d": 1000}
     assert "that this machine is granted" in by(1000, command, "list", site.narrow)[2]
-    assert "no deleted file had this path" in command("restore", here / "d")[2], "root is not mapped"
+    assert "has nothing with this path" in command("restore", here / "d")[2], "root is not mapped"
+    by(1000, fill_and_remove, here / "secret", {"key": "data"})
+    assert by(1000, command, "purge", here / "secret/key")[0] == 0
+    assert listed(1000, here / "secret") == [str(here / "secret")]
     assert by(1000, command, "restore", here / "d")[0] == 0
     assert ((here / "d/f").read_text(), (site.whole / "granted/d/f").stat().st_uid) == ("data", ALICE)
 
@@ -270,4 +439,4 @@ def test_mount_keeps_the_requests_of_users_apart_and_refuses_bad_ones(team):
     for entries in ((), ((5, b"a/b"),), ((5, b".."),), ((0, b"a"),), ((5, b"a" * 256),), ((5, b"a"),) * 129):
         with pytest.raises(OSError, match="Invalid argument"):
             os.setxattr(team, name, msgspec.msgpack.encode(Restore(entries)))
-    assert TrashAttribute().restore(bytes(team), bytes(team), (((1 << 64) - 1, b"a"),))[0][0] == errno.ENOENT
+    assert TrashAttribute().restore(bytes(team), bytes(team), (((1 << 64) - 1, b"a", 0),))[0][0] == errno.ENOENT

@@ -12,7 +12,8 @@ from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import BadMessage, PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.cli.commands import trash as command
-from shoalfs.cli.commands import trash_restore
+from shoalfs.cli.commands import trash_purge, trash_restore
+from shoalfs.cli.commands.trash_choice import Asked
 from shoalfs.cli.commands.trash_sources import OperatorsTrash
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads, scans, trash
@@ -33,8 +34,9 @@ def listed(md):
     return md.read(trash.list_trash, m.ListTrash()).items
 
 
-async def restore(operator, path, to=None, **query):
-    return await trash_restore.restore(OperatorsTrash(operator), path, to, m.ListTrash(**query), lambda *_: None)
+async def restore(operator, path, to=None, takes_all=True, **query):
+    source, asked = OperatorsTrash(operator), Asked(takes_all=takes_all)
+    return await trash_restore.restore(source, path, to, m.ListTrash(**query), asked, lambda *_: None)
 
 
 def counts(md):
@@ -156,9 +158,13 @@ async def test_a_file_is_given_back_elsewhere_and_the_rest_is_purged(md):
     assert names(md, other) == [b"again"]
     found = md.read(reads.lookup, m.Lookup(ROOT, other, b"again")).inode
     assert (found.ino, stat.S_ISREG(found.mode)) == (newest, True)
+    source = OperatorsTrash(operator)
     with pytest.raises(UserError, match="write shoal://other or shoal://d"):  # as with a mount at /d
-        await command.empty(operator, path=b"/other", typed="/d")
-    assert await command.empty(operator, path=b"/d", typed="/d") == 2
+        await command.plan_purge(source, top=b"/other", query=m.ListTrash(), typed="/d")
+    await trash_purge.purge(
+        source, plan := await command.plan_purge(source, top=b"/d", query=m.ListTrash(), typed="/d")
+    )
+    assert plan.count == 2
     assert listed(md) == ()
     assert md.findings() == []
 
@@ -197,6 +203,30 @@ async def test_trees_of_one_path_are_not_mixed_and_a_time_chooses_among_them(md)
     assert (report.restored, [path for path, _ in report.failed], report.left) == ([b"/out/c"], [b"/out"], 3)
     assert (await restore(operator, b"/out", b"/old", until_ns=between_ns)).restored == [b"/old", b"/old/a", b"/old/b"]
     assert md.findings() == []
+
+
+async def test_rows_without_their_process_come_back_only_by_choice(md):
+    removed_tree(md, b"journal", b"a")
+    operator = Desk(md).operator
+    report = await restore(operator, b"/out", takes_all=False)
+    assert (report.is_in_doubt, report.restored, [one.entries for one in report.candidates]) == (True, [], [2, 1])
+    assert (await restore(operator, b"/out/a", takes_all=False)).restored == [b"/out", b"/out/a"]
+
+
+@pytest.mark.parametrize("cause", [m.PurgeCause.FULL_POOL, m.PurgeCause.FULL_STORE])
+async def test_restore_says_what_was_purged_early(md, cause):
+    top, files = md.mkdir(b"out").ino, []
+    removal = m.Removal(7, b"rm", True, at_ns=md.now_ns, listed_ns=md.now_ns)
+    for name in (b"large", b"small"):
+        files.append(md.create(name, parent=top).ino)
+        md.do(m.Unlink(ROOT, top, name, removal=removal))
+    md.do(m.Rmdir(ROOT, ROOT_INODE, b"out", removal))
+    md.do(m.PurgeTrash((files[0],), (), cause), session=0)
+    report = await restore(Desk(md).operator, b"/out", takes_all=False)
+    assert report.restored == [b"/out", b"/out/small"]
+    if cause is m.PurgeCause.FULL_POOL:
+        assert [(path, "purged early" in why) for path, why in report.failed] == [(b"/out/large", True)]
+    assert bool(report.dropped_ns) == (cause is m.PurgeCause.FULL_STORE)
 
 
 async def test_a_tree_is_restored_by_a_leader_of_the_previous_release(md, monkeypatch):
