@@ -36,7 +36,9 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 19     the trash records the removing process, keeps every name of a hard link (rows `u`), and notes early purges;
        each of its entries has a microsecond of its own; PURGE_OWN;
        quotas count open files in the trash (rows `h`) and large extended attributes, keep hard links within their
-       tree, and refuse no promised change
+       tree, and refuse no promised change;
+       a create with the time of its claim gives the directory that ctime; DATE_DIRECTORY stores the times that it
+       names; an entry whose time is before the last one's is a microsecond later than that
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later
