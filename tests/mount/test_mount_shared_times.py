@@ -30,7 +30,7 @@ def skewed_roots(session_cluster):
     skews = {"behind": "-240", "ahead": "+240"}
     yield [session_cluster.mount(name, program=("-c", SKEWED, skew)) for name, skew in skews.items()]
     for name in skews:
-        session_cluster.umount(name)
+        session_cluster.terminate(name)  # not umount: libfaketime fails the time.sleep() in its end
 
 
 @pytest.fixture(params=["right clocks", pytest.param("wrong clocks", marks=pytest.mark.long)])
