@@ -36,8 +36,6 @@ _HARMLESS: Final = sum(
 )
 """Signals whose default action does not end a process (signal(7))."""
 _KILL: Final = 1 << (signal.SIGKILL - 1)
-# rename, renameat and renameat2, also as programs of 32 bits number them.
-_RENAMES: Final = {"x86_64": {82, 264, 316, 38, 302, 353}, "aarch64": {38, 276, 329, 382}}.get(os.uname().machine)
 _IO_URING: Final = (425, 426)  # its workers show the call that has started them
 _RUNNING_LOOKS: Final = 20
 
@@ -46,6 +44,22 @@ class Fate(enum.Enum):
     RUNS = enum.auto()  # the thread runs, or its state is unknown, or it exits with 0, on which its parent will rely
     EXITS = enum.auto()  # the thread exits with a failure
     KILLED = enum.auto()  # a signal is ending it, or will as soon as its system call returns
+
+
+class Call(enum.Enum):
+    """What a system call does with the last name of its path."""
+
+    RENAMES = enum.auto()
+    ADDS = enum.auto()  # mkdir, mknod, link, symlink and bind
+    OTHER = enum.auto()
+
+
+# The numbers of system calls. The renames include those of programs with 32 bits.
+_CALLS: Final = {
+    "x86_64": dict.fromkeys((82, 264, 316, 38, 302, 353), Call.RENAMES)
+    | dict.fromkeys((83, 258, 133, 259, 86, 265, 88, 266, 49), Call.ADDS),
+    "aarch64": dict.fromkeys((38, 276, 329, 382), Call.RENAMES) | dict.fromkeys((34, 33, 37, 36, 200), Call.ADDS),
+}.get(os.uname().machine)
 
 
 async def off_loop(read: Callable[[], T]) -> T:
@@ -74,12 +88,12 @@ async def fates_of(threads: Collection[int]) -> dict[int, Fate]:
     return await off_loop(lambda: {thread: _fate(thread) for thread in threads})
 
 
-async def is_renaming(thread: int) -> bool | None:
-    """Whether the thread, which has sent a request, is in rename(2). None: unknown, as without ptrace rights."""
-    return await off_loop(lambda: _is_renaming(thread)) if thread else None
+async def call_of(thread: int) -> Call | None:
+    """The system call of a thread that has sent a request. None: unknown, as without the right to trace it."""
+    return await off_loop(lambda: _call(thread)) if thread else None
 
 
-def _is_renaming(thread: int) -> bool | None:
+def _call(thread: int) -> Call | None:
     for _ in range(_RUNNING_LOOKS):
         try:
             call = _read(thread, "syscall").split()[0]
@@ -87,7 +101,7 @@ def _is_renaming(thread: int) -> bool | None:
             return None
         if call != b"running":  # it has yet to begin its wait for the reply
             number = int(call)  # 0 or less: a thread of the kernel
-            return None if _RENAMES is None or number <= 0 or number in _IO_URING else number in _RENAMES
+            return None if _CALLS is None or number <= 0 or number in _IO_URING else _CALLS.get(number, Call.OTHER)
         time.sleep(0.001)
     return None
 

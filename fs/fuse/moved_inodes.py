@@ -9,7 +9,9 @@ Linux repeats no mkdir or link for that, and takes it for a changed name if it h
 
 **A moved directory can be opened.** The kernel has one entry for a directory, which a lookup in another parent has to
 move. It only tries the locks for that, and fails with ESTALE if a program holds one (__d_unalias() in fs/dcache.c). So
-the old name is invalidated first. That detaches what is mounted below it, as the next use of the old name would.
+the old name is invalidated, after which the kernel drops the entry unless a program uses it. That detaches what is
+mounted below, as the next use of the old name would. So a call that Linux repeats gets one attempt without it. A
+rename holds those locks itself, and gets a decoy.
 
 The native extension records the names that the kernel gets, and passes these lookups on (`fs/native/cache/given.h`).
 """
@@ -27,7 +29,7 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.tally import Tally
 from shoalfs.fs.base.root import Root
-from shoalfs.fs.base.thread_state import is_renaming
+from shoalfs.fs.base.thread_state import Call, call_of
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.readdirplus import Part
@@ -40,6 +42,7 @@ _FIRST_DECOY: Final = 1 << 61  # above all inodes, and below those of snapshots
 _DECOYS_MAX: Final = 1_024  # beyond, a call that meets the oldest is repeated in vain
 _DROPS_MAX: Final = 64  # threads that wait for the lock of a former parent
 _PROC_S: Final = 1.0
+_RENAME_S: Final = 60.0  # for the attributes of a rename's decoy: the kernel checks the permissions of a directory
 _LOOK_S: Final = 0.05
 # How often to look before a lookup goes on although the former parent is locked, and no request says why. Its own
 # thread may hold that lock. The kernel's second attempt has released it, so that one waits longer.
@@ -68,7 +71,7 @@ class MovedInodes:
         self._nursery = nursery
         self._numbers = itertools.count(_FIRST_DECOY + secrets.randbits(60))  # a predecessor may have used some
         self._decoys: dict[int, tuple[int, bytes, Described]] = {}  # what each stands for, the oldest first
-        self._drops: dict[int, trio.Event] = {}  # by the directory whose former name is being invalidated
+        self._drops: dict[tuple[int, bytes], trio.Event] = {}  # the names that are being invalidated
         self._changing = Tally[int]()  # the directories whose locks the changes in the handlers hold
 
     def watch(self, operations: pyfuse3.Operations) -> None:
@@ -77,6 +80,7 @@ class MovedInodes:
             "lookup": self._looking_up,
             "rename": self._renaming,
             "link": self._linking,
+            "getxattr": self._reading_attribute,
             **dict.fromkeys(("create", "mknod", "mkdir", "symlink"), self._adding),
             **dict.fromkeys(("unlink", "rmdir"), self._removing),
         }
@@ -93,7 +97,7 @@ class MovedInodes:
         The kernel has installed the decoy under the directory's lock, so a rename that had the former name is over.
         """
         if (meant := self._decoys.pop(node, None)) is not None:
-            self._given.give_name(*meant)
+            self._given.try_name(*meant)
 
     # --- lookups -----------------------------------------------------------------------------------------------------
 
@@ -113,6 +117,14 @@ class MovedInodes:
 
         return lookup
 
+    def _reading_attribute(self, handler: _Handler) -> _Handler:
+        """The kernel needs a directory's access control list before it moves that to another parent."""
+
+        async def getxattr(node: int, name: bytes, ctx: pyfuse3.RequestContext) -> Any:
+            return await handler(self._decoys[node][2][0] if node in self._decoys else node, name, ctx)
+
+        return getxattr
+
     async def _moved(
         self,
         look: Callable[[], Awaitable[pyfuse3.EntryAttributes]],
@@ -122,39 +134,42 @@ class MovedInodes:
         former: list[FormerName],
     ) -> pyfuse3.EntryAttributes:
         """Return the reply to a lookup that has found an inode with former names. It is made again after each wait."""
+        call = None
+        with trio.move_on_after(_PROC_S):
+            call = await call_of(thread)
         for _ in range(_ATTEMPTS):
-            node, is_settled = reply.st_ino, True
-            if stat.S_ISDIR(reply.st_mode) and former[0][0] != place[0]:
-                is_settled = await self._drop_former(node, former[0])
-            elif await self._may_be_renaming(thread, reply, former):
+            node, give = reply.st_ino, self._given.give_name
+            apart = [one for one in former if one[0] != place[0]] if stat.S_ISDIR(reply.st_mode) else []
+            others = [one for one in former if one not in apart]
+            is_known = self._given.is_given(*place)
+            if await self._may_be_renaming(call, reply, others) or (apart and call is Call.RENAMES and not is_known):
                 break
-            elif self._given.is_given(*place):  # the kernel checks an entry without the lock, so also beside a rename
-                is_settled = all(age > RECENT_TICKS for _, _, age, _ in former)
+            is_first_attempt = call is Call.OTHER and not is_known
+            if apart and (is_first_attempt or not all([await self._drop_former(node, one) for one in apart])):
+                give = self._given.try_name
+            # The kernel checks an entry that it has without the directory's lock, so also beside a rename.
+            is_early = is_known and any(age <= RECENT_TICKS for _, _, age, _ in others)
             reply = await look()
             if not reply.st_ino or not (former := self._given.admit_name(*place, described(reply))):
                 return reply
             if reply.st_ino == node:
-                if is_settled:
-                    self._given.give_name(*place, described(reply))
+                if not is_early:
+                    give(*place, described(reply))
                 return reply
-        return self._decoy(place, reply)
+        return self._decoy(place, reply, _RENAME_S if call is Call.RENAMES else 0.0)
 
-    async def _may_be_renaming(self, thread: int, reply: pyfuse3.EntryAttributes, former: list[FormerName]) -> bool:
+    async def _may_be_renaming(
+        self, call: Call | None, reply: pyfuse3.EntryAttributes, former: list[FormerName]
+    ) -> bool:
         """Whether the thread may be in a rename of one of these names, which no longer leads to the inode.
 
-        A decoy is not harmless: a descriptor with O_PATH stays on it. So a thread that /proc does not show gets one
-        only for a name that it may have had as lately as a recall still waits for it.
+        A decoy is not harmless: a descriptor with O_PATH stays on it. So a thread whose call is unknown gets one only
+        for a name that it may have had as lately as a recall still waits for it.
         """
-        found = None
-        with trio.move_on_after(_PROC_S):
-            found = await is_renaming(thread)
-        if found is False:
-            return False
         has_one_name = reply.st_nlink == 1 or stat.S_ISDIR(reply.st_mode)
         for parent, name, age, _ in former:
-            if (found or age <= RECENT_TICKS) and (
-                has_one_name or not await self._leads_to(parent, name, reply.st_ino)
-            ):
+            may_have = call is Call.RENAMES or (call is None and age <= RECENT_TICKS)
+            if may_have and (has_one_name or not await self._leads_to(parent, name, reply.st_ino)):
                 return True
         return False
 
@@ -165,36 +180,38 @@ class MovedInodes:
             return False
         return inode is not None and inode.ino == node
 
-    def _decoy(self, place: tuple[int, bytes], reply: pyfuse3.EntryAttributes) -> pyfuse3.EntryAttributes:
+    def _decoy(
+        self, place: tuple[int, bytes], reply: pyfuse3.EntryAttributes, attr_s: float
+    ) -> pyfuse3.EntryAttributes:
         if len(self._decoys) >= _DECOYS_MAX:
             del self._decoys[next(iter(self._decoys))]
         self._decoys[number := next(self._numbers)] = (*place, described(reply))
-        reply.st_ino, reply.entry_timeout, reply.attr_timeout = pyfuse3.InodeT(number), 0.0, 0.0
+        reply.st_ino, reply.entry_timeout, reply.attr_timeout = pyfuse3.InodeT(number), 0.0, attr_s
         return reply
 
     async def _drop_former(self, node: int, former: FormerName) -> bool:
         """Invalidate the former name of a directory. False: that still waits for the lock of its parent."""
         parent, name, _, is_replaced = former
-        looks = _LOOKS_AGAIN if node in self._drops else _LOOKS
-        if node not in self._drops:
+        looks = _LOOKS_AGAIN
+        if (parent, name) not in self._drops:
             if is_replaced or not self._kernel.forget_attributes(self._root.inode(node)):
                 return True  # the kernel has dropped it already
             if len(self._drops) >= _DROPS_MAX:
                 return False
-            self._drops[node] = trio.Event()
-            self._nursery.start_soon(self._drop, node, parent, name)
-        dropped, reading = self._drops[node], self._metadata.replies.names.reading
+            self._drops[parent, name], looks = trio.Event(), _LOOKS
+            self._nursery.start_soon(self._drop, parent, name)
+        dropped, reading = self._drops[parent, name], self._metadata.replies.names.reading
         while looks and not dropped.is_set():
             with trio.move_on_after(_LOOK_S):
                 await dropped.wait()
             looks -= parent not in self._changing and self._root.inode(parent) not in reading.values()
         return dropped.is_set()
 
-    async def _drop(self, node: int, parent: int, name: bytes) -> None:
+    async def _drop(self, parent: int, name: bytes) -> None:
         try:
             await self._kernel.drop_name(parent, name)
         finally:
-            self._drops.pop(node).set()
+            self._drops.pop((parent, name)).set()
 
     # --- changes through this mount ----------------------------------------------------------------------------------
 

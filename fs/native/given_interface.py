@@ -12,9 +12,20 @@ FormerName: TypeAlias = tuple[int, bytes, int, bool]
 inode under it."""
 
 
-class GivenNames(Protocol):
+class KernelNames(Protocol):
+    def is_given(self, parent: int, name: bytes, /) -> bool:
+        """Whether the kernel may have an entry for the name."""
+
+    def given_in(self, parent: int, age: int, count_max: int, /) -> list[bytes] | None:
+        """The names in a directory that the kernel has got at most so long ago. None: more, or some are forgotten."""
+
+
+class GivenNames(KernelNames, Protocol):
     def give_name(self, parent: int, name: bytes, inode: Described, /) -> None:
         """Record that the kernel gets the inode under this name."""
+
+    def try_name(self, parent: int, name: bytes, inode: Described, /) -> None:
+        """The same, if the kernel may fail to move a directory here. Its former name still counts."""
 
     def admit_name(self, parent: int, name: bytes, inode: Described, /) -> list[FormerName]:
         """Return the names from which the inode may have moved here. If there are none, do as :meth:`give_name`."""
@@ -27,9 +38,6 @@ class GivenNames(Protocol):
 
     def forget_given(self, parent: int, name: bytes, /) -> None:
         """Record a removal through this mount."""
-
-    def is_given(self, parent: int, name: bytes, /) -> bool:
-        """Whether the kernel may have an entry for the name."""
 
     def given_directory(self, node: int, /) -> Described | None:
         """What the kernel has last got of a directory. None: it is no directory, the root, or was got long ago."""

@@ -186,12 +186,23 @@ def test_moved_directory_opens_beside_a_busy_program(here: Path, there: Path, wa
 
 
 @pytest.mark.parametrize("target", ["x", "staging"])
-def test_moved_directory_can_be_moved_on(here: Path, there: Path, target: str):
-    """The rename itself holds the locks that the kernel needs to move its entry."""
+def test_moved_directory_can_be_moved_on(mnt: Path, there: Path, target: str):
+    """The rename itself holds the locks that the kernel needs to move its entry, which an open file keeps."""
+    stage(mnt, there, 1)
+    if not os.geteuid():
+        os.chown(there / "staging/0", 1, 1)  # for the owner, the kernel reads no access control list
+    with (mnt / "staging/0/part").open():
+        (there / "staging/0").rename(there / "final/0")
+        (mnt / "final/0").rename(mnt / target / "1")
+        assert (mnt / target / "1/part").read_text() == "whole"
+
+
+@pytest.mark.parametrize("target", ["final/0", "staging/1"])
+def test_file_in_a_moved_directory_can_be_renamed(here: Path, there: Path, target: str):
     stage(here, there, 1)
-    (there / "staging/0").rename(there / "final/0")
-    (here / "final/0").rename(here / target / "1")
-    assert (there / target / "1/part").read_text() == "whole"
+    (there / "staging/0").rename(there / target)
+    (here / target / "part").rename(here / "x/part")
+    assert (there / "x/part").read_text() == "whole"
 
 
 def test_mount_on_a_new_directory_of_the_old_name_stays(mnt: Path, there: Path):
@@ -208,6 +219,27 @@ def test_mount_on_a_new_directory_of_the_old_name_stays(mnt: Path, there: Path):
     finally:
         os.close(fd)
         subprocess.run(["umount", mnt / "staging/0"], check=True)
+
+
+def test_mount_moves_along_with_its_directory(mnt: Path, there: Path):
+    if os.geteuid():
+        pytest.skip("NOT RUN: mounting needs root")
+    stage(mnt, there, 1)
+    (mnt / "staging/0/inner").mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "inner", mnt / "staging/0/inner"], check=True)
+    (there / "staging/0").rename(there / "final/0")
+    try:
+        assert [os.path.ismount(mnt / "final/0/inner") for _ in range(2)] == [True, True]
+    finally:
+        subprocess.run(["umount", mnt / "final/0/inner"], check=False)
+
+
+def test_mkdir_of_a_moved_directory_finds_it_beside_a_busy_program(here: Path, there: Path):
+    stage(here, there, 6)
+    with neighbour(here, "renames"):
+        for number in range(6):
+            (there / f"staging/{number}").rename(there / f"final/{number}")
+            assert error_of((here / f"final/{number}").mkdir) == "EEXIST"
 
 
 def calls_in(fd: int) -> dict[str, object]:

@@ -9,6 +9,7 @@
 
 #define GIVEN_MAX 65536 /* names of directories, and as many of other inodes */
 #define LINKS_MAX 8 /* names of one inode */
+#define TENTATIVE 1 /* as a moment, it is before all others: the kernel may have failed to move a directory there */
 
 struct place {
     uint64_t parent;
@@ -114,7 +115,7 @@ static void removed(struct given_names *given, struct given_name *name)
         forget(given, name);
 }
 
-/* Makes room for one more name of the inode. The kernel has only one for a directory. */
+/* Makes room for one more name of the inode. */
 static void make_room(struct given_names *given, const struct description *inode)
 {
     struct given_order *order = order_of(given, inode->mode);
@@ -124,10 +125,12 @@ static void make_room(struct given_names *given, const struct description *inode
     for (struct given_name *name = NULL; (name = next_of(given, inode->node, name)); count++)
         if (!oldest || name->moment < oldest->moment)
             oldest = name;
-    if (count >= (S_ISDIR(inode->mode) ? 1 : LINKS_MAX))
+    if (count >= LINKS_MAX) {
         forget(given, oldest);
-    else if (order->count >= GIVEN_MAX)
+    } else if (order->count >= GIVEN_MAX) {
         forget(given, TAILQ_FIRST(&order->names));
+        order->has_evicted = true;
+    }
 }
 
 /* NULL: there is no memory. */
@@ -150,7 +153,8 @@ static struct given_name *add(struct given_names *given, const struct place *pla
     return name;
 }
 
-static void give(struct session *session, const struct place *place, const struct description *inode)
+/* NULL: there is no memory. */
+static struct given_name *record(struct session *session, const struct place *place, const struct description *inode)
 {
     struct given_names *given = &session->given;
     struct given_order *order = order_of(given, inode->mode);
@@ -160,13 +164,43 @@ static void give(struct session *session, const struct place *place, const struc
     if (!name || name->inode.node != inode->node || order_of(given, name->inode.mode) != order) {
         mark_replaced(given, name);
         if (place->length > NAME_BYTES_MAX || !(name = add(given, place, inode)))
-            return;
+            return NULL;
     }
     name->inode = *inode;
-    name->moment = ++given->moment;
+    name->moment = TENTATIVE;
     name->tick = session->expiring.now;
     TAILQ_REMOVE(&order->names, name, in_order);
     TAILQ_INSERT_TAIL(&order->names, name, in_order);
+    return name;
+}
+
+/* The kernel has only one entry for a directory. */
+static void give(struct session *session, const struct place *place, const struct description *inode)
+{
+    struct given_names *given = &session->given;
+    struct given_name *name = record(session, place, inode), *next;
+
+    if (!name)
+        return;
+    name->moment = TENTATIVE + ++given->moment;
+    for (struct given_name *one = S_ISDIR(inode->mode) ? next_of(given, inode->node, NULL) : NULL; one; one = next) {
+        next = next_of(given, inode->node, one);
+        if (one != name)
+            forget(given, one);
+    }
+}
+
+/* As give(), but a directory keeps a name in another parent until a LOOKUP has dealt with it. */
+static void give_tentatively(struct session *session, const struct place *place, const struct description *inode)
+{
+    const struct given_name *other = S_ISDIR(inode->mode) ? next_of(&session->given, inode->node, NULL) : NULL;
+
+    while (other && other->parent == place->parent)
+        other = next_of(&session->given, inode->node, other);
+    if (other)
+        record(session, place, inode);
+    else
+        give(session, place, inode);
 }
 
 /*
@@ -265,7 +299,8 @@ static bool parse_entry(PyObject *args, struct place *place, struct description 
                             &inode->mode, &inode->uid, &inode->gid, &inode->mtime_ns, &inode->ctime_ns);
 }
 
-static PyObject *give_name(PyObject *module, PyObject *args)
+static PyObject *give_by(PyObject *module, PyObject *args,
+                         void (*how)(struct session *, const struct place *, const struct description *))
 {
     struct session *session = session_of(module);
     struct description inode;
@@ -274,9 +309,19 @@ static PyObject *give_name(PyObject *module, PyObject *args)
     if (!parse_entry(args, &place, &inode))
         return NULL;
     mutex_lock(&session->records.lock);
-    give(session, &place, &inode);
+    how(session, &place, &inode);
     mutex_unlock(&session->records.lock);
     Py_RETURN_NONE;
+}
+
+static PyObject *give_name(PyObject *module, PyObject *args)
+{
+    return give_by(module, args, give);
+}
+
+static PyObject *try_name(PyObject *module, PyObject *args)
+{
+    return give_by(module, args, give_tentatively);
 }
 
 /* A name, for use without the lock. */
@@ -287,6 +332,11 @@ struct copy {
     bool is_replaced;
     Py_ssize_t length;
     char bytes[NAME_BYTES_MAX];
+};
+
+struct copies {
+    struct copy *all;
+    unsigned short count, count_max;
 };
 
 static void copy_name(const struct session *session, const struct given_name *name, struct copy *copy)
@@ -324,17 +374,14 @@ static PyObject *admit_name(PyObject *module, PyObject *args)
     return found;
 }
 
-/* The kernel ignores its failure to move a listed directory, so that keeps its former name until a LOOKUP. */
+/* The kernel ignores its failure to move a listed directory. */
 static void give_entry(struct session *session, uint64_t parent, const struct listed_entry *entry)
 {
     struct place place = {parent, entry->name, entry->length};
     struct description inode = describe(&entry->attr);
-    const struct given_name *before;
 
     mutex_lock(&session->records.lock);
-    before = S_ISDIR(inode.mode) ? next_of(&session->given, inode.node, NULL) : NULL;
-    if (!before || before->parent == parent)
-        give(session, &place, &inode);
+    give_tentatively(session, &place, &inode);
     mutex_unlock(&session->records.lock);
 }
 
@@ -400,6 +447,49 @@ static PyObject *is_given(PyObject *module, PyObject *args)
     return PyBool_FromLong(is_found);
 }
 
+/* Copies the names in a directory that are at most so old. False: they are more than fit, or some are forgotten. */
+static bool copy_recent(const struct session *session, const struct given_order *order, uint64_t parent, uint32_t age,
+                        struct copies *copies)
+{
+    const struct given_name *name;
+
+    TAILQ_FOREACH_REVERSE (name, &order->names, given_list, in_order) {
+        if (session->expiring.now - name->tick > age)
+            return true;
+        if (name->parent != parent || name->is_replaced)
+            continue;
+        if (copies->count == copies->count_max)
+            return false;
+        copy_name(session, name, &copies->all[copies->count++]);
+    }
+    return !order->has_evicted;
+}
+
+static PyObject *given_in(PyObject *module, PyObject *args)
+{
+    struct session *session = session_of(module);
+    struct copies copies = {0};
+    unsigned long long parent;
+    PyObject *found;
+    bool is_whole;
+    unsigned age;
+
+    if (!PyArg_ParseTuple(args, "KIH", &parent, &age, &copies.count_max))
+        return NULL;
+    copies.all = malloc((copies.count_max + 1u) * sizeof *copies.all);
+    if (!copies.all)
+        return PyErr_NoMemory();
+    mutex_lock(&session->records.lock);
+    is_whole = copy_recent(session, &session->given.directories, parent, age, &copies) &&
+               copy_recent(session, &session->given.others, parent, age, &copies);
+    mutex_unlock(&session->records.lock);
+    found = is_whole ? PyList_New(0) : Py_NewRef(Py_None);
+    for (size_t i = 0; is_whole && i < copies.count; i++)
+        list_append(&found, PyBytes_FromStringAndSize(copies.all[i].bytes, copies.all[i].length));
+    free(copies.all);
+    return found;
+}
+
 static PyObject *given_directory(PyObject *module, PyObject *number)
 {
     struct session *session = session_of(module);
@@ -438,10 +528,12 @@ static PyObject *describe_given(PyObject *module, PyObject *args)
 PyMethodDef given_methods[] = {
     {"give_name", give_name, METH_VARARGS, NULL},
     {"admit_name", admit_name, METH_VARARGS, NULL},
+    {"try_name", try_name, METH_VARARGS, NULL},
     {"give_listed", give_listed, METH_VARARGS, NULL},
     {"move_given", move_given, METH_VARARGS, NULL},
     {"forget_given", forget_given, METH_VARARGS, NULL},
     {"is_given", is_given, METH_VARARGS, NULL},
+    {"given_in", given_in, METH_VARARGS, NULL},
     {"given_directory", given_directory, METH_O, NULL},
     {"describe_given", describe_given, METH_VARARGS, NULL},
     {0},

@@ -67,6 +67,7 @@ struct given_names {
     struct given_order {
         TAILQ_HEAD(given_list, given_name) names; /* the one that the kernel has got longest ago first */
         size_t count;
+        bool has_evicted;
     } directories, others;
     uint64_t moment; /* counts the names that the kernel has got */
 };
