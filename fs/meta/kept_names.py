@@ -6,17 +6,25 @@ request for each file, so the names are kept only while giving them up would cos
 * the kernel may have some of them, so the recall would have to wait until they expire;
 * or they are many, as in a data set between two epochs. These are kept until the writer has made about as many, or
   until one of them is removed.
+
+Each removal of a kept name waits for this mount, even if that is frozen. So the mount tells the leader which names it
+has, if they are few. And it gives up those that it has listed although no program has used them, with their
+inodes.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CONTENDED_CHANGES_MAX, RECALLED_ENTRIES_MAX
-from shoalfs.fs.meta.lease_table import LeaseCache
+from shoalfs.fs.meta.expiring_names import RECENT_TICKS
+from shoalfs.fs.meta.lease_table import LeaseCache, Name
+from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.mds.messages import Invalidate
 
 _DIRECTORIES_MAX: Final = 4_096  # beyond, the oldest count is forgotten
+_NAMED_MAX: Final = 1_024  # names in one acknowledgement
+_LISTED_MAX: Final = 65_536  # names that were listed unasked; beyond, the oldest stay like any others
 _GIVEN_UP: Final = 1 << 62
 
 
@@ -29,9 +37,15 @@ class KeptNames:
     """
 
     def __init__(
-        self, cache: LeaseCache, is_in_kernel: Callable[[InodeId], bool], loaded_in: Callable[[InodeId], int]
+        self,
+        cache: LeaseCache,
+        handles: OpenHandles,
+        is_in_kernel: Callable[[InodeId], bool],
+        loaded_in: Callable[[InodeId], int],
     ) -> None:
         self._cache = cache
+        self._handles = handles
+        self._listed: dict[Name, None] = {}  # the oldest first
         self._is_in_kernel = is_in_kernel
         self._loaded_in = loaded_in
         self._refusals: dict[InodeId, int] = {}  # since the names were last in use
@@ -42,6 +56,38 @@ class KeptNames:
             if directory in self._cache.reduced or isinstance(self._cache.name(directory, name), int):
                 self._count(directory, _GIVEN_UP)
         return *request.keeps, *self._worth_keeping(request.may_keep)
+
+    def listed(self, directory: InodeId, names: Collection[bytes]) -> None:
+        """The mount has learned these names although no program has asked for them."""
+        if len(names) <= _NAMED_MAX:
+            if len(self._listed) + len(names) > _LISTED_MAX:
+                self._listed = dict.fromkeys(list(self._listed)[_LISTED_MAX // 2 :])
+            self._listed.update(dict.fromkeys((directory, name) for name in names))
+
+    def unused(self, directories: Iterable[InodeId]) -> dict[Name, InodeId]:
+        """Return the names to give up in these directories, with their inodes."""
+        found: dict[Name, InodeId] = {}
+        native, node_of = self._handles.native, self._handles.node_of
+        for directory in directories if self._listed else ():
+            names = {} if self._loaded_in(directory) else self._cache.names(directory)
+            for name, ino in names.items() if len(found) + len(names) <= _NAMED_MAX else ():
+                if ino and (directory, name) in self._listed:
+                    del self._listed[directory, name]
+                    if not native.is_given(node_of(directory), name):
+                        found[directory, name] = ino
+        return found
+
+    def named(self, kept: Iterable[InodeId]) -> tuple[tuple[InodeId, tuple[bytes, ...]], ...]:
+        """Return all names that this mount or its kernel has, for those reduced directories in which they are few."""
+        found, left = [], _NAMED_MAX
+        for directory in kept:
+            names = self._cache.names(directory)
+            if len(names) <= left and not self._loaded_in(directory):
+                given = self._handles.native.given_in(self._handles.node_of(directory), RECENT_TICKS, left)
+                if given is not None and len(both := {*names, *given}) <= left:
+                    found.append((directory, tuple(both)))
+                    left -= len(both)
+        return tuple(found)
 
     def _worth_keeping(self, directories: Iterable[InodeId]) -> Iterable[InodeId]:
         for directory in directories:

@@ -175,7 +175,7 @@ class MetadataCache:
         self._valid = False  # Invariant: if False, nothing is kept, here or in the kernel
         self.readers = ReaderLeases(session, cache, self.left_s, above.missed_reply)
         self.moved = MovedNames(self.known, self.left_s, clock)
-        self._kept = KeptNames(cache, self.replies.names.may_have_in, above.loaded_in)
+        self.kept = KeptNames(cache, handles, self.replies.names.may_have_in, above.loaded_in)
         self.early = EarlyClaims()
         self.next_serial = itertools.count(1 + secrets.randbits(62)).__next__  # an earlier process may have had claims
         self.contended = ContendedFiles(clock)
@@ -391,6 +391,7 @@ class MetadataCache:
 
         If that is the whole directory, and it was leased all the time, all its names are known afterwards.
         """
+        before = set(self._cache.names(directory))
         with self._cache.ask() as asking:
             cookie = count = 0
             leased = True
@@ -401,6 +402,7 @@ class MetadataCache:
                 if listing.eof or not listing.entries:
                     if leased and listing.eof:
                         self._cache.learn_all(asking, directory)
+                    self.kept.listed(directory, self._cache.names(directory).keys() - before)
                     return
                 cookie = listing.entries[-1].cookie
                 count += len(listing.entries)
@@ -646,7 +648,9 @@ class MetadataCache:
         for directory in {*request.directories, *request.inodes, *dict(request.names)}:
             self._listener.revoke(directory)
         moved = self.moved.of(request.inodes)
-        kept = self._kept.choose(request)
+        kept = self.kept.choose(request)
+        if unused := self.kept.unused(request.directories):
+            request = msgspec.structs.replace(request, names=(*request.names, *unused))
         overtaken = await self.recalls.recall(request, kept)
         if moved:
             self._kernel.forget_names()

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.native.given_interface import GivenNames, KernelNames
 from shoalfs.fs.native.load_interface import Metering
 from shoalfs.fs.native.miss_interface import Misses, ReaderLinks
 from shoalfs.fs.native.read_interface import Reads
@@ -363,7 +364,7 @@ class BurstCounts(Protocol):
         """Raise its level by one. It has not fallen since :meth:`is_in_burst`."""
 
 
-class Tables(Records, Threads, Protocol):
+class Tables(Records, Threads, KernelNames, Protocol):
     """What is answered without Python because it was offered before."""
 
     def believe_until(self, boottime_s: float, /) -> None:
@@ -402,7 +403,7 @@ class Gathering(Protocol):
         """
 
 
-class Shim(Tables, Active, BufferedCopies, BurstCounts, Reads, ReaderLinks, Gathering, Metering, Protocol):
+class Shim(Tables, Active, BufferedCopies, BurstCounts, Reads, ReaderLinks, Gathering, Metering, GivenNames, Protocol):
     """The whole extension: its parts, and the functions of ``fuse_shim.c`` and ``entries.c``."""
 
     def install(
@@ -575,6 +576,12 @@ class NothingNative(Tables):
         pass
 
     def threads_with_names(self, directory: int, /) -> list[int]:
+        return []
+
+    def is_given(self, parent: int, name: bytes, /) -> bool:
+        return False
+
+    def given_in(self, parent: int, age: int, count_max: int, /) -> list[bytes] | None:
         return []
 
     def opened_file(self, node: int, /) -> OpenedFile | None:

@@ -627,6 +627,8 @@ class Coherence:
 
             def acknowledged(session: SessionId = session) -> None:
                 self.table.acknowledged(change, session)
+                if (unused := self.table.call_back_unused(change, session)) is not None:
+                    self._recall(unused, self.end)
                 if not change.recalls:
                     if wait is not None:
                         self.holdups.end(wait, session)

@@ -37,7 +37,7 @@ more take no place (:meth:`LeaseTable.removed`).
 """
 
 from collections import defaultdict
-from collections.abc import Container, Iterable, Sequence, Set
+from collections.abc import Collection, Container, Iterable, Sequence, Set
 from operator import itemgetter
 from typing import Final, TypeVar
 
@@ -78,10 +78,12 @@ class Change(Struct, eq=False):
     recalls: dict[SessionId, WriteSet] = field(default_factory=dict)
     writers: dict[InodeId, SessionId] = field(default_factory=dict)
     ended: bool = False
-    # The recalled directories in which sessions keep the names that exist, or may choose to; and who has done so.
+    # The recalled directories in which sessions keep the names that exist, or may choose to; and who has done so,
+    # with the names if it has listed them. ``unused``: the inodes that a session has asked to have recalled as well.
     keeps: Set[InodeId] = frozenset()
     may_keep: Set[InodeId] = frozenset()
-    kept: set[tuple[SessionId, InodeId]] = field(default_factory=set)
+    kept: dict[tuple[SessionId, InodeId], Collection[bytes] | None] = field(default_factory=dict)
+    unused: dict[SessionId, Collection[InodeId]] = field(default_factory=dict)
 
     def recall_of(self, session: SessionId) -> WriteSet:
         recall = self.recalls.get(session)
@@ -418,6 +420,19 @@ class LeaseTable:
         self._mark(change)
         return change
 
+    def call_back_unused(self, change: Change, session: SessionId) -> Change | None:
+        """As :meth:`call_back`, of the inodes that the session has offered with its acknowledgement; None if none."""
+        if not (offered := change.unused.pop(session, ())):
+            return None
+        held = self._held.get(session)
+        if held is None or not (inos := {one for one in offered if one in held.inodes} - held.writes):
+            return None
+        unused = WriteSet(inodes=inos)
+        if self.directories.holders:
+            self.directories.split_off(inos)
+        self._mark(recall := Change(SessionId(0), unused, {session: unused}))
+        return recall
+
     def acknowledged(self, change: Change, session: SessionId) -> None:
         """The session has dropped what ``change`` recalled, is silent, or has ended. If the change was given up
         meanwhile, its marks are gone and the session may have new leases on the same inodes: these stay."""
@@ -439,7 +454,7 @@ class LeaseTable:
                 _discard(self._names_holders, directory, session)
                 self._older.drop(session, directory)
             elif directory in change.touched.directories:  # or the session may have leased all names again meanwhile
-                self._older.reduce(session, directory)
+                self._older.reduce(session, directory, change.kept[session, directory])
 
     def end(self, change: Change) -> None:
         """The mutation was applied, or never will be. Further calls have no effect."""

@@ -4,17 +4,21 @@ A new name cannot outdate one that exists. So when others begin to add names to 
 that it has cached. It caches no further ones, and no missing ones. The leader recalls such a name before it is removed
 or replaced, and recalls nothing for the names that are made later: writers rename and remove these all the time.
 
-The entries of a directory have rising cookies, which tell the two kinds apart.
+The entries of a directory have rising cookies, which tell the two kinds apart. A session that has few names lists
+them, so that it holds up no change of the others if it stops answering.
 """
 
-from collections.abc import Set
+from collections.abc import Collection, Set
 from contextlib import suppress
+from typing import Final
 
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.ops.write_set import Name, entry_of
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
+
+_LISTED_MAX: Final = 1 << 20  # names of all sessions; beyond, a lease covers all older ones
 
 
 class OlderNames:
@@ -27,20 +31,26 @@ class OlderNames:
         # The cookie before which a session's names lie. Invariant: no inner collection is empty.
         self._ends: dict[InodeId, dict[SessionId, int]] = {}
         self._unbounded: dict[InodeId, set[SessionId]] = {}  # their cookie is that at the next change
+        self._listed: dict[tuple[SessionId, InodeId], frozenset[bytes]] = {}
+        self._listed_count = 0
         self.directories = self._ends.keys()
 
     def has(self, session: SessionId, directory: InodeId) -> bool:
         return session in self._ends.get(directory, ())
 
-    def reduce(self, session: SessionId, directory: InodeId) -> None:
-        """Reduce the session's lease to the names that exist now."""
+    def reduce(self, session: SessionId, directory: InodeId, names: Collection[bytes] | None = None) -> None:
+        """Reduce the session's lease to the names that exist now; with ``names``, to those among them."""
         if not self.has(session, directory):
+            if names is not None and self._listed_count + len(names) <= _LISTED_MAX:
+                listed = self._listed[session, directory] = frozenset(names)
+                self._listed_count += len(listed)
             self._ends.setdefault(directory, {})[session] = keys.U64_MAX
             self._unbounded.setdefault(directory, set()).add(session)
 
     def drop(self, session: SessionId, directory: InodeId) -> None:
         """Forget that the lease is reduced: it has ended, or covers all names again."""
         if self.has(session, directory):
+            self._listed_count -= len(self._listed.pop((session, directory), ()))
             del self._ends[directory][session]
             if not self._ends[directory]:
                 del self._ends[directory]
@@ -78,4 +88,5 @@ class OlderNames:
             return holders
         if entry is None:
             return holders - ends.keys()
-        return set() if only_adds else {one for one in holders if entry.cookie < ends.get(one, keys.U64_MAX)}
+        older = () if only_adds else (one for one in holders if entry.cookie < ends.get(one, keys.U64_MAX))
+        return {one for one in older if name[1] in self._listed.get((one, name[0]), (name[1],))}

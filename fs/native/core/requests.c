@@ -3,6 +3,7 @@
 #include <sys/eventfd.h>
 
 #include "cache/dirents.h"
+#include "cache/given.h"
 #include "cache/misses.h"
 #include "cache/names.h"
 #include "cache/opens.h"
@@ -196,5 +197,8 @@ bool answer_for_new_files(struct session *session, struct request *request, bool
     if (!answer || (only_forgets && answer != ignore_forget))
         return false;
     clear_decision(request);
-    return answer(session, request) && request_complete(session, request);
+    if (!answer(session, request))
+        return false;
+    given_buffered(session, request);
+    return request_complete(session, request);
 }

@@ -371,6 +371,12 @@ class CompiledPart:
     def loaded_counts(self) -> tuple[int, int]:
         return self.loaded_lookups, self.loaded_opens
 
+    def is_given(self, parent, name):
+        return False
+
+    def given_in(self, parent, age, count_max):
+        return []
+
     def take_shown(self) -> list[int]:
         shown, self.shown = self.shown - self.loaded.keys(), self.shown & self.loaded.keys()
         return sorted(shown)
