@@ -247,3 +247,45 @@ def test_records_that_are_appended_during_write_backs_get_no_zeros(mnt: Path, th
     assert libc.munmap(address, size) == 0
     os.fsync(fd)
     assert (there / "f").read_bytes()[:-1] == (record.replace(b"?", b"!") * count)[:-1]
+
+
+@pytest.mark.parametrize(
+    "flags", [(os.O_RDWR | os.O_APPEND,), (os.O_RDWR, os.O_APPEND), (os.O_WRONLY | os.O_APPEND,)], ids=str
+)
+@pytest.mark.long
+def test_records_across_pages_stay_whole_beside_another_mount(mnt: Path, there: Path, opened, flags):
+    """Linux sends most of these in two parts, and every fourth ends with its page."""
+    fds = [opened(mnt / "log", os.O_RDWR | os.O_APPEND), opened(there / "log", *flags)]
+
+    def records(fd: int) -> list[bytes]:
+        return [(b"%d %d" % (fd, number)).ljust(3_071, b".") + b"\n" for number in range(60)]
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda fd: [os.write(fd, record) for record in records(fd)], fds))
+    for top in (mnt, there):
+        found = (top / "log").read_bytes().splitlines(keepends=True)
+        assert len(found) == 120
+        assert all([line for line in found if line.startswith(b"%d " % fd)] == records(fd) for fd in fds)
+
+
+def test_read_through_an_appending_handle_into_a_mapping_keeps_its_bytes(mnt: Path, there: Path, opened):
+    """A direct read would fill pages that the kernel drops meanwhile, when a stat shows it a new mtime."""
+    block, count, is_reading = b"d" * (64 << 10), 60, [True]
+    (there / "source").write_bytes(block * count)
+    source, target = opened(mnt / "source", os.O_RDWR | os.O_APPEND), opened(mnt / "target", os.O_RDWR)
+    os.ftruncate(target, len(block) * count)
+
+    def write_back_and_stat() -> None:
+        while is_reading:
+            os.close(os.dup(target))
+            os.fstat(target)
+
+    with mmap.mmap(target, 0) as mapped, memoryview(mapped) as view, ThreadPoolExecutor() as pool:
+        neighbour = pool.submit(write_back_and_stat)
+        try:
+            for at in range(0, len(view), len(block)):
+                assert os.preadv(source, [view[at : at + len(block)]], at) == len(block)
+        finally:
+            is_reading.clear()
+        neighbour.result()
+    assert (there / "target").read_bytes().count(b"d") == len(block) * count
