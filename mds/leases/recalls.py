@@ -236,7 +236,7 @@ class Recalls:
             kept = {*request.keeps, *request.may_keep}.intersection(reply.kept) if reply and reply.kept else ()
             for recall in batch:
                 if kept and recall.marks is not None:
-                    recall.marks.kept.update((session, one) for one in recall.what.directories.intersection(kept))
+                    recall.marks.kept.update(((session, one), None) for one in recall.what.directories & {*kept})
                 recall.acknowledged()
             if line.waiting:
                 self._recall(session, line)
