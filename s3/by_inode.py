@@ -13,6 +13,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import os_errors
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.permissions import Permissions
 from shoalfs.client.status import FileStatus
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
@@ -28,6 +29,13 @@ async def resolve_directory(files: AsyncClient, path: str) -> tuple[m.Inode, set
         if found is None or not found.is_dir:
             raise PosixError(errno.ENOENT if found is None else errno.ENOTDIR)
     return found, {link.uid for link in links}
+
+
+async def permissions_at(files: AsyncClient, path: bytes) -> Permissions:
+    """The permissions of what a path leads to, from the cache if that has it. Raises OSError."""
+    with os_errors(path):
+        found = await files.shared.walker.current(files.user, path, follow=True)
+    return Permissions(found.mode, found.uid, found.gid, found.acl)
 
 
 async def link(file: AsyncFile, directory: AsyncClient, name: bytes) -> None:

@@ -80,7 +80,7 @@ async def replaced_bytes(files: AsyncClient, path: bytes) -> int:
 async def _replaced_readers(files: AsyncClient, path: bytes) -> list[Permissions]:
     """The permissions of the object with this path, if there is one that not all users may read."""
     try:
-        found = await private_copies.permissions_at(files, path)
+        found = await by_inode.permissions_at(files, path)
     except PermissionError:  # a symlink to where this user may not look
         return [OWNER_ONLY]
     except OSError as error:
