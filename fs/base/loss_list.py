@@ -16,6 +16,8 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LOSSES_BYTES_MAX, LOSSES_OF_USER_MAX
 from shoalfs.base.method import Message
 from shoalfs.fs.base.loss_fence import ANY_USER
+from shoalfs.mds.client import permission
+from shoalfs.mds.messages import Credentials, Inode
 
 _ROW_BYTES: Final = 200
 _NAME_BYTES: Final = 50  # beside its characters
@@ -36,15 +38,43 @@ class Call(enum.StrEnum):
 
 class Place(Message, frozen=True):
     """A path. ``inos``: the inode at which it begins, and those on the way; each of ``names`` is in the inode at the
-    same index. Without names it is that of the first inode itself."""
+    same index. Without names it is that of the first inode itself.
+
+    The first ``found`` names are not from the user's call: the mount has searched them with its own rights. ``closed``:
+    those of their directories that some user may not list.
+    """
 
     inos: tuple[InodeId, ...]
     names: tuple[bytes, ...] = ()
+    found: int = 0
+    closed: tuple[Inode, ...] = ()
+
+    @classmethod
+    def found_in(cls, directory: Inode, name: bytes) -> "Place":
+        is_open = directory.mode & 0o555 == 0o555 and not directory.acl
+        return cls((directory.ino,), (name,), 1, () if is_open else (directory,))
 
     def within(self, outer: "Place") -> "Place":
         """Return this path prefixed with ``outer``, the path of the inode at which it begins; unchanged if too long."""
-        joined = Place((*outer.inos[: len(outer.names)], *self.inos), (*outer.names, *self.names))
+        inos, names = (*outer.inos[: len(outer.names)], *self.inos), (*outer.names, *self.names)
+        joined = Place(inos, names, outer.found + self.found, (*outer.closed, *self.closed))
         return joined if sum(map(len, joined.names)) + len(joined.names) <= _PATH_BYTES_MAX else self
+
+    def seen_by(self, who: Credentials, directory: InodeId) -> "Place":
+        """Return this path without the names that the user, who is in ``directory``, could not list.
+
+        Behind a directory that they may not enter, only the names from their own call remain.
+        """
+        who, names = replace(who, is_checked=False), list(self.names)
+        closed = {one.ino: one for one in self.closed}
+        for at in range(self.inos.index(directory) if directory in self.inos else 0, self.found):
+            if (inode := closed.get(self.inos[at])) is None:
+                continue
+            if not permission.permits(who, inode, permission.EXECUTE):
+                return Place(self.inos[self.found :], self.names[self.found :])
+            if not permission.permits(who, inode, permission.READ):
+                names[at] = b"#%d" % self.inos[at + 1]
+        return Place(self.inos, tuple(names))
 
     def below(self, directory: InodeId) -> bytes | None:
         """The path from this directory, with a leading slash; None if it does not lead through there."""
@@ -79,7 +109,10 @@ class Loss(Message, frozen=True):
 
     @property
     def cost_bytes(self) -> int:
-        return _ROW_BYTES + sum(len(name) + _NAME_BYTES for place in self.places for name in place.names)
+        names_bytes = sum(len(name) + _NAME_BYTES for place in self.places for name in place.names)
+        return (
+            _ROW_BYTES + names_bytes + sum(_ROW_BYTES + len(one.acl) for place in self.places for one in place.closed)
+        )
 
 
 class LossRecords:

@@ -489,11 +489,12 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def getxattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> bytes:
-        if self._reports and (value := await self._reports.get(ctx.uid, self._ino(inode), name)) is not None:
+        who = await self._who(ctx)
+        if self._reports and (value := await self._reports.get(who, self._ino(inode), name)) is not None:
             return value
         if not ctx.uid and name.startswith(trash_attribute.PREFIX) and not await overrides_permissions(ctx.pid):
             raise PosixError(errno.EPERM)  # the kernel checks nothing here, and the leader allows root everything
-        return await self._vfs.xattrs.get(await self._who(ctx), self._ino(inode), name)
+        return await self._vfs.xattrs.get(who, self._ino(inode), name)
 
     @_handler
     async def removexattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> None:

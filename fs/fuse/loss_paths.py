@@ -7,6 +7,7 @@ for each directory, however many of its entries are wanted.
 import errno
 import logging
 import os
+import stat
 from collections import defaultdict
 from collections.abc import Collection
 from typing import Final
@@ -95,6 +96,11 @@ class LossPaths:
         return f"{loss.call} by {user}: {' -> '.join(map(shown, loss.places))}"
 
 
+def _closed_directory(ino: InodeId) -> m.Inode:
+    """Stands for a directory whose permissions are unknown: only root may list it."""
+    return m.Inode(ino, stat.S_IFDIR, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
+
+
 class _Search:
     """Goes up from some inodes, a level at a time. ``linked``: the files among them that have several names."""
 
@@ -103,6 +109,7 @@ class _Search:
         self._top = top
         self._may_ask = may_ask
         self._found: dict[InodeId, Place] = {}  # each inode with its directory and name
+        self._asked: dict[InodeId, m.Inode] = {}
         self.linked: set[InodeId] = set()
 
     async def run(self, users: dict[InodeId, int]) -> None:
@@ -122,7 +129,8 @@ class _Search:
                         self.linked.add(ino)
             for directory, inos in wanted.items():
                 names = await self._names(directory, inos, users[directory])
-                self._found |= {ino: Place((directory,), (names.get(ino, b"#%d" % ino),)) for ino in inos}
+                above = await self._inode(directory) or _closed_directory(directory)
+                self._found |= {ino: Place.found_in(above, names.get(ino, b"#%d" % ino)) for ino in inos}
 
     def paths(self) -> dict[InodeId, Place]:
         """Return the paths of all inodes whose directory was found."""
@@ -137,15 +145,16 @@ class _Search:
 
     async def _inode(self, ino: InodeId) -> m.Inode | None:
         """Return an inode from the cache or the leader, or None if it was removed or is not known."""
-        if (cached := self._core.cache.inode(ino)) is not None:
+        if (cached := self._core.cache.inode(ino) or self._asked.get(ino)) is not None:
             return cached
         if not self._may_ask:
             return None if (file := self._core.files.peek(ino)) is None else file.committed_inode
         try:
-            return (await self._core.session.ask(m.GETATTR, m.GetAttr(ino, is_as_stored=True))).inode
+            self._asked[ino] = (await self._core.session.ask(m.GETATTR, m.GetAttr(ino, is_as_stored=True))).inode
         except ShoalError as error:
             log.warning("inode %d, at or below which changes were lost: cannot find its path: %s", ino, error)
             return None
+        return self._asked[ino]
 
     async def _names(self, directory: InodeId, inos: Collection[InodeId], uid: int) -> dict[InodeId, bytes]:
         names = {ino: name for name, ino in self._core.cache.names(directory).items() if ino and ino in inos}

@@ -38,15 +38,16 @@ from shoalfs.fs.base.profile import (
 )
 from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.binding import loader, pyfuse3
+from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.job_load import JobLoad
 from shoalfs.fs.fuse.job_threads import JobThreads
 from shoalfs.fs.fuse.raw_handlers import Handler
-from shoalfs.fs.fuse.slow_files import ask_about
+from shoalfs.fs.fuse.slow_files import ask_about, paths_seen_by
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.protocol import Opcode, Request
 from shoalfs.fs.vfs.connection import Dispatcher
-from shoalfs.mds.messages import OBJECT_STORE
+from shoalfs.mds.messages import OBJECT_STORE, Credentials
 from shoalfs.mds.messages.insight import PROFILE_MS, RECORD_PROFILE, Profiled
 from shoalfs.transport.rpc.service import Call
 
@@ -134,6 +135,7 @@ class Profiler:
         self._root = root
         self._core = core
         self._cache = core.cache
+        self._credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
         self._running: dict[tuple[int, object], _Running] = {}  # by user and name
         self._undo: list[Callable[[], None]] = []  # Invariant: empty exactly if ``_running`` is
         self._unanswered: dict[object, tuple[str, InodeId, float]] = {}  # requests, with the time of their arrival
@@ -143,12 +145,14 @@ class Profiler:
         other = self._operations.getxattr
 
         def getxattr(node: int, name: bytes, ctx: pyfuse3.RequestContext) -> Awaitable[bytes]:
-            return self._answer(name, ctx.uid, ctx.pid) if name.startswith(ATTRIBUTE) else other(node, name, ctx)
+            return (
+                self._answer(name, ctx.uid, ctx.gid, ctx.pid) if name.startswith(ATTRIBUTE) else other(node, name, ctx)
+            )
 
         vars(self._operations)["getxattr"] = getxattr
         calls.service.add(RECORD_PROFILE, self._answer_leader)
 
-    async def _answer(self, name: bytes, uid: int, thread: int) -> bytes:
+    async def _answer(self, name: bytes, uid: int, gid: int, thread: int) -> bytes:
         """Answer a read of a profile's attribute.
 
         Only root and the mount's user may profile the whole mount, because that shows names of all users' files.
@@ -165,7 +169,9 @@ class Profiler:
         if key not in self._running and not self._begin(key, job, count_max):
             raise pyfuse3.FUSEError(errno.EBUSY)
         with trio.CancelScope(shield=True):  # each request needs an answer, also at the end of the mount
-            answer = await self._report(self._running[key], with_files=name.endswith(LAST), is_owner=is_owner)
+            running, with_files = self._running[key], name.endswith(LAST)
+            user = await self._credentials.of(thread, uid, gid) if with_files and not is_owner else None
+            answer = await self._report(running, with_files=with_files, user=user)
         return answer  # noqa: RET504 - to mypy a cancel scope may end without a return
 
     async def _answer_leader(self, call: Call, request: Nothing, payload: memoryview) -> Profiled:
@@ -173,13 +179,13 @@ class Profiler:
             await trio.sleep(PROFILE_MS / 1000)
             for kind, ino, began_s in self._unanswered.values():  # or a mount that waits would seem idle
                 running.recording.add(kind, ino, monotonic() - max(began_s, running.began.at_s))
-            return Profiled(await self._report(running, with_files=True, is_owner=True))
+            return Profiled(await self._report(running, with_files=True))
 
     @contextmanager
     def totals_for(self, uid: int) -> Iterator[Callable[[], Awaitable[bytes]]]:
         """A profile without files, which any user may see. Raises Overloaded."""
         with self._of_whole_mount(uid, _JOBS_PER_USER_MAX) as running:
-            yield partial(self._report, running, with_files=False, is_owner=False)
+            yield partial(self._report, running, with_files=False)
 
     @contextmanager
     def _of_whole_mount(self, uid: int, count_max: int) -> Iterator[_Running]:
@@ -206,8 +212,9 @@ class Profiler:
         self._running.pop(key, None)
         self._expire()
 
-    async def _report(self, running: _Running, *, with_files: bool, is_owner: bool) -> bytes:
-        running.until_s = monotonic() + LEASE_S
+    async def _report(self, running: _Running, *, with_files: bool, user: Credentials | None = None) -> bytes:
+        """``user``: the ordinary user who gets the files; None for the mount's owner, who may see all paths."""
+        running.until_s, is_owner = monotonic() + LEASE_S, user is None
         self._take_trace(LEASE_S)
         if running.job is not None:
             await running.job.settle()
@@ -220,6 +227,8 @@ class Profiler:
             self._ask, slowest, unnamed, now.at_s - began.at_s, self._root.ino, is_owner=is_owner
         )
         paths |= {ino: path for ino, path in named.items() if len(path) < _PATH_BYTES_MAX}
+        if user is not None:
+            paths = await paths_seen_by(user, paths, self._root.ino, self._ask, self._cache.inode)
         profile = Profile(
             passed_s=now.at_s - began.at_s,
             user_s=now.usage.ru_utime - began.usage.ru_utime,

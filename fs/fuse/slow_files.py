@@ -6,7 +6,7 @@ session, so a grant limits what it learns, and it names nothing outside of its r
 
 import errno
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
@@ -14,6 +14,7 @@ import trio
 
 from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.loss_list import Place
 from shoalfs.fs.base.profile import Contended
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.inode_path import Ask, find_path
@@ -51,6 +52,35 @@ async def ask_about(
     except ShoalError as error:
         log.warning("the profile lacks paths and contended files: %s", error)
     return found, paths
+
+
+async def paths_seen_by(
+    who: m.Credentials, paths: Mapping[int, bytes], top: InodeId, ask: Ask, cached: Callable[[InodeId], m.Inode | None]
+) -> dict[int, bytes]:
+    """Return the paths as far as the user could list them: another user may have moved a file since the job used it.
+
+    A path that cannot be checked in time is left out.
+    """
+    seen, asked = dict[int, bytes](), dict[InodeId, m.Inode]()
+
+    async def inode_of(ino: InodeId) -> m.Inode:
+        if ino not in asked:
+            asked[ino] = cached(ino) or (await ask(m.GETATTR, m.GetAttr(ino, is_as_stored=True))).inode
+        return asked[ino]
+
+    try:
+        with trio.move_on_after(_ASKING_S):
+            for ino, path in paths.items():
+                with _unless_out_of_reach():
+                    place = Place((InodeId(ino),))
+                    for name in filter(None, reversed(path.split(b"/"))):
+                        directory = await inode_of((await inode_of(place.inos[0])).parent)
+                        place = place.within(Place.found_in(directory, name))
+                    if place.inos[0] == top and (below := place.seen_by(who, top).below(top)):
+                        seen[ino] = below[1:]
+    except ShoalError as error:
+        log.warning("the profile lacks paths: %s", error)
+    return seen
 
 
 @contextmanager

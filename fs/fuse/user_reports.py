@@ -2,7 +2,7 @@
 
 It answers attributes of `host/mount_attributes.py`; only the limits need the cluster. Root and the mount's owner get
 the losses of all users. Everybody gets only those below the directory that they ask: a container sees one directory of
-a mount that others use too, and may have a root of its own.
+a mount that others use too, and may have a root of its own. Other users get no name that they could not list.
 """
 
 import logging
@@ -19,6 +19,7 @@ from shoalfs.fs.base.loss_list import Loss, Place
 from shoalfs.fs.vfs import uncommitted
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.host.mount_attributes import ACKNOWLEDGE, LIMITS, LOSSES, WAITS, LossPage, LostChange, OwnLimit
+from shoalfs.mds.messages import Credentials
 
 log = logging.getLogger("shoal.fs.losses")
 
@@ -41,10 +42,11 @@ class UserReports:
         self._losses = core.files.losses
         self._top = top
 
-    async def get(self, uid: int, ino: InodeId, name: bytes) -> bytes | None:
+    async def get(self, who: Credentials, ino: InodeId, name: bytes) -> bytes | None:
         """Return the value of a report's attribute, or None if the name is not one of them. Raises ShoalError."""
         if not name.startswith(b"system.shoal."):
             return None
+        uid = who.uid
         if name == WAITS:
             held = uncommitted.count(self._parts.core, self._parts.pending)
             return msgspec.json.encode(msgspec.structs.replace(held, waits=self._session.outages.described()))
@@ -55,7 +57,7 @@ class UserReports:
         if found := _ACKNOWLEDGE_UP_TO.fullmatch(name):
             return msgspec.json.encode(self._acknowledge(uid, ino, int(found[1])))
         if found := _LOSSES_AFTER.fullmatch(name):
-            return msgspec.msgpack.encode(self._page(uid, ino, int(found[1])))
+            return msgspec.msgpack.encode(self._page(who, ino, int(found[1])))
         return None
 
     def _visible(self, uid: int, directory: InodeId) -> Iterator[Loss]:
@@ -76,11 +78,12 @@ class UserReports:
     def _is_searching(self, uid: int) -> bool:
         return any(not loss.is_named for loss in self._visible(uid, self._top))
 
-    def _page(self, uid: int, directory: InodeId, after: int) -> LossPage:
+    def _page(self, who: Credentials, directory: InodeId, after: int) -> LossPage:
+        uid = who.uid
         visible, changes, room_bytes = list(self._visible(uid, directory)), [], _PAGE_BYTES
         later = [loss for loss in visible if loss.number > after]
         for loss in later:
-            changes.append(change := self._shown(loss, uid, directory))
+            changes.append(change := self._shown(loss, who, directory))
             if (room_bytes := room_bytes - len(msgspec.msgpack.encode(change))) < 0:
                 break
         left_out = sum(self._left_out(uid, directory).values())
@@ -94,10 +97,14 @@ class UserReports:
             last=self._losses.last,
         )
 
-    def _shown(self, loss: Loss, uid: int, directory: InodeId) -> LostChange:
+    def _shown(self, loss: Loss, who: Credentials, directory: InodeId) -> LostChange:
         def path(place: Place) -> bytes:
-            if loss.is_linked and not _is_admin(uid):
-                return b"#%d" % place.inos[-1]
+            if not _is_admin(who.uid):
+                if loss.is_linked:
+                    return b"#%d" % place.inos[-1]
+                was_below, place = directory in place.inos, place.seen_by(who, directory)
+                if was_below and directory not in place.inos:
+                    return place.as_far_as_known()
             if (below := place.below(directory)) or directory != self._top:
                 return below or _ELSEWHERE
             if place.inos[0] == ROOT_INODE:  # it has left the subdirectory that is mounted

@@ -1,12 +1,13 @@
 """Reads a page of the change log, for one user and one directory. Pure.
 
 A user sees a name if find(1) would show it: each directory from the requested one down must be readable and searchable.
-Its present permissions decide, because programs such as rsync open a directory to others only after they have filled
-it. For a directory that no longer exists, those at the time of the change do.
+That must hold now, as far as the directories still exist, and it must have held at the time of the change. Programs
+such as rsync open a directory to others only after they have filled it, so a name that find(1) shows now is shown too.
 """
 
 import errno
 from collections.abc import Iterator
+from itertools import dropwhile, pairwise
 from typing import Final
 
 from msgspec.structs import replace
@@ -75,6 +76,9 @@ class _View:
         self._who = replace(request.who, is_checked=False)
         self._inode, self._top = listed_directory(txn, self._who, request.ino)
         self._prefixes: dict[Place, bytes | None] = {}
+        self._hidden_then: dict[Place, Place] = {}
+        self._still_there: dict[Place, bool] = {}
+        self._present_places: dict[InodeId, Place] = {}
 
     def changes_in(self, row: c.ChangeRow, after: int) -> Iterator[c.ListedChange]:
         for place in row.places:
@@ -88,7 +92,7 @@ class _View:
             if number < 0 or (prefix := prefixes[number]) is None:
                 return None
             if (level := len(place := row.places[number])) >= depth or prefix or self._level_in(place) is not None:
-                return prefix + name
+                return prefix + name if self._could_see(place, name, change.ino) else None
             # The directory itself is also concerned when one above it moves.
             return b"" if name == self._top[level].name and (level == depth - 1 or change.new_name) else None
 
@@ -121,10 +125,46 @@ class _View:
             return None
         return b"".join([one.name + b"/" for one in listed[1:]])
 
-    def _permits(self, directory: c.Directory, mask: int) -> bool:
+    def _could_see(self, place: Place, name: bytes, ino: InodeId) -> bool:
+        """Whether the user could list this name at the time of its change, or can now."""
         if permission.may_all(self._who):
             return True
-        inode = records.INODE.load(self._txn, keys.inode(directory.ino)) or replace(
-            self._inode, mode=directory.mode, uid=directory.uid, gid=directory.gid, acl=directory.acl
-        )
-        return permission.permits(self._who, inode, mask)
+        if place not in self._hidden_then:
+            self._hidden_then[place] = self._closed_part(place)
+        if not (hidden := self._hidden_then[place]):
+            return True
+        if hidden not in self._still_there:
+            self._still_there[hidden] = self._is_listed_now(hidden)
+        return self._still_there[hidden] and self._has_name(hidden[-1].ino, name, ino)
+
+    def _closed_part(self, place: Place) -> Place:
+        """The end of the path, from the first directory that the user could not list at the time of the change."""
+        level = len(self._top) - 1 if (found := self._level_in(place)) is None else found
+        above_now = {one.ino for one in self._top}
+        for one in place[:level]:
+            # A user who is below a closed directory has come another way, as through a mount of a subdirectory.
+            is_bypassed = one.ino in above_now and not self._permits(one, permission.EXECUTE)
+            if not (self._permitted(one, permission.EXECUTE) or is_bypassed):
+                return place[level:]
+        return tuple(dropwhile(lambda one: self._permitted(one, LIST), place[level:]))
+
+    def _is_listed_now(self, directories: Place) -> bool:
+        """Whether these are still one below the other, in a place that the user may list."""
+        now = place_of(self._txn, directories[0].ino, self._present_places)
+        is_reached = self._level_in(now) is not None and self._prefix(now) is not None
+        return is_reached and all(self._has_name(up.ino, one.name, one.ino) for up, one in pairwise(directories))
+
+    def _has_name(self, directory: InodeId, name: bytes, ino: InodeId) -> bool:
+        entry = records.DENTRY.load(self._txn, keys.dentry(directory, name))
+        return entry is not None and entry.ino == ino
+
+    def _permits(self, directory: c.Directory, mask: int) -> bool:
+        """Whether the directory allows that now; one that is gone, whether it did."""
+        if permission.may_all(self._who):
+            return True
+        inode = records.INODE.load(self._txn, keys.inode(directory.ino))
+        return self._permitted(directory, mask) if inode is None else permission.permits(self._who, inode, mask)
+
+    def _permitted(self, directory: c.Directory, mask: int) -> bool:
+        then = replace(self._inode, mode=directory.mode, uid=directory.uid, gid=directory.gid, acl=directory.acl)
+        return permission.permits(self._who, then, mask)

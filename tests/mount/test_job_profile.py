@@ -186,6 +186,29 @@ def test_user_sees_no_files_of_others_and_cannot_block_root(own):
     os.getxattr(own.point, ATTRIBUTE + b"0" + END)
 
 
+@as_root
+def test_user_does_not_learn_where_another_has_moved_a_file(own):
+    top, job_name = own.point / "moves", JOB + b"moves"
+    (top / "alice/rejected").mkdir(parents=True)
+    (top / "alice").chmod(0o700)
+    for name in "paper", "stays":
+        (top / name).write_bytes(bytes(MIB))
+    moved = (top / "paper").stat().st_ino
+
+    def job():
+        os.getxattr(own.point, job_name)
+        for name in "paper", "stays":
+            subprocess.run([*READ.split(), f"if={top / name}"], check=True)
+
+    run_as(job)
+    (top / "paper").rename(top / "alice/rejected/plagiarism")
+    (top / "alice/rejected/plagiarism").stat()
+    profile = run_as(lambda: os.getxattr(own.point, job_name + LAST).decode())
+    run_as(lambda: len(os.getxattr(own.point, job_name + END)))
+    paths = {one.ino: one.path for one in msgspec.json.decode(profile, type=Profile).files}
+    assert (paths[moved], paths[(top / "stays").stat().st_ino]) == (None, b"moves/stays")
+
+
 @pytest.mark.essential
 def test_job_keeps_its_streams_umask_signals_and_exit_code(cluster, mnt):
     command = [sys.executable, "-m", "shoalfs", "profile", mnt, "--", "sh", "-c", "umask; exec cat"]

@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -159,6 +160,21 @@ def test_each_user_gets_the_paths_of_their_own_losses_and_the_log_has_all(cluste
     assert run_as(lambda: lost_changes.acknowledge(point, lost_changes.read(point)), BOB)
     assert (lost_of(BOB, here), lost_of(ALICE, here)) == ([], own)
     assert failing(run_as, (here / "_SUCCESS").touch, ALICE) == errno.EIO
+
+
+def test_a_user_gets_no_path_in_a_directory_that_is_closed_to_them(cluster, mnt, here):
+    inbox = here / "alice/inbox"
+    inbox.mkdir(parents=True)
+    inbox.chmod(0o777)
+    sync(here)
+    opened = os.open(inbox, os.O_RDONLY)
+    inbox.parent.chmod(0o700)
+    sync(here)
+    run_as(partial(save, Path(f"/proc/self/fd/{opened}/report")), BOB)
+    ino = os.fstat(opened).st_ino
+    os.close(opened)
+    lose(cluster)
+    assert lost_of(BOB, here) == [["create", f"#{ino}/report"]]
 
 
 def test_a_marker_that_was_waiting_during_the_loss_is_refused(cluster, mnt, here):

@@ -24,6 +24,7 @@ from shoalfs.process import system
 
 ALICE, BOB = os.geteuid() + 1, os.geteuid() + 2
 TOP, HOME, LINKED, REMOVED = 1, 2, 3, 4
+LAB = 2_000
 FAR = 5_000  # the last of as many entries of HOME
 POD = "0f0e0d0c-1111-2222-3333-444455556666"
 
@@ -36,10 +37,15 @@ def written(ino, *users):
     return Change(users, Call.WRITE, (Place((ino,)),))
 
 
+def user(uid):
+    return m.Credentials(uid, uid, (LAB,), is_checked=True)
+
+
 class Mount:
     """With nothing cached, before a leader that lets only Alice list her home."""
 
-    def __init__(self, top=TOP):
+    def __init__(self, top=TOP, home_mode=0o700):
+        self.home_mode = home_mode
         self.losses, self.fence, self.lost_locks = LossList(), Mock(LossFence), Mock()
         self.fence.names.return_value = self.fence.acknowledge.return_value = ()
         outages = SimpleNamespace(is_leader_away=False)
@@ -51,10 +57,10 @@ class Mount:
         self.paths = LossPaths(core, self.losses, top, "/mnt")
         self.reports = UserReports(SimpleNamespace(core=core), top, limits_of=None)
 
-    @staticmethod
-    def inode(ino):
+    def inode(self, ino):
         mode, parent = (stat.S_IFDIR, TOP) if ino in (TOP, HOME) else (stat.S_IFREG, HOME)
-        return m.Inode(ino, mode, 1 + (ino in (HOME, LINKED)), *[0] * 11, parent=parent)
+        mode |= self.home_mode if ino == HOME else 0o755
+        return m.Inode(ino, mode, 1 + (ino in (HOME, LINKED)), ALICE, LAB, *[0] * 9, parent=parent)
 
     async def ask(self, method, request):
         if request.ino == REMOVED:
@@ -68,7 +74,7 @@ class Mount:
         return SimpleNamespace(entries=entries, eof=not entries)
 
     async def page(self, uid, directory=TOP, after=0):
-        value = await self.reports.get(uid, directory, b"%s.%d" % (LOSSES, after))
+        value = await self.reports.get(user(uid), directory, b"%s.%d" % (LOSSES, after))
         assert len(value) <= 65_536
         return msgspec.msgpack.decode(value, type=LossPage)
 
@@ -76,7 +82,7 @@ class Mount:
         return [path for change in (await self.page(uid, directory)).changes for path in change.paths]
 
     async def acknowledge(self, uid, last, directory=TOP):
-        return msgspec.json.decode(await self.reports.get(uid, directory, b"%s.%d" % (ACKNOWLEDGE, last)))
+        return msgspec.json.decode(await self.reports.get(user(uid), directory, b"%s.%d" % (ACKNOWLEDGE, last)))
 
 
 async def test_paths_are_found_in_large_and_private_directories_and_shown_only_to_their_users(caplog):
@@ -90,6 +96,18 @@ async def test_paths_are_found_in_large_and_private_directories_and_shown_only_t
     assert await mount.seen(0) == [b"/n2/n5000", b"/n2/n3", b"#4/part", b"/whose"]
     assert await mount.seen(0, HOME) == [b"/n5000", b"/n3"]
     assert f"lost: write by user {ALICE}: /mnt/n2/n5000" in caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("mode", "expected"), [(0o700, b"#5000/part"), (0o711, b"/n2/#5000/part"), (0o750, b"/n2/n5000/part")]
+)
+async def test_path_of_a_loss_has_no_name_that_its_user_could_not_list(mode, expected):
+    mount = Mount(home_mode=mode)
+    mount.losses.add([created(BOB, directory=FAR), created(ALICE, directory=FAR)])
+    await mount.paths.finish()
+    assert await mount.seen(BOB) == [expected]
+    assert await mount.seen(BOB, FAR) == [b"/part"]
+    assert await mount.seen(0) == [b"/n2/n5000/part"] * 2
 
 
 async def test_a_loss_that_the_user_has_not_seen_is_not_acknowledged():
@@ -109,7 +127,7 @@ async def test_a_container_lifts_no_fence_while_there_are_losses_that_it_cannot_
     mount.losses.add([created(ALICE), created(ALICE, b"of another container", TOP)])
     await mount.paths.finish()
     await mount.acknowledge(uid, mount.losses.last, HOME)
-    await mount.reports.get(uid, HOME, ACKNOWLEDGE)
+    await mount.reports.get(user(uid), HOME, ACKNOWLEDGE)
     assert await mount.seen(uid) == [b"/of another container"]
     assert not mount.fence.acknowledge.called
     assert not mount.lost_locks.acknowledge.called

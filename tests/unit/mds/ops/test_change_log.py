@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import random
+import re
 import stat
 
 import msgspec
@@ -124,7 +125,39 @@ def test_user_sees_only_what_it_may_list(fs, mode):
     with pytest.raises(PosixError, check=lambda error: error.errno == errno.EACCES):
         fs.lines(ino=private, who=BOB)
     fs.do(m.SetAttr(ALICE, private, mode=0o755))
-    assert fs.lines(ino=top, who=BOB) == fs.lines(ino=top, who=ALICE)
+    opened = [*seen[:2], ("create", b"private/inner", None), seen[2], ("permissions", b"private", None)]
+    assert fs.lines(ino=top, who=BOB) == opened
+
+
+@pytest.mark.parametrize("way", ["chmod", "chmod above", "move out"])
+def test_directory_that_is_opened_shows_no_name_that_was_gone_by_then(fs, way):
+    home = fs.mkdir(b"home", mode=0o755 if way == "chmod" else 0o700).ino
+    project = fs.mkdir(b"project", parent=home, mode=0o700 if way == "chmod" else 0o755).ino
+    fs.create(b"offer", parent=project)
+    fs.do(m.Unlink(ROOT, project, b"offer"))
+    fs.create(b"stays", parent=project)
+    fs.create(b"f", parent=fs.mkdir(b"for carol", parent=project).ino)
+    fs.do(m.Rename(ROOT, project, b"for carol", project, b"misc"))
+    if way == "move out":
+        fs.do(m.Rename(ROOT, home, b"project", ROOT_INODE, b"project"))
+    else:
+        fs.do(m.SetAttr(ROOT, project if way == "chmod" else home, mode=0o755))
+    fs.create(b"later", parent=project)
+    fs.do(m.Unlink(ROOT, project, b"later"))
+    assert {path for line in fs.lines(ino=project, who=BOB) for path in line[1:] if path} == {
+        b"stays",
+        b"misc",
+        b"later",
+    }
+    assert not re.search("offer|carol", str(fs.lines(who=BOB)))
+
+
+def test_directory_that_is_opened_in_a_private_place_shows_no_name(fs):
+    drafts, home = fs.mkdir(b"drafts", mode=0o700).ino, fs.mkdir(b"home", mode=0o700).ino
+    fs.create(b"secret", parent=drafts)
+    fs.do(m.Rename(ROOT, ROOT_INODE, b"drafts", home, b"drafts"))
+    fs.do(m.SetAttr(ROOT, drafts, mode=0o755))
+    assert "secret" not in str(fs.lines(who=BOB))
 
 
 def test_directory_in_the_place_of_a_private_one_shows_none_of_it(fs):
