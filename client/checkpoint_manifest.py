@@ -8,6 +8,7 @@ import errno
 import os
 import zlib
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -16,7 +17,9 @@ from shoalfs.base.limits import KIB, MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import do_each
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.private_copies import confine, permissions_at
 from shoalfs.client.status import FileStatus
+from shoalfs.client.transfer.entries import ancestors
 
 MANIFEST: Final = ".publish-manifest"
 
@@ -73,12 +76,20 @@ async def describe(file: AsyncFile) -> ListedFile:
 
 
 async def write_manifest(client: AsyncClient, top: str, manifest: Manifest) -> None:
+    """It names all files, so it is closed to the users who may not list one of their directories."""
     path, data = os.path.join(top, MANIFEST), msgspec.msgpack.encode(manifest)
     if len(data) > _BYTES_MAX:
         raise OSError(errno.EFBIG, "too many files for a checkpoint: pack them into archives", top)
     with suppress(FileNotFoundError):
         await client.unlink(path)  # after `cp -l` it is also the manifest of another checkpoint
-    async with await client.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as file:
+    parents = {os.path.dirname(name) for name in (*manifest.files, *manifest.symlinks)}
+    directories = {one for parent in parents if parent for one in (parent, *ancestors(parent))}
+    found = await do_each(
+        partial(permissions_at, client), [os.fsencode(top) + b"/" + one for one in sorted(directories)]
+    )
+    limits = [limit for one in dict.fromkeys(found) if one.is_private for limit in (one, one.for_contents())]
+    async with await client.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if limits else 0o666) as file:
+        await confine(file, client.user, limits, 0o666 & ~client.effective_umask())
         await file.write_at(0, data)
         await file.sync()
 

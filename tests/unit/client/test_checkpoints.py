@@ -167,3 +167,13 @@ async def test_stored_marks_and_manifests_are_read(tmp_path):
         assert await run.newest() == "old"
         await client.rename("/staged", "/new")
         assert await run.newest() == "new"
+
+
+@pytest.mark.parametrize(("mode", "expected"), [(0o755, 0o644), (0o750, 0o640), (0o711, 0o600), (0o744, 0o600)])
+async def test_manifest_names_no_file_to_users_who_cannot_list_it(tmp_path, mode, expected):
+    async with world(tmp_path) as cluster, connected(cluster) as client:
+        client.umask = 0o022
+        await stage(client, "1")
+        await client.chmod("/staged/sub", mode)
+        await publish(client, "1")
+        assert (await client.stat("/1/.publish-manifest")).mode & 0o777 == expected
