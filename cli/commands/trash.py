@@ -306,8 +306,6 @@ def _way(mds: list[str] | None, config: str | None, state: str | None, typed: Ty
         return _Way(locate(mds, config, state, mount))
     try:
         reach = locate(None, None, None, mount)
-        if mount is not None and _is_stranger(reach, mount):
-            return _Way(None, mount)
         call(reach, lambda operator: operator.leader.call(LIST_TRASH, ListTrash(count=1, until_ns=0)))
     except Exception as error:
         is_cut_off = mount is not None and all(
@@ -326,12 +324,6 @@ def _check_cluster(reach: Reach, typed: TypedPath) -> None:
             f"trash: {typed.text}: it is in a mount of another cluster than that at {reach.mds[0]}: "
             "leave out --mds, --config and --state, or write shoal://PATH"
         )
-
-
-def _is_stranger(reach: Reach, mount: mountinfo.Mount) -> bool:
-    """Whether an ordinary user has nothing to prove an identity with. Servers with TLS would only let it time out."""
-    has_proof = reach.tls.paths is not None or all(node.startswith("unix:") for node in reach.mds)
-    return not has_proof and os.geteuid() not in (0, mount.owner)
 
 
 def _mount_for(typed: TypedPath | None) -> mountinfo.Mount | None:

@@ -558,10 +558,7 @@ class MdsClient:
                 report = next(parts)
                 continue
             report = nothing
-            self.ttl_ms, self.voters, self.room = reply.ttl_ms, reply.voters, reply.room
-            self.owners.limit(reply.room.limits_owners)
-            self.is_current, self.takes_whole_files = reply.room.takes_sizes, reply.takes_whole_files
-            self.takes_steps = reply.takes_steps and self.is_current
+            self._learn_features(reply)
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             self._awaiting_lease.unpark_all()
             if reply.map_update is not None:
@@ -573,6 +570,12 @@ class MdsClient:
             pause_ms = reply.pause_ms or self.ttl_ms / SESSION_RENEWALS_PER_TTL
             with self._pause, trio.move_on_after(max(0, sent + pause_ms / 1000 - boot_time())):
                 await self._leader.wait_doubtful()
+
+    def _learn_features(self, reply: Renewed) -> None:
+        self.ttl_ms, self.voters, self.room = reply.ttl_ms, reply.voters, reply.room
+        self.owners.limit(reply.room.limits_owners)
+        self.is_current, self.takes_whole_files = reply.room.takes_sizes, reply.takes_whole_files
+        self.takes_steps = reply.takes_steps and self.is_current
 
     def _learn_access(self, reply: Renewed) -> None:
         self.ids.learn(reply.grants)
