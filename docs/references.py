@@ -49,6 +49,7 @@ from shoalfs.cli.commands import (
     sync,
     targets,
     trash,
+    trash_choice,
     trash_restore,
 )
 from shoalfs.cli.commands import client as grants_cli
@@ -482,7 +483,9 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal fsck repair": lambda: repair.Outcome(True, [repair.Step(_finding(), "text", "repaired")]).as_json(),
     "shoal scrub status": lambda: scrub.describe(_of(MdsStatus)),
     "shoal trash list": lambda: [trash.as_json(_of(Trashed))],
-    "shoal trash restore": lambda: trash.report_as_json(trash_restore.Report([b"a"], [(b"b", "c")])),
+    "shoal trash restore": lambda: trash.report_as_json(
+        trash_restore.Report([b"a"], [(b"b", "c")], candidates=[trash_choice.Candidate("a", 1, "b", 1, ())])
+    ),
     "shoal trash purge": lambda: trash.purged_as_json(1),
     "shoal trash retention": lambda: trash.retention_as_json(1),
     "shoal s3 key create": lambda: s3.as_json(_of(AccessKey), "text"),

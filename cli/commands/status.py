@@ -301,6 +301,7 @@ def as_json(
         "garbage_chunks": found.garbage_chunks,
         "trashed": found.trashed,
         "trashed_bytes": found.trashed_bytes,
+        "trash_reach": {"oldest_ns": found.trash_reach.oldest_ns, "purged_ns": found.trash_reach.purged_ns},
         "deletions_held": bool(found.upkeep.deletions_held),
         "repair": msgspec.structs.asdict(found.repair),
         "capacity_bytes": sum(target.capacity_bytes for target in present),
@@ -342,6 +343,8 @@ def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
         f"{found.orphans} orphans, {found.garbage_chunks} garbage chunks, {found.trashed} files in the "
         f"trash{'; ' + space.totals(found)['trash'] if found.trashed else ''}"
     )
+    if reach := space.trash_reach(found):
+        print_line(f"trash      {reach}")
     for number, tier in enumerate(exact["tiers"]):
         kind = f", {tier['media']}" if len(exact["tiers"]) > 1 else ""
         used = f"{size(tier['used_bytes'])} of {size(tier['capacity_bytes'])} used"

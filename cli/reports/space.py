@@ -4,12 +4,12 @@ from collections.abc import Iterator
 from typing import Final
 
 from shoalfs.base.ids import PoolId
-from shoalfs.cli.readable import size
+from shoalfs.cli.readable import date, size
 from shoalfs.mds.messages import MdsStatus
 
 _TITLES: Final = {"removed_open": "removed but open", "other": "other data on its disks"}
 _REMEDIES: Final = {
-    "trash": "the trash has {}, and its oldest files are being purged: `shoal trash purge --all` frees that much",
+    "trash": "the trash has {}, and is being purged early: `shoal trash purge --all` frees that much",
     "snapshots": "snapshots hold {}: see `shoal snapshot list`, then `shoal snapshot remove`",
     "removed_open": "removed files that are still open take {}: find their programs with `lsof +L1` on the machines "
     "in `shoal session list`",
@@ -47,6 +47,15 @@ def totals(found: MdsStatus) -> dict[str, str]:
         "trash": f"a purge frees {size(sum(one.trash_bytes for one in found.pool_usage))}{ending}",
         "snapshots": f"they hold {size(sum(one.snapshots_bytes for one in found.pool_usage))}{ending}",
     }
+
+
+def trash_reach(found: MdsStatus) -> str:
+    """How far back the trash reaches; empty if it has nothing, and has lost nothing."""
+    oldest_ns, purged_ns = found.trash_reach.oldest_ns, found.trash_reach.purged_ns
+    parts = [f"reaches back to {date(oldest_ns)}"] * bool(oldest_ns)
+    if purged_ns:
+        parts.append(f"whole only since {date(purged_ns)}: space was short, and earlier files were purged")
+    return "; ".join(parts)
 
 
 def _age(age_ms: int) -> str:

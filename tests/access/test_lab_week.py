@@ -27,8 +27,8 @@ findmnt -rn -t fuse.shoalfs -o TARGET | grep -vx /mnt/shoal | xargs -r -n 1 umou
 echo ready
 exec cat
 """
-# The time, an inode's number in the trash, and the room on this machine's disk.
-VARYING = re.compile(r"^[\d-]{10} [\d:]{8}|\d+(?= +(alice|bob) +/)|[\d.]+ \w+(?= free$)", re.MULTILINE)
+# The time, the removal and an inode's number in the trash, and the room on this machine's disk.
+VARYING = re.compile(r"^[\d-]{10} [\d:]{8}(\.\d+ +\w{8})?|\d+(?= +(alice|bob) +/)|[\d.]+ \w+(?= free$)", re.MULTILINE)
 # Their counters may be some seconds late. `limit set` says so if it has not heard of a job of the user yet.
 REPORTS = ("shoal status", "shoal du", "shoal quota list", "shoal limit set")
 ERRORS = ("dd: ", "shoal: ")

@@ -392,8 +392,8 @@ def test_user_finds_the_trash_without_naming_a_mount(cluster, mnt, home):
         as_user((home / "file").unlink)
         command("trash", "list", home)  # with the modules of root
         assert [row["path"] for row in as_user(lambda: command("trash", "list"))] == [str(home / "file")]
-        assert "only operators can purge" in as_user(lambda: command("trash", "purge", home))
+        assert "only operators can purge" in as_user(lambda: command("trash", "purge", home, "--user", "0"))
         assert as_user(lambda: command("trash", "restore", home))["restored"] == [{"path": str(home / "file")}]
         assert (home / "file").read_text() == "data"
     finally:
-        cluster.run("trash", "retention", "0", "--state", cluster.state)
+        cluster.run("trash", "retention", "0", "--yes", "--state", cluster.state)

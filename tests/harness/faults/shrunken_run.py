@@ -145,7 +145,7 @@ def run(seed: int, rounds: int, extensions: Path, plant: Callable[[Path], None] 
         if setup.quotas == "ample":
             stage.command("quota", "set", stage.roots[0], "--size", "1TiB")
         if not setup.has_trash:
-            stage.command("trash", "retention", "0")
+            stage.command("trash", "retention", "0", "--yes")
         (scratch / "local").mkdir()
         with closing(mirrored(stage.roots, scratch / "local", seed, stage)) as calls:
             for _ in range(rounds):

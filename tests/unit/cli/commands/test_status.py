@@ -5,7 +5,8 @@ import pytest
 import trio
 
 from shoalfs.cli.commands.status import as_json, ask_settled, assess, redundancy
-from shoalfs.cli.readable import size
+from shoalfs.cli.readable import date, size
+from shoalfs.cli.reports.space import trash_reach
 from shoalfs.mds.messages import (
     ClusterMap,
     MdsStatus,
@@ -18,6 +19,7 @@ from shoalfs.mds.messages import (
     Target,
     TargetState,
     TargetUsage,
+    TrashReach,
 )
 
 UP, DOWN, DRAINING, OUT = TargetState.UP, TargetState.DOWN, TargetState.DRAINING, TargetState.OUT
@@ -143,6 +145,14 @@ def test_readers_do_not_count_for_the_quorum():
     ]
 
 
+def test_trash_line_says_how_far_back_it_reaches_and_what_was_purged_early():
+    def line(*times_s):
+        return trash_reach(msgspec.structs.replace(cluster(UP), trash_reach=TrashReach(*(s * 10**9 for s in times_s))))
+
+    assert (line(), line(100)) == ("", f"reaches back to {date(100 * 10**9)}")
+    assert line(100, 200).startswith(f"{line(100)}; whole only since {date(200 * 10**9)}: space was short")
+
+
 def test_json_has_stable_keys():
     found = cluster(UP, UP)
     health = assess(found, BOTH)
@@ -151,9 +161,9 @@ def test_json_has_stable_keys():
         "health", "reasons", "risks", "notes", "cluster_id", "leader", "leader_address", "term", "applied_index",
         "map_epoch", "members", "readers",
         "pools", "targets", "groups", "sessions", "inodes", "inline_files", "inline_bytes",
-        "orphans", "garbage_chunks", "trashed", "trashed_bytes", "deletions_held", "repair", "capacity_bytes",
-        "used_bytes", "counters", "links", "cleartext_networks", "links_left_out", "metadata", "tiers",
-        "backups", "snapshots", "off_site_backups", "ports",
+        "orphans", "garbage_chunks", "trashed", "trashed_bytes", "trash_reach", "deletions_held", "repair",
+        "capacity_bytes", "used_bytes", "counters", "links", "cleartext_networks", "links_left_out", "metadata",
+        "tiers", "backups", "snapshots", "off_site_backups", "ports",
     ]  # fmt: skip
     assert exact["members"][1] == {"node": 2, "address": "tcp:m:2", "up": False, "machine": ""}
     assert exact["targets"][0]["used_bytes"] == 250
