@@ -299,9 +299,8 @@ class MountTable(_Table, frozen=True, kw_only=True):
     no_lock: bool = False
     """flock and fcntl locks are local to this machine. Mount option: `nolock`."""
     holder: bool = False
-    """Start a holder: a second process that keeps the mount alive, and replaces the serving process after a crash or
-    for an upgrade. Programs only see a pause (docs/operations/holder.md). Needs Linux 6.9. Implies `names = "durable"`,
-    unless `close` is `ordered`."""
+    """Keep the mount alive when its serving process is replaced, after a crash or for an upgrade. Programs only see a
+    pause (docs/operations/holder.md). Needs Linux 6.9. With `close = "commit"` it implies `names = "durable"`."""
     subdir: str = ""
     """Directory of the cluster that becomes the root of the mount. Empty: the whole filesystem."""
     snapshot: str = ""

@@ -16,6 +16,7 @@ import re
 import signal
 import time
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from operator import itemgetter
 from typing import Final, TypeVar
 
@@ -104,6 +105,23 @@ def _call(thread: int) -> Call | None:
             return None if _CALLS is None or number <= 0 or number in _IO_URING else _CALLS.get(number, Call.OTHER)
         time.sleep(0.001)
     return None
+
+
+async def may_have_open(thread: int, ino: int) -> bool:
+    """Whether the thread has a descriptor of an inode with this number, or /proc does not say (proc_pid_fdinfo(5))."""
+    return not thread or await off_loop(lambda: _may_have_open(thread, ino))
+
+
+def _may_have_open(thread: int, ino: int) -> bool:
+    try:
+        _read(thread, "comm")  # raises in another PID namespace
+        for fd in os.listdir(f"/proc/{thread}/task/{thread}/fdinfo"):
+            with suppress(FileNotFoundError):  # another thread has closed it
+                if b"\nino:\t%d\n" % ino in _read(thread, f"fdinfo/{fd}"):
+                    return True
+    except OSError:
+        return True
+    return False
 
 
 def _read(thread: int, name: str) -> bytes:

@@ -7,6 +7,7 @@ thread is in a **burst**: it has just made several such calls, ten a second or m
 The native extension counts the calls, because it answers most of those in a burst (`fs/native/create/bursts.h`).
 """
 
+import math
 from typing import Final
 
 from shoalfs.base.ids import InodeId
@@ -15,6 +16,11 @@ from shoalfs.fs.pending.changes import PendingChanges
 
 WAITING_CALLS: Final = 4  # enough for a directory, a file, its rename and a marker
 CALLS_PER_S_MIN: Final = 10.0
+
+
+def end_bursts(native: BurstCounts) -> None:
+    """From now on each call waits, because no other process could commit for it."""
+    native.define_bursts(math.inf, CALLS_PER_S_MIN)
 
 
 class Bursts:

@@ -22,6 +22,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.base.root import Root
+from shoalfs.fs.base.thread_state import may_have_open
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.bursts import Bursts
 from shoalfs.fs.fuse.cleared_tails import ClearedTails
@@ -46,6 +47,7 @@ T = TypeVar("T")
 
 _LONG_WRITE_BYTES = 256 << 10
 _MOVED_S = 4.0  # how long a rename waits for a thread that has yet to install the old name
+_PROC_S = 0.2
 _DOTS = (b".", b"..")
 
 
@@ -81,6 +83,13 @@ def _current() -> tuple[int, int, int, bytes, int]:
     current = loader.shim.current()
     assert current is not None, "the request has bypassed the native extension"
     return current
+
+
+async def _has_closed(thread: int, ino: InodeId) -> bool:
+    """Whether a FLUSH is of the thread's last descriptor of the file. The kernel does not say."""
+    with trio.move_on_after(_PROC_S):
+        return not await may_have_open(thread, ino)
+    return True  # /proc may be waiting for an execve(2), which waits for this close
 
 
 def _time(time_ns: int, *, now: bool) -> int:
@@ -441,8 +450,9 @@ class Operations(pyfuse3.Operations):
         """Handle close(2). The kernel sends FLUSH for each descriptor, and the program gets its error."""
         current = _current()
         try:
-            if self._vfs.files.is_writer(fh):
-                await self._vfs.files.flush(fh, may_queue=self._bursts.has(current[4]))
+            if self._vfs.files.has_changed(fh):
+                is_last = self._vfs.files.is_only_truncated(fh) and await _has_closed(current[4], self._ino(current[2]))
+                await self._vfs.files.flush(fh, may_queue=self._bursts.has(current[4]), is_last=is_last)
                 self._bursts.count(current[4])
             self._tails.check_repeated(fh)
             await self._written.keep(fh)

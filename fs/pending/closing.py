@@ -34,15 +34,15 @@ class Closing:
         self._late = closes.late
         self._files = files
 
-    async def close(self, file: FileData, *, may_queue: bool = True) -> None:
+    async def close(self, file: FileData, *, may_queue: bool = True, is_last: bool = False) -> None:
         """Handle close(2) of a writer: commit what was written, or raise the error.
 
         With ``may_queue``, and if no other client can see the file before its commit, this may return as soon as the
-        file is in the queue (`fs/pending/closed_files.py`).
+        file is in the queue (`fs/pending/closed_files.py`). ``is_last``: the program has no other descriptor of it.
         """
         if not (self._has_changes(file) or self._modes.durable_close):
             return
-        if not file.size_bytes and self._files.may_rewrite(file):
+        if not is_last and self.is_only_truncated(file):
             return  # a shell closes a duplicate before it writes, so the truncation waits for the release
         if file.ino in self._core.cache.writes and not self._core.session.has_doubtful:
             file.drop_needless_truncation()
@@ -61,6 +61,15 @@ class Closing:
                 file.mark_refusal_reported()
             self._keep_order(file)
             raise
+
+    def is_only_truncated(self, file: FileData) -> bool:
+        """Whether the file's truncation could still be committed together with its new bytes."""
+        return not file.size_bytes and self._files.may_rewrite(file)
+
+    def is_only_created(self, file: FileData) -> bool:
+        """Whether the file is new, and its one handle is all that keeps it from the queue."""
+        new = self._queue.files.get(file.ino)
+        return new is not None and not new.is_promised and self._core.handles.holders(file.ino) == 1
 
     def _keep_order(self, file: FileData) -> None:
         """Make later changes wait for a file that is closed without its commit.
@@ -89,7 +98,7 @@ class Closing:
         is_last = self._core.handles.holders(file.ino) == 1 + self.released_handles(file)
         if is_last and file.ino not in self._closes.inodes and not file.size_bytes:
             if not self._files.rewrite(file):
-                self._files.close(file)  # a file that was created for reading has no close here
+                self._files.close(file)
             self._core.records.commit()
         if self._files.release(file):
             return

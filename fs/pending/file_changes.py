@@ -172,7 +172,7 @@ class FileChanges:
         if not self._core.files.reservation.can_store(file.committed_inode, file.size_bytes):
             return Close.WAITS  # its chunks might not be stored
         if (new := self._queue.files.get(ino)) is None:
-            if not (modes.is_eager and file.may_commit_later):
+            if not (modes.is_eager and (file.may_commit_later or (not file.size_bytes and self.may_rewrite(file)))):
                 return Close.WAITS  # the leader knows the file, and only a small change of it may be queued
         elif not (new.request.parent in writes or new.is_claimed):
             return Close.WAITS  # others could look its name up first

@@ -341,18 +341,26 @@ class OpenFiles:
         """Write through a handle: see :meth:`FileWrites.write`."""
         return await self.writes.write(number, offset_bytes, data)
 
-    def is_writer(self, number: int) -> bool:
-        return self._handles.has(number) and self._handles.file(number).write
+    def has_changed(self, number: int) -> bool:
+        """Whether a close of the handle may have something to commit: it is for writing, or has created its file."""
+        if not self._handles.has(number):
+            return False
+        return (handle := self._handles.file(number)).write or self._pending.closing.is_only_created(handle.file)
 
-    async def flush(self, number: int, *, may_queue: bool = True) -> None:
+    def is_only_truncated(self, number: int) -> bool:
+        return self._pending.closing.is_only_truncated(self._handles.file(number).file)
+
+    async def flush(self, number: int, *, may_queue: bool = True, is_last: bool = False) -> None:
         """Handle close(2) of any descriptor: commit what was written, or queue it. Raises the error of the writes."""
         if number >= OPENED_NATIVELY and not self._handles.has(number):
             return  # nothing was done with the handle
         handle = self._handles.file(number)
         if handle.write:  # the writers get the errors of their writes
             handle.was_closed = True
-            await self._pending.closing.close(handle.file, may_queue=may_queue)
+            await self._pending.closing.close(handle.file, may_queue=may_queue, is_last=is_last)
             handle.check_locks()
+        elif self._pending.closing.is_only_created(handle.file):
+            await self._pending.closing.close(handle.file, may_queue=may_queue)
 
     async def fsync(self, number: int) -> None:
         """Make durable what any client has written to the file, and this mount's earlier changes, as fsync(2) must."""

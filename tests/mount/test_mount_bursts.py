@@ -62,6 +62,8 @@ CALLS = {
     "a new file with chunks": lambda here: save(here / "new", 500_000),
     "an overwrite": lambda here: save(here / "old1"),
     "an append": lambda here: save(here / "old1", mode="ab"),
+    "a truncation": lambda here: save(here / "old1", 0),
+    "a file that is created for reading": lambda here: os.close(os.open(here / "new", os.O_RDONLY | os.O_CREAT)),
     "mkdir": lambda here: (here / "new").mkdir(),
     "symlink": lambda here: (here / "new").symlink_to("old1"),
     "link": lambda here: os.link(here / "old1", here / "new"),

@@ -48,6 +48,7 @@ def change_older_files(top: Path) -> None:
         for _ in range(2):
             with path.open(("wb", "ab", "r+b")[number // len(SIZES)], buffering=0) as file:
                 file.write(DATA[: max(10, min(SIZES[number % len(SIZES)], 400_000))])
+    (top / "old/7").write_bytes(b"")
 
 
 def change_names(top: Path) -> None:
@@ -131,6 +132,7 @@ def test_an_open_file_does_not_survive_in_part(cluster: Cluster, mnt: Path, poin
     sync(here / "step")
     for name in ("step", "new"):
         leaked.append(os.open(here / name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC))
+        os.close(os.dup(leaked[-1]))  # as a shell does
         os.write(leaked[-1], b"4")
     (here / "closed").write_bytes(b"closed")
     kill(cluster, "killed", "server")

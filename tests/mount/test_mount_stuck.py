@@ -127,7 +127,7 @@ def test_a_pool_that_lacks_a_server_holds_up_only_its_own_writers(coded):
 
 
 def test_other_mounts_wait_only_for_the_names_that_a_stuck_mount_owes(coded):
-    point, other = coded.mount("stuck", program=("-c", STUCK_LATER)), coded.point
+    point, other = coded.mount("stuck", "close=early", program=("-c", STUCK_LATER)), coded.point
     (point / "common/below").mkdir(parents=True)  # names in the other's kernel would keep it from its write lease
     (point / "common/below/old").write_bytes(b"old")
     sync(point / "common")

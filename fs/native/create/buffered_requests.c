@@ -186,7 +186,7 @@ bool close_buffered(struct session *session, struct request *request)
     if (request->header.opcode == FUSE_RELEASE) {
         changed.closed = true;
         changed.was_read = false;
-    } else if ((file->flags & O_ACCMODE) != O_RDONLY) {
+    } else if ((file->flags & O_ACCMODE) != O_RDONLY || !file->flushed) {
         if (!is_in_burst(&session->creates.bursts, request->header.pid, request->now_s))
             return false;
         count_in_burst(&session->creates.bursts, request->header.pid, request->now_s);
