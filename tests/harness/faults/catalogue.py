@@ -180,6 +180,16 @@ SIMULATED = {
 """What simulations find: the test module and its patch. The module has the seeds, and CI runs them."""
 
 GUARDED = {
+    # Fixed in 0.10.0
+    "a restore brings back stale journals; no random test restores through the command": (
+        "access/test_trash_users.py::test_restore_undoes_the_last_removal_alone"
+    ),
+    "a restore leaves out hard links; likewise": (
+        "access/test_trash_users.py::test_every_hard_link_comes_back_or_is_named"
+    ),
+    "one user's checkpoints purge another's trash; the histories of space have one user": (
+        "unit/mds/redundancy/test_trash_reclaim.py::test_user_with_most_in_the_trash_loses_first"
+    ),
     # Fixed in 0.9.0
     "a truncated file cannot move into a quota; an error, and no loss": (
         "unit/fs/vfs/test_replies_in_part.py::test_a_truncated_file_moves_into_a_quota_that_it_fits"

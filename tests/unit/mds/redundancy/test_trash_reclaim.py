@@ -110,7 +110,7 @@ def test_the_oldest_go_first_and_no_more_than_is_needed(desk):
     assert desk.md.findings() == []
 
 
-def test_user_with_most_in_the_trash_loses_first_and_the_loss_is_recorded(desk):
+def test_user_with_most_in_the_trash_loses_first(desk):
     desk.removed(b"thesis", 1000, BOB)
     times = []
     for step in range(6):
