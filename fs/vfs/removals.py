@@ -7,15 +7,13 @@ process last opened that directory: what it had removed there before is no part 
 Nothing is decided here; `cli/commands/trash_choice.py` does that. A listing that was forgotten makes it ask the user.
 """
 
-import os
 import secrets
-import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from shoalfs.base.ids import InodeId
-from shoalfs.mds.messages import PROGRAM_BYTES_MAX, Removal
+from shoalfs.mds.messages import Removal
 
 DIRECTORIES_MAX: Final = 16_384  # whose listings are remembered
 
@@ -34,7 +32,7 @@ class Process(NamedTuple):
 
 def new_process(program: bytes, *, is_command: bool) -> Process:
     """One that stands for a client without a kernel, or for one of its calls."""
-    return Process(1 + secrets.randbelow((1 << 32) - 1), program[:PROGRAM_BYTES_MAX], is_command)
+    return Process(secrets.randbits(31) | 1 << 31, program, is_command)
 
 
 class Removals:
@@ -43,7 +41,7 @@ class Removals:
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         self._clock_ns = clock_ns
         self._last_ns = 0
-        self._own = new_process(os.fsencode(os.path.basename("".join(sys.argv[:1]))), is_command=False)
+        self._own = new_process(b"client", is_command=False)
         self._listed = OrderedDict[InodeId, dict[int, int]]()  # times by thread; the least recently used first
         self._opened: dict[int, tuple[dict[int, int], int, int]] = {}  # by handle: those times, the thread, its last
 
