@@ -180,6 +180,8 @@ class ClearedTails:
             return await accept(pages)
         elif tail.write is not None:
             tail.cleared_at, tail.call_ended = end_bytes, None
+        if not written:  # a write(2) of a whole page makes it valid too
+            self.filled(given.file.ino, end_bytes)
         tail.write_backs_begun += 1
         try:
             if tail.write is None:
@@ -194,7 +196,6 @@ class ClearedTails:
         """The page was cleared behind this size. A write(2) that has lost bytes waits for the reply to this write-back,
         or has its WRITE on the way."""
         tail, ended = self._tail(given), threading.Event()
-        given.filled_bytes = max(given.filled_bytes, size_bytes)
         tail.cleared_at, tail.call_ended = size_bytes, ended
         await self._kernel.running_call(given.file.ino, ended)
 

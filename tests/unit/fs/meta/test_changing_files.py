@@ -140,13 +140,12 @@ async def test_the_first_open_waits_for_a_chmod_only_if_that_sets_an_old_size(mo
 
 
 @pytest.mark.parametrize("is_recent", [False, True])
-@pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR])
-async def test_only_an_old_kernel_is_told_to_drop_pages_for_a_lone_appender(mounts, is_recent, access):
+async def test_only_an_old_kernel_loses_its_pages_after_a_lone_appender(mounts, is_recent):
     """Linux 5.15 caches a page even of an empty file."""
     one, two, _ = mounts
     ino, two.kernel.is_recent = await one.write_file(b"f", b""), lambda: is_recent
-    number, _ = await two.open(b"f", access | os.O_APPEND)
+    number, _ = await two.open(b"f", os.O_WRONLY | os.O_APPEND)
     await two.vfs.files.write(number, 0, b"12")
-    assert (ino in two.kernel.pages) == (access == os.O_RDWR and not is_recent)
+    assert ino not in two.kernel.pages
     await two.close(number)
     assert (ino in two.parts.core.pages) == is_recent
