@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from typing import Any, Final, Literal, NamedTuple, cast
+from typing import Final, Literal, NamedTuple
 
 import trio
 
@@ -466,7 +466,7 @@ def _handlers(
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.table.sync else 0
     timeouts = name_caching.timeouts(options.table)
-    moved = MovedInodes(cast("Any", loader.shim), kernel, parts.core.metadata, root, nursery)
+    moved = MovedInodes(loader.shim, kernel, parts.core.metadata, root, nursery)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, moved.listed)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
     bursts = ThreadBursts(loader.shim, parts.pending, 0 if options.table.close == "early" else WAITING_CALLS)
@@ -499,7 +499,7 @@ def _handlers(
         forget_range,
     )
     moved.watch(operations)
-    RemovedDirectories(cast("Any", loader.shim), core.metadata, moved.refused).watch(operations, native.handlers)
+    RemovedDirectories(loader.shim, core.metadata, moved.refused).watch(operations, native.handlers)
     abandoned.watch(operations, native.handlers)
     nursery.start_soon(abandoned.run)
     if isinstance(fence, JobFence):

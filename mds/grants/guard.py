@@ -9,13 +9,14 @@ could change its rule's decision: a rename on the way to a grant, a chmod where 
 file that a handle names.
 """
 
+import errno
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
 
-from shoalfs.base.errors import BadMessage, NotAllowed, NotLeader
+from shoalfs.base.errors import BadMessage, NotAllowed, NotLeader, PosixError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import ENTRY_COMMANDS_MAX
 from shoalfs.base.method import AnyMethod
@@ -92,7 +93,12 @@ class Guard:
             await self._leading()
         elif (subject := subject_of(request)) is not None:
             await self._settle(call, request.session, subject)
-        request, finish = self._admit(method, call, request)
+        try:
+            request, finish = self._admit(method, call, request)
+        except PosixError as error:
+            if error.errno == errno.ESTALE and (coherence := self._state.coherence) is not None:
+                self._sessions.note_late(coherence.recalls.session_on(call.connection))
+            raise
         return finish(request.reply if isinstance(request, Answered) else await handler(call, request, payload))
 
     async def _settle(self, call: Call, session: SessionId, subject: InodeId) -> None:

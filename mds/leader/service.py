@@ -91,6 +91,8 @@ _RECALLING = {m.GetAttr, m.Claim, m.LeaseFree}
 _LOOKING = {m.Lookup, m.GetAttr, m.ReadDir}
 _REPORTING = {m.GetAttr, m.ReadDir}
 """Requests that may ask for what is stored, so that they end no silent writer's session."""
+_AFTER_LOOKUP = {m.GetAttr, m.Open, m.ReadLink, m.GetXattr}
+"""Requests that a call makes for the inode which it has just looked up."""
 _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 """Requests that ask for leases if they name a session."""
 
@@ -358,7 +360,15 @@ class MdsService:
         self._hear_asking(call, request)
         if isinstance(request, m.Heartbeat):
             check_reports(self._state.map_index(txn), request, call.connection.proved)
-        return function(txn, request)
+        try:
+            reply = function(txn, request)
+        except PosixError as error:
+            if error.errno == errno.ESTALE and type(request) in _AFTER_LOOKUP:
+                self._state.sessions.note_late(self._coherence.recalls.session_on(call.connection))
+            raise
+        if self._state.sessions.late.sessions and isinstance(request, (m.Lookup, m.GetAttr)) and reply.inode:
+            self._state.sessions.keep_if_late(request.session, (reply.inode.ino,))
+        return reply
 
     def _hear_asking(self, call: Call, request: Any) -> None:
         if type(request) in _OF_SESSION or (type(request) in _LEASING and request.session):

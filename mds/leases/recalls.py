@@ -157,6 +157,10 @@ class Recalls:
         """The connection over which the session's last request arrived."""
         return self._links.get(session)
 
+    def session_on(self, connection: Connection) -> SessionId:
+        """The session whose requests arrive over this connection; 0: none."""
+        return next((session for session, link in self._links.items() if link is connection), SessionId(0))
+
     def awaited(self) -> list[Connection]:
         """Return the connections of the sessions that owe an answer."""
         sessions = [asked.session for asked in self._attempts] + self._looking
@@ -220,6 +224,7 @@ class Recalls:
             for ino in what.inodes.intersection(reply.opens):  # others may be beyond its grants
                 if not self._sessions.hold(session, ino):
                     log.warning("session %d has too many files open", session)
+            self._sessions.keep_if_late(session, what.inodes)
             if unanswered := self._sessions.unanswered.get(session):
                 unanswered -= what.inodes
                 if not unanswered:

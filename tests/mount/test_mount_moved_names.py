@@ -13,7 +13,7 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.posix.libc import renameat2
-from harness.waits import wait_until
+from harness.waits import sync, wait_until
 
 FORK = multiprocessing.get_context("fork")
 TASKS = 24
@@ -279,3 +279,29 @@ def test_removed_directory_is_as_on_linux(cluster: Cluster, mnt: Path, there: Pa
     finally:
         os.close(fd)
         os.close(local)
+
+
+def test_replaced_file_waits_for_a_mount_that_was_too_late_once(cluster: Cluster, mnt: Path, there: Path):
+    """O_PATH stops an open after its lookup. Linux repeats one that gets ESTALE, so the second attempt must succeed."""
+
+    def put(name: str, text: str) -> int:
+        (there / "new").write_text(text)
+        sync((there / "new").rename(there / name))
+        return (there / name).stat().st_ino
+
+    def open_late(text: str) -> str:
+        put("latest", text)
+        fd = os.open(mnt / "latest", os.O_PATH)
+        try:
+            put("latest", "next")
+            later = put("witness", "")
+            (there / "witness").unlink()
+            wait_until(lambda: not cluster.has_inode(later), "the leader has deleted a file that was removed later")
+            return Path(f"/proc/self/fd/{fd}").read_text()
+        except OSError as error:
+            return errno.errorcode[error.errno]
+        finally:
+            os.close(fd)
+
+    assert open_late("first") in ("ESTALE", "first")
+    assert open_late("second") == "second"
