@@ -464,8 +464,7 @@ def _handlers(
     """Build the handlers of the kernel's requests. ``nursery`` watches the requests that wait."""
     options, kernel, parts, vfs = mount.options, mount.kernel, connection.parts, connection.parts.vfs
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
-    always = os.O_SYNC if options.table.sync else 0
-    timeouts = name_caching.timeouts(options.table)
+    timeouts, always = name_caching.timeouts(options.table), os.O_SYNC if options.table.sync else 0
     moved = MovedInodes(loader.shim, kernel, parts.core.metadata, root, nursery)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, moved.listed)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
@@ -480,8 +479,7 @@ def _handlers(
     native = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
         loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, last=last, always=always, bursts=bursts
     )
-    limit_s, core = options.table.outage_limit_ms / 1000, parts.core
-    late, fence = parts.pending.late, core.files.fence
+    core, late, fence = parts.core, parts.pending.late, parts.core.files.fence
 
     def forget_range(node: int, offset_bytes: int, length_bytes: int) -> None:
         if core.handles.is_held(ino := root.to_inode(node)):
@@ -493,7 +491,7 @@ def _handlers(
         late,
         fence,
         core.session.outages,
-        limit_s,
+        options.table.outage_limit_ms / 1000,
         core.metadata.drop_everything,
         native.interrupt,
         forget_range,

@@ -240,8 +240,10 @@ class Recalls:
             line.sent = []
             kept = {*request.keeps, *request.may_keep}.intersection(reply.kept) if reply and reply.kept else ()
             for recall in batch:
-                if kept and recall.marks is not None:
-                    recall.marks.kept.update(((session, one), None) for one in recall.what.directories & {*kept})
+                if reply and recall.marks is not None and recall.what.directories:
+                    named, own = dict(reply.named), recall.what.directories.intersection(kept)
+                    recall.marks.kept.update(((session, one), named.get(one)) for one in own)
+                    recall.marks.unused[session] = reply.unused
                 recall.acknowledged()
             if line.waiting:
                 self._recall(session, line)

@@ -235,6 +235,8 @@ class Invalidated(Message, frozen=True):
 
     opens: tuple[InodeId, ...] = ()
     kept: tuple[InodeId, ...] = ()  # the directories in which it has kept the names that exist
+    named: tuple[tuple[InodeId, tuple[bytes, ...]], ...] = ()  # some of those, with all names that it has there
+    unused: tuple[InodeId, ...] = ()  # inodes whose names it has given up: the leader should recall them, too
 
 
 class WantedRange(Message, frozen=True):
