@@ -5,6 +5,7 @@ import errno
 import os
 import random
 import signal
+import threading
 from pathlib import Path
 
 import pytest
@@ -137,6 +138,49 @@ def test_an_open_file_does_not_survive_in_part(cluster: Cluster, mnt: Path, poin
     (here / "closed").write_bytes(b"closed")
     kill(cluster, "killed", "server")
     assert {path.name: path.read_bytes() for path in mnt.iterdir()} == {"step": b"41", "closed": b"closed"}
+
+
+def draw_call(chance: random.Random, top: Path, files: dict[str, bytes]):
+    """Returns a call, and the files after it."""
+    name, other = chance.choice(list(files) or [""]), f"{chance.choice('ab')}/{chance.randrange(60)}"
+    data = DATA[chance.randrange(1_000) :][: chance.choice((10, 3_000, 3_000, 60_000, 300_000))]
+    rest = {key: value for key, value in files.items() if key != name}
+
+    def write(path: str, mode: str) -> None:
+        with open(top / path, mode, buffering=0) as file:
+            file.write(data)
+
+    calls = [(lambda: write(other, "wb"), files | {other: data})] * 4
+    if name:
+        calls += [
+            (lambda: write(name, "ab"), files | {name: files[name] + data}),
+            (lambda: write(name, "r+b"), files | {name: data + files[name][len(data) :]}),
+            (lambda: (top / name).rename(top / other), rest | {other: files[name]}),
+            (lambda: (top / name).unlink(), rest),
+        ]
+    return chance.choice(calls)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SHOAL_SIM_SEEDS", 2))))
+def test_a_kill_at_any_time_leaves_all_calls_that_had_returned(cluster: Cluster, mnt: Path, seed: int):
+    """Here the timers run. The files of the call in progress may be in any state."""
+    chance, point = random.Random(seed), cluster.mount("killed", ("close=early", "", "close=commit")[seed % 3])
+    here, before, after = point / mnt.name, {}, {}
+    for name in "ab":
+        (here / name).mkdir()
+    killer = threading.Timer(chance.uniform(0.1, 0.8), os.kill, (cluster.process_at(point).pid, signal.SIGKILL))
+    killer.start()
+    with pytest.raises(OSError, match=r"not connected|connection abort"):
+        while True:
+            call, after = draw_call(chance, here, before := after)
+            call()
+    cluster.run("umount", point, "--state", cluster.state)
+    assert cluster._mounts.pop("killed").wait(60) == 1
+    found = {f"{path.parent.name}/{path.name}": path.read_bytes() for path in mnt.glob("*/*")}
+    for name in {*before, *after, *found}:
+        if before.get(name) == after.get(name):
+            assert found.get(name) == before.get(name), name
 
 
 @pytest.mark.long
