@@ -39,7 +39,7 @@ from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.fuse import abort_helper, metrics, name_caching, outage_log, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
 from shoalfs.fs.fuse.binding import loader, pyfuse3
-from shoalfs.fs.fuse.bursts import WAITING_CALLS, ThreadBursts
+from shoalfs.fs.fuse.bursts import WAITING_CALLS, ThreadBursts, end_bursts
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.image_memory import ImageMemory
@@ -321,6 +321,7 @@ async def _until_cancelled(check: Callable[[], None], inheritance: Inheritance |
         await inheritance.wait_orphaned()
         if inheritance.programs_go_on:
             log.warning(_UNHELD)
+            end_bursts(loader.shim)
             return
         log.error("the holder has ended: the mount commits what it has, and is dead then: mount it again")
         end.killed.set()
