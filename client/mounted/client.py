@@ -39,6 +39,7 @@ class MountClient(AsyncClient):
 
     def __init__(self, tree: MountedTree, who: m.Credentials) -> None:
         self.user = who
+        self.umask = None  # the kernel applies that of the process
         self._tree = tree
 
     async def _call(self, call: Callable[[], T], path: Path, second: Path | None = None) -> T:

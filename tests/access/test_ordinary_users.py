@@ -397,3 +397,18 @@ def test_user_finds_the_trash_without_naming_a_mount(cluster, mnt, home):
         assert (home / "file").read_text() == "data"
     finally:
         cluster.run("trash", "retention", "0", "--yes", "--state", cluster.state)
+
+
+def test_copy_through_the_mount_keeps_the_group_that_may_read_it(cluster, home):
+    (home / "source").write_text("data")
+    os.chown(home / "source", USER, TEAM)
+    (home / "source").chmod(0o640)
+
+    def copy():
+        os.umask(0o022)
+        with shoalfs.connect(str(cluster.point)) as client:
+            inside = f"/{home.relative_to(cluster.point)}"
+            client.copy_file(f"{inside}/source", f"{inside}/copy")
+
+    as_user(copy, [TEAM])
+    assert ((home / "copy").stat().st_mode, (home / "copy").stat().st_gid) == (0o100640, TEAM)
