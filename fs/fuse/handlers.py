@@ -256,7 +256,7 @@ class Operations(pyfuse3.Operations):
         is_for_read = wire.is_of_a_handle(_current()[3])
         if self._vfs.still.opened:
             await self._vfs.still.before_stat(self._ino(inode), ctx.pid)
-        found = await self._vfs.attributes.stat(self._ino(inode), is_for_read=is_for_read)
+        found = await self._vfs.attributes.stat(self._ino(inode), is_for_read=is_for_read, thread=ctx.pid)
         self._vfs.files.native.missed(found.ino)
         seen, left_s = self._vfs.attributes.for_kernel(found, ctx.pid)
         if not self._kernel.keeps_names:

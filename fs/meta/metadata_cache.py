@@ -336,11 +336,12 @@ class MetadataCache:
             cache.learn_inodes(asking, [item.inode for item in answer.items if item.leased and item.inode is not None])
         return answer.items, payload
 
-    async def getattr(self, ino: InodeId, *, may_lag: bool = False) -> m.Inode:
+    async def getattr(self, ino: InodeId, *, may_lag: bool = False, counts_up: bool = False) -> m.Inode:
         """Return an inode, from the cache or the leader. Raises ShoalError.
 
         If a change overtakes the reply, the request is repeated a few times. ``may_lag``: rather than wait for its
-        own commits, the mount shows the cached size of a shared directory.
+        own commits, the mount shows the cached size of a shared directory. ``counts_up``: see
+        :meth:`SharedInodes.shown`.
         """
         left = _OVERTAKEN_MAX
         while True:
@@ -363,7 +364,7 @@ class MetadataCache:
             left -= 1
             if not left or not (asking.is_overtaken(entry.inode) or self.shared.is_size_unsure(request)):
                 inode = self._listener.view(entry.inode)
-                return inode if entry.leased else self.shared.shown(inode)
+                return inode if entry.leased else self.shared.shown(inode, counts_up=counts_up)
 
     async def readdir(self, request: m.ReadDir) -> m.Listing:
         """Fetch a page of a listing, never from the cache, and cache the entries that are leased. Raises ShoalError."""

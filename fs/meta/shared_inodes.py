@@ -25,6 +25,7 @@ from shoalfs.mds.messages import WHOLE_FILE, GetAttr, Inode
 
 _COUNT_MAX: Final = 4_096
 _NEWS_S: Final = 0.01  # a stat that follows a reply so closely is most likely a part of the same call
+_BELOW_NS: Final = 1_000  # more than the extension's answers for one time
 _UNKNOWN_LINKS: Final = 1  # by convention, the link count of a directory whose subdirectories are not counted
 
 _Name = tuple[InodeId, bytes]
@@ -43,7 +44,7 @@ class Times(Struct):
     mtime_ns: int = 0
     ctime_ns: int = 0
     shown_ns: int = 0  # the last ctime that a stat has shown
-    changed_s: float = -math.inf  # when this mount has last changed a name there
+    changed_s: float = -math.inf  # when this mount has last changed a name there, or begun to count up
 
 
 @dataclass(slots=True)
@@ -201,20 +202,28 @@ class SharedInodes:
             times.changed_s = self._clock()
         self._offer(directory)
 
-    def shown(self, inode: Inode) -> Inode:
+    def shown(self, inode: Inode, *, counts_up: bool = False) -> Inode:
         """Return an inode from a reply without a lease as a stat shows it. The reply may lack this mount's changes, and
-        a later one may have overtaken it."""
+        a later one may have overtaken it.
+
+        ``counts_up``: the caller is about to ask again and again. So it gets slightly earlier times, from which the
+        extension counts up, as after a change. Not those of an empty directory, which may be a lock, or a set mtime.
+        """
         if not inode.is_dir or (inode.ino not in self._times and inode.ino not in self._leased):
             return inode
         self._withdraw(inode.ino)
         times = self._times_of(inode.ino)
         if inode.ctime_ns >= times.ctime_ns:
             times.mtime_ns, times.ctime_ns = inode.mtime_ns, inode.ctime_ns
-        times.shown_ns = times.ctime_ns
+        below_ns = 0
+        if counts_up and inode.size_bytes and inode.ino in self._leased and times.mtime_ns == times.ctime_ns:
+            below_ns = max(0, min(_BELOW_NS, times.ctime_ns - times.shown_ns - 1))
+            times.changed_s = self._clock()
+        times.shown_ns = times.ctime_ns - below_ns
         self._offer(inode.ino)
-        return replace(inode, mtime_ns=times.mtime_ns, ctime_ns=times.ctime_ns)
+        return replace(inode, mtime_ns=times.mtime_ns - below_ns, ctime_ns=times.shown_ns)
 
-    def news(self, directory: InodeId) -> Inode | None:
+    def news(self, directory: InodeId, *, counts_up: bool = False) -> Inode | None:
         """Answer a stat from a reply that has just come, if no stat here has shown its times: so it hides no change
         from a program that polls. The kernel asks right after it has looked up the directory, or a name in it."""
         rights = self._rights(directory)
@@ -222,7 +231,7 @@ class SharedInodes:
             return None
         if not rights.inode.is_dir or rights.inode.ctime_ns <= self.ctime_ns(directory):
             return None
-        return self.shown(rights.inode)
+        return self.shown(rights.inode, counts_up=counts_up)
 
     def _times_of(self, directory: InodeId) -> Times:
         times = self._times[directory] = self._times.pop(directory, Times())

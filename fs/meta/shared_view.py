@@ -80,16 +80,16 @@ class SharedView:
         inode = self.rights_of(ino)
         return inode if inode is not None and inode.is_dir else None
 
-    def news(self, ino: InodeId) -> Inode | None:
-        return self._inodes.news(ino) if ino in self._inodes.leased and self._left_s() else None
+    def news(self, ino: InodeId, *, counts_up: bool) -> Inode | None:
+        return self._inodes.news(ino, counts_up=counts_up) if ino in self._inodes.leased and self._left_s() else None
 
     def is_size_unsure(self, request: GetAttr) -> bool:
         """Whether the reply may have some changes of this mount or not, and no cached size stands in."""
         has_other = request.may_lag and self._inodes.own_size(request.ino) is not None
         return not has_other and self._own_entries(request.ino) is None
 
-    def shown(self, inode: Inode) -> Inode:
+    def shown(self, inode: Inode, *, counts_up: bool) -> Inode:
         """As :meth:`SharedInodes.shown`, and with a size that counts each change of this mount once."""
         if self._own_entries(inode.ino) is None and (size_bytes := self._inodes.own_size(inode.ino)) is not None:
             inode = replace(inode, size_bytes=size_bytes)
-        return self._inodes.shown(inode)
+        return self._inodes.shown(inode, counts_up=counts_up)

@@ -136,6 +136,9 @@ class Records(Protocol):
     def withdraw_shared(self, node: int, /) -> SharedTimes | None:
         """End the offer of a shared directory. Returns its times as they are now, or None."""
 
+    def is_in_long_run(self, thread: int, /) -> bool:
+        """Whether the thread has just changed many names without a pause (`fs/native/cache/shared.h`)."""
+
     def set_clock(self, offset_ns: int, /) -> None:
         """From now on the time of day is CLOCK_BOOTTIME plus this (`mds/client/cluster_clock.py`)."""
 
@@ -535,6 +538,9 @@ class NothingNative(Tables):
 
     def withdraw_shared(self, node: int, /) -> SharedTimes | None:
         return None
+
+    def is_in_long_run(self, thread: int, /) -> bool:
+        return False
 
     def set_clock(self, offset_ns: int, /) -> None:
         pass

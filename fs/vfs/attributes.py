@@ -50,11 +50,11 @@ class Attributes:
         self._pending = pending
         self.access_times = access_times
 
-    async def getattr(self, ino: InodeId, *, may_lag: bool = False) -> m.Inode:
+    async def getattr(self, ino: InodeId, *, may_lag: bool = False, counts_up: bool = False) -> m.Inode:
         file = self._file_table.find(ino)
         if file is not None and (closed := await self._pending.closing.closed_attributes(file)) is not None:
             return closed
-        return self.seen(await self._metadata.getattr(ino, may_lag=may_lag))
+        return self.seen(await self._metadata.getattr(ino, may_lag=may_lag, counts_up=counts_up))
 
     async def by_handle(self, ino: InodeId) -> m.Inode:
         """As :meth:`getattr`, for a number from a file handle. Another mount may have just created that file."""
@@ -66,13 +66,14 @@ class Attributes:
         await self._metadata.read_in_session(m.GETATTR, m.GetAttr(ino, self._metadata.session, is_by_handle=True))
         return await self.getattr(ino)
 
-    async def stat(self, ino: InodeId, *, is_for_read: bool = False) -> m.Inode:
+    async def stat(self, ino: InodeId, *, is_for_read: bool = False, thread: int | None = None) -> m.Inode:
         """As :meth:`getattr`, for the kernel: see :meth:`ChangingFiles.update_kernel`."""
         if ino in self._unopened:
             return self._of_unopened(ino)
-        if (news := self._metadata.shared.news(ino)) is not None:
+        counts_up = thread is not None and self._handles.native.is_in_long_run(thread)
+        if (news := self._metadata.shared.news(ino, counts_up=counts_up)) is not None:
             return news
-        found = await self.getattr(ino, may_lag=True)  # the kernel asks in each path
+        found = await self.getattr(ino, may_lag=True, counts_up=counts_up)  # the kernel asks in each path
         await self.update_kernel(ino, is_for_read=is_for_read)
         return found
 

@@ -38,7 +38,8 @@ An entry is a version byte, then msgpack. Each version adds something to the one
        quotas count open files in the trash (rows `h`) and large extended attributes, keep hard links within their
        tree, and refuse no promised change;
        a create with the time of its claim gives the directory that ctime; DATE_DIRECTORY stores the times that it
-       names; an entry whose time is before the last one's is a microsecond later than that
+       names; an entry whose time is before the last one's is a microsecond later than that; a file's first
+       bytes may keep its ctime
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later

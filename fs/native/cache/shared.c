@@ -6,11 +6,12 @@
 #define PAUSE_S 0.1 /* ends a run */
 #define CHANGED_S 2.0 /* for so long after a change of the directory a run gets answers */
 #define ANSWERS_MAX 256 /* after one change */
+#define LONG_RUN 8 /* changes */
 #define CHANGERS 256
 
 /* A thread's run of changes of names. No lock: threads that share a slot only get more answers, or fewer. */
 static struct changer {
-    _Atomic uint32_t thread;
+    _Atomic uint32_t thread, count;
     _Atomic double began_s, last_s;
 } changers[CHANGERS];
 
@@ -37,9 +38,9 @@ struct shared_directory *shared_find(const struct session *session, const struct
     return directory;
 }
 
-static bool goes_on(const struct changer *changer, const struct request *request)
+static bool goes_on(const struct changer *changer, uint32_t thread, double now_s)
 {
-    return changer->thread == request->header.pid && request->now_s - changer->last_s < PAUSE_S;
+    return changer->thread == thread && now_s - changer->last_s < PAUSE_S;
 }
 
 void shared_heard(const struct request *request)
@@ -56,8 +57,11 @@ void shared_heard(const struct request *request)
     case FUSE_RMDIR:
     case FUSE_RENAME:
     case FUSE_RENAME2:
-        if (!goes_on(changer, request))
+        if (!goes_on(changer, request->header.pid, request->now_s)) {
             changer->began_s = request->now_s;
+            changer->count = 0;
+        }
+        changer->count += changer->count < LONG_RUN;
         changer->thread = request->header.pid;
         changer->last_s = request->now_s;
         break;
@@ -74,7 +78,8 @@ static bool is_in_run(const struct request *request, double changed_s)
 {
     const struct changer *changer = &changers[request->header.pid % CHANGERS];
 
-    return goes_on(changer, request) && changed_s >= changer->began_s && request->now_s - changed_s < CHANGED_S;
+    return goes_on(changer, request->header.pid, request->now_s) && changed_s >= changer->began_s &&
+           request->now_s - changed_s < CHANGED_S;
 }
 
 /* False: all times up to that of the last change were shown. */
@@ -162,7 +167,19 @@ static PyObject *withdraw_shared(PyObject *module, PyObject *number)
     return state;
 }
 
+static PyObject *is_in_long_run(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    const struct changer *changer;
+    unsigned int thread;
+
+    if (!PyArg_ParseTuple(args, "I", &thread))
+        return NULL;
+    changer = &changers[thread % CHANGERS];
+    return PyBool_FromLong(goes_on(changer, thread, lease_now_s()) && changer->count >= LONG_RUN);
+}
+
 PyMethodDef shared_methods[] = {
+    {"is_in_long_run", is_in_long_run, METH_VARARGS, NULL},
     {"offer_shared", offer_shared, METH_VARARGS, NULL},
     {"withdraw_shared", withdraw_shared, METH_O, NULL},
     {0},

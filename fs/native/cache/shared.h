@@ -5,7 +5,8 @@
  * Only the leader knows the times. But a thread that keeps changing names would then wait for it several times for
  * each. So it is answered here, for the directories that this mount has changed during its present **run** of changes.
  * Another mount may have changed them since, so each answer is a nanosecond later than the one before. They count up to
- * the time of this mount's last change, which the leader will show, too: so no time goes back.
+ * the time of this mount's last change, which the leader will show, too: so no time goes back. For a long run, Python
+ * lets them count up to a time from the leader in the same way.
  *
  * Python takes the times back when it withdraws the offer, so only one side shows times at any moment. The table is
  * under the records' lock; only Python's thread links.

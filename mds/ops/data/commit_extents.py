@@ -85,7 +85,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progre
         size_bytes = max([inode.size_bytes, *ends])
     written = inodes.content_changed(
         inode,
-        context.changed_ns(request.changed_ns, inode.ctime_ns),
+        context.filled_ns(request.changed_ns, inode),
         written_ns=written_ns,
         size_bytes=size_bytes,
         storage=Storage.EXTENTS if placed else inode.storage,

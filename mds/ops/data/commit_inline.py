@@ -34,7 +34,7 @@ def commit_inline(txn: Txn, context: Context, request: CommitInline) -> Committe
     inline.store(txn, inode.ino, before, after)
     written = inodes.content_changed(
         inode,
-        context.changed_ns(request.changed_ns, inode.ctime_ns),
+        context.filled_ns(request.changed_ns, inode),
         written_ns=context.written_ns(request.written_ns),
         size_bytes=size_bytes,
         used_bytes=len(after),

@@ -229,6 +229,9 @@ class CompiledPart:
     def withdraw_shared(self, node: int, /) -> tuple[int, int, float] | None:
         return self.shared.pop(node, None)
 
+    def is_in_long_run(self, thread: int, /) -> bool:
+        return False
+
     def set_clock(self, offset_ns: int, /) -> None:
         """The machines of these tests have right clocks."""
 

@@ -60,6 +60,9 @@ def _check_times(shim, session: Session) -> None:
     assert (time_ns(MKDIR), time_ns(MKDIR)) == (CHANGED_NS, None)
     offer(shim, changed_s=_now_s())
     assert time_ns(OPENDIR, MKDIR) is None, "it was changed before this run"
+    assert not shim.is_in_long_run(session.thread)
+    offer(shim)
+    assert any(time_ns(*[MKDIR] * 8) and shim.is_in_long_run(session.thread) for _ in range(20))
     offer(shim)
     shim.believe_until(0.0)
     assert time_ns(MKDIR) is None

@@ -50,6 +50,18 @@ def test_a_reply_answers_one_stat_if_its_times_are_new(shared):
     assert (shared.news(INO), shared.news(INO)) == (newer, None)
 
 
+@pytest.mark.parametrize(
+    ("entries", "mtime_ns", "ctime_ns", "shown_ns"),
+    [(1, 9_000, 9_000, 8_000), (1, 600, 600, 301), (0, 9_000, 9_000, 9_000), (1, 7, 9_000, 9_000)],
+    ids=["new times", "close to those that were shown", "empty", "a set mtime"],
+)
+def test_a_long_run_counts_up_to_the_leaders_times(shared, native, entries, mtime_ns, ctime_ns, shown_ns):
+    reply = replace(rights().inode, size_bytes=entries, mtime_ns=mtime_ns, ctime_ns=ctime_ns)
+    assert shared.shown(reply, counts_up=True).ctime_ns == shown_ns
+    assert native.shared[INO][:2] == (ctime_ns, shown_ns)
+    assert shared.shown(reply) == reply
+
+
 def test_a_recall_ends_the_answers_of_the_extension(shared, native):
     shared.recalled([INO])
     shared.learn_rights(rights())

@@ -27,6 +27,13 @@ def test_shown_times_are_stored_unless_there_are_later_ones(md, is_on, later_ns)
     assert (after.mtime_ns, after.ctime_ns) == ((shown_ns, shown_ns) if is_on else (before.mtime_ns, md.now_ns))
 
 
+def test_only_the_first_bytes_of_a_file_keep_its_ctime(md, is_on):
+    made = md.create(b"f")
+    request = m.CommitInline(made.ino, (m.Patch(0, b"x"),), changed_ns=made.ctime_ns)
+    first, second = (md.do(request).inode.ctime_ns - made.ctime_ns for _ in range(2))
+    assert (first, second) == ((0, 1) if is_on else (1, 2))
+
+
 def test_times_rise_while_the_leaders_clock_is_behind(md, is_on, monkeypatch):
     version = SHOWN_TIMES.version - (not is_on)
     first = md.mkdir(b"first")
