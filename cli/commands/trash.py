@@ -184,7 +184,7 @@ def purge(
         raise UserError(
             f"trash purge: {path} is the whole filesystem, as an empty variable leaves it: use --all for that"
         )
-    way = _way(mds, config, state, typed)
+    way = _Way(locate(mds, config, state)) if mds or config or state else _way(None, None, None, typed)
     if way.mount is not None:
         if query.uid not in (None, os.geteuid()):
             raise UserError(f"trash purge: --user {user}: only operators can purge the files of others")

@@ -393,7 +393,8 @@ def test_user_finds_the_trash_without_naming_a_mount(cluster, mnt, home):
         command("trash", "list", home)  # with the modules of root
         assert [row["path"] for row in as_user(lambda: command("trash", "list"))] == [str(home / "file")]
         assert "only operators can purge" in as_user(lambda: command("trash", "purge", home, "--user", "0"))
-        assert as_user(lambda: command("trash", "restore", home))["restored"] == [{"path": str(home / "file")}]
+        report = as_user(lambda: command("trash", "restore", home / "file"))
+        assert report["restored"] == [{"path": str(home / "file")}]
         assert (home / "file").read_text() == "data"
     finally:
         cluster.run("trash", "retention", "0", "--yes", "--state", cluster.state)
