@@ -123,6 +123,7 @@ def check_names(shim, session: Session) -> None:
     _check_names_listed(shim, asker)
     _check_names_made(shim, asker)
     _check_names_at_random(shim, asker)
+    _check_moved_names(shim, asker)
     _check_names_are_bounded(shim, asker)
     shim.keep_names(0.0, 0.0)
 
@@ -198,9 +199,28 @@ def _check_names_at_random(shim, asker: Asker) -> None:
             names, known = {}, set()
         else:
             led = names.get((parent, name))
+            if led:
+                shim.give_name(parent, name, (led, 0, 0, 0, 0, 0))  # or it might seem to have moved
             answer = asker.lookup(parent, name)
             expected = None if led is None or (led and led not in known) else attributes(led) if led else b""
             assert (answer and answer[2]) == expected, step
+    shim.invalidate(None, None, Part.ATTRIBUTES)
+
+
+def _check_moved_names(shim, asker: Asker) -> None:
+    """Python answers for an inode that the kernel has under another name, with another ctime."""
+    node, parent = 90_001, 90_002
+    described = node, 0o100644, 0, 0, 0, 12_345
+    shim.offer_name(parent, b"new", attributes(node))
+    shim.give_name(parent, b"old", described)
+    assert asker.lookup(parent, b"new") is None
+    assert [former[:2] for former in shim.admit_name(parent, b"new", (*described[:5], 1))] == [(parent, b"old")]
+    shim.move_given(parent, b"old", parent, b"new", False)
+    assert asker.lookup(parent, b"new") is not None
+    assert (shim.given_in(parent, 1, 1), shim.given_in(parent, 1, 0)) == ([b"new"], None)
+    for number in range(65_536):
+        shim.give_name(parent + 1, b"%d" % number, (100_000 + number, *described[1:]))
+    assert (shim.is_given(parent, b"new"), shim.given_in(parent, 1, 1)) == (False, None)
     shim.invalidate(None, None, Part.ATTRIBUTES)
 
 
