@@ -661,7 +661,7 @@ class MetadataCache:
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(filter(self._handles.holders, request.inodes))
         self._handles.registered.update(opens)
-        return m.Invalidated(opens, kept)
+        return m.Invalidated(opens, kept, self.kept.named(kept), tuple(unused.values()))
 
     async def _wait_for_replies(self, overtaken: list[Overtaken], names: Names | None) -> None:
         """Wait for overtaken replies and expiring names, but not so long that the leader would fence this mount."""

@@ -109,6 +109,7 @@ CALLS = {
 }
 
 
+@pytest.mark.essential
 def test_first_call_on_a_moved_file_is_as_on_linux(here: Path, there: Path):
     (there / "other").touch()
     for name, (call, expected) in CALLS.items():
