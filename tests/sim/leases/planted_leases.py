@@ -233,11 +233,11 @@ def pages_are_good_at_every_open(patch: Patch) -> None:
 def _remembered(real: Any) -> Any:
     """Answers of the leader are used again for half a second, whatever it said of leases."""
 
-    async def getattr_(self: Any, ino: Any) -> Any:
+    async def getattr_(self: Any, ino: Any, **how: Any) -> Any:
         known = self.__dict__.setdefault("planted_answers", {}).get(ino)
         if known is not None and trio.current_time() < known[0] + 0.5:
             return known[1]
-        inode = await real(self, ino)
+        inode = await real(self, ino, **how)
         self.planted_answers[ino] = (trio.current_time(), inode)
         return inode
 

@@ -104,8 +104,8 @@ def a_sync_of_the_directory_leaves_bytes_out(patch: Patch) -> None:
 
 @mistake
 def times_are_told_before_the_commit_that_sets_them(patch: Patch) -> None:
-    async def getattr_(self: Any, ino: Any) -> Any:
-        return self.seen(await self._metadata.getattr(ino))
+    async def getattr_(self: Any, ino: Any, **how: Any) -> Any:
+        return self.seen(await self._metadata.getattr(ino, **how))
 
     patch.setattr(Attributes, "getattr", getattr_)
     patch.setattr(KeptTimes, "keep_times", lambda self, inode: None)
