@@ -76,6 +76,12 @@ class _Written(Message, frozen=True):
     ino: InodeId
 
 
+class _OfFile(Message, frozen=True):
+    """The beginning of the outcome of a step that creates a file, or commits its extents."""
+
+    inode: m.Inode
+
+
 Owners = tuple[tuple[m.Account, bool], ...]
 """As in Mutated."""
 
@@ -83,6 +89,7 @@ _written: Final = msgspec.msgpack.Decoder(_Written).decode
 _account: Final = msgspec.msgpack.Decoder(m.RemoveQuota).decode  # a SetQuota begins in the same way
 _asked: Final = msgspec.msgpack.Decoder(_Asked).decode
 _entry: Final = msgspec.msgpack.Decoder(m.Entry).decode  # and of their replies
+_of_file: Final = msgspec.msgpack.Decoder(_OfFile).decode
 _stepped: Final = msgspec.msgpack.Decoder(m.Stepped).decode
 
 
@@ -380,7 +387,7 @@ def _made(txn: BulkTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outc
             stored = txn.get_many([keys.inode(ino) for ino, _ in stepped.made])
             yield from map(_place_of, filter(None, records.INODE.decode_intact(stored)))
             if stepped.removed:  # temporary files have lost their names already; only outcomes of files have a body
-                files = (_entry(one.body).inode for one in stepped.outcomes if not one.code and len(one.body) > 1)
+                files = (_of_file(one.body).inode for one in stepped.outcomes if not one.code and len(one.body) > 1)
                 yield from map(_place_of, files)
 
 

@@ -11,7 +11,7 @@ from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
-from shoalfs.fs.pending import directory_leases, queue_sender
+from shoalfs.fs.pending import closed_files, directory_leases, queue_sender
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.ample_owners import AmpleOwners
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -187,6 +187,24 @@ async def test_owner_who_gets_near_the_limit_with_temporary_files_is_noticed(clu
         await one.commits.commit_queue()
         assert not one.session.owners.has(ALICE.uid, ALICE.gid)
         await one.close(handle)
+
+
+async def test_one_batch_removes_a_file_and_commits_the_chunks_of_another(cluster, monkeypatch):
+    for module in (closed_files, queue_sender):
+        monkeypatch.setattr(module, "_PAUSE_S", 3_600.0)
+    await cluster.quotas.set(OF_ALICE, m.Limits(size_bytes=1 << 30))
+    async with cluster.client(ordered_close=True) as one:
+        await leased(one)
+        await one.own(ROOT_INODE)
+        await one.write_file(b"older", data := b"large" * 10_000)
+        await one.pending.commit_closed()
+        handle, _ = await one.open(b"older", os.O_WRONLY | os.O_APPEND)
+        await one.vfs.files.write(handle, 0, data)
+        await one.close(handle)
+        await one.vfs.mkdir(ROOT, ROOT_INODE, b"removed", 0o777)
+        await one.vfs.rmdir(ROOT, ROOT_INODE, b"removed")
+        await one.pending.commit_closed()
+        assert await one.read_file(b"older") == 2 * data
 
 
 async def test_promised_files_beyond_any_overdraft_hold_up_no_other_user(cluster, monkeypatch):
