@@ -18,6 +18,7 @@ from harness.cluster import require_fuse
 from harness.commands import start_server
 from harness.daemons.mds_group import SERVES_S, metadata_group
 from harness.machine.hosts import require_hosts, run
+from harness.mount_processes import kill_both
 from harness.users import run_as
 from harness.waits import wait_until
 from harness.workloads.replay import replay
@@ -45,7 +46,8 @@ def mounted(group, point):
         mountpoint.wait_answers(str(point), SERVES_S)
         yield process
     finally:
-        process.kill()
+        if process.poll() is None:
+            kill_both(process.pid)
         process.wait(SERVES_S)
         run("umount", "-l", point)
 
@@ -97,7 +99,7 @@ def test_replay_gives_the_tree_after_killed_leaders_and_mounts():
                 group.kill(leader := group.leader())
                 wait_for_more()
                 group.start(leader)
-                process.kill()
+                kill_both(process.pid)
                 thread.join()
         with mounted(group, writer):  # which ends the session of the killed one
             wait_until(lambda: follow() == tree_of(reader), "the replay equals the tree", SERVES_S)

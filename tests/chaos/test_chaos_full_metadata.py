@@ -20,6 +20,7 @@ from harness.kept_logs import keep_logs
 from harness.machine.hosts import run
 from harness.machine.loops import mount_image
 from harness.machine.thin_disk import require_thin_disk
+from harness.mount_processes import kill_both
 from harness.waits import wait_until
 from shoalfs.host import mountpoint
 from shoalfs.process.config import render
@@ -75,7 +76,8 @@ class Node:
 
     def close(self) -> None:
         for process in reversed(self._processes.values()):
-            process.kill()
+            if process.poll() is None:
+                kill_both(process.pid)
             process.wait()
         if mountpoint.condition(str(self.point)) is not mountpoint.Condition.FREE:
             run("umount", "-l", self.point)

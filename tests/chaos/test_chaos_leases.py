@@ -122,10 +122,8 @@ def test_what_a_killed_mount_held_is_free_after_its_lease(cluster: Cluster):
         os.write(theirs, b"never committed")  # after our open, which would have it committed
         assert failing(fcntl.flock, mine, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
         assert failing(fcntl.lockf, mine, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
-        process = cluster._mounts.pop("other")
         began = time.monotonic()
-        process.kill()
-        process.wait()
+        cluster.kill_mount("other")
         waiting = subprocess.Popen([sys.executable, "-c", WAITER, cluster.point / "f"])
         (cluster.point / "f").chmod(0o600)  # the dead one had its attributes
         assert_waited_for_lease(began)

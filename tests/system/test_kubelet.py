@@ -154,8 +154,9 @@ class Steps:
 
     def kill_driver_and_mount_process(self) -> None:
         self.kill("--role=node")
-        for file in self.node.path(STATE).glob("run/*.holder"):  # none before Linux 6.9
-            self.kill("mount", inner_pid=json.loads(file.read_text())["server"])
+        for file in self.node.path(STATE).glob("run/*.holder"):
+            if (status := json.loads(file.read_text()))["programs_go_on"]:  # not before Linux 6.9
+                self.kill("mount", inner_pid=status["server"])
         self.assert_undisturbed()
 
     def kill_mounter(self) -> None:
