@@ -252,7 +252,7 @@ static PyObject *given_in(PyObject *module, PyObject *args)
 
     if (!PyArg_ParseTuple(args, "KIH", &parent, &age, &copies.count_max))
         return NULL;
-    copies.all = malloc((copies.count_max + 1u) * sizeof *copies.all);
+    copies.all = calloc(copies.count_max + 1u, sizeof *copies.all);
     if (!copies.all)
         return PyErr_NoMemory();
     mutex_lock(&session->records.lock);
