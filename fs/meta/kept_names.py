@@ -12,7 +12,7 @@ has, if they are few. And it gives up those that it has listed although no progr
 inodes.
 """
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from shoalfs.base.ids import InodeId
@@ -24,7 +24,7 @@ from shoalfs.mds.messages import Invalidate
 
 _DIRECTORIES_MAX: Final = 4_096  # beyond, the oldest count is forgotten
 _NAMED_MAX: Final = 1_024  # names in one acknowledgement
-_LISTED_MAX: Final = 65_536  # names that were listed unasked; beyond, the oldest stay like any others
+_LISTED_MAX: Final = 256  # directories that were listed unasked; beyond, the names of the oldest stay like any others
 _GIVEN_UP: Final = 1 << 62
 
 
@@ -45,7 +45,7 @@ class KeptNames:
     ) -> None:
         self._cache = cache
         self._handles = handles
-        self._listed: dict[Name, None] = {}  # the oldest first
+        self._listed: dict[InodeId, Mapping[bytes, InodeId]] = {}  # the oldest first
         self._is_in_kernel = is_in_kernel
         self._loaded_in = loaded_in
         self._refusals: dict[InodeId, int] = {}  # since the names were last in use
@@ -57,24 +57,21 @@ class KeptNames:
                 self._count(directory, _GIVEN_UP)
         return *request.keeps, *self._worth_keeping(request.may_keep)
 
-    def listed(self, directory: InodeId, names: Collection[bytes]) -> None:
-        """The mount has learned these names although no program has asked for them."""
-        if len(names) <= _NAMED_MAX:
-            if len(self._listed) + len(names) > _LISTED_MAX:
-                self._listed = dict.fromkeys(list(self._listed)[_LISTED_MAX // 2 :])
-            self._listed.update(dict.fromkeys((directory, name) for name in names))
+    def listed(self, directory: InodeId, entries: Mapping[bytes, InodeId]) -> None:
+        """The mount has listed these entries unasked. Their inodes may be leased even if their names are not."""
+        if 0 < len(entries) <= _NAMED_MAX:
+            self._listed[directory] = entries
+            if len(self._listed) > _LISTED_MAX:
+                del self._listed[next(iter(self._listed))]
 
     def unused(self, directories: Iterable[InodeId]) -> dict[Name, InodeId]:
         """Return the names to give up in these directories, with their inodes."""
         found: dict[Name, InodeId] = {}
-        native, node_of = self._handles.native, self._handles.node_of
-        for directory in directories if self._listed else ():
-            names = {} if self._loaded_in(directory) else self._cache.names(directory)
-            for name, ino in names.items() if len(found) + len(names) <= _NAMED_MAX else ():
-                if ino and (directory, name) in self._listed:
-                    del self._listed[directory, name]
-                    if not native.is_given(node_of(directory), name):
-                        found[directory, name] = ino
+        is_given, node_of = self._handles.native.is_given, self._handles.node_of
+        for directory in filter(self._listed.__contains__, directories):
+            entries, node = self._listed.pop(directory), node_of(directory)
+            if len(found) + len(entries) <= _NAMED_MAX and not self._loaded_in(directory):
+                found |= {(directory, name): ino for name, ino in entries.items() if not is_given(node, name)}
         return found
 
     def named(self, kept: Iterable[InodeId]) -> tuple[tuple[InodeId, tuple[bytes, ...]], ...]:

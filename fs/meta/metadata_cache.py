@@ -392,18 +392,19 @@ class MetadataCache:
 
         If that is the whole directory, and it was leased all the time, all its names are known afterwards.
         """
-        before = set(self._cache.names(directory))
+        before, new = set(self._cache.names(directory)), dict[bytes, InodeId]()
         with self._cache.ask() as asking:
             cookie = count = 0
             leased = True
             while count < count_max:
                 listing = await self._listed(asking, m.ReadDir(who, directory, cookie, READDIR_ENTRIES_MAX))
                 leased = leased and listing.leased and not any(entry.damaged for entry in listing.entries)
+                new.update((one.name, one.inode.ino) for one in listing.entries if one.name not in before)
                 yield listing
                 if listing.eof or not listing.entries:
                     if leased and listing.eof:
                         self._cache.learn_all(asking, directory)
-                    self.kept.listed(directory, self._cache.names(directory).keys() - before)
+                    self.kept.listed(directory, new)
                     return
                 cookie = listing.entries[-1].cookie
                 count += len(listing.entries)

@@ -41,7 +41,7 @@ PYTHON_LIMITS = {
     "fs/data/account_credits.py": {"_CREDIT_S": (0.005, 0.1)},
     "fs/data/writeback.py": {"WRITE_BACK_MS": (40, 400)},
     "fs/meta/changing_files.py": {"_RANGES_MAX": (1, 2)},
-    "fs/meta/kept_names.py": {"_NAMED_MAX": (2, 8), "_LISTED_MAX": (16,)},
+    "fs/meta/kept_names.py": {"_NAMED_MAX": (2, 8), "_LISTED_MAX": (2,)},
     "fs/meta/lease_table.py": {"NAMES_MAX": (8, 32), "INODES_MAX": (64,), "DOUBTFUL_MAX": (1, 4)},
     "fs/meta/page_versions.py": {"_ENTRIES_MAX": (2, 8)},
     "fs/meta/release_queue.py": {"_BATCH_MAX": (1, 3), "_DELAY_S": (0.002, 0.3)},
