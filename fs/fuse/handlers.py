@@ -131,6 +131,7 @@ class Operations(pyfuse3.Operations):
         self._ino, self._node = root.to_inode, root.node
         self._mapped = mapped
         self._written = written
+        self._mappable = vfs.files.writes.core.handles.mappings.given
         self._tails = ClearedTails(vfs.files.writes.core, kernel)
         self.refused = RefusedWrites(vfs.files.writes.core, kernel, vfs.attributes)
         self._vfs = vfs
@@ -426,6 +427,8 @@ class Operations(pyfuse3.Operations):
                 await reading.wait_turn()
             if reader is not None and len(data) < size:
                 self._kernel.last_pages.sent(reader)
+            if not fills_pages and self._mappable:
+                await self._kernel.answer_direct_read(current[1], data)
             return data
 
     @_handler

@@ -36,6 +36,7 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FUSE_IO_BYTES_MAX, KIB
 from shoalfs.fs.base.thread_state import reads_of, state_of_own, states_of
@@ -232,6 +233,18 @@ class KernelCache:
         has_ended = await self._until_blocked(self._forget, self._node_of(ino), offset_bytes, length_bytes)
         await self.last_pages.wait(ino)
         return has_ended
+
+    async def answer_direct_read(self, unique: int, data: Buffer) -> None:
+        """Reply to a READ whose target may be a mapping of this mount. The kernel ignores the handler's own reply.
+
+        The thread that replies locks the target's pages (fuse_aio_complete_req() in Linux's fs/fuse/file.c). A drop may
+        hold them until their WRITE is answered, so that thread must not be the event loop's.
+        """
+        await self._in_thread(self._reply, unique, data)
+
+    def _reply(self, unique: int, data: Buffer) -> None:
+        with suppress(FileNotFoundError):  # it was abandoned
+            os.writev(self._fd, [_NOTIFY.pack(_NOTIFY.size + len(data), 0, unique), data])
 
     async def drop_unheld(self, ino: InodeId, offset_bytes: int, length_bytes: int) -> None:
         """As :meth:`drop_range`, to the end. The caller's request must hold none of these pages."""

@@ -11,7 +11,7 @@ landed, or the call has ended. If it has the write lease, a recall waits. Otherw
 """
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Container
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from mmap import PAGESIZE
@@ -22,6 +22,7 @@ import trio
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.split_appends")
@@ -48,7 +49,7 @@ class SplitAppends:
     ``held``: the files whose end is held. Their appends must request no lease, since that may wait for the hold.
     """
 
-    def __init__(self, core: Core, uncommitted: Container[InodeId]) -> None:
+    def __init__(self, core: Core, uncommitted: PendingChanges) -> None:
         self._metadata = core.metadata
         self._kernel = core.kernel
         self._handles = core.handles

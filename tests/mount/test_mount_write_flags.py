@@ -268,11 +268,12 @@ def test_records_across_pages_stay_whole_beside_another_mount(mnt: Path, there: 
         assert all([line for line in found if line.startswith(b"%d " % fd)] == records(fd) for fd in fds)
 
 
-def test_read_through_an_appending_handle_into_a_mapping_keeps_its_bytes(mnt: Path, there: Path, opened):
-    """A direct read would fill pages that the kernel drops meanwhile, when a stat shows it a new mtime."""
+@pytest.mark.parametrize("flags", [os.O_APPEND, os.O_DIRECT])
+def test_read_into_a_mapping_whose_pages_are_dropped(mnt: Path, there: Path, opened, flags: int):
+    """The kernel drops them when a stat shows it a new mtime. With O_DIRECT that loses bytes, but must stop nothing."""
     block, count, is_reading = b"d" * (64 << 10), 60, [True]
     (there / "source").write_bytes(block * count)
-    source, target = opened(mnt / "source", os.O_RDWR | os.O_APPEND), opened(mnt / "target", os.O_RDWR)
+    source, target = opened(mnt / "source", os.O_RDWR | flags), opened(mnt / "target", os.O_RDWR)
     os.ftruncate(target, len(block) * count)
 
     def write_back_and_stat() -> None:
@@ -288,4 +289,4 @@ def test_read_through_an_appending_handle_into_a_mapping_keeps_its_bytes(mnt: Pa
         finally:
             is_reading.clear()
         neighbour.result()
-    assert (there / "target").read_bytes().count(b"d") == len(block) * count
+    assert (there / "target").read_bytes().count(b"d") == len(block) * count or flags == os.O_DIRECT
