@@ -62,8 +62,9 @@ async def open_copy(client: "AsyncClient", path: Path, sources: Sequence[Permiss
     """Open or create the file that will get the bytes of ``sources``, for writing. It is not truncated."""
     is_closed = any(one.is_private for one in sources) and not await client.exists(path)
     file = await client.open(path, os.O_WRONLY | os.O_CREAT, mode & ~0o77 if is_closed else mode)
+    usual = mode | (mode >> 6 & 0o5) * 0o11  # the group bits of a source's mode may be for another group
     try:
-        await confine(file, client.user, sources, mode & ~client.effective_umask() if is_closed else 0)
+        await confine(file, client.user, sources, usual & ~client.effective_umask() if is_closed else 0)
     except BaseException:
         await file.aclose()
         raise
