@@ -203,7 +203,8 @@ def test_real_zeros_behind_a_page_that_was_written_back_are_accepted(mnt: Path, 
             "msync": mapped.flush,
             "munmap": lambda: mmap.mmap(fd, 4).close(),
             "close": lambda: os.close(os.dup(fd)),
-            "another mount": lambda: os.pwrite(opened(there / "f", os.O_WRONLY), b"e", 1),
+            # The read waits for the drop that follows, which could otherwise really overlap the write.
+            "another mount": lambda: (os.pwrite(opened(there / "f", os.O_WRONLY), b"e", 1), os.pread(fd, 1, 0)),
             "an own append": lambda: os.write(fd, b"own"),
         }[write_back]
         for _ in range(5):
