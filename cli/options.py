@@ -1,5 +1,6 @@
 """The options by which commands are given their cluster, and the reading of values in options."""
 
+import sys
 from collections.abc import Callable
 from typing import Annotated, Any, TypeVar
 
@@ -28,6 +29,14 @@ RegionOption = Annotated[str | None, typer.Option(help="Region of an S3 bucket."
 CredentialsOption = Annotated[
     str | None, typer.Option(metavar="FILE", help="Credentials of the object store, instead of the environment's.")
 ]
+YesOption = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
+
+
+def confirm(what: str) -> None:
+    """Say what a command would destroy, and ask. Raises UserError without a terminal, and typer.Abort."""
+    if not sys.stdin.isatty():
+        raise UserError(f"{what}: add --yes to confirm")
+    typer.confirm(f"{what}. Go on?", abort=True, err=True)
 
 
 def parsed(option: str, text: str, parse: Callable[[str], T]) -> T:

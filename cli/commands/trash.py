@@ -3,7 +3,6 @@
 import os
 import pwd
 import re
-import sys
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -18,7 +17,7 @@ from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, UserError, le
 from shoalfs.cli import readable
 from shoalfs.cli.commands import trash_choice, trash_purge, trash_restore
 from shoalfs.cli.commands.trash_sources import MountedTrash, OperatorsTrash, Source, is_within
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, YesOption, confirm, parsed
 from shoalfs.cli.output import Format, JsonList, OutputOption, print_json, print_line
 from shoalfs.host import mountinfo, trash_attribute, typed_paths, usable_mounts
 from shoalfs.host.connection import Operator, Reach, call, locate
@@ -43,7 +42,6 @@ SinceOption = Annotated[
 UntilOption = Annotated[
     str | None, typer.Option(metavar="TIME", help="Only what was removed up to this time, as `list` shows it.")
 ]
-YesOption = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 UserOption = Annotated[str | None, typer.Option("--user", metavar="USER", help="Only what this user owns.")]
 
 
@@ -176,7 +174,7 @@ def purge(
     state: StateOption = None,
 ) -> None:
     """Permanently delete files from the trash. Their space is freed soon after their last close. Users who are no
-    operators purge the files that they own. It asks first if PATH ends with a slash and still exists."""
+    operators purge the files that they own. It asks first if PATH ends with a slash, as an empty variable leaves it."""
     if (path is None) is not everything:
         raise UserError("trash purge: name a PATH, or use --all")
     query, typed = _query(None, None, user), None if path is None else _read(path)
@@ -195,8 +193,8 @@ def purge(
         raise UserError(
             f"trash: {path}: {_NOTHING}" + ("" if way.mount is None else "; you can purge only what you own")
         )
-    if path is not None and path.endswith("/") and not yes and any(is_within(one.origin, top) for one in plan.entries):
-        _confirm(f"trash purge: {path} still exists, and this purges all that was removed below it: {_amount(plan)}")
+    if path is not None and path.endswith("/") and not yes and plan.count:
+        confirm(f"trash purge: {path} ends with a slash, and this purges all that was removed there: {_amount(plan)}")
     way.run(partial(trash_purge.purge, plan=plan))
     if output is Format.JSON:
         print_json(purged_as_json(plan.count))
@@ -236,7 +234,7 @@ def retention(
     if duration is not None:
         request = Upkeep(trash_retention_ms=(new_ms := parsed("trash retention", duration, values.retention_ms)))
         if not yes and (plan := call(reach, partial(_outlived, retention_ms=new_ms))).count:
-            _confirm(f"trash retention: {readable.period(new_ms) if new_ms else 0} purges at once: {_amount(plan)}")
+            confirm(f"trash retention: {readable.period(new_ms) if new_ms else 0} purges at once: {_amount(plan)}")
         call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     kept_ms = call(reach, ask_status).upkeep.trash_retention_ms or 0
     if output is Format.JSON:
@@ -259,12 +257,6 @@ def _amount(plan: trash_purge.Plan) -> str:
     names = sorted(map(readable.user, plan.owners))
     owners = ", ".join(names[:5]) + (f" and {len(names) - 5} more users" if len(names) > 5 else "")
     return f"{plan.count} entries with {readable.size(plan.size_bytes)}, of {owners}"
-
-
-def _confirm(what: str) -> None:
-    if not sys.stdin.isatty():
-        raise UserError(f"{what}: add --yes to confirm")
-    typer.confirm(f"{what}. Go on?", abort=True, err=True)
 
 
 def _read(path: str) -> TypedPath:

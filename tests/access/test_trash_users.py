@@ -282,7 +282,8 @@ def test_slip_purges_nothing(site, team):
     for path in ("/", "shoal://", "shoal:///", f"{site.whole}/", site.whole):
         assert "use --all" in command("purge", path, *admin)[2]
     assert "2 entries with 4 B, of 41000: add --yes" in command("purge", f"{team}/", *admin)[2]
-    assert "add --yes" in by(ALICE, command, "purge", f"{team}/")[2]
+    for path in (f"{team}/", f"{team}/d/"):  # the second after `rm -rf "d/$UNSET"`
+        assert "add --yes" in by(ALICE, command, "purge", path)[2]
     for shorter in ("0", "1ms"):
         code, _, errors = command("retention", shorter, *admin)
         assert (code, "purges at once" in errors, str(ALICE) in errors) == (2, True, True), errors

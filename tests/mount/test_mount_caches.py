@@ -61,6 +61,8 @@ def test_cache_takes_ten_times_its_size_and_keeps_what_was_read(fresh: Cluster):
         assert "only an empty directory" in shoal("scratch", "set", fresh.point, "--evict-above", SIZE).stderr
         fresh.run("scratch", "set", here, "--evict-above", SIZE)
         store(here, range(FIT - 2))
+        wait_until(lambda: json.loads(fresh.run("scratch", "get", here, "--json"))["used_bytes"] > MIB, "it counts")
+        assert "at once: add --yes" in shoal("scratch", "set", here, "--evict-above", MIB).stderr
         hot, data = block(there, 0)
         assert hot.read_bytes() == data
         wait_until(lambda: was_read(fresh, hot.relative_to(there.parent)), "the leader knows of the read")

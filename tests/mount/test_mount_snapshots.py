@@ -237,6 +237,8 @@ def test_schedule_keeps_the_last_and_reports_a_miss(cluster: Cluster, mnt: Path,
         wait_until(lambda: bool(listed()), "the first snapshot")
         first = listed()[0]
         wait_until(lambda: first not in (now := listed()) and len(now) == 2, "the first has expired")
+        fewer = shoal("snapshot", "schedule", "set", mnt / "d", "--every", "1s", "--keep", 1)
+        assert (fewer.returncode, "snapshots at once" in fewer.stderr) == (2, True), fewer.stderr
         (mnt / "d").rmdir()
         wait_until(lambda: cluster.status()["snapshots"]["missed_schedules"] == 1, "the schedule is missed")
         status = cluster.status()

@@ -12,7 +12,7 @@ from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import MIB
 from shoalfs.cli import readable
 from shoalfs.cli.commands.quotas.accounts import Names, Subject, at_path
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, YesOption, confirm, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.host import typed_paths
 from shoalfs.host.connection import Operator, Reach, call, locate
@@ -37,12 +37,13 @@ def set_(
             "that were unused for longest are removed.",
         ),
     ] = None,
+    yes: YesOption = False,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
     """Make a directory a scratch directory. Files that are removed below it skip the trash and the mass-deletion limit,
-    and their space is free within seconds."""
+    and their space is free within seconds. It asks first if a smaller size would evict files."""
     typed_paths.check_not_root("scratch set", path)
     size_bytes = 0 if evict_above is None else _cache_bytes(evict_above)
     subject = at_path(path)
@@ -52,7 +53,13 @@ def set_(
         kept_bytes = before.quota.evict_above_bytes if before.quota else 0
         await quotas.set_scratch(before.account, is_scratch=True, evict_above_bytes=size_bytes or kept_bytes)
 
-    say(_as_text(path, _ask(locate(mds, config, state, subject.mount), subject, change)))
+    reach = locate(mds, config, state, subject.mount)
+    if size_bytes and not yes:
+        found = _ask(reach, subject)
+        if size_bytes < min(found["evict_above_bytes"] or 0, found["used_bytes"]):
+            excess = readable.size(found["used_bytes"] - size_bytes)
+            confirm(f"scratch set: {_as_text(path, found)}; {readable.size(size_bytes)} evicts {excess} at once")
+    say(_as_text(path, _ask(reach, subject, change)))
 
 
 @app.command()

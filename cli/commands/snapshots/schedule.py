@@ -2,6 +2,7 @@
 
 import os
 import re
+from functools import partial
 from typing import Annotated, Any, Final
 
 import typer
@@ -9,13 +10,13 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.commands.snapshots.operating import DirectoryArgument, ask, find
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, period_s
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, YesOption, confirm, period_s
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.readable import duration, period
 from shoalfs.host import typed_paths
 from shoalfs.host.connection import locate
 from shoalfs.mds.client.snapshots import SnapshotClient
-from shoalfs.mds.messages import SNAPSHOTS_MAX, Schedule, ScheduleStatus
+from shoalfs.mds.messages import SNAPSHOTS_MAX, Schedule, ScheduleStatus, SnapshotState
 from shoalfs.process.progress import say
 
 app = typer.Typer(rich_markup_mode=None)
@@ -39,12 +40,13 @@ def set_(
     prefix: Annotated[
         str | None, typer.Option(metavar="TEXT", help="The beginning of the names; by default the directory's name.")
     ] = None,
+    yes: YesOption = False,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
     """Add schedules to a directory, or change them; its others stay. Each takes its first snapshot at once. With a
-    lower N than before, the surplus snapshots are removed."""
+    lower N than before, the surplus snapshots are removed, so it asks first."""
     counts = {"hourly": hourly, "daily": daily, "weekly": weekly}
     wanted = {name: (_PERIODS_S[name], count) for name, count in counts.items() if count is not None}
     if every is not None and keep is not None:
@@ -57,17 +59,32 @@ def set_(
     if not prefix.isascii():
         raise UserError(f"snapshot schedule set: --prefix {prefix}: it has only ASCII letters, digits and _ . + @ -")
     named = {f"{prefix}-{name}" if prefix else name: how for name, how in wanted.items()}
+    what, keeps = f"snapshot schedule set: {directory}", {name: count for name, (_, count) in named.items()}
+    if surplus := ask(reach, what, partial(_surplus, path=path, keeps=keeps)):
+        typed_paths.check_not_root("snapshot schedule set", directory)
+        if not yes:
+            confirm(f"{what}: this removes {len(surplus)} snapshots at once, the newest of them {surplus[-1]}")
 
     async def work(snapshots: SnapshotClient) -> None:
         root = await snapshots.directory(path)
-        present = [one.schedule for one in await snapshots.schedules()]
-        if any(one.name in named and named[one.name][1] < one.keep for one in present):  # snapshots would be removed
-            typed_paths.check_not_root("snapshot schedule set", directory)
         for name, (every_s, count) in named.items():
             await snapshots.set_schedule(Schedule(name, root, path, every_s, count))
             say(f"schedule {name}: a snapshot of {directory} every {period(1000 * every_s)}, the last {count} stay")
 
-    ask(reach, f"snapshot schedule set: {directory}", work)
+    ask(reach, what, work)
+
+
+async def _surplus(snapshots: SnapshotClient, *, path: bytes, keeps: dict[str, int]) -> list[str]:
+    """The snapshots that lower numbers would remove, the oldest first. A removed schedule may have left some, too."""
+    root, before = await snapshots.directory(path), {one.schedule.name: one for one in await snapshots.schedules()}
+    taken = [one for one in (await snapshots.all()).snapshots if one.root == root and one.state is SnapshotState.READY]
+    surplus = [
+        old
+        for name, keep in keeps.items()
+        if name not in before or keep < before[name].schedule.keep
+        for old in [one for one in taken if one.schedule == name][:-keep]
+    ]
+    return [one.name for one in sorted(surplus, key=lambda one: one.generation)]
 
 
 def as_row(status: ScheduleStatus) -> dict[str, Any]:
