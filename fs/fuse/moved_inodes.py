@@ -5,7 +5,8 @@ in between, both lead to one inode. Linux takes them for two links, and returns 
 fs/namei.c). So a thread that may be renaming gets a **decoy**: the inode under a number that does not exist. The kernel
 then sends the RENAME, and the leader refuses it. Any other call either goes by the name, or asks about the decoy. That
 gives ESTALE, after which Linux repeats the call and gets the real inode. An error in place of the decoy would not do:
-Linux repeats no mkdir or link for that, and takes it for a changed name if it had an entry.
+Linux repeats no mkdir or link for that, and takes it for a changed name if it had an entry. It also repeats a call only
+once, however many of its names have moved. So after an ESTALE a thread gets no decoy for what had moved by then.
 
 **A moved directory can be opened.** The kernel has one entry for a directory, which a lookup in another parent has to
 move. It only tries the locks for that, and fails with ESTALE if a program holds one (__d_unalias() in fs/dcache.c). So
@@ -70,7 +71,8 @@ class MovedInodes:
         self._root = root
         self._nursery = nursery
         self._numbers = itertools.count(_FIRST_DECOY + secrets.randbits(60))  # a predecessor may have used some
-        self._decoys: dict[int, tuple[int, bytes, Described]] = {}  # what each stands for, the oldest first
+        self._decoys: dict[int, tuple[int, bytes, Described, int]] = {}  # its name, inode and thread; the oldest first
+        self._refused_ns: dict[int, int] = {}  # when each thread last had to begin its call again, the oldest first
         self._drops: dict[tuple[int, bytes], trio.Event] = {}  # the names that are being invalidated
         self._changing = Tally[int]()  # the directories whose locks the changes in the handlers hold
 
@@ -96,8 +98,15 @@ class MovedInodes:
 
         The kernel has installed the decoy under the directory's lock, so a rename that had the former name is over.
         """
-        if (meant := self._decoys.pop(node, None)) is not None:
-            self._given.try_name(*meant)
+        if node not in self._decoys:
+            return
+        parent, name, inode, thread = self._decoys.pop(node)
+        self._given.try_name(parent, name, inode)
+        if thread:  # 0 stands for all threads in other PID namespaces
+            self._refused_ns.pop(thread, None)
+            self._refused_ns[thread] = self._metadata.now_ns()
+            if len(self._refused_ns) > _DECOYS_MAX:
+                del self._refused_ns[next(iter(self._refused_ns))]
 
     # --- lookups -----------------------------------------------------------------------------------------------------
 
@@ -142,7 +151,10 @@ class MovedInodes:
             apart = [one for one in former if one[0] != place[0]] if stat.S_ISDIR(reply.st_mode) else []
             others = [one for one in former if one not in apart]
             is_known = self._given.is_given(*place)
-            if await self._may_be_renaming(call, reply, others) or (apart and call is Call.RENAMES and not is_known):
+            if apart and call is Call.RENAMES and not is_known:
+                break
+            may_be_in_call = reply.st_ctime_ns >= self._refused_ns.get(thread, 0)  # the move, which sets the ctime
+            if may_be_in_call and await self._may_be_renaming(call, reply, others):
                 break
             is_first_attempt = call is Call.OTHER and not is_known
             if apart and (is_first_attempt or not all([await self._drop_former(node, one) for one in apart])):
@@ -156,7 +168,7 @@ class MovedInodes:
                 if not is_early:
                     give(*place, described(reply))
                 return reply
-        return self._decoy(place, reply, _RENAME_S if call is Call.RENAMES else 0.0)
+        return self._decoy(place, thread, reply, _RENAME_S if call is Call.RENAMES else 0.0)
 
     async def _may_be_renaming(
         self, call: Call | None, reply: pyfuse3.EntryAttributes, former: list[FormerName]
@@ -181,11 +193,12 @@ class MovedInodes:
         return inode is not None and inode.ino == node
 
     def _decoy(
-        self, place: tuple[int, bytes], reply: pyfuse3.EntryAttributes, attr_s: float
+        self, place: tuple[int, bytes], thread: int, reply: pyfuse3.EntryAttributes, attr_s: float
     ) -> pyfuse3.EntryAttributes:
         if len(self._decoys) >= _DECOYS_MAX:
             del self._decoys[next(iter(self._decoys))]
-        self._decoys[number := next(self._numbers)] = (*place, described(reply))
+        self._decoys[number := next(self._numbers)] = (*place, described(reply), thread)
+        self._kernel.forget_attributes(self._root.inode(reply.st_ino))  # it will note the call's change in the decoy
         reply.st_ino, reply.entry_timeout, reply.attr_timeout = pyfuse3.InodeT(number), 0.0, attr_s
         return reply
 

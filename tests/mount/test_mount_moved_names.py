@@ -206,6 +206,32 @@ def test_file_in_a_moved_directory_can_be_renamed(here: Path, there: Path, targe
     assert (there / "x/part").read_text() == "whole"
 
 
+@pytest.mark.parametrize("directories", [("a", "b"), ("a/b/c", "a/b", "a")], ids=["beside", "nested"])
+def test_file_can_be_renamed_between_several_moved_directories(mnt: Path, there: Path, directories: tuple[str, ...]):
+    """Linux repeats a call only once or twice, however many of its names have moved."""
+    for name in directories:
+        (there / name).mkdir(parents=True, exist_ok=True)
+        (there / name / "part").touch()
+    for name in directories:
+        (mnt / name / "part").stat()
+    for name in directories:
+        (there / name).rename(there / f"{name}2")
+    source, target = ("/".join(f"{one}2" for one in name.split("/")) for name in directories[:2])
+    (mnt / source / "part").rename(mnt / target / "taken")
+    assert "taken" in os.listdir(there / target)
+
+
+@pytest.mark.parametrize("way", ["replaced", "removed"])
+def test_open_file_shows_the_loss_of_the_name_that_another_mount_gave_it(here: Path, there: Path, way: str):
+    (there / "log").touch()
+    (here / "new").touch()
+    with (here / "log").open() as file:
+        (there / "log").rename(there / "log.1")
+        assert os.fstat(file.fileno()).st_nlink == 1
+        (here / "new").rename(here / "log.1") if way == "replaced" else (here / "log.1").unlink()
+        assert os.fstat(file.fileno()).st_nlink == 0
+
+
 def test_mount_on_a_new_directory_of_the_old_name_stays(mnt: Path, there: Path):
     if os.geteuid():
         pytest.skip("NOT RUN: mounting needs root")
