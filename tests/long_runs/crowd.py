@@ -10,7 +10,9 @@ import traceback
 from itertools import count, takewhile
 
 from harness.crowd.run import CASTS, FAULTS, rounds_of, run
-from harness.faults.catalogue import CROWD_FAULTS
+from harness.faults.catalogue import CROWD_FAULTS, KERNEL_FAULTS
+
+PLANTS = CROWD_FAULTS | KERNEL_FAULTS
 
 
 def main() -> int:
@@ -21,10 +23,10 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, nargs="+", help="run only these")
     parser.add_argument("--cast", choices=CASTS, help="the programs of all rounds")
     parser.add_argument("--fault", choices=FAULTS, help="of all rounds")
-    parser.add_argument("--plant", choices=CROWD_FAULTS, metavar="FAULT", help="of tests/harness/faults/catalogue.py")
+    parser.add_argument("--plant", choices=PLANTS, metavar="FAULT", help="of tests/harness/faults/catalogue.py")
     arguments = parser.parse_args()
     end_s, passed, failed = time.monotonic() + 60 * arguments.minutes, 0, []
-    plant = CROWD_FAULTS[arguments.plant].plant if arguments.plant else None
+    plant = PLANTS[arguments.plant].plant if arguments.plant else None
     for seed in takewhile(lambda _: time.monotonic() < end_s, arguments.seeds or count(arguments.first)):
         rounds = [
             (arguments.cast or cast, arguments.fault or fault) for cast, fault in rounds_of(seed, arguments.rounds)

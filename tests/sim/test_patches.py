@@ -27,7 +27,7 @@ def test_patch_fits_the_code(name):
     assert patch.count
 
 
-@pytest.mark.parametrize("name", ON_MOUNTS := catalogue.FAULTS | catalogue.CROWD_FAULTS)
+@pytest.mark.parametrize("name", ON_MOUNTS := catalogue.FAULTS | catalogue.CROWD_FAULTS | catalogue.KERNEL_FAULTS)
 def test_patch_for_real_mounts_fits_the_code(name):
     for path, text in ON_MOUNTS[name].patched(Path(shoalfs.__file__).parent).items():
         compile(text, path, "exec")
@@ -43,6 +43,10 @@ def test_ci_runs_the_seeds_of_the_model_test_that_find_its_patches():
     test = test_mount_model.test_random_calls_give_the_same_results_with_tiny_limits
     (seeds,) = [mark.args[1] for mark in test.pytestmark]
     assert {fault.seed for fault in catalogue.FAULTS.values()} <= {seed for seed in seeds if isinstance(seed, int)}
+
+
+def test_ci_runs_the_seeds_of_the_crowd_that_find_its_patches():
+    assert {fault.seed for fault in catalogue.CROWD_FAULTS.values()} <= catalogue.CROWD_SEEDS.keys()
 
 
 def test_most_seeds_of_the_model_test_have_plain_mounts_of_a_new_cluster():

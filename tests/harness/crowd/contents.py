@@ -103,7 +103,8 @@ class Contents(Program):
     def write(self) -> None:
         chance, size = self.chance, len(self.content)
         kind, data = chance.choice(self.kinds), self.noise(chance.choice((1, 24, 900, 4_096, 20_000, 70_000)))
-        offset = chance.choice((size, size, chance.randrange(size + 1), size + chance.randrange(9_000)))
+        anywhere, near_end = chance.randrange(size + 1), max(0, size + chance.randrange(-60_000, 9_000))
+        offset = chance.choice((size, anywhere, near_end, near_end))
         if chance.random() < 0.1:
             data = bytes(96) + data
         self.write_at(kind, size if HANDLES[kind] & os.O_APPEND else offset, data)
@@ -157,12 +158,12 @@ class Refused(Contents):
     """Its file is about as large as its quota allows. A write that is refused has changed nothing."""
 
     acts = 80
-    kinds = (*HANDLES, "plain", "direct", "direct")
+    kinds = (*HANDLES, *("plain", "direct") * 3)
     odds = (("write", 10), ("resize", 3), ("read", 2), ("sync", 0.5), ("reopen", 0.3), ("change_mount", 1))
 
     def begin(self) -> None:
         super().begin()
-        self.write_at("plain", 0, self.noise(QUOTA_BYTES - 50_000))
+        self.write_at("plain", 0, self.noise(QUOTA_BYTES - 3_000))
 
     def write(self) -> None:
         """As ranks do, each through its own descriptor."""
@@ -192,7 +193,7 @@ class Refused(Contents):
 
     def drawn_size(self) -> int:
         """It frees a little room, or adds a hole."""
-        return self.chance.randrange(QUOTA_BYTES - 40_000, QUOTA_BYTES + 30_000)
+        return self.chance.choice((QUOTA_BYTES - 9_000, QUOTA_BYTES + 70_000)) + self.chance.randrange(9_000)
 
 
 class Mapped(Contents):
@@ -208,11 +209,12 @@ class Mapped(Contents):
     def begin(self) -> None:
         super().begin()
         self.workers: list[int] = []
-        self.has_stores = self.is_fresh = self.is_dirty = False
+        self.has_stores = self.is_fresh = self.was_touched = self.is_dirty = False
         self.write_at("plain", 0, self.noise(10_000))
 
     def step(self) -> None:
-        if self.workers and self.is_dirty and self.disturb():  # when there is most to lose
+        """Most is to lose just after a store, if the mount needs the servers to accept it."""
+        if self.workers and self.is_dirty and self.disturb():
             for _ in range(3):
                 self.act(self.odds_in_outage)
         self.is_dirty = False
@@ -221,6 +223,7 @@ class Mapped(Contents):
     def end(self) -> None:
         while self.workers:
             self.end_worker()
+        self.handle()  # its close waits for the write-back, which munmap(2) does not on older kernels
         super().end()
 
     def change_mount(self) -> None:
@@ -231,7 +234,11 @@ class Mapped(Contents):
 
     def sync(self) -> None:
         super().sync()
-        self.has_stores = False
+        self.has_stores = self.was_touched = False
+
+    def write_at(self, kind: str, offset: int, data: bytes) -> None:
+        super().write_at(kind, offset, data)
+        self.was_touched = False
 
     def store_at(self, offset: int, data: bytes) -> None:
         if not self.is_fresh:
@@ -245,7 +252,7 @@ class Mapped(Contents):
         if size := len(self.content):
             offset = self.chance.choice((0, size - 1, self.chance.randrange(size)))
             self.store_at(offset, self.noise(min(size - offset, self.chance.choice((1, 50, 6_000)))))
-            self.is_dirty = True
+            self.is_dirty = self.was_touched or self.part.has_takeovers
 
     def log(self) -> None:
         """Append records by write(2), and mark each through the mapping."""
@@ -262,15 +269,15 @@ class Mapped(Contents):
             time.sleep(0.0005)
 
     def unmap(self) -> None:
-        """While a worker has the mapping, this is not its last one."""
         if self.mount in self.views:
             self.note("munmap")
             libc.unmap(self.views.pop(self.mount))
-            self.has_stores, self.is_fresh = self.has_stores and bool(self.workers), False
+            self.is_fresh = False
 
     def touch_elsewhere(self) -> None:
         """This takes the mount's leases, and may make Linux drop its pages."""
         mount, is_change = self.chance.choice(self.part.mounts), self.chance.random() < 0.4
+        self.was_touched = mount != self.mount
         self.note("chmod" if is_change else "stat", mount=mount)
         if is_change:
             self.path(mount).chmod(0o600 | self.chance.randrange(0o100))

@@ -35,7 +35,7 @@ class Names(Program):
     odds = (
         *(("create", 4), ("rewrite", 3), ("finish", 3), ("replace", 2), ("make_directory", 2), ("make_symlink", 0.5)),
         *(("rename", 3), ("move_directory", 2), ("exchange", 0.3), ("link", 1), ("remove", 2.5), ("chmod", 1)),
-        *(("look", 2), ("enter_removed", 0.3)),
+        *(("look", 2), ("enter_removed", 0.7)),
     )
 
     def begin(self) -> None:
@@ -263,10 +263,12 @@ class Names(Program):
 
     def move_directory(self) -> None:
         if path := self.existing(stat.S_IFDIR):
-            self.move(path, self.free(outside=path))
+            beside = f"{dirname(path)}/{self.prefix}{next(self.numbers)}"
+            self.move(path, beside if self.part.has_takeovers else self.free(outside=path))
 
     def exchange(self) -> None:
-        one, other = (self.existing(stat.S_IFREG, stat.S_IFDIR) for _ in range(2))
+        kinds = (stat.S_IFREG,) if self.part.has_takeovers else (stat.S_IFREG, stat.S_IFDIR)
+        one, other = self.existing(*kinds), self.existing(*kinds)
         if one and other and os.path.commonpath((one, other)) not in (one, other):
             self.move(one, other, RENAME_EXCHANGE)
 
@@ -283,7 +285,7 @@ class Names(Program):
     def remove_tree(self, top: str) -> None:
         for path in sorted((top, *self.below(top)), reverse=True):
             is_directory = stat.S_ISDIR(self.tree.pop(path).mode)
-            if is_directory and self.chance.random() < 0.3:
+            if is_directory and dirname(path) in self.known_places:  # a parent that it kept in use might not move
                 self.note("enter", path, mount=(mount := self.chance.choice(self.part.mounts)))
                 self.removed.append((mount, os.open(self.at(path, mount), os.O_PATH)))
             self.did("remove", paths=(path,))
@@ -301,7 +303,7 @@ class Names(Program):
 
     def enter_removed(self) -> None:
         """As a program whose working directory it was."""
-        if self.removed:
+        if self.removed and not self.part.has_takeovers:
             mount, fd = self.chance.choice(self.removed)
             self.note("mkdir in a removed directory", mount=mount)
             with suppress(FileNotFoundError):

@@ -35,6 +35,11 @@ class Part:
     times: int = 0
     victims: tuple[int, ...] = ()
 
+    @property
+    def has_takeovers(self) -> bool:
+        """A successor does not know all that the kernel has got, so the manual promises less then."""
+        return self.fault.startswith("takeover")
+
 
 class Result(NamedTuple):
     """``verdict``: a broken promise. ``story``: the calls before it, or the traceback of a mistake in the test."""

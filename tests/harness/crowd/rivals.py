@@ -57,6 +57,7 @@ class Rival(Program):
     def take_tasks(self) -> None:
         """Each task has one winner."""
         way, target = self.chance.choice([*TAKES, "rename", "rename"]), self.chance.choice(("todo", "doing"))
+        way = "rename to its own name" if way == "rename" and self.part.has_takeovers else way
         make = Path.mkdir if way.startswith("rename") and self.chance.random() < 0.3 else Path.touch
         names = [f"{self.done}-{task}" for task in range(TASKS)]
         if self.is_host:
@@ -102,6 +103,7 @@ class Rival(Program):
     def append_records(self) -> None:
         """Each lands once and whole, in the order of its writer."""
         path, flags = self.at(f"log-{self.done}"), self.chance.choice((os.O_WRONLY, os.O_RDWR))
+        flags = os.O_WRONLY if self.part.has_takeovers else flags  # Linux splits the others at page boundaries
         ranks = range(self.table.seats)
         records = [[(b"%d%d" % (rank, one)).ljust(RECORD_BYTES, b".") for one in range(TASKS)] for rank in ranks]
         self.start("append")

@@ -110,11 +110,15 @@ class Stage:
             wait_until(lambda: os.path.exists(self.points[mount] / "0"), "the new mount answers", COMMAND_S)
         else:
             frozen = [server] if name == "frozen mount" else self._pids(FROZEN.get(name))
+            log = self.cluster.state / f"log/m{mount}.log"
+            takeovers = log.read_text().count("took over")
             with _frozen(frozen):
                 if is_takeover := name.startswith("takeover"):
                     with _frozen([server]):  # a kill in the middle of a copy fails that call (holder.md)
                         os.kill(server, signal.SIGKILL)
                 yield
+                if is_takeover:  # the outage is to meet the successor, however late that comes
+                    wait_until(lambda: log.read_text().count("took over") > takeovers, "a successor runs", COMMAND_S)
                 time.sleep(OUTAGE_S if frozen else 0)
             if is_takeover:
                 wait_until(partial(self._has_successor, mount, server), "a successor serves", COMMAND_S)
@@ -152,7 +156,8 @@ def _programs(stage: Stage, seed: str, directory: str, cast: str, fault: str) ->
     is_death = fault in DEATHS
     victims = (chance.randrange(1, MOUNTS),) if is_death else (0,) if fault.startswith("takeover") else ()
     usable = [mount for mount in range(MOUNTS) if not (is_death and mount in victims)]
-    askers = Counter(chance.sample(range(len(kinds)), 0 if is_death else FAULTS[fault], counts=[2] * len(kinds)))
+    shares = [4 if kind is Mapped else 1 if kind is Refused else 2 for kind in kinds]
+    askers = Counter(chance.sample(range(len(kinds)), 0 if is_death else FAULTS[fault], counts=shares))
     rivals = [number for number, kind in enumerate(kinds) if kind is Rival]
     programs, table = [], Table(len(rivals) or 1)
     for number, kind in enumerate(kinds):
@@ -182,7 +187,9 @@ def _play(stage: Stage, programs: list[Program]) -> Counter:
                 if process.exitcode:
                     raise Broken(f"{type(program).__name__}: it has ended with {process.exitcode}")
             assert time.monotonic() < hung_s, f"{[type(one).__name__ for one, _ in running.values()]} hang"
-            for line in wait([*running], 1):
+            ready = wait([*running], 1)
+            assert ready or not stage.cluster.dead(), f"{stage.cluster.dead()} have ended"
+            for line in ready:
                 message, part = line.recv(), running[line][0].part
                 if isinstance(message, Result):
                     counts += _counts_of(message)

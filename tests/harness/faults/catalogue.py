@@ -7,6 +7,8 @@ the package. CI runs the seeds below without the patches, and the release check 
 When the model test's calls change, so does what a seed finds. To look for another one:
 
     python -m tests.long_runs shrunken --first 0 --rounds 12 --plant NAME
+
+The same holds for the crowd, with `crowd` in the place of `shrunken`.
 """
 
 from dataclasses import dataclass
@@ -217,30 +219,77 @@ GUARDED = {
 }
 """What no random test reaches, each with the reason, and the test that was written for it."""
 
+CROWD_SEEDS = {203: 6, 396: 6}
+"""Those of the crowd that CI runs, with their rounds. The first has a holder, and patient mounts."""
+
+_OTHER_NAMES = "Names: |Rival: |are lost"  # by whichever meets it first
+_MOVED = "fs/fuse/moved_inodes.py"
+
 CROWD_FAULTS = {
     # Fixed in 0.10.0
     "a_killed_worker_takes_the_stores_of_its_parent": _fault(
-        0,
+        396,
         "Mapped: ",
         (_ABANDONED, "0 if _is_pages(name, request) else request.pid", "request.pid"),
         (_ABANDONED, "_bytes_of(request) if _is_pages(name, request) else None", "None"),
     ),
+    "a_failed_direct_write_truncates_the_file": _fault(
+        396, "Refused: ", ("fs/fuse/handlers.py", "kept = None if fh is None else", "kept = None if True else")
+    ),
+    "a_refused_write_shows_in_a_mapping": _fault(
+        396,
+        "Refused: .*was refused: wrong bytes",
+        (_ABANDONED, "await self._refused.drop_bytes(number, offset_bytes, data)", "pass"),
+    ),
     "closed_files_die_with_the_process_of_their_mount": _fault(
-        0, "Names: ", ("fs/fuse/mount.py", "return self.is_held or not (", "return self.is_held or False and not (")
+        203, _OTHER_NAMES, ("fs/fuse/mount.py", "return self.is_held or not (", "return self.is_held or False and (")
     ),
     "a_lone_close_returns_before_its_commit": _fault(
-        0, "Names: ", ("fs/fuse/bursts.py", "WAITING_CALLS: Final = 4", "WAITING_CALLS: Final = 0")
+        396, _OTHER_NAMES, ("fs/fuse/bursts.py", "WAITING_CALLS: Final = 4", "WAITING_CALLS: Final = 0")
     ),
-    # Never in a release
+    "several_mounts_win_one_rename": _fault(
+        396,
+        "Rival: .* winners",
+        (_MOVED, "if await self._may_be_renaming(", "if False and await self._may_be_renaming("),
+    ),
+    "a_moved_directory_gives_estale": _fault(
+        396,
+        "Names: .*Stale file handle",
+        (
+            _MOVED,
+            "if not reply.st_ino or name in _DOTS",
+            "if stat.S_ISDIR(reply.st_mode) or not reply.st_ino or name in _DOTS",
+        ),
+    ),
+    "a_removed_directory_gives_estale": _fault(
+        396,
+        "Names: .*removed directory.*Stale file handle",
+        ("fs/fuse/removed_directories.py", "if is_shown(node) or (last", "if True or (last"),
+    ),
+    # In no release: mistakes in the protocol of claims, which the other random tests miss
     "the_recall_of_a_directory_skips_steps_under_claims": _fault(
-        0, "Names: ", ("fs/pending/commits.py", "self._queue.last_claimed(ino))", "0)")
+        203, _OTHER_NAMES, ("fs/pending/commits.py", "self._queue.last_claimed(ino))", "0)")
     ),
     "a_name_that_another_mount_caches_is_claimed": _fault(
-        0,
-        "Names: ",
+        203,
+        _OTHER_NAMES,
         ("mds/leader/write_leases.py", "return {*single, *table.name_holders(txn, name)} <= {session}", "return True"),
     ),
     "a_successor_forgets_the_claims_of_its_steps": _fault(
-        0, "Names: ", ("fs/pending/changes.py", "add(*entry, claimed_by(*entry))", "add(*entry, [])")
+        203, _OTHER_NAMES, ("fs/pending/changes.py", "add(*entry, claimed_by(*entry))", "add(*entry, [])")
     ),
 }
+"""What the crowd finds (`tests/mount/test_mount_crowd.py`). The first shows from Linux 7.3 on."""
+
+GUEST_SEED = 837
+"""Its first rounds have mappings, quotas, rivals, a killed server, and a takeover where the kernel allows one."""
+
+KERNEL_FAULTS = {
+    # Fixed in 0.10.0
+    "a_write_behind_a_mapping_is_stored_as_zeros": _fault(
+        GUEST_SEED,
+        "Mapped: .*wrong bytes",
+        ("fs/fuse/kernel_cache.py", "self.clears_tails = not", "self.clears_tails = False and"),
+    ),
+}
+"""What it finds on a stock kernel from 6.17 on, which the release check boots."""
