@@ -238,8 +238,8 @@ CROWD_FAULTS = {
     ),
     "a_refused_write_shows_in_a_mapping": _fault(
         396,
-        "Refused: .*was refused: wrong bytes",
-        (_ABANDONED, "await self._refused.drop_bytes(number, offset_bytes, data)", "pass"),
+        "Refused: .*wrong bytes",
+        (_ABANDONED, "elif wire.write_flags(request.body) is not None:", "elif False:"),
     ),
     "closed_files_die_with_the_process_of_their_mount": _fault(
         203, _OTHER_NAMES, ("fs/fuse/mount.py", "return self.is_held or not (", "return self.is_held or False and (")
@@ -250,15 +250,15 @@ CROWD_FAULTS = {
     "several_mounts_win_one_rename": _fault(
         396,
         "Rival: .* winners",
-        (_MOVED, "if await self._may_be_renaming(", "if False and await self._may_be_renaming("),
+        (_MOVED, "await self._may_be_renaming(", "False and await self._may_be_renaming("),
     ),
     "a_moved_directory_gives_estale": _fault(
         396,
         "Names: .*Stale file handle",
         (
             _MOVED,
-            "if not reply.st_ino or name in _DOTS",
-            "if stat.S_ISDIR(reply.st_mode) or not reply.st_ino or name in _DOTS",
+            "if former := admit(parent, name, described(reply)):",
+            "if (former := admit(parent, name, described(reply))) and not stat.S_ISDIR(reply.st_mode):",
         ),
     ),
     "a_removed_directory_gives_estale": _fault(
