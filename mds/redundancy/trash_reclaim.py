@@ -67,7 +67,8 @@ def _fuller(fill: dict[TargetId, int]) -> Iterator[tuple[int, set[TargetId]]]:
 
 
 def for_full_store(txn: ReadTxn, count: Count) -> Step:
-    """The oldest entries, of all kinds, of the user who has the most; as many as may go at a time."""
+    """The oldest entries, of all kinds, of the user who has the most; as many as may go at a time. A directory
+    stays while it leads to entries of others."""
     if not count.users:
         return Step()
     uid, user = max(count.users.items(), key=lambda one: one[1].entries)
@@ -77,7 +78,7 @@ def for_full_store(txn: ReadTxn, count: Count) -> Step:
             user.entries -= len(inos) + len(others)
             break
         user.after = position
-        if (entry := trash.find(txn, *position)) is None or entry.inode.uid != uid:
+        if (entry := trash.find(txn, *position)) is None or entry.inode.uid != uid or position[1] in count.shared:
             continue
         if entry.kind is m.TrashKind.INODE:
             inos.append(entry.inode.ino)

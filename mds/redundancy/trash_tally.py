@@ -16,7 +16,7 @@ from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.model import trash
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy import pool_overlap
-from shoalfs.mds.store import keys
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
 _WATCHED_MAX: Final = 1_000  # open files whose growth is counted when they are closed; of others, by the next recount
@@ -55,11 +55,15 @@ class Share:
 
 
 class Count:
-    """The entries up to the position ``after``, by their owners. It does not notice that one leaves the trash."""
+    """The entries up to the position ``after``, by their owners. It does not notice that one leaves the trash.
+
+    ``shared``: the directories that lead to an entry of another user than their owner, who cannot find it without them.
+    """
 
     def __init__(self, is_open: IsOpen) -> None:
         self.after = 0, 0
         self.users: dict[int, Share] = {}
+        self.shared: set[InodeId] = set()
         self._is_open = is_open
         self._watched: dict[InodeId, int] = {}  # with the bytes that are counted
 
@@ -74,12 +78,19 @@ class Count:
             if (entry := trash.find(txn, *position)) is not None:
                 inode = entry.inode
                 self._share(inode.uid).entries += 1
+                self._note_directory(txn, entry)
                 if entry.kind is m.TrashKind.INODE:
                     self._add_bytes(txn, index, inode, inode.used_bytes)
                     if len(self._watched) < _WATCHED_MAX and self._is_open(inode.ino):
                         self._watched[inode.ino] = inode.used_bytes
             self.after = position
         return len(some) <= count
+
+    def _note_directory(self, txn: ReadTxn, entry: records.TrashEntry) -> None:
+        """A directory is removed after what was in it, so this reaches all removed ones above an entry in turn."""
+        parent = records.INODE.load(txn, keys.inode(entry.row.parent))
+        if parent is not None and (parent.uid != entry.inode.uid or entry.inode.ino in self.shared):
+            self.shared.add(parent.ino)
 
     def _share(self, uid: int) -> Share:
         return self.users.get(uid) or self.users.setdefault(uid, Share(self.after))

@@ -172,6 +172,23 @@ def test_full_store_takes_from_the_user_with_most_entries(desk):
     assert ([one.name for one in page.items], page.dropped_ns) == ([b"thesis"], last_ns)
 
 
+def test_full_store_leaves_the_directories_that_lead_to_files_of_others(desk):
+    desk.fill(10, 10, 10)
+    top = desk.md.mkdir(b"top").ino
+    inner = desk.md.mkdir(b"inner", parent=top).ino
+    desk.md.do(m.SetAttr(ROOT, desk.md.create(b"thesis", parent=inner).ino, uid=BOB.uid))
+    desk.md.do(m.Unlink(ROOT, inner, b"thesis"))
+    desk.md.do(m.Rmdir(ROOT, top, b"inner"))
+    desk.md.do(m.Rmdir(ROOT, ROOT_INODE, b"top"))
+    desk.removed(b"other", 0)
+    desk.is_full = True
+    desk.round()
+    assert desk.kept() == [b"thesis", b"inner", b"top"]
+    for _ in range(4):  # a store that stays full gets them all
+        desk.round()
+    assert desk.kept() == []
+
+
 def test_what_waits_for_its_deletion_counts_as_gone(desk):
     for name in (b"first", b"second"):
         desk.removed(name, 3000)
