@@ -31,7 +31,7 @@ class Bursts:
         return True
 
     def count(self, thread: int) -> None:
-        """A close of a written file, or a change of names, returns. Call it after :meth:`has`."""
+        """A close of a written file, or a change of names, returns: record it. Call it after :meth:`has`."""
 
     async def changed(self, thread: int, ino: InodeId) -> None:
         """The thread has changed this inode, or names in it. Returns when its call may. Raises ShoalError if the change
@@ -50,10 +50,10 @@ class ThreadBursts(Bursts):
         return self._native.is_in_burst(thread)
 
     def count(self, thread: int) -> None:
+        self._pending.record()
         self._native.count_in_burst(thread)
 
     async def changed(self, thread: int, ino: InodeId) -> None:
         if not self.has(thread):
             await self._pending.commit_change(ino)
-        self._pending.record()
         self.count(thread)

@@ -47,6 +47,10 @@ class KeptGrants(BufferedRecords):
             (Buffered(*file), unique, op) for unique, op, file in native.keep_buffered(fd, OPENS_BYTES, first_handle)
         ]
 
+    @property
+    def has_grants(self) -> bool:
+        return bool(self._granted.read())
+
     def granted(self, node: int, directory: m.Inode, *, is_shared: bool) -> None:
         self._granted.put(node, directory)
         if is_shared:

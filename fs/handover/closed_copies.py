@@ -41,6 +41,10 @@ class _Row(msgspec.Struct, array_like=True, gc=False):
     position: int
     runs: list[tuple[int, int]]  # the offset and the length of each; their bytes follow each other
 
+    @property
+    def segment(self) -> int:
+        return (self.position - _START_BYTES) // SEGMENT_BYTES
+
 
 class ClosedCopies:
     """The copies of closed files, in the memfd ``fd``. Changes take effect with the next commit of the records."""
@@ -48,8 +52,8 @@ class ClosedCopies:
     def __init__(self, records: Records, fd: int) -> None:
         self._table = Table[InodeId, _Row](records, "closed bytes", InodeId, _Row)
         self._fd = fd
-        self._segment_of: dict[InodeId, int] = {}
-        self.inodes: Collection[InodeId] = self._segment_of.keys()
+        self._rows: dict[InodeId, _Row] = {}
+        self.inodes: Collection[InodeId] = self._rows.keys()
         self._memory: list[mmap.mmap] = []  # by segment
         self._files_in: list[int] = []  # likewise
         self._free: list[int] = []
@@ -61,17 +65,23 @@ class ClosedCopies:
         """Copy a file, in the place of an earlier copy. Raises OSError, and has then changed nothing."""
         runs = [(offset_bytes, len(data)) for offset_bytes, data in pieces]
         data = pieces[0][1] if len(pieces) == 1 else b"".join([data for _, data in pieces])
-        if not self._memory or self._filled_bytes + len(data) > SEGMENT_BYTES:
+        if not self._memory or self._filled_bytes + max(1, len(data)) > SEGMENT_BYTES:
             self._begin_segment()
         position = _START_BYTES + self._segment * SEGMENT_BYTES + self._filled_bytes
         self._memory[self._segment][self._filled_bytes : self._filled_bytes + len(data)] = data
         self._filled_bytes += len(data)
         self._is_used = True
         self._files_in[self._segment] += 1
-        if (ino := file.inode.ino) in self._segment_of:
-            self._leaving.append(self._segment_of[ino])
-        self._segment_of[ino] = self._segment
-        self._table.put(ino, _Row(file, position, runs))
+        if (ino := file.inode.ino) in self._rows:
+            self._leaving.append(self._rows[ino].segment)
+        self._rows[ino] = row = _Row(file, position, runs)
+        self._table.put(ino, row)
+
+    def date(self, ino: InodeId, mtime_ns: int) -> None:
+        """A program has set the mtime. A successor may write the bytes again after the leader has applied that."""
+        if (row := self._rows.get(ino)) is not None and row.file.mtime_ns != mtime_ns:
+            row.file.mtime_ns = mtime_ns
+            self._table.put(ino, row)
 
     def _begin_segment(self) -> None:
         if not self._memory or self._files_in[self._segment]:
@@ -86,8 +96,8 @@ class ClosedCopies:
 
     def remove(self, ino: InodeId) -> None:
         """The file's closes are committed, or lost."""
-        if (segment := self._segment_of.pop(ino, None)) is not None:
-            self._leaving.append(segment)
+        if (row := self._rows.pop(ino, None)) is not None:
+            self._leaving.append(row.segment)
             self._table.remove(ino)
 
     def committed(self) -> None:

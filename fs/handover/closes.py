@@ -17,7 +17,7 @@ from shoalfs.fs.handover.closed_copies import ClosedCopies, ClosedFile
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import Requests
 from shoalfs.fs.handover.steps import KeptQueue
-from shoalfs.fs.handover.succession import BEGAN, Inheritance
+from shoalfs.fs.handover.succession import BEGAN, Inheritance, failures_around, give_way
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.step_records import BufferedRecords
 from shoalfs.fs.native.interface import Buffered, BufferedCopies
@@ -35,7 +35,7 @@ class KeptCloses(Handover):
         self._records = records = Records(inheritance.memory.records, self._committed)
         self._copies = ClosedCopies(records, inheritance.memory.opens)
         self._buffered = None if native is None else _Buffered(records, native, inheritance.memory.opens, self._copies)
-        self.steps = KeptQueue(records, self._buffered or BufferedRecords())
+        self.steps: KeptQueue = KeptQueue(records, self._buffered or BufferedRecords())
         self.requests = Requests(records)
         self.requests.restored.set()
 
@@ -53,11 +53,21 @@ class KeptCloses(Handover):
         self._inheritance.tell(BEGAN)
 
     async def run(self) -> Never:
-        """Free memory that a burst has needed, until cancelled."""
-        while True:
-            await trio.sleep(_GIVE_BACK_S)
-            self._records.commit()
-            self._copies.give_back()
+        """Free memory that a burst has needed, until cancelled.
+
+        If a failed task is the reason, and calls may have promised something, the process ends at once. Unwinding would
+        close the session without a commit.
+        """
+        try:
+            while True:
+                await trio.sleep(_GIVE_BACK_S)
+                self._records.commit()
+                self._copies.give_back()
+        except trio.Cancelled:
+            may_have_files = self._buffered is not None and self._buffered.has_grants
+            if (self.steps.has_entries or may_have_files) and (failures := failures_around()):
+                give_way(failures)
+            raise
 
 
 class _CopiedAtClose(FileData):
@@ -78,6 +88,11 @@ class _CopiedAtClose(FileData):
             self.end_close()
             return None
         return closed
+
+    def attributes_set(self, inode: Inode, *, mtime: bool) -> Inode:
+        if mtime:
+            self._copies.date(self.ino, inode.mtime_ns)
+        return super().attributes_set(inode, mtime=mtime)
 
     def end_close(self) -> None:
         super().end_close()

@@ -53,6 +53,10 @@ class KeptQueue(StepRecords):
         self._table_of: dict[int, Table[int, Any]] = {}  # for each recorded entry
         self._batch = Table[int, list[int]](records, "batch", int, list[int])  # by slot
 
+    @property
+    def has_entries(self) -> bool:
+        return bool(self._table_of)
+
     def put(self, number: int, entry: Recorded) -> None:
         if isinstance(entry, RecordedClose):
             self._closes.put(number, entry.ino)

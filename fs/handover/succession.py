@@ -199,7 +199,7 @@ class Succession(Handover):
                 await ended.wait()
             except trio.Cancelled:
                 if self._is_guarded and not ended.is_set():
-                    _give_way(_failures_around())
+                    give_way(failures_around())
                 block.cancel()
                 raise
 
@@ -211,7 +211,7 @@ class Succession(Handover):
                     yield
             except Exception as error:
                 if self._is_guarded:
-                    _give_way([error])
+                    give_way([error])
                 raise
             finally:
                 ended.set()
@@ -353,7 +353,7 @@ class Succession(Handover):
             self.handles.directories.commit()
 
 
-def _failures_around() -> list[BaseException]:
+def failures_around() -> list[BaseException]:
     """What has ended tasks of the nurseries around this one. Private in trio, which would raise it only after this task
     has unwound; pyproject.toml allows only releases that have it here."""
     failures: list[BaseException] = []
@@ -365,7 +365,7 @@ def _failures_around() -> list[BaseException]:
     return failures
 
 
-def _give_way(failures: list[BaseException]) -> NoReturn:
+def give_way(failures: list[BaseException]) -> NoReturn:
     for failure in failures:
         log.critical("a fault ends this process, and a successor takes over", exc_info=failure)
     os._exit(FAULT)

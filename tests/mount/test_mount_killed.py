@@ -62,6 +62,24 @@ def change_names(top: Path) -> None:
         path.unlink()
 
 
+def remove_directories(top: Path) -> None:
+    for number in range(20):
+        (top / "old" / f"d{number}").mkdir()
+    for number in range(20):
+        (top / "old" / f"d{number}").rmdir()
+
+
+def copy_with_attributes(top: Path) -> None:
+    """The listing takes each file from the native extension."""
+    (top / "new").mkdir()
+    for number in range(12):
+        with (path := top / "new" / str(number)).open("wb", buffering=0) as file:
+            os.listdir(top / "new")
+            file.write(DATA[: (10, 60_000)[number % 2]])
+        os.utime(path, ns=(number, number))
+        path.chmod(0o600)
+
+
 def close_a_duplicate(top: Path) -> None:
     """Its other descriptor is never closed."""
     (top / "new").mkdir()
@@ -84,8 +102,8 @@ def kill(cluster: Cluster, name: str, victim: str) -> None:
 
 
 @pytest.fixture
-def point(cluster: Cluster):
-    yield cluster.mount("killed", program=(PATIENT,))
+def point(cluster: Cluster, tmp_path: Path):
+    yield cluster.mount("killed", program=(Path(PATIENT).with_name("failing_mount.py"), tmp_path))
     while leaked:
         try:
             os.close(leaked.pop())
@@ -100,6 +118,7 @@ def point(cluster: Cluster):
         pytest.param(save_new_files, "server", marks=pytest.mark.essential),
         (change_older_files, "server"),
         (change_names, "server"),
+        (remove_directories, "server"),
         (close_a_duplicate, "server"),
         (save_new_files, "holder"),
     ],
@@ -113,6 +132,22 @@ def test_all_that_has_returned_is_committed(cluster: Cluster, mnt: Path, point: 
     assert commit_check.is_dead(str(point)), "programs must not write into the directory below"
     assert not cluster.clients(point)
     assert contents(mnt) == contents(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("work", "failure"), [(copy_with_attributes, "kill"), (change_older_files, "kill"), (close_a_duplicate, "fault")]
+)
+def test_a_failure_loses_and_undoes_nothing(cluster: Cluster, mnt: Path, point: Path, tmp_path: Path, work, failure):
+    (model := tmp_path / "model").mkdir()
+    for top in (model, point / mnt.name):
+        prepare(top)
+        work(top)
+    (tmp_path / failure).touch()
+    if failure == "kill":
+        contents(mnt)  # this recalls the leases
+    assert cluster._mounts.pop("killed").wait(60) == 1
+    assert commit_check.is_dead(str(point)), "programs must not write into the directory below"
+    assert contents(mnt) == contents(model)
 
 
 def contents(top: Path) -> dict:
