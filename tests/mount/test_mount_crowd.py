@@ -30,7 +30,7 @@ def test_crowd_finds_each_promise_kept(seed):
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", CROWD_FAULTS)
 def test_crowd_finds_a_planted_fault(name):
-    """A seed gives the same calls each time, but the programs meet at other moments."""
+    """A race may not come about, so further searches draw other calls for the same rounds."""
     fault = CROWD_FAULTS[name]
     if "successor" in name and not Setup.of(fault.seed).has_holder:
         pytest.skip("no FUSE_NOTIFY_RESEND")
@@ -39,8 +39,8 @@ def test_crowd_finds_a_planted_fault(name):
         pytest.skip("this kernel names no thread in a write-back")
 
     def search():
-        for _ in range(SEARCHES):
-            run(fault.seed, rounds_of(fault.seed, CROWD_SEEDS[fault.seed]), fault.plant)
+        for seed in range(fault.seed, fault.seed + 4 * SEARCHES, 4):  # these have the same mounts
+            run(seed, rounds_of(fault.seed, CROWD_SEEDS[fault.seed]), fault.plant)
 
     with pytest.raises(Broken, check=lambda verdict: bool(re.search(fault.verdict, str(verdict)))):
         search()

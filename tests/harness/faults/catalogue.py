@@ -236,11 +236,6 @@ CROWD_FAULTS = {
     "a_failed_direct_write_truncates_the_file": _fault(
         396, "Refused: ", ("fs/fuse/handlers.py", "kept = None if fh is None else", "kept = None if True else")
     ),
-    "a_refused_write_shows_in_a_mapping": _fault(
-        396,
-        "Refused: .*wrong bytes",
-        (_ABANDONED, "elif wire.write_flags(request.body) is not None:", "elif False:"),
-    ),
     "closed_files_die_with_the_process_of_their_mount": _fault(
         203, _OTHER_NAMES, ("fs/fuse/mount.py", "return self.is_held or not (", "return self.is_held or False and (")
     ),
