@@ -127,6 +127,8 @@ class FileWrites:
         ino, end_bytes = handle.file.ino, offset_bytes + len(data)
         await self._before_write(handle, is_cached=True)
         with self._handles.waiting_write(ino):
+            if offset_bytes != handle.file.size_bytes or not self._metadata.has_write_lease(ino):
+                await self._hide(ino, offset_bytes, data)
             land = partial(self._append, handle, data, is_sync=is_sync)
             landed = await self.split.append(ino, offset_bytes, len(data), land)
         if (given := self._given.get(ino)) is not None:
@@ -137,6 +139,14 @@ class FileWrites:
             await self._changing.written(ino, offset_bytes, end_bytes)
         else:
             await self._changing.bypassed(ino, offset_bytes, is_misplaced=True)
+            await self._kernel.drop_range(ino, offset_bytes, len(data))  # the reply raises the size above them
+
+    async def _hide(self, ino: InodeId, offset_bytes: int, data: Buffer) -> None:
+        """Drop the pages of an append that may land elsewhere. A reader may have the size raised above them."""
+        if (given := self._given.get(ino)) is not None:
+            given.note_bytes(offset_bytes, data)  # a dirty page is written back first, and they are no stores
+            given.outdate(offset_bytes, offset_bytes + len(data))
+        await self._kernel.drop_range(ino, offset_bytes, len(data))
 
     async def write_pages(self, number: int, offset_bytes: int, pages: Buffer) -> int:
         """Accept mapped pages that the kernel writes back. They keep their offset, even if the handle has O_APPEND."""

@@ -41,3 +41,22 @@ async def test_append_of_another_mount_waits_until_the_call_has_ended(tmp_path, 
             else:
                 call_ended.set()
         assert await two.read_file(b"log") == OTHER * 2 * turns + FIRST + rest + OTHER
+
+
+async def test_pages_of_a_misplaced_append_are_dropped_before_it_lands_and_before_its_reply(tmp_path, monkeypatch):
+    """Or a reader on this mount finds the record where the other mount's is."""
+    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as one, cluster.client() as two:
+        await leased(one, two)
+        await one.write_file(b"log", b"")
+        (late, _), (other, _) = [await client.open(b"log", os.O_RDWR | os.O_APPEND) for client in (one, two)]
+        await two.vfs.files.write(other, 0, OTHER)
+        file, drops = one.handles.file(late).file, []
+
+        async def drop_range(ino, offset_bytes, length_bytes):
+            drops.append((offset_bytes, length_bytes, file.size_bytes == len(OTHER + REST)))
+            return True
+
+        monkeypatch.setattr(one.kernel, "drop_range", drop_range)
+        await one.vfs.files.writes.write(late, 0, REST, os.O_APPEND)
+        assert drops == [(0, len(REST), False), (0, len(REST), True)]
+        assert await two.read_file(b"log") == OTHER + REST
