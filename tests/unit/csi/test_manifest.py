@@ -113,7 +113,7 @@ def test_nothing_restarts_the_mounter():
 def test_a_wrong_option_is_one_line(arguments):
     done = shoal("csi", *arguments)
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1), done.stderr
-    assert "expected" in done.stderr
+    assert ("is empty" if "" in arguments else "expected") in done.stderr
 
 
 @pytest.mark.parametrize(("module", "package"), [("grpc", "grpcio"), ("google", "protobuf")])

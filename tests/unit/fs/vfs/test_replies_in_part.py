@@ -11,6 +11,7 @@ from harness.in_process.metadata import bounded
 from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.fs.vfs import trimming
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -111,7 +112,13 @@ async def move_into_a_quota(cluster, one, way, size_bytes):
     }[way]
 
 
-@pytest.mark.parametrize("way", ["chown", "link", "rename", "exchange"])
+@pytest.fixture(params=["chown", "link", "rename", "exchange"])
+def way(request, monkeypatch):
+    if request.param == "link":  # from that version on, no link enters a directory with a quota
+        monkeypatch.setattr("shoalfs.mds.model.store_format.NEWEST_VERSION", STRICT_QUOTAS.version - 1)
+    return request.param
+
+
 async def test_a_truncated_file_moves_into_a_quota_that_it_fits(cluster, monkeypatch, way):
     async with cluster.client(ordered_names=False) as one:
         move = await move_into_a_quota(cluster, one, way, RECORD)
