@@ -131,5 +131,19 @@ def test_stored_default_quota_trash_and_networks_go_on(fresh: Cluster):
     fresh.down()
 
 
+def test_stored_removals_and_large_attributes_go_on(fresh: Cluster):
+    stored.unpack("store-4-log-19", fresh.root)
+    fresh.up()
+    with fresh.unhung():
+        run = fresh.point / "runs/removed"
+        fresh.run("trash", "restore", run)
+        assert sorted(os.listdir(run)) == ["link", "model"], "the journal was removed earlier"
+        assert (run / "link").samefile(fresh.point / "runs/linked")
+        (found,) = json.loads(fresh.run("du", fresh.point / "attributes", "-o", "json"))
+        assert found["size_bytes"] > 3_000
+        fresh.fsck()
+    fresh.down()
+
+
 def test_there_is_a_release_to_compare_with():
     assert "47af64e" in stored.releases()
