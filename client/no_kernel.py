@@ -41,9 +41,6 @@ class NoKernel:
     async def extend(self, ino: InodeId, size_bytes: int) -> None:
         pass
 
-    async def wait_for_call(self, ino: InodeId) -> None:
-        pass
-
     def extend_closed(self, ino: InodeId, size_bytes: int) -> None:
         pass
 

@@ -18,7 +18,7 @@ LIMITS: Final = (
     Limit("6.1", "O_TMPFILE gives EOPNOTSUPP"),
     Limit("6.4", "data sets cannot be mounted where pages are larger than 4 KiB, as on some ARM64 machines"),
     Limit("6.5", "removing or renaming a name that this machine has just used takes another machine 250 ms"),
-    Limit("6.6", "statx has no birth time"),
+    Limit("6.6", "statx has no birth time, and a shared mapping of a file opened with O_APPEND gives ENODEV"),
     NO_HOLDER,
     Limit("6.12", "each mounted data set takes a loop device"),
     Limit("6.16", "an `entry_timeout_ms` above 250 counts as 250"),

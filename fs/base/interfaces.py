@@ -229,9 +229,6 @@ class Kernel(Protocol):
     async def extend(self, ino: InodeId, size_bytes: int) -> None:
         """Raise the kernel's size of the file to this, if it is smaller."""
 
-    async def wait_for_call(self, ino: InodeId) -> None:
-        """Wait until the call that holds the lock of the file has ended, such as a write(2)."""
-
     def extend_closed(self, ino: InodeId, size_bytes: int) -> None:
         """As :meth:`extend`, for a file that no program has open."""
 

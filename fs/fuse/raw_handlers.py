@@ -41,6 +41,7 @@ _FLAGS: Final = (
     | InitFlags.AUTO_INVAL_DATA  # a read checks the attributes, which fencing needs; libfuse's default may change
     | InitFlags.HANDLE_KILLPRIV_V2
     | InitFlags.DONT_MASK  # the umask is separate from the mode, because a default access control list replaces it
+    | InitFlags.DIRECT_IO_ALLOW_MMAP  # for files that are open with O_APPEND (Linux 6.6)
     | InitFlags.PARALLEL_DIROPS  # otherwise one slow lookup delays all others in its directory
     | InitFlags.HAS_SYNCFS
 )

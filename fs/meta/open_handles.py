@@ -37,7 +37,7 @@ class FileHandle(Struct):
     file: FileData
     read: bool
     write: bool
-    append: bool  # O_APPEND: unless it can read, its writes pass the page cache, also after fcntl(2) has cleared that
+    append: bool  # O_APPEND: its writes pass the page cache, also after fcntl(2) has cleared the flag
     sync: bool  # O_SYNC, O_DSYNC or `-o sync`: each write is durable
     lost: bool = False  # fenced: a lock that may have protected its reads or writes was lost while it was open
     losses_seen: int = 0  # see `fs/pending/lost_steps.py`

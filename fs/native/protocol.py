@@ -59,6 +59,7 @@ class InitFlags(enum.IntFlag):
     READDIRPLUS_AUTO = 1 << 14
     PARALLEL_DIROPS = 1 << 18
     HANDLE_KILLPRIV_V2 = 1 << 28
+    DIRECT_IO_ALLOW_MMAP = 1 << 36
     REQUEST_TIMEOUT = 1 << 42  # the extension asks for FUSE_TIMEOUT_S_MAX
     HAS_SYNCFS = 1 << 44  # offered only to a process with CAP_SYS_ADMIN
 

@@ -11,7 +11,6 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
@@ -21,7 +20,6 @@ from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.page_stores import PageStores, flush_own
-from shoalfs.fs.vfs.split_appends import SplitAppends
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 from shoalfs.transport.waiting import Lock
@@ -46,7 +44,6 @@ class FileWrites:
         self._fresh = fresh
         self._file_table = core.files
         self._stores = PageStores(core, pending, attributes)
-        self.split = SplitAppends(core, pending)
         # Open files that were written past the page cache while no other handle could read from it, with their size
         # before the last such write. Linux drops the outdated pages itself only since 6.6.
         self._bypassed_alone: dict[InodeId, int] = {}
@@ -76,7 +73,7 @@ class FileWrites:
         handle = self._handles.file(number)
         appends = handle.append if flags is None else bool(flags & os.O_APPEND)
         is_sync = handle.sync or bool((flags or 0) & os.O_DSYNC)  # O_SYNC includes it
-        is_cached = not (handle.is_direct or (handle.append and (flags is None or not handle.read)))
+        is_cached = not (handle.append or handle.is_direct)
         if appends:
             # The kernel sends the parts of a large asynchronous or O_DIRECT write without waiting for replies. They
             # have to land in the order of their arrival.
@@ -113,24 +110,23 @@ class FileWrites:
             given.outdate(min(landed, before_bytes), landed + length_bytes)
         open_handles = self._handles.holders(ino) - self._pending.closing.released_handles(handle.file)
         if landed == offset_bytes and open_handles <= 1:
-            if not self._kernel.is_recent():
+            if self._kernel.is_recent():
+                return False
+            if not (handle.append and handle.read):  # else it may be mapped
                 self._bypassed_alone[ino] = before_bytes
-            return False
+                return False
         await self._changing.bypassed(ino, before_bytes)
         return True
 
     async def _append_cached(self, handle: FileHandle, offset_bytes: int, data: Buffer, *, is_sync: bool) -> None:
-        """Append through a handle that can also read, or that got O_APPEND after its open.
+        """Append through a handle that got O_APPEND after its open.
 
         The kernel has put the bytes into its pages, at the size that it knows, which may be the wrong place.
         """
         ino, end_bytes = handle.file.ino, offset_bytes + len(data)
         await self._before_write(handle, is_cached=True)
         with self._handles.waiting_write(ino):
-            if offset_bytes != handle.file.size_bytes or not self._metadata.has_write_lease(ino):
-                await self._hide(ino, offset_bytes, data)
-            land = partial(self._append, handle, data, is_sync=is_sync)
-            landed = await self.split.append(ino, offset_bytes, len(data), land)
+            landed = await self._append(handle, data, is_sync=is_sync)
         if (given := self._given.get(ino)) is not None:
             given.note_bytes(offset_bytes, data)  # also at a wrong place they are no stores of a mapping
             if landed != offset_bytes:
@@ -139,14 +135,6 @@ class FileWrites:
             await self._changing.written(ino, offset_bytes, end_bytes)
         else:
             await self._changing.bypassed(ino, offset_bytes, is_misplaced=True)
-            await self._kernel.drop_range(ino, offset_bytes, len(data))  # the reply raises the size above them
-
-    async def _hide(self, ino: InodeId, offset_bytes: int, data: Buffer) -> None:
-        """Drop the pages of an append that may land elsewhere. A reader may have the size raised above them."""
-        if (given := self._given.get(ino)) is not None:
-            given.note_bytes(offset_bytes, data)  # a dirty page is written back first, and they are no stores
-            given.outdate(offset_bytes, offset_bytes + len(data))
-        await self._kernel.drop_range(ino, offset_bytes, len(data))
 
     async def write_pages(self, number: int, offset_bytes: int, pages: Buffer) -> int:
         """Accept mapped pages that the kernel writes back. They keep their offset, even if the handle has O_APPEND."""
@@ -211,7 +199,7 @@ class FileWrites:
         """Append ``data``, and return where it lands. It stays in memory if no other client can see or move the end."""
         file, ino, fence = handle.file, handle.file.ino, self._file_table.fence
         if data and not is_sync:
-            if not self._metadata.has_write_lease(ino) and ino not in self.split.held:
+            if not self._metadata.has_write_lease(ino):
                 await self._metadata.request_write_lease(ino, appends=True)
             if self._metadata.room.has_quotas and self._metadata.has_write_lease(ino):
                 await self._pending.credits.reserve(file, file.size_bytes + len(data), len(data))

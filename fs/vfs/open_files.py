@@ -52,7 +52,7 @@ class Caching(Struct, frozen=True):
 
 
 def _caching(flags: int, *, keep: bool) -> Caching:
-    return Caching(keep=keep, direct=flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND)
+    return Caching(keep=keep, direct=bool(flags & os.O_APPEND))
 
 
 class OpenFiles:

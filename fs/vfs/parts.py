@@ -232,7 +232,6 @@ class Parts:
         async with trio.open_nursery() as nursery:
             for part in (core.metadata, core.files, core.releases, self.pending, self._scans, self._listings):
                 nursery.start_soon(part.run)
-            nursery.start_soon(self.vfs.files.writes.split.run)
             if self._check is not None:
                 nursery.start_soon(self._check.run)
             if self._has_page_cache:

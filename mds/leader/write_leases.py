@@ -236,13 +236,7 @@ class WriteLeases:
         await self._lead()
         self._hear(call, request.session)
         session, ino, coherence = request.session, request.ino, self._coherence
-        if request.takes_turn is False:
-            coherence.turns.release(session, ino)
-            return m.WriteLeased(granted=True)
         inode, wanted, refusal = self._begin(self._txn, request)
-        if request.takes_turn and inode.is_file:
-            await coherence.turns.hold(session, ino, coherence.sharing)
-            return m.WriteLeased(granted=True)
         if refusal is not None:
             return refusal
         if inode.is_file and coherence.may_write_at_once(session, ino):

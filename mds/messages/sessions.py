@@ -265,8 +265,7 @@ class LeaseWrite(Message, frozen=True):
     it. A CREATE that created the inode grants one whenever its reply is leased. ``wanted``: if other sessions write to
     the file as well, a lease on these bytes will do. It ends in the same ways. ``only_credit``: no lease is wanted,
     only ``room_bytes``. ``appends``: if the file is shared, a lease on its rights is of use. ``replaces``: the lease is
-    for one commit of all bytes, so it pays even beside readers. ``takes_turn``, with ``only_credit``: begins a turn
-    for the appends of one call, or with False ends it; the reply is ``granted`` (`mds/leases/layout_turns.py`)."""
+    for one commit of all bytes, so it pays even beside readers."""
 
     session: SessionId
     ino: InodeId
@@ -274,7 +273,6 @@ class LeaseWrite(Message, frozen=True):
     only_credit: bool = False
     appends: bool = False
     replaces: bool = False
-    takes_turn: bool | None = None
 
 
 class WriteLeased(Message, frozen=True):

@@ -49,10 +49,7 @@ static bool may_write(const struct buffered_file *file, const struct fuse_write_
         return false;
     if (file->was_read)
         return false; /* that READ may have put old bytes into the pages of this write: see ChangingFiles.written() */
-    if (!(asked->flags & O_APPEND))
-        return true;
-    /* An append that ends with its page may be half a record: see fs/vfs/split_appends.py. */
-    return asked->offset == file->size && (asked->write_flags & FUSE_WRITE_LOCKOWNER || end % (size_t)getpagesize());
+    return !(asked->flags & O_APPEND) || asked->offset == file->size;
 }
 
 static void extend_run(struct buffered_file *file, size_t start, size_t end)

@@ -132,9 +132,8 @@ void give_handle(struct session *session, struct buffered_file *file, uint32_t f
 /* The kernel drops the pages of earlier handles. */
 struct fuse_open_out describe_handle(const struct buffered_file *file)
 {
-    bool is_direct = file->flags & O_DIRECT || (file->flags & (O_ACCMODE | O_APPEND)) == (O_WRONLY | O_APPEND);
-
-    return (struct fuse_open_out){.fh = file->handle, .open_flags = is_direct ? FOPEN_DIRECT_IO : 0};
+    return (struct fuse_open_out){.fh = file->handle,
+                                  .open_flags = file->flags & (O_DIRECT | O_APPEND) ? FOPEN_DIRECT_IO : 0};
 }
 
 static bool may_open(const struct fuse_in_header *header, const struct buffered_file *file, uint32_t flags)

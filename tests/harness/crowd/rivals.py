@@ -103,7 +103,6 @@ class Rival(Program):
     def append_records(self) -> None:
         """Each lands once and whole, in the order of its writer."""
         path, flags = self.at(f"log-{self.done}"), self.chance.choice((os.O_WRONLY, os.O_RDWR))
-        flags = os.O_WRONLY if self.part.has_takeovers else flags  # Linux splits the others at page boundaries
         ranks = range(self.table.seats)
         records = [[(b"%d%d" % (rank, one)).ljust(RECORD_BYTES, b".") for one in range(TASKS)] for rank in ranks]
         self.start("append")
