@@ -8,6 +8,7 @@ committed in the order of their closes, so that happens soon. Space is free only
 committed.
 """
 
+import errno
 import mmap
 import os
 from collections.abc import Collection, Iterator, Sequence
@@ -23,6 +24,7 @@ from shoalfs.fs.handover.records import Records, Table
 from shoalfs.mds.messages import Inode
 
 SEGMENT_BYTES: Final = 2 * CLOSED_BYTES_MAX
+RUNS_MAX: Final = 16_384  # beyond the first of each file; each takes a page or more of the journal of a successor
 _START_BYTES: Final = 1 << 30  # the beginning of the memfd is for `fs/handover/buffered.py`
 
 
@@ -58,12 +60,14 @@ class ClosedCopies:
         self._files_in: list[int] = []  # likewise
         self._free: list[int] = []
         self._leaving: list[int] = []  # the segment of each row whose removal is not committed yet
-        self._segment = self._filled_bytes = 0
+        self._segment = self._filled_bytes = self._further_runs = 0
         self._is_used = False
 
     def put(self, file: ClosedFile, pieces: Sequence[tuple[int, Buffer]]) -> None:
         """Copy a file, in the place of an earlier copy. Raises OSError, and has then changed nothing."""
         runs = [(offset_bytes, len(data)) for offset_bytes, data in pieces]
+        if len(runs) > 1 and self._further_runs + len(runs) - 1 > RUNS_MAX:
+            raise OSError(errno.ENOSPC, "the closed files have too many scattered writes")
         data = pieces[0][1] if len(pieces) == 1 else b"".join([data for _, data in pieces])
         if not self._memory or self._filled_bytes + max(1, len(data)) > SEGMENT_BYTES:
             self._begin_segment()
@@ -73,7 +77,8 @@ class ClosedCopies:
         self._is_used = True
         self._files_in[self._segment] += 1
         if (ino := file.inode.ino) in self._rows:
-            self._leaving.append(self._rows[ino].segment)
+            self._leave(self._rows[ino])
+        self._further_runs += len(runs[1:])
         self._rows[ino] = row = _Row(file, position, runs)
         self._table.put(ino, row)
 
@@ -97,8 +102,12 @@ class ClosedCopies:
     def remove(self, ino: InodeId) -> None:
         """The file's closes are committed, or lost."""
         if (row := self._rows.pop(ino, None)) is not None:
-            self._leaving.append(row.segment)
+            self._leave(row)
             self._table.remove(ino)
+
+    def _leave(self, row: _Row) -> None:
+        self._leaving.append(row.segment)
+        self._further_runs -= len(row.runs[1:])
 
     def committed(self) -> None:
         """The records were committed."""

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from shoalfs.fs.handover import records as records_module
-from shoalfs.fs.handover.closed_copies import SEGMENT_BYTES, ClosedCopies, ClosedFile
+from shoalfs.fs.handover.closed_copies import RUNS_MAX, SEGMENT_BYTES, ClosedCopies, ClosedFile
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.succession import Memory
 from shoalfs.mds.messages import Inode
@@ -87,3 +87,17 @@ def test_copies_stay_until_their_removal_is_committed_and_their_memory_is_used_a
         for _ in range(2):
             copies.give_back()
         assert not os.fstat(memory.opens).st_blocks
+
+
+def test_no_more_runs_are_copied_than_a_successor_can_take(memory):
+    scattered = [(2 * number, b"x") for number in range(RUNS_MAX + 1)]
+    first, second = (ClosedFile(Inode(ino, *[0] * 13), 0, 0) for ino in (7, 8))
+    with closing(Records(memory.records)) as records:
+        copies = ClosedCopies(records, memory.opens)
+        copies.put(first, scattered)
+        with pytest.raises(OSError, match="scattered"):
+            copies.put(second, scattered[:2])
+        copies.put(second, scattered[:1])
+        copies.remove(7)
+        copies.put(second, scattered)
+        assert [*copies.inodes] == [8]
