@@ -15,8 +15,8 @@ REQUESTS_MAX = {
     "create 200 KB and fsync": 1,
     "create in turn": 1,
     "append in turn": 2,
-    "hand over 3 KB": 3,
-    "publish 256 KB": 4,
+    "hand over 3 KB": 4,  # in this row and the next, one is for the times of the shared directory in the reader's path
+    "publish 256 KB": 5,
     "count under a lock": 7,
 }
 MEAN_MARGIN = 0.4  # for batches and releases that a timer sends
