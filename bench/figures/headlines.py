@@ -20,6 +20,7 @@ HEADLINES = (
     Headline("read a cold epoch of 110 KiB files, files/s", "node", "cold epoch"),
     Headline("write a data set of such files, files/s", "node", "write"),
     Headline("load a checkpoint, MiB/s", "node", "load"),
+    Headline("save a checkpoint, MiB/s", "node", "save"),
     Headline("append to a file and fsync, calls/s", "calls", "append and fsync"),
     Headline("create a file here and read it there, calls/s", "calls", "create here"),
     Headline("append on two machines in turn, calls/s", "calls", "append on two"),

@@ -161,8 +161,8 @@ class FileChanges:
     def close(self, file: FileData) -> Close:
         """Decide whether a close may return before its commit, and if so give the file's changes a place in the queue.
 
-        All rules for that are here. The changes have their reservations, because other writes have waited for their
-        commits.
+        The rules on sizes are in :meth:`ClosedFiles.add` and :attr:`FileData.may_commit_later`. The changes have their
+        reservations, because other writes have waited for their commits.
         """
         ino, writes, modes, closes = file.ino, self._cache.writes, self._modes, self._closes
         if modes.committed_close or modes.durable_close or not self._session.is_current:
