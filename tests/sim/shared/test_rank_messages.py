@@ -2,10 +2,12 @@
 
 import os
 import statistics
+from functools import partial
 
 import pytest
 import trio
 
+from shoalfs.mds import messages as m
 from sim.shared.ranks import DATA, run_job
 
 
@@ -88,7 +90,9 @@ async def counter(job, step):
         await rank.linux.close(number)
 
 
-# For each rank and step, by the seconds between the steps. A lone file adds its commit and its release. After 8 s the
+# A mount asks the leader for the times of a shared directory, which Linux wants in every path through it.
+STATS_MAX = 10  # for each rank and step
+# The other messages, by the seconds between the steps. A lone file adds its commit and its release. After 8 s the
 # directory's times have stood still, so it was leased.
 MESSAGES_MAX = {
     checkpoints: {0: 16, 2: 17, 8: 23},
@@ -108,6 +112,20 @@ CASES = [
 ]
 
 
+def stats_of(job):
+    """A list to which each GETATTR of the ranks' mounts is added from now on."""
+    stats = []
+
+    async def noting(read, method, *arguments, **options):
+        if method is m.GETATTR:
+            stats.append(method)
+        return await read(method, *arguments, **options)
+
+    for rank in job.ranks:
+        rank.mount.session.read = partial(noting, rank.mount.session.read)
+    return stats
+
+
 @pytest.mark.parametrize(("row", "ranks", "pause_s"), CASES)
 @pytest.mark.long
 def test_messages_for_each_rank(row, ranks, pause_s):
@@ -116,13 +134,14 @@ def test_messages_for_each_rank(row, ranks, pause_s):
     steps, average = (16, statistics.median) if is_noisy else (steps, statistics.mean)
 
     async def script(job):
-        counts = []
+        counts, stats = [], stats_of(job)
         for step in range(first + steps):
             await row(job, step)
             await trio.sleep(pause_s)
-            counts.append(job.messages())
+            counts.append(job.messages() - len(stats))
         each = [counts[step] - counts[step - 1] for step in range(first, first + steps)]
         assert average(each) / ranks <= MESSAGES_MAX[row][pause_s]
+        assert len(stats) / (first + steps) / ranks <= STATS_MAX
 
     run_job(ranks, script)
 
