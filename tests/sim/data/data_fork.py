@@ -8,7 +8,7 @@ import copy
 import dataclasses
 from collections import Counter, deque
 from collections.abc import Iterable
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any, Final
 
 import msgspec
@@ -89,7 +89,7 @@ def _of_server(server: Server) -> Server:
     return twin
 
 
-_SHARED: Final = frozenset({int, str, bytes, float, bool, tuple, frozenset, type(None), FunctionType})
+_SHARED: Final = frozenset({int, str, bytes, float, bool, tuple, frozenset, type(None), FunctionType, MethodType})
 
 
 def _own(thing: Any) -> Any:

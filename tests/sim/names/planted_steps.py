@@ -92,7 +92,11 @@ def the_lease_of_the_directory_is_enough(patch: Patch) -> None:
 @found_by(histories.a_file_that_another_mount_has_cached_is_removed)
 def the_lease_of_the_directory_is_enough_for_a_run(patch: Patch) -> None:
     real = UnlinkRun.unlink
-    patch.setattr(UnlinkRun, "unlink", lambda self, name: self._cache.writes.add(self._names[name]) or real(self, name))
+    patch.setattr(
+        UnlinkRun,
+        "unlink",
+        lambda self, name, removal=None: self._cache.writes.add(self._names[name]) or real(self, name, removal),
+    )
 
 
 @found_by(histories.a_file_that_another_mount_has_cached_is_linked)

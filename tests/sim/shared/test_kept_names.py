@@ -8,6 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from shoalfs.base.limits import CONTENDED_CHANGES_MAX, RECALLED_ENTRIES_MAX
+from shoalfs.fs.native.interface import NothingNative
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.sharing import PAUSE_MS
 from sim.kernel.inodes import Machine
@@ -178,7 +179,9 @@ def test_idle_mount_gives_up_few_names_at_once():
 
 
 @pytest.mark.long
-def test_idle_mount_keeps_many_names_until_the_writer_has_made_as_many():
+def test_idle_mount_keeps_many_names_until_the_writer_has_made_as_many(monkeypatch):
+    monkeypatch.setattr(NothingNative, "is_given", lambda *_: True)  # the reader uses all names; the model records none
+
     async def script(job):
         paths = [f"d/old-{number}" for number in range(2 * RECALLED_ENTRIES_MAX)]
         await cached(job, paths)

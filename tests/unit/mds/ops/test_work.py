@@ -156,9 +156,14 @@ def change_names(md, names, large):
     way, md.version = [top], NEWEST_VERSION - 1  # not checked: each of these changes the usage of all above it
     for _ in range(60):
         way.append(md.do(m.Mkdir(ROOT, way[-1], b"deep", 0o755)).inode.ino)
+    beside = md.create(b"beside", parent=way[-2]).ino
+    md.do(m.Unlink(ROOT, way[-2], b"beside"))
     for parent in reversed(way[:-1]):
         md.do(m.Rmdir(ROOT, parent, b"deep"))
     md.version = NEWEST_VERSION
+    with md.store.read() as txn:
+        deleted_ns = records.TRASH.require(txn, keys.trash(beside)).deleted_ns
+    md.alone(m.PurgeOwn(ROOT, beside, deleted_ns, top))
     md.alone(m.RestoreOwn(ROOT, way[-1], top, top, b"deepest"))
     md.alone(m.PurgeTrash(inos))
 
