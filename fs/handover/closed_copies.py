@@ -18,12 +18,12 @@ import msgspec
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import CLOSED_BYTES_MAX
+from shoalfs.base.limits import MIB
 from shoalfs.fs.handover.journal import DATED, RESIZED, TRUNCATED, Entry
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.mds.messages import Inode
 
-SEGMENT_BYTES: Final = 2 * CLOSED_BYTES_MAX
+SEGMENT_BYTES: Final = 2 * MIB  # more than the extension buffers of a file; the close of a larger change waits
 RUNS_MAX: Final = 16_384  # beyond the first of each file; each takes a page or more of the journal of a successor
 _START_BYTES: Final = 1 << 30  # the beginning of the memfd is for `fs/handover/buffered.py`
 
@@ -68,6 +68,8 @@ class ClosedCopies:
         runs = [(offset_bytes, len(data)) for offset_bytes, data in pieces]
         if len(runs) > 1 and self._further_runs + len(runs) - 1 > RUNS_MAX:
             raise OSError(errno.ENOSPC, "the closed files have too many scattered writes")
+        if sum(length_bytes for _, length_bytes in runs) > SEGMENT_BYTES:
+            raise OSError(errno.ENOSPC, "the closed file has more new bytes than a segment")
         data = pieces[0][1] if len(pieces) == 1 else b"".join([data for _, data in pieces])
         if not self._memory or self._filled_bytes + max(1, len(data)) > SEGMENT_BYTES:
             self._begin_segment()
