@@ -172,7 +172,9 @@ def test_an_open_file_does_not_survive_in_part(cluster: Cluster, mnt: Path, poin
         os.write(leaked[-1], b"4")
     (here / "closed").write_bytes(b"closed")
     kill(cluster, "killed", "server")
-    assert {path.name: path.read_bytes() for path in mnt.iterdir()} == {"step": b"41", "closed": b"closed"}
+    found = {path.name: path.read_bytes() for path in mnt.iterdir()}
+    assert found.pop("new", b"") == b"", "the close of its duplicate has promised no more than an empty file"
+    assert found == {"step": b"41", "closed": b"closed"}
 
 
 def draw_call(chance: random.Random, top: Path, files: dict[str, bytes]):

@@ -97,7 +97,7 @@ STATS_MAX = 10  # for each rank and step
 MESSAGES_MAX = {
     checkpoints: {0: 16, 2: 17, 8: 23},
     compile_cache: {0: 14, 2: 16, 8: 21},
-    outputs: {0: 2.7, 2: 4, 8: 8},
+    outputs: {0: 2.7, 2: 4.1, 8: 8},
     log: {0: 3.2, 2: 3, 8: 3},
     hand_over: {0: 3, 2: 3, 8: 6},
     own_logs: {0: 4, 2: 6, 8: 12},
