@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -23,7 +23,7 @@ import pytest
 from harness.cluster import Cluster, shoal
 from harness.faults.held import Held, kill_during_work, needs_resend
 from harness.faults.mirrored import mirrored
-from harness.waits import wait_until
+from harness.waits import wait_until, waits_for_a_mount
 from harness.written_files import WAYS, just_written, moved_times
 from shoalfs.host import processes
 
@@ -379,11 +379,17 @@ def test_locks_are_kept_and_end_with_their_files(held: Held, mnt: Path):
     wait_until(lambda: not any(is_locked(mnt / name, call) for name, call in calls.items()), "the locks end")
 
 
+def has_open(pid: int, path: Path) -> bool:
+    with suppress(FileNotFoundError):  # it has closed a descriptor meanwhile
+        return str(path) in map(os.readlink, Path(f"/proc/{pid}/fd").iterdir())
+    return False
+
+
 def test_a_program_that_waits_for_a_lock_goes_on_waiting(held: Held, mnt: Path):
     with open(mnt / "f", "wb") as first:
         fcntl.flock(first, fcntl.LOCK_EX)
         waiter = subprocess.Popen(["flock", held.point / "f", "true"])
-        wait_until(lambda: opens_of(held) == 1, "it has opened the file")
+        wait_until(lambda: has_open(waiter.pid, held.point / "f") and waits_for_a_mount(waiter.pid), "it waits")
         held.kill()
         assert waiter.poll() is None
     assert waiter.wait(30) == 0

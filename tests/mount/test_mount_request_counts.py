@@ -100,6 +100,8 @@ def test_one_mount_creates_in_batches(cluster: Cluster, patient: list[Path], con
             stack.callback(cluster.run, "quota", "remove", "--default-user", "--state", cluster.state)
         elif condition != "plain":
             cluster.run("scratch", "set", directory, *["--evict-above", "1TiB"] * (condition == "cache"))
+        for above in (directory.parents[1], directory.parent):  # each path would ask for their times while shared
+            until_leased(above)
         assert max(cost(cluster, [directory])) < BATCHED
 
 

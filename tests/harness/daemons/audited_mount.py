@@ -23,6 +23,8 @@ def is_foreign(path):
 
 
 def audit(event, arguments):
+    if os.getpid() == holder:  # it answers no requests, and watches the process that does
+        return
     if (event in WAITING or (event in WITH_PATHS and is_foreign(str(arguments[0])))) and os.path.exists(report):
         who = "loop" if threading.current_thread() is threading.main_thread() else "thread"
         with open(report, "a") as file:
@@ -37,6 +39,6 @@ def sleep(seconds, real=time.sleep):
 if __name__ == "__main__":
     report, _, point = sys.argv[1:4]
     foreign = re.compile(rf"/proc/(\d+)/|/proc/.*mount|{re.escape(point)}(/|$)")
-    time.sleep = sleep
+    holder, time.sleep = os.getpid(), sleep
     sys.addaudithook(audit)
     sys.exit(main(sys.argv[2:]))
