@@ -5,7 +5,7 @@ import os
 import signal
 import struct
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from itertools import islice, pairwise
 from pathlib import Path
@@ -43,8 +43,11 @@ class Counted:
         self._kinds = {record.process.pid: record.kind for record in servers}  # a mount's record names its holder
         self._kinds |= {cluster.process_at(point).pid: "mount" for point in points}
 
-    def measure(self, row: Row, operations: int) -> Counts:
+    def measure(self, row: Row, operations: int, prepare: Callable[[Path], None] = lambda point: None) -> Counts:
+        """``prepare`` gets each mount point, once the row's directory is in it."""
         (here := fresh(self._points[0])).mkdir()
+        for point in self._points:
+            prepare(point)
         with closing(row(here, self._points[1] / here.name)) as running:
             list(islice(running, _BEFORE))
             self._functions(operations)

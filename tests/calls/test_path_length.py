@@ -9,6 +9,7 @@ from bench.calls.counts import counted
 from bench.calls.rows import ROWS
 
 from harness.cluster import require_fuse
+from harness.waits import until_leased
 
 REQUESTS_MAX = {
     "append and fsync": 1,
@@ -28,7 +29,7 @@ def test_requests_of_each_operation():
         for title, row in ROWS.items():
             limit = REQUESTS_MAX[title]
             for _ in range(5):  # where each operation outlasts a timer, all of them have its work
-                counts = cluster.measure(row, 40)
+                counts = cluster.measure(row, 40, until_leased)  # a shared root would add a stat to each path
                 least, mean = int(counts.least["requests"]), counts.mean["requests"]
                 if least <= limit and mean <= limit + MEAN_MARGIN:
                     break
