@@ -36,7 +36,7 @@ def docstrings(node, prefix=""):
 
 EXAMPLES = {"shoalfs": shoalfs.__doc__} | {
     name: text
-    for path in sorted((ROOT / "client").rglob("*.py"))
+    for path in sorted((ROOT / "src/shoalfs/client").rglob("*.py"))
     if ">>>" in (source := path.read_text())
     for name, text in docstrings(ast.parse(source))
     if ">>>" in text

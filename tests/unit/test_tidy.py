@@ -5,8 +5,9 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-SERVICES = sorted(link.name for link in (ROOT / "src/shoalfs").iterdir() if link.is_symlink())
-MODULES = sorted(path for service in SERVICES for path in (ROOT / service).rglob("*.py"))
+PACKAGE = ROOT / "src/shoalfs"
+SERVICES = sorted(path.parent.name for path in PACKAGE.glob("*/__init__.py"))
+MODULES = sorted(path for service in SERVICES for path in (PACKAGE / service).rglob("*.py"))
 MODULE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 60
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
@@ -14,7 +15,7 @@ CHECKED = (ast.Module, *FUNCTIONS, ast.ExceptHandler, ast.Call, ast.Import, ast.
 
 
 def name(path: Path) -> str:
-    return str(path.relative_to(ROOT))
+    return str(path.relative_to(PACKAGE if path.is_relative_to(PACKAGE) else ROOT))
 
 
 def test_a_module_is_one_idea():
@@ -58,7 +59,7 @@ def test_a_folder_has_a_subject():
     page = (ROOT / "docs/internals/architecture.md").read_text()
     layers = page.partition("\n## ")[0]
     for folder in {path.parent for path in MODULES} - {
-        ROOT / name for name in ("fs", "mds", "chunkserver", "transport")
+        PACKAGE / name for name in ("fs", "mds", "chunkserver", "transport")
     }:
         docstring = ast.get_docstring(ast.parse((folder / "__init__.py").read_text())) or ""
         purpose = " ".join(docstring.split("\n\n")[0].split()).rstrip(".").replace("``", "`")
@@ -100,7 +101,7 @@ def test_files_that_documents_name_exist():
     pattern = re.compile(rf"`((?:{'|'.join(SERVICES)}|tests|bench|docs)/[\w./]+\.\w+)`")
     for document in documents:
         for path in pattern.findall(document.read_text()):
-            assert (ROOT / path).exists(), f"{name(document)} names {path}"
+            assert (ROOT / path).exists() or (PACKAGE / path).exists(), f"{name(document)} names {path}"
 
 
 def defined_names(node: ast.AST) -> set[str]:
