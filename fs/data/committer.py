@@ -16,7 +16,7 @@ Steps of a commit, and what remains if this client dies before the next step:
 4. Release the bytes. *Nothing is left to do.*
 
 A file that was created locally, and that the metadata service does not know yet, is sent together with its content,
-many files in one request (`fs/pending/closed_files.py`). Step 3 is then ``CREATE``.
+many files in one request (`fs/pending/closing/closed_files.py`). Step 3 is then ``CREATE``.
 *Remains before it: the chunks, as after 1, and no file.*
 
 A small append, or a small synced write at the end of the file, skips steps 1 and 2: its commit has the bytes

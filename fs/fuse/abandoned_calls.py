@@ -8,7 +8,8 @@ Its handler goes on, and the kernel ignores the second reply. Cancelling it inst
 unknown, and that commit may have the writes of other programs. So an abandoned call is applied once, later. Then:
 
 * a later change of the same inode waits for it, as the kernel's locks would have made it, and so does the last close;
-* after a close, all later changes wait for the file (`fs/pending/late_closes.py`). So order holds whatever /proc says;
+* after a close, all later changes wait for the file (`fs/pending/closing/late_closes.py`). So order holds whatever
+  /proc says;
 * a handle that it has opened is closed, because the kernel does not know it;
 * after a change the kernel's caches are dropped, because the kernel took it for failed.
 

@@ -5,7 +5,7 @@ through pyfuse3 and trio does. So these handlers never wait: each reply fetches 
 something else. That one goes to the ordinary handlers, which can answer all of these, too.
 
 No other Python code runs during such a **series**, and the native extension creates nothing. So unlinks form runs
-(`fs/pending/unlink_run.py`), and a listing that is requested again at once gets the same reply.
+(`fs/pending/calls/unlink_run.py`), and a listing that is requested again at once gets the same reply.
 """
 
 from collections.abc import Callable

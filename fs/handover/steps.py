@@ -1,4 +1,4 @@
-"""KeptSteps: the mount's queue of uncommitted changes (`fs/pending/change_queue.py`), recorded for a successor.
+"""KeptSteps: the mount's queue of uncommitted changes (`fs/pending/queue/change_queue.py`), recorded for a successor.
 
 A step is recorded together with the outcome of its call, before the reply. Before a batch leaves, the numbers of its
 entries are recorded with its sequence number. A successor first learns the outcome of that batch, as of any command

@@ -2,7 +2,7 @@
 
 A claim is the write lease of one name. While it is **held**, this mount knows where the name leads, and may change that
 by steps. Once it has **ended**, no further step may rely on it. The leader still counts it until it is recalled or
-released, which both wait for the steps that were made under it (`fs/pending/claimed_names.py`).
+released, which both wait for the steps that were made under it (`fs/pending/ownership/claimed_names.py`).
 """
 
 from collections import Counter, OrderedDict

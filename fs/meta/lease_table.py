@@ -124,8 +124,8 @@ class LeaseCache:
         self.writes: Final[set[InodeId]] = set()
         # Whether this mount cannot commit. It takes no write lease or claim then, or others would wait for those, too.
         self.is_stuck = is_stuck
-        # Directories under a write lease of this mount. All their names are needed (`fs/pending/directory_leases.py`),
-        # so they have a bound of their own.
+        # Directories under a write lease of this mount. All their names are needed
+        # (`fs/pending/ownership/directory_leases.py`), so they have a bound of their own.
         self.filled: set[InodeId] = set()
         self.shared = shared or SharedInodes()
         self.directories = LeasedDirectories()

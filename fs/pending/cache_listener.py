@@ -9,14 +9,14 @@ from shoalfs.base.method import Message
 from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Unknown
-from shoalfs.fs.pending.change_queue import ChangeQueue
-from shoalfs.fs.pending.claimed_names import ClaimedNames
-from shoalfs.fs.pending.closed_files import ClosedFiles
-from shoalfs.fs.pending.commits import Commits
-from shoalfs.fs.pending.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.leased_view import LeasedView
-from shoalfs.fs.pending.local_names import LocalNames
-from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.calls.local_names import LocalNames
+from shoalfs.fs.pending.calls.native_creates import NativeCreates
+from shoalfs.fs.pending.closing.closed_files import ClosedFiles
+from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
+from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue
+from shoalfs.fs.pending.queue.commits import Commits
 from shoalfs.mds import messages as m
 
 M = TypeVar("M", bound=Message)

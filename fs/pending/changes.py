@@ -3,29 +3,16 @@
 A call that no other client can observe returns without a request (docs/internals/steps.md). The parts, from the
 bottom up:
 
-=================== ===========================================================================================
-`file_record`       one uncommitted file: its states, and the transitions between them
-`change_queue`      these records and the steps, in the order of the calls
-`queue_sender`      sends it in batches (`batches`), and lets calls wait for it
-`plain_commits`     applies a step that the leader has refused, by ordinary commands
-`late_closes`       makes changes wait for unmapped pages, and for closes that have failed or were abandoned
-`closed_files`      stores the chunks of closed files; `close_commits` commits those that need a task
-`credits`           decides which writes have a reservation, and which steps fit the quotas
-`leased_view`       directories and files as the queue has left them
-`commits`           what has to be committed before a request
-`directory_leases`  and `entry_leases` request and release write leases; `claimed_names` those of single names
-`file_changes`      adds records, gives them places in the queue, and makes complete steps of small files
-`native_creates`    lets the native extension buffer files (`mapped_creators`: for whom), and takes them over
-`local_create`      and `local_names` create files, and change names and attributes
-`local_sizes`       changes the sizes of open files
-`closing`           close(2), and the release of a handle
-`range_leases`      requests write leases for writes, in shared files on byte ranges
-`unlink_run`        makes steps of many unlinks at a time
-`write_recalls`     commits when the leader recalls a write lease, and gives leases back while the queue is stuck
-`cache_listener`    is how the metadata cache calls all of these
-=================== ===========================================================================================
+================ ======================================================================================================
+`queue/`         the changes in the order of their calls; sends them in batches, and lets requests wait for them
+`ownership/`     requests and releases write leases, claims and credits, and says what is this mount's own
+`closing/`       decides whether a close waits, and takes a closed file to its commit
+`calls/`         creates files, and changes names, attributes and sizes, without a request
+`write_recalls`  commits when the leader recalls a write lease, and gives leases back while the queue is stuck
+`cache_listener` is how the metadata cache calls all of these
+================ ======================================================================================================
 
-Three of them are also needed by parts below them, which reach them through the last methods of the class:
+Three modules are also needed by parts below them, which reach them through the last methods of the class:
 
 * `native_creates` has files whose calls have returned. The queue must take these over before it adds a later entry, a
   late close must hold back further ones, and the extension must learn of new leases and of retired inode numbers.
@@ -47,27 +34,27 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.step_records import Inherited, RecordedFile, RecordedStep
 from shoalfs.fs.pending.cache_listener import CacheListener
-from shoalfs.fs.pending.change_queue import claimed_by
-from shoalfs.fs.pending.claimed_names import ClaimedNames
-from shoalfs.fs.pending.closed_files import ClosedFiles
-from shoalfs.fs.pending.closing import Closing
-from shoalfs.fs.pending.commits import Commits
-from shoalfs.fs.pending.credits import Credits
-from shoalfs.fs.pending.directory_leases import DirectoryLeases, OnPage
-from shoalfs.fs.pending.entry_leases import EntryLeases
-from shoalfs.fs.pending.file_changes import FileChanges
-from shoalfs.fs.pending.file_record import FileRecord, Result
-from shoalfs.fs.pending.late_closes import LateCloses
-from shoalfs.fs.pending.leased_view import LeasedView
-from shoalfs.fs.pending.local_create import LocalCreates
-from shoalfs.fs.pending.local_names import LocalNames
-from shoalfs.fs.pending.local_sizes import LocalSizes
-from shoalfs.fs.pending.lost_steps import Handle
+from shoalfs.fs.pending.calls.local_create import LocalCreates
+from shoalfs.fs.pending.calls.local_names import LocalNames
+from shoalfs.fs.pending.calls.local_sizes import LocalSizes
+from shoalfs.fs.pending.calls.native_creates import Extension, NativeCreates
+from shoalfs.fs.pending.calls.unlink_run import UnlinkRun
+from shoalfs.fs.pending.closing.closed_files import ClosedFiles
+from shoalfs.fs.pending.closing.closing import Closing
+from shoalfs.fs.pending.closing.file_changes import FileChanges
+from shoalfs.fs.pending.closing.late_closes import LateCloses
 from shoalfs.fs.pending.modes import Modes
-from shoalfs.fs.pending.native_creates import Extension, NativeCreates
-from shoalfs.fs.pending.queue_sender import QueueSender, SenderCalls
-from shoalfs.fs.pending.range_leases import RangeLeases
-from shoalfs.fs.pending.unlink_run import UnlinkRun
+from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
+from shoalfs.fs.pending.ownership.credits import Credits
+from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases, OnPage
+from shoalfs.fs.pending.ownership.entry_leases import EntryLeases
+from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.ownership.range_leases import RangeLeases
+from shoalfs.fs.pending.queue.change_queue import claimed_by
+from shoalfs.fs.pending.queue.commits import Commits
+from shoalfs.fs.pending.queue.file_record import FileRecord, Result
+from shoalfs.fs.pending.queue.lost_steps import Handle
+from shoalfs.fs.pending.queue.queue_sender import QueueSender, SenderCalls
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.acl import ACL_BYTES_MAX
@@ -126,7 +113,7 @@ class PendingChanges:
         self.tables = (queue.inodes, queue.files.keys(), queue.files.directories)  # see `fs/native/miss_interface.py`
         self.late = LateCloses(core, sender, released, self.hold_back_native_creates)
         self._closes = closes = ClosedFiles(core, sender, self.late)
-        self._commits = commits = Commits(core, sender, closes, self._retire_numbers)
+        self._commits = commits = Commits(core, sender, self._retire_numbers)
         self._view = view = LeasedView(core, queue)
         self._directories = leases = DirectoryLeases(core, queue, commits, on_page, self._grant_natively, modes)
         self._entries = entries = EntryLeases(core, queue, leases)
@@ -141,7 +128,7 @@ class PendingChanges:
         self.closing = Closing(core, modes, sender, closes, files)
         self.sizes = LocalSizes(core, queue, self.credits, view, sender.times, is_enabled=modes.returns_early)
         self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
-        self._recalls = WriteRecalls(core, queue, view, native, commits, leases, entries, claims, self.ranges)
+        self._recalls = WriteRecalls(core, queue, view, native, commits, closes, leases, entries, claims, self.ranges)
         directories = leases if modes.creates_locally else None
         self.listener = CacheListener(core, queue, view, native, commits, closes, directories, self._names, self.claims)
 

@@ -26,16 +26,17 @@ from shoalfs.base.limits import WRITE_BACK_TTLS
 from shoalfs.fs.data.commit_lock import concerns_one_file, is_lack_of_room
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Name, Unknown
-from shoalfs.fs.pending.change_queue import ChangeQueue
-from shoalfs.fs.pending.claimed_names import ClaimedNames
-from shoalfs.fs.pending.commits import Commits
-from shoalfs.fs.pending.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.entry_leases import EntryLeases
-from shoalfs.fs.pending.file_record import Creation
-from shoalfs.fs.pending.leased_view import LeasedView
-from shoalfs.fs.pending.native_creates import NativeCreates
-from shoalfs.fs.pending.queue_sender import AGAIN_S
-from shoalfs.fs.pending.range_leases import RangeLeases
+from shoalfs.fs.pending.calls.native_creates import NativeCreates
+from shoalfs.fs.pending.closing.closed_files import ClosedFiles
+from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
+from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.ownership.entry_leases import EntryLeases
+from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.ownership.range_leases import RangeLeases
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue
+from shoalfs.fs.pending.queue.commits import Commits
+from shoalfs.fs.pending.queue.file_record import Creation
+from shoalfs.fs.pending.queue.queue_sender import AGAIN_S
 from shoalfs.mds import messages as m
 from shoalfs.transport.waiting import wait_for
 
@@ -64,6 +65,7 @@ class WriteRecalls:
         view: LeasedView,
         native: NativeCreates,
         commits: Commits,
+        closes: ClosedFiles,
         directories: DirectoryLeases,
         entries: EntryLeases,
         claims: ClaimedNames,
@@ -84,6 +86,7 @@ class WriteRecalls:
         self._queue = queue
         self._native = native
         self._commits = commits
+        self._closing = closes.inodes
         self._ranges = ranges
         # Files whose write lease was recalled while they had uncommitted bytes. The leader grants the lease to no other
         # client before this mount has replied, so a new leader must know of these files as well.
@@ -269,7 +272,7 @@ class WriteRecalls:
     def _keeps_nothing(self, ino: InodeId) -> bool:
         queue = self._queue
         is_listed = ino in queue or ino in queue.files or ino in queue.files.directories or ino in queue.claimed
-        return not (is_listed or self._commits.is_closing(ino) or self._files.is_dirty(ino))
+        return not (is_listed or ino in self._closing or self._files.is_dirty(ino))
 
     async def _commit_everything(self) -> m.WrittenBack:
         """Commit what programs have changed before this call, for a snapshot.

@@ -9,7 +9,7 @@ changed the file, those are the pages as they are. Only without a lease is each 
 
 **The lease must last until whole pages are committed**, or they would land on what the next holder has stored. Pages
 without a reservation, as in a full pool, are not kept. So a recall waits for their WRITE, which waits for no other
-client: calls that do have committed all earlier bytes first (`fs/pending/range_leases.py`).
+client: calls that do have committed all earlier bytes first (`fs/pending/ownership/range_leases.py`).
 """
 
 import errno

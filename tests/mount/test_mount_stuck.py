@@ -37,7 +37,7 @@ MARKERS = (
 )
 # Even on a busy machine, this mount accepts some more changes before it finds that it is stuck.
 STUCK_LATER = """
-import sys, shoalfs.__main__, shoalfs.fs.pending.closed_files as closes
+import sys, shoalfs.__main__, shoalfs.fs.pending.closing.closed_files as closes
 closes._HELD_UP_S *= 3
 sys.exit(shoalfs.__main__.main(sys.argv[1:]))
 """

@@ -43,7 +43,7 @@ SHARED = {
     "fs.native.interface": "PART=Part OUTSIDERS_MAX",
     "fs.native.miss_interface": "READER_LINKS_MAX UNOPENED_MAX",
     "fs.native.protocol": "SECTOR_BYTES BLOCK_SIZE_BYTES",
-    "fs.pending.native_creates": "GRANTS_MAX=_GRANTS_MAX",
+    "fs.pending.calls.native_creates": "GRANTS_MAX=_GRANTS_MAX",
     "mds.client.ample_owners": "OWNERS_MAX",
     "mds.messages.grants": "UNMAPPED_ID=NOBODY",
     "mds.messages.reads": "FETCHED=Fetched DIR_ENTRY=DirEntry",

@@ -127,7 +127,7 @@
 #define SECTOR_BYTES 512
 #define BLOCK_SIZE_BYTES 65536
 
-/* fs/pending/native_creates.py */
+/* fs/pending/calls/native_creates.py */
 #define GRANTS_MAX 320
 
 /* mds/client/ample_owners.py */

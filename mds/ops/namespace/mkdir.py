@@ -1,6 +1,6 @@
 """MKDIR: create a directory, as mkdir(2).
 
-A mount that holds the write leases applies it locally first: `fs/pending/step_effects.py` must give the same result.
+A mount with the write leases applies it locally first: `fs/pending/queue/step_effects.py` must give the same result.
 """
 
 import stat

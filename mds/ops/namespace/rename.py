@@ -3,7 +3,7 @@
 The checks are in the order of Linux (fs/namei.c, vfs_rename), because programs and test suites depend on which error
 comes first. A replaced name keeps its place in the listing, so that a program that reads the directory sees it once.
 
-A mount that holds the write leases applies it locally first: `fs/pending/step_effects.py` must give the same result.
+A mount with the write leases applies it locally first: `fs/pending/queue/step_effects.py` must give the same result.
 """
 
 import errno

@@ -2,7 +2,7 @@
 
 It becomes an orphan, because it may be the working directory of a process.
 
-A mount that holds the write leases applies it locally first: `fs/pending/step_effects.py` must give the same result.
+A mount with the write leases applies it locally first: `fs/pending/queue/step_effects.py` must give the same result.
 """
 
 import errno

@@ -1,6 +1,6 @@
 """SETATTR: set mode, owner, group, times and size, as chmod(2), chown(2), utimensat(2) and truncate(2) on Linux.
 
-A mount that holds the write leases applies it locally first: `fs/pending/step_effects.py` must give the same result.
+A mount with the write leases applies it locally first: `fs/pending/queue/step_effects.py` must give the same result.
 """
 
 import errno

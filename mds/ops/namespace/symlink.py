@@ -2,7 +2,7 @@
 
 Its target is stored like the bytes of a small file.
 
-A mount that holds the write leases applies it locally first: `fs/pending/step_effects.py` must give the same result.
+A mount with the write leases applies it locally first: `fs/pending/queue/step_effects.py` must give the same result.
 """
 
 import errno

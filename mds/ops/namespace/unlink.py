@@ -1,6 +1,6 @@
 """UNLINK: remove a name of anything but a directory, as unlink(2).
 
-A mount that holds the write leases applies it locally first: `fs/pending/step_effects.py` must give the same result.
+A mount with the write leases applies it locally first: `fs/pending/queue/step_effects.py` must give the same result.
 So must `mds/ops/namespace/file_run.py`.
 """
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from shoalfs.fs.pending.queue_sender import QueueSender
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.host import nfs_exports
 
 directory, take_in = Path(sys.argv.pop(1)), QueueSender._take_in

@@ -15,9 +15,17 @@ from shoalfs.__main__ import main
 NEVER_S = 3_600.0
 
 patch = pytest.MonkeyPatch()
-for timer in ("pending.queue_sender._PAUSE_S", "pending.closed_files._PAUSE_S", "data.writeback._PERIOD_S"):
+for timer in (
+    "pending.queue.queue_sender._PAUSE_S",
+    "pending.closing.closed_files._PAUSE_S",
+    "data.writeback._PERIOD_S",
+):
     patch.setattr(f"shoalfs.fs.{timer}", NEVER_S)
-for timer in ("directory_leases._WITHIN_S", "directory_leases._IDLE_S", "queue_sender._OPEN_S"):
+for timer in (
+    "ownership.directory_leases._WITHIN_S",
+    "ownership.directory_leases._IDLE_S",
+    "queue.queue_sender._OPEN_S",
+):
     patch.setattr(f"shoalfs.fs.pending.{timer}", NEVER_S)
 patch.setattr("shoalfs.fs.meta.release_queue._DELAY_S", NEVER_S)
 patch.setattr("shoalfs.fs.data.extent_mover.ExtentMover.compact", AsyncMock(return_value=0))  # the leader's timer

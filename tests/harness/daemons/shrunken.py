@@ -45,18 +45,26 @@ PYTHON_LIMITS = {
     "fs/meta/lease_table.py": {"NAMES_MAX": (8, 32), "INODES_MAX": (64,), "DOUBTFUL_MAX": (1, 4)},
     "fs/meta/page_versions.py": {"_ENTRIES_MAX": (2, 8)},
     "fs/meta/release_queue.py": {"_BATCH_MAX": (1, 3), "_DELAY_S": (0.002, 0.3)},
-    "fs/pending/change_queue.py": {"STEPS_MAX": (4, 16), "FILE_STEPS_MAX": (8, 16), "FILE_STEPS_BYTES_MAX": (20_000,)},
-    "fs/pending/closed_files.py": {
+    "fs/pending/queue/change_queue.py": {
+        "STEPS_MAX": (4, 16),
+        "FILE_STEPS_MAX": (8, 16),
+        "FILE_STEPS_BYTES_MAX": (20_000,),
+    },
+    "fs/pending/closing/closed_files.py": {
         "CLOSED_FILES_MAX": (2, 8),
         "CLOSED_WAITING_BYTES_MAX": (50_000, 300_000),
         "_GROUP_FILES": (1, 3),
         "_CLOSES_MAX": (1, 2),
     },
-    "fs/pending/directory_leases.py": {"DIRECTORIES_WRITTEN_MAX": (2, 4), "_IDLE_S": (0.02, 0.2), "_LOOK_S": (0.02,)},
-    "fs/pending/entry_leases.py": {"_HELD_S": (0.02, 0.2), "_LOOK_S": (0.02,)},
-    "fs/pending/known_xattrs.py": {"_FILES_MAX": (1, 3)},
-    "fs/pending/native_creates.py": {"_NUMBERS": (2, 6), "_NUMBERS_LEFT": (1,), "_ENTRIES_MAX": (4, 16)},
-    "fs/pending/queue_sender.py": {"STEPS_MS": (2, 300)},
+    "fs/pending/ownership/directory_leases.py": {
+        "DIRECTORIES_WRITTEN_MAX": (2, 4),
+        "_IDLE_S": (0.02, 0.2),
+        "_LOOK_S": (0.02,),
+    },
+    "fs/pending/ownership/entry_leases.py": {"_HELD_S": (0.02, 0.2), "_LOOK_S": (0.02,)},
+    "fs/pending/ownership/known_xattrs.py": {"_FILES_MAX": (1, 3)},
+    "fs/pending/calls/native_creates.py": {"_NUMBERS": (2, 6), "_NUMBERS_LEFT": (1,), "_ENTRIES_MAX": (4, 16)},
+    "fs/pending/queue/queue_sender.py": {"STEPS_MS": (2, 300)},
     "fs/vfs/access_times.py": {"ASK_S": (0.05,), "SEND_S": (0.02,)},
     "fs/vfs/write_gathering.py": {"GATHERING_S": (0.005, 0.05)},
     "mds/client/report_parts.py": {"PART_INODES_MAX": (1, 4)},
@@ -86,9 +94,9 @@ COMPACTION_LIMITS = {  # a small file is compacted within a short pause
 NEVER_S = (3_600.0,)
 PATIENT_LIMITS = {  # no timer commits anything, so a busy machine has the same long queues as an idle one
     "fs/data/writeback.py": {"_PERIOD_S": NEVER_S},
-    "fs/pending/closed_files.py": {"_PAUSE_S": NEVER_S},
-    "fs/pending/directory_leases.py": {"_WITHIN_S": NEVER_S, "_IDLE_S": NEVER_S},
-    "fs/pending/queue_sender.py": {"_PAUSE_S": NEVER_S, "_OPEN_S": NEVER_S},
+    "fs/pending/closing/closed_files.py": {"_PAUSE_S": NEVER_S},
+    "fs/pending/ownership/directory_leases.py": {"_WITHIN_S": NEVER_S, "_IDLE_S": NEVER_S},
+    "fs/pending/queue/queue_sender.py": {"_PAUSE_S": NEVER_S, "_OPEN_S": NEVER_S},
 }
 GROUPS = {  # limits that are shrunk together, each with the share of the seeds that do so
     "growth": (0.25, GROWTH_LIMITS),

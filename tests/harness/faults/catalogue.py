@@ -100,31 +100,31 @@ FAULTS = {
     "the_extension_uses_inode_numbers_that_have_ended": _fault(
         45,
         "not reserved for this session|Input/output error|Stale file handle",  # from whichever call meets the loss
-        ("fs/pending/commits.py", "self._retire_numbers(first)", "pass"),
+        ("fs/pending/queue/commits.py", "self._retire_numbers(first)", "pass"),
     ),
     "a_new_file_that_ends_in_a_hole_is_empty_after_a_rename": _fault(
         10,
         _CONTENT,
-        ("fs/pending/file_record.py", "return self.is_promised and not self.has_more", "return self.is_promised"),
-        ("fs/pending/change_queue.py", "if inode.data_version > shown.data_version and", "if False and"),
+        ("fs/pending/queue/file_record.py", "return self.is_promised and not self.has_more", "return self.is_promised"),
+        ("fs/pending/queue/change_queue.py", "if inode.data_version > shown.data_version and", "if False and"),
     ),
     "close_drops_the_writes_of_a_file_without_a_name": _fault(
         21,
         _CONTENT,
         (
-            "fs/pending/close_commits.py",
+            "fs/pending/closing/close_commits.py",
             "await file.commit_closed(content)",
             "file.committed_inode.nlink and await file.commit_closed(content)",
         ),
         (
-            "fs/pending/closing.py",
+            "fs/pending/closing/closing.py",
             "await self._commit(file, durable=False)",
             "file.committed_inode.nlink and await self._commit(file, durable=False)",
         ),
-        ("fs/pending/late_closes.py", "if file.is_dirty:", "if file.is_dirty and file.committed_inode.nlink:"),
+        ("fs/pending/closing/late_closes.py", "if file.is_dirty:", "if file.is_dirty and file.committed_inode.nlink:"),
     ),
     "a_late_commit_changes_a_ctime_that_was_shown": _fault(
-        41, "ctime has moved", ("fs/pending/kept_times.py", "changed_ns=ctime_ns", "changed_ns=None")
+        41, "ctime has moved", ("fs/pending/queue/kept_times.py", "changed_ns=ctime_ns", "changed_ns=None")
     ),
     "a_late_commit_removes_a_file_capability": _fault(
         41, "'take_capability'", ("fs/vfs/xattrs.py", "if name in _AFTER_WRITES:", "if False:")
@@ -263,7 +263,7 @@ CROWD_FAULTS = {
     ),
     # In no release: mistakes in the protocol of claims, which the other random tests miss
     "the_recall_of_a_directory_skips_steps_under_claims": _fault(
-        203, _OTHER_NAMES, ("fs/pending/commits.py", "self._queue.last_claimed(ino))", "0)")
+        203, _OTHER_NAMES, ("fs/pending/queue/commits.py", "self._queue.last_claimed(ino))", "0)")
     ),
     "a_name_that_another_mount_caches_is_claimed": _fault(
         203,

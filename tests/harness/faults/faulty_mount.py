@@ -17,7 +17,7 @@ from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages
-from shoalfs.fs.pending.file_changes import FileChanges
+from shoalfs.fs.pending.closing.file_changes import FileChanges
 from shoalfs.fs.vfs.directory_stream import Listing
 from shoalfs.fs.vfs.vfs import Vfs
 

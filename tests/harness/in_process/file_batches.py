@@ -3,7 +3,7 @@
 import msgspec
 
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError, from_wire, wire_code
-from shoalfs.fs.pending.change_queue import step_of
+from shoalfs.fs.pending.queue.change_queue import step_of
 from shoalfs.mds import messages as m
 from shoalfs.mds.model.step import request_of
 

@@ -11,7 +11,7 @@ from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.expiring_names import ExpiringNames
 from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.fs.meta.replies_in_flight import RepliesInFlight
-from shoalfs.fs.pending.kept_times import KeptTimes
+from shoalfs.fs.pending.queue.kept_times import KeptTimes
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.vfs import Vfs

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from harness.in_process.metadata import bounded
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
-from shoalfs.fs.pending.queue_sender import QueueSender
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.ops import invalidation
 from sim.broken import Broken

@@ -9,10 +9,10 @@ from shoalfs.fs.data.pending_writes import ClosedBytes, Held
 from shoalfs.fs.meta.lease_table import UNKNOWN, LeaseCache
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.pending.changes import PendingChanges
-from shoalfs.fs.pending.commits import Commits
-from shoalfs.fs.pending.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.kept_times import KeptTimes
-from shoalfs.fs.pending.leased_view import LeasedView
+from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.queue.commits import Commits
+from shoalfs.fs.pending.queue.kept_times import KeptTimes
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.vfs import Vfs

@@ -7,14 +7,14 @@ from typing import Any
 
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.release_queue import ReleaseQueue
-from shoalfs.fs.pending.batches import Batches
 from shoalfs.fs.pending.cache_listener import CacheListener
-from shoalfs.fs.pending.change_queue import ChangeQueue
-from shoalfs.fs.pending.commits import Commits
-from shoalfs.fs.pending.leased_view import LeasedView
-from shoalfs.fs.pending.local_names import LocalNames
-from shoalfs.fs.pending.lost_steps import LostSteps
-from shoalfs.fs.pending.unlink_run import UnlinkRun
+from shoalfs.fs.pending.calls.local_names import LocalNames
+from shoalfs.fs.pending.calls.unlink_run import UnlinkRun
+from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.queue.batches import Batches
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue
+from shoalfs.fs.pending.queue.commits import Commits
+from shoalfs.fs.pending.queue.lost_steps import LostSteps
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.coherence import Coherence

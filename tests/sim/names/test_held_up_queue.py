@@ -10,7 +10,7 @@ import trio
 
 from shoalfs.base.errors import ChunkCorrupt, ShoalError, TargetFull
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
-from shoalfs.fs.pending.change_queue import CREATED_BYTES_MAX
+from shoalfs.fs.pending.queue.change_queue import CREATED_BYTES_MAX
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from sim.shared.ranks import run_job

@@ -3,9 +3,9 @@
 import pytest
 
 from shoalfs.fs.data.committer import Committer
-from shoalfs.fs.pending.change_queue import ChangeQueue
-from shoalfs.fs.pending.commits import Commits
-from shoalfs.fs.pending.queue_sender import QueueSender
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue
+from shoalfs.fs.pending.queue.commits import Commits
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from sim.broken import Broken
 from sim.hunt import searches_for
 from sim.names.order_world import TROUBLES, simulate_order

@@ -6,7 +6,7 @@ import stat
 import pytest
 import trio
 
-from shoalfs.fs.pending import queue_sender
+from shoalfs.fs.pending.queue import queue_sender
 from sim.broken import Broken
 from sim.leases.file_world import CAUSES, play
 from sim.names.directed_steps import DIRECTED, PAUSE_S

@@ -6,11 +6,11 @@ from unittest import mock
 import trio
 
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache
-from shoalfs.fs.pending.change_queue import ChangeQueue
-from shoalfs.fs.pending.claimed_names import ClaimedNames
-from shoalfs.fs.pending.commits import Commits
-from shoalfs.fs.pending.queue_sender import QueueSender
-from shoalfs.fs.pending.range_leases import RangeLeases
+from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
+from shoalfs.fs.pending.ownership.range_leases import RangeLeases
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue
+from shoalfs.fs.pending.queue.commits import Commits
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.byte_ranges import ByteRanges

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from shoalfs.base.limits import CONTENDED_CHANGES_MAX, CONTENDED_READS_MAX
 from shoalfs.client.status import FileStatus
 from shoalfs.fs.meta.moved_names import MovedNames
-from shoalfs.fs.pending.change_queue import step_of
+from shoalfs.fs.pending.queue.change_queue import step_of
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import session
 from shoalfs.mds.leases.claim_times import ClaimTimes

@@ -4,7 +4,7 @@ import inspect
 from contextlib import asynccontextmanager, nullcontext
 
 from shoalfs.fs.handover import requests, steps
-from shoalfs.fs.pending.closing import Closing
+from shoalfs.fs.pending.closing.closing import Closing
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.page_stores import PageStores
 

@@ -21,8 +21,9 @@ from shoalfs.fs.fuse.takeover import can_resend
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
 from shoalfs.fs.native.interface import Buffered
-from shoalfs.fs.pending import closed_files, queue_sender
-from shoalfs.fs.pending.change_queue import ChangeQueue
+from shoalfs.fs.pending.closing import closed_files
+from shoalfs.fs.pending.queue import queue_sender
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.host.mount_attributes import WRITTEN

@@ -13,7 +13,7 @@ from shoalfs.base.limits import MIB
 from shoalfs.base.method import Nothing
 from shoalfs.base.versions import Feature
 from shoalfs.fs.meta.step_records import Inherited, RecordedStep
-from shoalfs.fs.pending.change_queue import step_of
+from shoalfs.fs.pending.queue.change_queue import step_of
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import quota_leases
@@ -36,7 +36,7 @@ COUNT = 20
 def _lasting(monkeypatch):
     """No count depends on the speed of the machine."""
     monkeypatch.setattr("shoalfs.fs.data.account_credits._CREDIT_S", 600)
-    monkeypatch.setattr("shoalfs.fs.pending.entry_leases._HELD_S", 600)
+    monkeypatch.setattr("shoalfs.fs.pending.ownership.entry_leases._HELD_S", 600)
 
 
 async def begin(client, parent, name, size_bytes, who=ALICE):
@@ -385,7 +385,7 @@ async def test_moves_of_a_predecessor_count_until_their_commit(cluster, monkeypa
 
 async def test_chown_of_large_file_is_refused_although_the_mount_has_not_heard_of_the_first_quota(cluster, monkeypatch):
     """Setting it recalls no lease of an open file."""
-    monkeypatch.setattr("shoalfs.fs.pending.credits.Credits.quota_set", lambda _: None)
+    monkeypatch.setattr("shoalfs.fs.pending.ownership.credits.Credits.quota_set", lambda _: None)
     async with cluster.client(ordered_close=True) as one:
         a, _ = await two_directories(one)
         ino, handle = await begin(one, a, b"f", 2 * MIB)

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from shoalfs.fs.native.interface import NOT_INHERITED
-from shoalfs.fs.pending import native_creates
-from shoalfs.fs.pending.change_queue import request_in
+from shoalfs.fs.pending.calls import native_creates
+from shoalfs.fs.pending.queue.change_queue import request_in
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.pending.test_claimed_names import cluster, put, share, shared  # noqa: F401 - a fixture

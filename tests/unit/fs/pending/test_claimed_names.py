@@ -12,8 +12,10 @@ from msgspec.structs import replace
 from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import claimed_names, closed_files, directory_leases, entry_leases, queue_sender
-from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.closing import closed_files
+from shoalfs.fs.pending.ownership import claimed_names, directory_leases, entry_leases
+from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.queue import queue_sender
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m

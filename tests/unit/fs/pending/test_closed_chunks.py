@@ -1,5 +1,5 @@
 """Closes of new files that do not fit into their inodes: their chunks are stored together, and then one request tells
-of all of them with their extents (fs/pending/closed_files.py)."""
+of all of them with their extents (fs/pending/closing/closed_files.py)."""
 
 import os
 
@@ -30,8 +30,8 @@ async def cluster(tmp_path):
 @pytest.fixture(autouse=True)
 def nothing_by_itself(monkeypatch):
     """Nothing is committed before somebody looks."""
-    monkeypatch.setattr("shoalfs.fs.pending.closed_files._PAUSE_S", 3600.0)
-    monkeypatch.setattr("shoalfs.fs.pending.queue_sender.AGAIN_S", 0.01)
+    monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files._PAUSE_S", 3600.0)
+    monkeypatch.setattr("shoalfs.fs.pending.queue.queue_sender.AGAIN_S", 0.01)
 
 
 @pytest.fixture
@@ -227,7 +227,7 @@ async def test_a_window_that_is_full_while_the_file_is_told_of_stays(cluster, mo
 
 async def test_closes_wait_when_many_bytes_do(cluster, mount, monkeypatch):
     one, directory = mount
-    monkeypatch.setattr("shoalfs.fs.pending.closed_files.CLOSED_WAITING_BYTES_MAX", 3 * len(LARGE))
+    monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files.CLOSED_WAITING_BYTES_MAX", 3 * len(LARGE))
     files = {b"f%d" % number: LARGE for number in range(4)}
     for name, data in list(files.items())[:3]:
         assert await one.write_file(name, data, directory) in one.new_files
@@ -237,7 +237,7 @@ async def test_closes_wait_when_many_bytes_do(cluster, mount, monkeypatch):
 
 async def test_a_close_that_waits_with_the_others_tells_the_error(cluster, mount, monkeypatch):
     one, directory = mount
-    monkeypatch.setattr("shoalfs.fs.pending.closed_files.CLOSED_WAITING_BYTES_MAX", len(LARGE))
+    monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files.CLOSED_WAITING_BYTES_MAX", len(LARGE))
 
     async def away(*_, **__):
         raise TargetDown("nobody is there")

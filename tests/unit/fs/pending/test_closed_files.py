@@ -1,4 +1,5 @@
-"""Closes of new files: committed a moment later, many at a time, and nobody can tell (fs/pending/closed_files.py)."""
+"""Closes of new files: committed a moment later, many at a time, and nobody can tell
+(fs/pending/closing/closed_files.py)."""
 
 import errno
 import os
@@ -28,7 +29,7 @@ async def cluster(tmp_path):
 @pytest.fixture
 def nothing_by_itself(monkeypatch):
     """Nothing is committed before somebody looks."""
-    monkeypatch.setattr("shoalfs.fs.pending.closed_files._PAUSE_S", 3600.0)
+    monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files._PAUSE_S", 3600.0)
 
 
 def requests(client):
@@ -229,7 +230,7 @@ async def link(one, directory, ino):
 )
 @pytest.mark.parametrize("waits", [True, False], ids=["nothing is committed", "it may be under way"])
 async def test_what_comes_after_the_close_comes_after_it(cluster, change, waits, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.pending.closed_files._PAUSE_S", 3600.0 if waits else 0.0)
+    monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files._PAUSE_S", 3600.0 if waits else 0.0)
     async with alone(cluster) as (one, directory):
         ino = await one.write_file(b"f", b"data", directory)
         await change(one, directory, ino)
@@ -259,7 +260,7 @@ async def test_a_close_beyond_the_bound_waits_for_room_and_not_for_its_own_commi
 ):
     async with alone(cluster) as (one, directory), trio.open_nursery() as nursery:
         await one.commits.commit_queue()
-        monkeypatch.setattr("shoalfs.fs.pending.closed_files.CLOSED_FILES_MAX", 5)
+        monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files.CLOSED_FILES_MAX", 5)
         gate, closed = trio.Event(), trio.Event()
 
         async def held(send, requests):
@@ -300,7 +301,7 @@ FULL = PosixError(errno.ENOSPC, "the metadata service is full")
 @pytest.fixture
 async def failing(cluster, monkeypatch):
     """A mount, its own directory, and a switch: while it is on, the metadata service is full, or has another error."""
-    monkeypatch.setattr("shoalfs.fs.pending.queue_sender.AGAIN_S", 0.01)
+    monkeypatch.setattr("shoalfs.fs.pending.queue.queue_sender.AGAIN_S", 0.01)
     async with alone(cluster) as (one, directory):
         await one.commits.commit_queue()
         metadata, is_full = one.metadata, [FULL]
@@ -346,7 +347,7 @@ async def test_a_refused_file_is_kept_whole_and_later_calls_get_its_error(cluste
 async def test_a_file_that_is_refused_for_good_takes_all_behind_it_along(failing, nothing_by_itself, monkeypatch):
     one, directory, is_full = failing
     is_full[0] = PosixError(errno.EEXIST)
-    monkeypatch.setattr("shoalfs.fs.pending.plain_commits.PlainCommits._send", AsyncMock(side_effect=is_full[0]))
+    monkeypatch.setattr("shoalfs.fs.pending.queue.plain_commits.PlainCommits._send", AsyncMock(side_effect=is_full[0]))
     for name in (b"first", b"second"):
         await one.write_file(name, b"data", directory)
     with pytest.raises(PosixError, check=lambda error: error.errno == errno.EIO):
@@ -413,7 +414,7 @@ async def wait_until(holds):
 
 
 async def test_a_leader_that_cannot_be_reached_loses_nothing(cluster, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.pending.queue_sender.AGAIN_S", 0.01)
+    monkeypatch.setattr("shoalfs.fs.pending.queue.queue_sender.AGAIN_S", 0.01)
     async with alone(cluster) as (one, directory):
 
         async def away(send, requests):

@@ -126,7 +126,7 @@ async def test_what_may_be_refused_or_overtaken_is_no_step(mounts, why):
 
 
 async def test_a_bug_in_sending_fails_the_fsync_and_keeps_the_mount_and_its_steps(mounts, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.pending.queue_sender.AGAIN_S", 0.01)
+    monkeypatch.setattr("shoalfs.fs.pending.queue.queue_sender.AGAIN_S", 0.01)
     async with mounts() as (one, two):
         await two.write_file(b"f", b"old")
         number, _ = await one.open(b"f", APPEND)

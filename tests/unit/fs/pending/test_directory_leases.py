@@ -13,7 +13,8 @@ from harness.in_process.file_batches import intercept_files
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import directory_leases, native_creates
+from shoalfs.fs.pending.calls import native_creates
+from shoalfs.fs.pending.ownership import directory_leases
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased, live_sessions
@@ -409,7 +410,7 @@ async def test_who_does_not_tell_in_time_has_lost_what_it_made(cluster, monkeypa
 
 
 async def test_it_is_given_back_when_nothing_is_made_any_more(cluster, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.pending.directory_leases._IDLE_S", 0.3)
+    monkeypatch.setattr("shoalfs.fs.pending.ownership.directory_leases._IDLE_S", 0.3)
     async with alone(cluster) as (one, directory), cluster.client() as two:
         await leased(two)
         with trio.fail_after(5):
@@ -439,7 +440,7 @@ async def test_new_directories_that_are_filled_together_are_all_leased(cluster, 
 
 async def test_large_unknown_directory_is_neither_listed_nor_leased(cluster, monkeypatch):
     """It was listed to the bound, taken, and given back for not being known, again with every eighth file."""
-    monkeypatch.setattr("shoalfs.fs.pending.directory_leases.LEASED_ENTRIES_MAX", 20)
+    monkeypatch.setattr("shoalfs.fs.pending.ownership.directory_leases.LEASED_ENTRIES_MAX", 20)
     async with alone(cluster) as (one, directory), cluster.client() as two:
         await leased(two)
         for number in range(40):

@@ -9,7 +9,7 @@ import trio
 from harness.native.compiled_part import Programs
 from shoalfs.base.errors import DeadlineExceeded
 from shoalfs.base.limits import INLINE_BYTES_DEFAULT
-from shoalfs.fs.pending import change_queue, queue_sender
+from shoalfs.fs.pending.queue import change_queue, queue_sender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.pending.test_directory_leases import changes, listed, opens_are
@@ -92,7 +92,7 @@ async def test_further_calls_on_it_are_steps_and_its_lease_is_given_back(cluster
     assert not changes(sent)
     await sync(one)
     assert await one.read_file(b"f", top) == b"data"
-    monkeypatch.setattr("shoalfs.fs.pending.directory_leases._IDLE_S", 0.0)
+    monkeypatch.setattr("shoalfs.fs.pending.ownership.directory_leases._IDLE_S", 0.0)
     entries = one.entries
     entries._until_s.update(dict.fromkeys(entries._until_s, 0.0))
     await opens_are(cluster, one, 0)
@@ -122,7 +122,7 @@ async def test_it_waits_behind_a_file_whose_chunks_hang_and_closes_then_wait_too
 
     writer._group = late
     slow, small = taken(one, top, b"slow", bytes(100_000)), taken(one, top, b"small")
-    monkeypatch.setattr("shoalfs.fs.pending.closed_files._HELD_UP_S", 0.01)
+    monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files._HELD_UP_S", 0.01)
     with trio.move_on_after(0.1):
         await one.commits.commit_queue()
     assert slow in one.new_files

@@ -12,8 +12,9 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import SessionGone
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
-from shoalfs.fs.pending import entry_leases, queue_sender
-from shoalfs.fs.pending.file_record import content_of
+from shoalfs.fs.pending.ownership import entry_leases
+from shoalfs.fs.pending.queue import queue_sender
+from shoalfs.fs.pending.queue.file_record import content_of
 from shoalfs.fs.vfs import directory_loader
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT

@@ -12,7 +12,8 @@ import trio
 from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import change_queue, directory_leases, entry_leases, queue_sender
+from shoalfs.fs.pending.ownership import directory_leases, entry_leases
+from shoalfs.fs.pending.queue import change_queue, queue_sender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.transport.rpc.client_pool import open_network
@@ -90,7 +91,7 @@ async def test_programs_have_seen_what_the_leader_then_has(cluster):
 
 async def test_a_time_that_is_set_on_a_directory_outlasts_the_commit_of_its_files(cluster, monkeypatch):
     async with alone(cluster) as (one, top):
-        monkeypatch.setattr("shoalfs.fs.pending.closed_files._PAUSE_S", 3600.0)
+        monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files._PAUSE_S", 3600.0)
         inner = (await one.vfs.mkdir(ROOT, top, b"inner", 0o755)).ino
         await one.write_file(b"f", b"data", inner)
         assert (await one.vfs.attributes.setattr(m.SetAttr(ROOT, inner, mtime_ns=9))).mtime_ns == 9
@@ -322,7 +323,7 @@ async def test_leases_of_many_new_directories_are_bounded_and_all_are_given_back
 @pytest.mark.parametrize("ordered_names", [False, True], ids=["durable", "ordered"])
 async def test_closed_files_are_not_created_empty_when_their_directory_is_released(cluster, monkeypatch, ordered_names):
     async with alone(cluster, ordered_names=ordered_names) as (one, top), cluster.client() as two:
-        monkeypatch.setattr("shoalfs.fs.pending.closed_files._PAUSE_S", 3600.0)
+        monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files._PAUSE_S", 3600.0)
         await one.commits.commit_queue()
         sent = counted(one, each_step=True)
         for number in range(5):

@@ -11,8 +11,8 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.pending.closed_files import ClosedFiles
-from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.closing.closed_files import ClosedFiles
+from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import CREATE_EXTENTS_MAX, INODE_RANGE_MAX
-from shoalfs.fs.pending import closed_files, native_creates
+from shoalfs.fs.pending.calls import native_creates
+from shoalfs.fs.pending.closing import closed_files
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import SEAL_XATTR
 from unit.fs.pending import test_ordered_close

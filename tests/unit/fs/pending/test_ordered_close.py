@@ -15,8 +15,10 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
 from shoalfs.base.versions import CREATE_SIZES, FIRST_VERSION
-from shoalfs.fs.pending import closed_files, directory_leases, queue_sender
-from shoalfs.fs.pending.file_record import TRANSITIONS
+from shoalfs.fs.pending.closing import closed_files
+from shoalfs.fs.pending.ownership import directory_leases
+from shoalfs.fs.pending.queue import queue_sender
+from shoalfs.fs.pending.queue.file_record import TRANSITIONS
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases import bulk_recalls

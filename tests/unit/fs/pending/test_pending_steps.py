@@ -10,7 +10,7 @@ import trio.testing
 
 from harness.in_process.file_batches import intercept_files
 from shoalfs.base.errors import PeerUnreachable, PosixError
-from shoalfs.fs.pending import change_queue, queue_sender
+from shoalfs.fs.pending.queue import change_queue, queue_sender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.pending.test_closed_files import shown
@@ -24,7 +24,7 @@ LARGE = b"0123456789" * 10_000
 @pytest.fixture
 async def mount(cluster, monkeypatch):  # noqa: F811
     """No timer sends a file, with or without its content."""
-    monkeypatch.setattr("shoalfs.fs.pending.closed_files._PAUSE_S", 3600.0)
+    monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files._PAUSE_S", 3600.0)
     monkeypatch.setattr(queue_sender, "_OPEN_S", 3600.0)
     monkeypatch.setattr("shoalfs.fs.meta.release_queue._DELAY_S", 3600.0)  # a release waits for the file's steps
     async with alone(cluster) as (one, top):

@@ -8,7 +8,7 @@ import pytest
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import INODE_RANGE_MAX
-from shoalfs.fs.pending import file_changes
+from shoalfs.fs.pending.closing import file_changes
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.ops.namespace import steps

@@ -11,7 +11,9 @@ from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
-from shoalfs.fs.pending import closed_files, directory_leases, queue_sender
+from shoalfs.fs.pending.closing import closed_files
+from shoalfs.fs.pending.ownership import directory_leases
+from shoalfs.fs.pending.queue import queue_sender
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.ample_owners import AmpleOwners
 from shoalfs.mds.client.leader_finder import LeaderFinder

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from harness.in_process.vfs_world import world
-from shoalfs.fs.pending import range_leases
+from shoalfs.fs.pending.ownership import range_leases
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased

@@ -5,8 +5,8 @@ import os
 import pytest
 
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import directory_leases, entry_leases
-from shoalfs.fs.pending.sweeps import PAUSE_S, REFUSALS_MIN, UNUSED_MAX, Sweeps
+from shoalfs.fs.pending.ownership import directory_leases, entry_leases
+from shoalfs.fs.pending.ownership.sweeps import PAUSE_S, REFUSALS_MIN, UNUSED_MAX, Sweeps
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import write_leases
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT

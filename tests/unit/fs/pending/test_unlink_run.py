@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from shoalfs.fs.pending import change_queue
-from shoalfs.fs.pending.removed_trees import RemovedTrees
+from shoalfs.fs.pending.ownership.removed_trees import RemovedTrees
+from shoalfs.fs.pending.queue import change_queue
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.pending.test_directory_leases import changes, listed

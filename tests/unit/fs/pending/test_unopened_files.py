@@ -41,7 +41,7 @@ def several(one, top, count=3, prefix=b"f"):
 def inline(mount, monkeypatch, is_inline):
     """When the queue has no room for their steps, files that fit into their inodes have none either."""
     if is_inline:
-        monkeypatch.setattr("shoalfs.fs.pending.change_queue.ChangeQueue.has_room_for_files", False)
+        monkeypatch.setattr("shoalfs.fs.pending.queue.change_queue.ChangeQueue.has_room_for_files", False)
         monkeypatch.setitem(globals(), "LARGE", b"a few bytes ")
     return is_inline
 
@@ -77,7 +77,7 @@ async def test_one_request_commits_all_as_programs_saw_them(cluster, mount, inli
 
 async def test_requests_are_filled_and_the_last_files_follow(cluster, mount, monkeypatch):
     one, top = mount
-    monkeypatch.setattr("shoalfs.fs.pending.closed_files.PUT_MANY_BYTES_MAX", 4 * len(LARGE) + 4)
+    monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files.PUT_MANY_BYTES_MAX", 4 * len(LARGE) + 4)
     store = AsyncMock(wraps=one.data_path.writer.store_many)
     monkeypatch.setattr(one.data_path.writer, "store_many", store)
     files, inos = several(one, top, 6)
@@ -90,8 +90,8 @@ async def test_requests_are_filled_and_the_last_files_follow(cluster, mount, mon
 
 async def test_missing_names_wait_once_for_a_batch_that_hangs(cluster, mount, monkeypatch):
     one, top = mount
-    monkeypatch.setattr("shoalfs.fs.pending.closed_files.CLOSED_FILES_MAX", 3)
-    monkeypatch.setattr("shoalfs.fs.pending.native_creates._ROOM_S", 0.01)
+    monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files.CLOSED_FILES_MAX", 3)
+    monkeypatch.setattr("shoalfs.fs.pending.calls.native_creates._ROOM_S", 0.01)
     make_room, reached, gate = one.vfs._pending.make_room, trio.Event(), trio.Event()
 
     async def hang(mutate, creates):
@@ -136,7 +136,7 @@ async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch,
     elif moment in ("sent", "stored ahead"):
         intercept_files(one, monkeypatch, lambda mutate, creates: late(mutate(creates)))
     if moment == "stored ahead":
-        monkeypatch.setattr("shoalfs.fs.pending.closed_files.PUT_MANY_BYTES_MAX", len(LARGE))
+        monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files.PUT_MANY_BYTES_MAX", len(LARGE))
         taken(one, top, b"before", LARGE)
         one.closes.hurry()
         await reached.wait()

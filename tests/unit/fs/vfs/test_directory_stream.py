@@ -8,7 +8,8 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import directory_leases, queue_sender
+from shoalfs.fs.pending.ownership import directory_leases
+from shoalfs.fs.pending.queue import queue_sender
 from shoalfs.fs.vfs.tree_walks import WINDOW, TreeWalks
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT

@@ -4,7 +4,7 @@ import pytest
 
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.pending import queue_sender
+from shoalfs.fs.pending.queue import queue_sender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 

@@ -5,8 +5,8 @@ from typing import Any, Final
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.loss_list import Call, Change, Place
-from shoalfs.fs.pending.change_queue import request_in
-from shoalfs.fs.pending.file_record import Entry, FileRecord
+from shoalfs.fs.pending.queue.change_queue import request_in
+from shoalfs.fs.pending.queue.file_record import Entry, FileRecord
 from shoalfs.mds import messages as m
 
 _CALLS: Final[Mapping[type, Call]] = {

@@ -22,7 +22,7 @@ from shoalfs.fs.data.account_credits import EVERYWHERE
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.step_records import RecordedStep
-from shoalfs.fs.pending.change_queue import ChangeQueue, request_in
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue, request_in
 from shoalfs.mds import messages as m
 
 _DIRECTORY, _USER, _GROUP = m.AccountKind

@@ -3,8 +3,8 @@
 No mount has the write lease of such a directory. So before it makes a name there, the mount asks the leader whether the
 name is free, which takes no log entry and waits for no other mount. Mostly the lookup before the call has brought that
 claim already (`fs/meta/early_claims.py`). From then on the name is like one under the directory's lease
-(`fs/pending/leased_view.py`), until another client asks for it or it has not changed for _HELD_S. A name that the mount
-has kept from before the sharing is claimed in the same way when it is removed or renamed.
+(`fs/pending/ownership/leased_view.py`), until another client asks for it or it has not changed for _HELD_S. A name that
+the mount has kept from before the sharing is claimed in the same way when it is removed or renamed.
 """
 
 import logging
@@ -16,7 +16,7 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Name, Unknown
-from shoalfs.fs.pending.change_queue import ChangeQueue
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue
 from shoalfs.mds import messages as m
 from shoalfs.transport.waiting import wait_for
 

@@ -1,4 +1,4 @@
-"""ClosedFiles: takes the record of a file (`fs/pending/file_record.py`) from its close to its commit.
+"""ClosedFiles: takes the record of a file (`fs/pending/queue/file_record.py`) from its close to its commit.
 
 Under a write lease no other client can see a file before the lease is recalled, so close(2) need not wait for the
 commit. The close takes what was written so far, and the file's lock, which it keeps until that commit. So **an entry
@@ -32,10 +32,10 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import NOTHING, ClosedBytes
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending.close_commits import CloseCommits
-from shoalfs.fs.pending.file_record import CLOSED, DONE, OPEN, STORING, FileRecord, Result
-from shoalfs.fs.pending.late_closes import LateCloses
-from shoalfs.fs.pending.queue_sender import STEPS_MS, QueueSender
+from shoalfs.fs.pending.closing.close_commits import CloseCommits
+from shoalfs.fs.pending.closing.late_closes import LateCloses
+from shoalfs.fs.pending.queue.file_record import CLOSED, DONE, OPEN, STORING, FileRecord, Result
+from shoalfs.fs.pending.queue.queue_sender import STEPS_MS, QueueSender
 from shoalfs.mds import messages as m
 from shoalfs.transport.waiting import wait_for
 

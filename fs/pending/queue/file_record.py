@@ -2,7 +2,7 @@
 
 Calls change the record, and its commit sends what the file has become. A new file has one from its creation, and is
 called **pending**. An older file gets one at a close that does not wait. The records are the entries of the queue
-(`fs/pending/change_queue.py`), between those for changes of names. docs/internals/steps.md follows a file through
+(`fs/pending/queue/change_queue.py`), between those for changes of names. docs/internals/steps.md follows a file through
 the states.
 """
 
@@ -95,7 +95,7 @@ class FileRecord(Entry, eq=False, gc=True):
     request: m.Create = _NO_REQUEST  # has the file's name and attributes as they are now, but no content
     due_s: float = 0.0  # a file that is still open then is created without content
     directory_ns: int | None = None  # the time that its name has given the directory
-    has_claim: bool = False  # the file was created under a claim (`fs/pending/claimed_names.py`)
+    has_claim: bool = False  # the file was created under a claim (`fs/pending/ownership/claimed_names.py`)
     is_contested: bool = False  # other clients have lately asked for that name
     has_setattr: bool = False  # a step behind the record sets attributes
 

@@ -7,7 +7,7 @@ takes over such files CLOSE_MS after their close, many at a time. The extension 
 closed ones in the order of their closes, then open ones.
 
 :meth:`NativeCreates.take_over` takes that sequence. The extension calls it before a request that concerns one of its
-files, the queue before it grows (`fs/pending/change_queue.py`), and this class before a lease or a claim ends.
+files, the queue before it grows (`fs/pending/queue/change_queue.py`), and this class before a lease or a claim ends.
 """
 
 import errno
@@ -34,15 +34,15 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import NOT_INHERITED, Buffered, Creates, Part
-from shoalfs.fs.pending.closed_files import ClosedFiles
-from shoalfs.fs.pending.commits import Commits
-from shoalfs.fs.pending.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.file_changes import FileChanges
-from shoalfs.fs.pending.file_record import OPEN, can_be_made
-from shoalfs.fs.pending.leased_view import LeasedView
-from shoalfs.fs.pending.mapped_creators import MappedCreators
-from shoalfs.fs.pending.queue_sender import QueueSender
-from shoalfs.fs.pending.step_effects import is_small
+from shoalfs.fs.pending.calls.mapped_creators import MappedCreators
+from shoalfs.fs.pending.closing.closed_files import ClosedFiles
+from shoalfs.fs.pending.closing.file_changes import FileChanges
+from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.queue.commits import Commits
+from shoalfs.fs.pending.queue.file_record import OPEN, can_be_made
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
+from shoalfs.fs.pending.queue.step_effects import is_small
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import acl
 from shoalfs.mds.messages.new_files import blank_file

@@ -6,10 +6,10 @@ from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
-from shoalfs.fs.pending.change_queue import ChangeQueue
-from shoalfs.fs.pending.credits import Credits
-from shoalfs.fs.pending.kept_times import KeptTimes
-from shoalfs.fs.pending.leased_view import LeasedView
+from shoalfs.fs.pending.ownership.credits import Credits
+from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue
+from shoalfs.fs.pending.queue.kept_times import KeptTimes
 
 
 class LocalSizes:

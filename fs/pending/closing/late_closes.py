@@ -28,8 +28,8 @@ from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file, is_lack_of_room
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending import queue_sender
-from shoalfs.fs.pending.queue_sender import QueueSender
+from shoalfs.fs.pending.queue import queue_sender
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 
 log = logging.getLogger("shoal.fs.late_closes")
 

@@ -30,8 +30,8 @@ from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError, ShoalErr
 from shoalfs.base.ids import NO_SESSION, InodeId
 from shoalfs.base.method import Message
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending.change_queue import request_in
-from shoalfs.fs.pending.file_record import READY, Entry
+from shoalfs.fs.pending.queue.change_queue import request_in
+from shoalfs.fs.pending.queue.file_record import READY, Entry
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.new_files import NO_ATTRIBUTES
 

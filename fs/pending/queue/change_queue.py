@@ -1,10 +1,10 @@
 """ChangeQueue: what this mount has changed under write leases and the leader has yet to apply, in the order of the
 calls. Pure.
 
-An entry is a complete step, or the record of a file (`fs/pending/file_record.py`), which gets its step when its chunks
-are stored. Only the entries before the first one without a step are sent, so the leader always has a prefix of the
-calls. An entry whose call has returned is **promised**: nothing passes it, and it leaves unapplied only together with
-all behind it, as if the mount had died there.
+An entry is a complete step, or the record of a file (`fs/pending/queue/file_record.py`), which gets its step when its
+chunks are stored. Only the entries before the first one without a step are sent, so the leader always has a prefix of
+the calls. An entry whose call has returned is **promised**: nothing passes it, and it leaves unapplied only together
+with all behind it, as if the mount had died there.
 
 The queue goes on in the native extension, with the files that were closed there. Whatever needs its true end gets it
 from :meth:`ChangeQueue.end`, :meth:`ChangeQueue.behind` or :meth:`LeasedView.to_change`, which take those over.
@@ -33,7 +33,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import Message
 from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.meta.step_records import RecordedClose, RecordedFile, RecordedStep, StepRecords
-from shoalfs.fs.pending.file_record import (
+from shoalfs.fs.pending.queue.file_record import (
     CLOSED,
     DONE,
     OPEN,
@@ -46,7 +46,7 @@ from shoalfs.fs.pending.file_record import (
     FileRecord,
     with_steps,
 )
-from shoalfs.fs.pending.pending_files import PendingFiles
+from shoalfs.fs.pending.queue.pending_files import PendingFiles
 from shoalfs.mds import messages as m
 
 STEPS_MAX: Final = 2_048  # the steps of one mount; beyond, removals wait for room, and other calls go to the leader

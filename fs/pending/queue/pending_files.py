@@ -7,12 +7,12 @@ from collections.abc import Collection, Mapping
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
-from shoalfs.fs.pending.file_record import FileRecord
+from shoalfs.fs.pending.queue.file_record import FileRecord
 from shoalfs.mds import messages as m
 
 
 class PendingFiles(dict[InodeId, FileRecord]):
-    """The records of the pending files, by inode number. Only `fs/pending/change_queue.py` adds and removes files."""
+    """The records of the pending files, by inode number. Only `change_queue.py` adds and removes files."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,12 +1,12 @@
 """LocalNames: mkdir, symlink, link, unlink, rmdir, rename and changes of attributes without a request.
 
-A call becomes a step (`fs/pending/change_queue.py`) if this mount holds all that decides its outcome, and no other
-client can see its effect without a recall: each inode and each name that it changes is the mount's own
-(`fs/pending/leased_view.py`). Each method returns None for all other calls, and for all that would fail; the leader
-decides these, after the steps before them. So it does for an older file with uncommitted chunks. A pending file gets
-attributes and names by steps behind its place in the queue.
+A call becomes a step (`fs/pending/queue/change_queue.py`) if this mount holds all that decides its outcome, and no
+other client can see its effect without a recall: each inode and each name that it changes is the mount's own
+(`fs/pending/ownership/leased_view.py`). Each method returns None for all other calls, and for all that would fail; the
+leader decides these, after the steps before them. So it does for an older file with uncommitted chunks. A pending file
+gets attributes and names by steps behind its place in the queue.
 
-A step that moves a file into another account needs a credit of that (`fs/pending/credits.py`).
+A step that moves a file into another account needs a credit of that (`fs/pending/ownership/credits.py`).
 
 A method may wait for leases, credits or inode numbers first. From the first check after that until the step is in the
 queue it does not wait.
@@ -24,18 +24,18 @@ from shoalfs.base.tally import Counting
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.meta.op_effects import doubtful
-from shoalfs.fs.pending import step_effects as effects
-from shoalfs.fs.pending.change_queue import ChangeQueue, claimed_by, step_of
-from shoalfs.fs.pending.claimed_names import ClaimedNames
-from shoalfs.fs.pending.commits import Commits
-from shoalfs.fs.pending.credits import Credits
-from shoalfs.fs.pending.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.entry_leases import EntryLeases
-from shoalfs.fs.pending.file_record import OPEN, can_be_made
-from shoalfs.fs.pending.leased_view import LeasedView
-from shoalfs.fs.pending.lost_steps import Handle
-from shoalfs.fs.pending.native_creates import NativeCreates
-from shoalfs.fs.pending.unlink_run import UnlinkRun
+from shoalfs.fs.pending.calls.native_creates import NativeCreates
+from shoalfs.fs.pending.calls.unlink_run import UnlinkRun
+from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
+from shoalfs.fs.pending.ownership.credits import Credits
+from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.ownership.entry_leases import EntryLeases
+from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.queue import step_effects as effects
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue, claimed_by, step_of
+from shoalfs.fs.pending.queue.commits import Commits
+from shoalfs.fs.pending.queue.file_record import OPEN, can_be_made
+from shoalfs.fs.pending.queue.lost_steps import Handle
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.inheritance import group_in
 

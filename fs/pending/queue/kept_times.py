@@ -7,7 +7,7 @@ import msgspec
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending.change_queue import ChangeQueue
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue
 from shoalfs.mds import messages as m
 
 

@@ -14,10 +14,10 @@ from shoalfs.fs.base.loss_fence import ANY_USER
 from shoalfs.fs.base.loss_list import Call, Change, Place
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Asking
-from shoalfs.fs.pending.change_queue import Batch, ChangeQueue, request_in
-from shoalfs.fs.pending.file_record import OPEN, Entry, FileRecord
-from shoalfs.fs.pending.lost_calls import changes_of
-from shoalfs.fs.pending.lost_steps import LostSteps
+from shoalfs.fs.pending.queue.change_queue import Batch, ChangeQueue, request_in
+from shoalfs.fs.pending.queue.file_record import OPEN, Entry, FileRecord
+from shoalfs.fs.pending.queue.lost_calls import changes_of
+from shoalfs.fs.pending.queue.lost_steps import LostSteps
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.batches")

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending.closed_files import ClosedFiles
-from shoalfs.fs.pending.file_changes import Close, FileChanges
+from shoalfs.fs.pending.closing.closed_files import ClosedFiles
+from shoalfs.fs.pending.closing.file_changes import Close, FileChanges
 from shoalfs.fs.pending.modes import Modes
-from shoalfs.fs.pending.queue_sender import QueueSender
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.pending")
@@ -38,7 +38,8 @@ class Closing:
         """Handle close(2) of a writer: commit what was written, or raise the error.
 
         With ``may_queue``, and if no other client can see the file before its commit, this may return as soon as the
-        file is in the queue (`fs/pending/closed_files.py`). ``is_last``: the program has no other descriptor of it.
+        file is in the queue (`fs/pending/closing/closed_files.py`). ``is_last``: the program has no other descriptor of
+        it.
         """
         if not (self._has_changes(file) or self._modes.durable_close):
             return

@@ -1,7 +1,7 @@
 """LocalCreates: creates files without a request to the leader, under names that are this mount's own.
 
 Other clients cannot observe the difference (docs/internals/steps.md). Until such a **pending file** is committed, its
-attributes and its name are changed here, as long as no other call comes between (`fs/pending/change_queue.py`).
+attributes and its name are changed here, as long as no other call comes between (`fs/pending/queue/change_queue.py`).
 """
 
 import msgspec
@@ -9,14 +9,14 @@ import msgspec
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.new_inodes import empty_file, with_attributes
-from shoalfs.fs.pending.change_queue import ChangeQueue
-from shoalfs.fs.pending.claimed_names import ClaimedNames
-from shoalfs.fs.pending.commits import Commits
-from shoalfs.fs.pending.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.entry_leases import EntryLeases
-from shoalfs.fs.pending.file_changes import FileChanges
-from shoalfs.fs.pending.leased_view import LeasedView
-from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.calls.native_creates import NativeCreates
+from shoalfs.fs.pending.closing.file_changes import FileChanges
+from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
+from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.ownership.entry_leases import EntryLeases
+from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue
+from shoalfs.fs.pending.queue.commits import Commits
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.inheritance import group_in
 

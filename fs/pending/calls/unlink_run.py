@@ -1,8 +1,8 @@
 """UnlinkRun: unlinks that one program makes in one directory without a pause, as rm(1) does.
 
-Each is decided before its reply, by the rules of `fs/pending/local_names.py`, but they enter the list and the caches
-together. So **no other code of the mount may run before** :meth:`UnlinkRun.end`, and the native extension may only
-answer from what was offered to it. Each is recorded for a successor at once, under the number that it will get.
+Each is decided before its reply, by the rules of `fs/pending/calls/local_names.py`, but they enter the list and the
+caches together. So **no other code of the mount may run before** :meth:`UnlinkRun.end`, and the native extension may
+only answer from what was offered to it. Each is recorded for a successor at once, under the number that it will get.
 A run takes only the last name of a file; it leaves all else to single calls.
 """
 
@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.step_records import RecordedStep
-from shoalfs.fs.pending.change_queue import ChangeQueue, step_of
-from shoalfs.fs.pending.step_effects import with_entries
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue, step_of
+from shoalfs.fs.pending.queue.step_effects import with_entries
 from shoalfs.mds import messages as m
 
 _UNLINK: Final = int(m.Op.UNLINK)

@@ -1,5 +1,5 @@
-"""CloseCommits: the tasks of those closes (`fs/pending/closed_files.py`) that are not stored together with others:
-older files, and new ones after a failure. Each task tries until its entry is committed, or lost."""
+"""CloseCommits: the tasks of those closes (`fs/pending/closing/closed_files.py`) that are not stored together with
+others: older files, and new ones after a failure. Each task tries until its entry is committed, or lost."""
 
 import errno
 import logging
@@ -17,9 +17,9 @@ from shoalfs.fs.data.committer import COMMIT_ATTEMPTS_MAX
 from shoalfs.fs.data.extent_fetcher import GONE
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending import queue_sender
-from shoalfs.fs.pending.file_record import DONE, FileRecord, Result, is_final
-from shoalfs.fs.pending.queue_sender import QueueSender
+from shoalfs.fs.pending.queue import queue_sender
+from shoalfs.fs.pending.queue.file_record import DONE, FileRecord, Result, is_final
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.closed_files")

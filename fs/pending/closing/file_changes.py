@@ -1,10 +1,10 @@
-"""FileChanges: what calls do to the record of a file (`fs/pending/file_record.py`): they add it, give it a place in the
-queue, and replace it by a complete step.
+"""FileChanges: what calls do to the record of a file (`fs/pending/queue/file_record.py`): they add it, give it a place
+in the queue, and replace it by a complete step.
 
 A file that fits into its inode needs no chunk, so nothing can refuse its commit. The mount therefore makes a step of it
 at once, a CREATE or a COMMIT_INLINE, and treats the file as committed: further steps may overwrite it, remove it, or
 rename it over another. Any other file keeps its record until the leader has taken its chunks
-(`fs/pending/closed_files.py`).
+(`fs/pending/closing/closed_files.py`).
 """
 
 import enum
@@ -23,14 +23,14 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.new_inodes import empty_file
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native.interface import Buffered
-from shoalfs.fs.pending import step_effects as effects
-from shoalfs.fs.pending.change_queue import step_of
-from shoalfs.fs.pending.closed_files import ClosedFiles
-from shoalfs.fs.pending.entry_leases import EntryLeases
-from shoalfs.fs.pending.file_record import CLOSED, FileRecord
-from shoalfs.fs.pending.leased_view import LeasedView
+from shoalfs.fs.pending.closing.closed_files import ClosedFiles
 from shoalfs.fs.pending.modes import Modes
-from shoalfs.fs.pending.queue_sender import QueueSender
+from shoalfs.fs.pending.ownership.entry_leases import EntryLeases
+from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.queue import step_effects as effects
+from shoalfs.fs.pending.queue.change_queue import step_of
+from shoalfs.fs.pending.queue.file_record import CLOSED, FileRecord
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.new_files import blank_file, new_file
 

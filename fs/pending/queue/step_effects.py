@@ -40,7 +40,7 @@ def is_small(inode: m.Inode) -> bool:
 
 
 def new_directory(parent: m.Inode, request: m.Mkdir, ino: InodeId, at_ns: int) -> m.Inode:
-    """:func:`~shoalfs.fs.pending.file_record.can_be_made` must hold for ``parent``; likewise for a symlink."""
+    """:func:`~shoalfs.fs.pending.queue.file_record.can_be_made` must hold for ``parent``; likewise for a symlink."""
     mode = stat.S_IFDIR | request.mode & (0o777 | stat.S_ISVTX)
     return replace(new_inode(parent, request.who, ino, mode, request.umask, at_ns), nlink=2, next_cookie=_FIRST_COOKIE)
 

@@ -1,12 +1,12 @@
-"""QueueSender: sends the queue (`fs/pending/change_queue.py`) in batches, and lets calls wait for it.
+"""QueueSender: sends the queue (`fs/pending/queue/change_queue.py`) in batches, and lets calls wait for it.
 
 One batch is in flight at a time, STEPS_MS after the one before, or as soon as a batch is full or a task waits. A task
 that finds none in flight makes the first attempt itself, so the reply wakes it directly.
 
 * A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
 * An entry that is refused for now holds up all behind it, and is tried again. Tasks that wait for it get the error.
-* An entry that is refused for good is sent as plain commands (`fs/pending/plain_commits.py`). If these fail too, and
-  it is promised, it is lost with all others, as if the mount had died there.
+* An entry that is refused for good is sent as plain commands (`fs/pending/queue/plain_commits.py`). If these fail too,
+  and it is promised, it is lost with all others, as if the mount had died there.
 """
 
 import errno
@@ -26,12 +26,12 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import NOTHING, Held
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending.batches import Batches
-from shoalfs.fs.pending.change_queue import Batch, ChangeQueue
-from shoalfs.fs.pending.file_record import OPEN, REQUESTED, STORING, Entry, FileRecord, Result, is_final
-from shoalfs.fs.pending.kept_times import KeptTimes
-from shoalfs.fs.pending.lost_steps import LostSteps
-from shoalfs.fs.pending.plain_commits import PlainCommits
+from shoalfs.fs.pending.queue.batches import Batches
+from shoalfs.fs.pending.queue.change_queue import Batch, ChangeQueue
+from shoalfs.fs.pending.queue.file_record import OPEN, REQUESTED, STORING, Entry, FileRecord, Result, is_final
+from shoalfs.fs.pending.queue.kept_times import KeptTimes
+from shoalfs.fs.pending.queue.lost_steps import LostSteps
+from shoalfs.fs.pending.queue.plain_commits import PlainCommits
 from shoalfs.mds import messages as m
 from shoalfs.transport.waiting import wait_for
 

@@ -1,14 +1,14 @@
 """DirectoryLeases: requests and releases write leases on directories in which this mount creates many files.
 
-Under the lease the mount creates files locally (`fs/pending/local_create.py`). It releases the lease when no file was
-created for a while, or when not all names of the directory are known any more. The leader recalls it when another
+Under the lease the mount creates files locally (`fs/pending/calls/local_create.py`). It releases the lease when no file
+was created for a while, or when not all names of the directory are known any more. The leader recalls it when another
 client accesses the directory.
 
 An **eager** mount requests the lease of a small directory before its first file. Otherwise a mount requests it after
 several creates within a second, because other mounts have to drop the directory's names. Most directories of a tree are
 too small to pay for that start. So a mount that is busy creating files requests the lease of a directory that it has
-made itself before the first file there. A directory that a step makes (`fs/pending/local_names.py`) is born with its
-lease. Where steps are made, other changes of names count as creates do.
+made itself before the first file there. A directory that a step makes (`fs/pending/calls/local_names.py`) is born with
+its lease. Where steps are made, other changes of names count as creates do.
 """
 
 import logging
@@ -24,9 +24,9 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LEASED_ENTRIES_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending.change_queue import ChangeQueue
-from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.modes import Modes
+from shoalfs.fs.pending.queue.change_queue import ChangeQueue
+from shoalfs.fs.pending.queue.commits import Commits
 from shoalfs.mds import messages as m
 
 DIRECTORIES_WRITTEN_MAX: Final = 1_024  # directories of one mount with a write lease

@@ -17,9 +17,8 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Name
 from shoalfs.fs.meta.op_effects import names_of
-from shoalfs.fs.pending.closed_files import ClosedFiles
-from shoalfs.fs.pending.file_record import content_of
-from shoalfs.fs.pending.queue_sender import QueueSender
+from shoalfs.fs.pending.queue.file_record import content_of
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.commits")
@@ -44,9 +43,7 @@ class Commits:
     ``retire_numbers``: as :meth:`NativeCreates.retire_numbers`.
     """
 
-    def __init__(
-        self, core: Core, sender: QueueSender, closes: ClosedFiles, retire_numbers: Callable[[int], None]
-    ) -> None:
+    def __init__(self, core: Core, sender: QueueSender, retire_numbers: Callable[[int], None]) -> None:
         self.losses = sender.losses
         self.times = sender.times
         self.is_holding_up = sender.is_holding_up
@@ -58,7 +55,6 @@ class Commits:
         self._sender = sender
         self._queue = sender.queue
         self._new_files = sender.queue.files
-        self._closes = closes
         self._retire_numbers = retire_numbers
         self._reserving = trio.Lock()
 
@@ -89,7 +85,7 @@ class Commits:
 
     def _may_pass(self, request: Any) -> bool:
         """Whether the queue is stuck, and the request only walks through directories in which it has other names."""
-        if not (isinstance(request, _WALKING) and self._closes.is_held_up()):
+        if not (isinstance(request, _WALKING) and self._cache.is_stuck()):
             return False
         asked = (request.parent, request.name) if isinstance(request, m.Lookup) else None
         for ino in filter(None, self._read_by(request)):
@@ -135,10 +131,6 @@ class Commits:
         """Wait for all complete steps so far, but not for closes behind them. Raises ShoalError."""
         if last := self._queue.last_step_on(self._queue.inodes):
             await self._sender.until(lambda: not self._queue.has_up_to(last), last)
-
-    def is_closing(self, ino: InodeId) -> bool:
-        """Whether a close of the file waits for its commit."""
-        return ino in self._closes.inodes
 
     @property
     def failure(self) -> ShoalError | None:

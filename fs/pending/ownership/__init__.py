@@ -1,0 +1,1 @@
+"""Ownership: the write leases, claims and credits under which a change may return before its commit."""

@@ -1,0 +1,1 @@
+"""The queue: what this mount has changed, in the order of the calls, and how it reaches the leader."""
