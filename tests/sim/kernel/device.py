@@ -19,6 +19,7 @@ import pytest
 import trio
 
 from harness.in_process.expiring_table import ExpiringTable
+from shoalfs.fs.base import thread_state
 from shoalfs.fs.base.root import Root
 from shoalfs.fs.base.thread_state import UNKNOWN, ThreadState
 from shoalfs.fs.fuse import handlers, kernel_cache
@@ -44,6 +45,17 @@ def patch_process(patch: pytest.MonkeyPatch) -> None:
     """Replace what the mount's code asks of its process."""
     patch.setattr(handlers, "_current", _request.get)
     patch.setattr(kernel_cache, "threading", SimpleNamespace(get_native_id=lambda: _worker.get().number))
+    patch.setattr(handlers, "may_have_open", _may_have_open)
+    patch.setattr(thread_state, "Threads", _no_real_threads)
+
+
+async def _may_have_open(thread: int, ino: int) -> bool:
+    """Programs here duplicate no descriptor."""
+    return not thread
+
+
+def _no_real_threads(count: int) -> None:
+    pytest.fail("the mount reads the real /proc in a real thread, so no seed would give the same history again")
 
 
 def _after(timeout_s: float) -> Callable[[], float]:
