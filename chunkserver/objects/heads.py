@@ -1,4 +1,4 @@
-"""The format of a data object, and of the list of its records. Pure: bytes in, values out.
+"""The format of a data object, and of the list of its records.
 
 A data object holds records as a segment does (chunkserver/store/record.py), one after the other from its start; its
 number stands for the segment's. So it describes itself completely.

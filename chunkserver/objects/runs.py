@@ -1,4 +1,4 @@
-"""Runs: ranges that lie one behind the other in an object, and are fetched with one request. Pure.
+"""Runs: ranges that lie one behind the other in an object, and are fetched with one request.
 
 Each request costs the store time, and its owner money. But some stores send only so much over one connection, and a
 range waits for all that are before it in its run. So runs are long, unless more connections have brought more.

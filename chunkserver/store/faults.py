@@ -1,4 +1,4 @@
-"""What an error of the system says about a disk. Pure.
+"""What an error of the system says about a disk.
 
 Only an error that is known to be the disk's own fault counts against it after a restart. A process without descriptors,
 a machine without memory, an unreachable network or a missing permission says nothing about the disk. Nor does a

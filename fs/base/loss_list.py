@@ -1,4 +1,4 @@
-"""LossList: the changes that a mount has lost after their calls had returned, until somebody acknowledges them. Pure.
+"""LossList: the changes that a mount has lost after their calls had returned, until somebody acknowledges them.
 
 A change is added with what is known at that moment: a name in a directory, or only an inode. `fs/fuse/loss_paths.py`
 then finds the rest of its path, and logs it.

@@ -1,4 +1,4 @@
-"""ChunkGrowth: how large the chunks of a stream may be now (`fs/chunks/chunk_sizes.py`). Pure.
+"""ChunkGrowth: how large the chunks of a stream may be now (`fs/chunks/chunk_sizes.py`).
 
 A large chunk saves work everywhere. But it waits in memory until it is complete, and then keeps few servers busy for
 long. So chunks grow only while this client has the speed and the room for one in each stream and at each server.

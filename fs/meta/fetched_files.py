@@ -1,4 +1,4 @@
-"""FetchedFiles: the inline bytes and the extents of files that were fetched in bulk, and not opened. Pure.
+"""FetchedFiles: the inline bytes and the extents of files that were fetched in bulk, and not opened.
 
 An open file has a `FileData`, which takes longer to make than a small file takes to fetch. An entry here is of one data
 version, so it is never wrong: the lease on the inode says which version is the present one.

@@ -1,4 +1,4 @@
-"""GivenPages: what the kernel's pages of one file contained before any store through a mapping. Pure.
+"""GivenPages: what the kernel's pages of one file contained before any store through a mapping.
 
 The kernel writes a page back whole, and does not say which bytes a program has stored. They are those that differ from
 what the page was given: by a READ, a write(2), or its last write-back. That is recorded here for each file that can be

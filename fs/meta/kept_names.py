@@ -1,4 +1,4 @@
-"""KeptNames: decides whether this mount keeps the existing names of a directory in which another wants to write. Pure.
+"""KeptNames: decides whether this mount keeps the existing names of a directory in which another wants to write.
 
 While it keeps them, the other mount gets no write lease there (docs/internals/leases.md). That costs the writer a
 request for each file, so the names are kept only while giving them up would cost more:

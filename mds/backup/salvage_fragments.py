@@ -1,4 +1,4 @@
-"""What the headers of fragments bring back: chunks, their pools, and which target had which place. Pure.
+"""What the headers of fragments bring back: chunks, their pools, and which target had which place.
 
 Each stored fragment says its place, the number of fragments, the length of the chunk, and the hashes of all fragments
 (chunkserver/store/record.py). So any k of the k + m describe their chunk. Missing fragments are rebuilt as usual, and

@@ -2,7 +2,7 @@
 
 This joins two orders of the same rows, as the check of the namespace needs it (names are stored by directory, and
 wanted by inode): one range of ids at a time is in memory. Each range has a buffer of up to 32 KiB, so memory is bounded
-by the number of ranges; the file takes 8 bytes for each number.
+by the number of ranges; the file takes 8 bytes for each number. Pure.
 """
 
 from array import array

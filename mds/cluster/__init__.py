@@ -1,1 +1,4 @@
-"""The cluster map: pools, targets, placement groups, and the choice of targets for groups."""
+"""The cluster map: pools, targets, placement groups, and the choice of targets for groups.
+
+Pure: all of its modules.
+"""

@@ -1,4 +1,4 @@
-"""WriteBacks: the write leases that are being recalled, and what other sessions may do meanwhile. Pure.
+"""WriteBacks: the write leases that are being recalled, and what other sessions may do meanwhile.
 
 A mount has created `d/f`, and no chunkserver takes the file. The recall of its lease on `d` then lasts as long as the
 outage. So the mount replies with the names that it **owes**. Other sessions wait for these, for a listing, and for a

@@ -1,1 +1,4 @@
-"""The filesystem as rows: inodes, names, extents, attributes and permissions."""
+"""The filesystem as rows: inodes, names, extents, attributes and permissions.
+
+Pure: all of its modules.
+"""

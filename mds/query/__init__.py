@@ -1,1 +1,4 @@
-"""Reads of one consistent view of the store."""
+"""Reads of one consistent view of the store.
+
+Pure: all of its modules.
+"""

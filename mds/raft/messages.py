@@ -1,4 +1,4 @@
-"""Messages between the members of the metadata group. Pure: data and its checks.
+"""Messages between the members of the metadata group.
 
 One method without a reply: a :class:`PeerMessage` wraps one of the bodies below, and anything else is rejected. Entries
 follow it as raw bytes, one after the other; `entries_of` checks every bound and separates them.

@@ -1,4 +1,4 @@
-"""What a leader knows of a follower, and how entries from a leader fit a follower's log. Pure.
+"""What a leader knows of a follower, and how entries from a leader fit a follower's log.
 
 In pysyncobj's own bookkeeping a late answer can move these numbers back or, from an older leadership, forward. Here an
 answer counts only for its own term, the match index never decreases, and a refusal counts only if it answers a message

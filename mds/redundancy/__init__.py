@@ -1,1 +1,4 @@
-"""Decisions on re-replication, rebalancing and deletion of chunks."""
+"""Decisions on re-replication, rebalancing and deletion of chunks.
+
+Pure: all of its modules.
+"""

@@ -1,4 +1,4 @@
-"""What a pool that is nearly full gives up, and whether a writer's wait can still succeed. Pure; leader memory.
+"""What a pool that is nearly full gives up, and whether a writer's wait can still succeed. Leader memory.
 
 ENOSPC for one writer is better than a loss for anybody else. Ordinary garbage costs nobody anything, and goes as soon
 as space is short. All else yields only when the targets report that the pool is nearly full, and only by as much as it

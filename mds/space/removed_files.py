@@ -1,4 +1,4 @@
-"""Sorts the removed files on some targets by who still has them open. Pure.
+"""Sorts the removed files on some targets by who still has them open.
 
 A client that has died must not keep the space of files that others have removed. Such a file can be *abandoned*: the
 leader forgets that silent sessions have it open, and removes it. Their sessions stay, and a program that returns to the

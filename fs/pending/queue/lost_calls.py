@@ -1,4 +1,4 @@
-"""Says which calls of programs the entries of the queue stand for, for the list of losses. Pure."""
+"""Says which calls of programs the entries of the queue stand for, for the list of losses."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final

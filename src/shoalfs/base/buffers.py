@@ -1,6 +1,6 @@
 """Buffers whose payload begins at a page boundary, so that a disk can take it directly from memory (O_DIRECT).
 
-Large ones are in huge pages (huge_pages.py). All are freed as any other object.
+Large ones are in huge pages (huge_pages.py). All are freed as any other object. Pure.
 """
 
 import ctypes

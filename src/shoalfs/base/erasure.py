@@ -8,7 +8,7 @@ of losses (ISA-L, erasure_code.h). Stored fragments depend on this matrix: it mu
 ctypes releases the interpreter lock during a call, so a thread is worth it. The library is loaded at the first use,
 because only erasure-coded pools need it.
 
-Callers verify what goes in and what comes out (base/checksum.py).
+Callers verify what goes in and what comes out (base/checksum.py). Pure.
 """
 
 import ctypes

@@ -9,7 +9,7 @@ There are three kinds:
   exception is a mount that breaks one while it carries out a program's request: only that request fails
   (`fs/base/request_errors.py`).
 
-A user's mistake (wrong option, missing directory) is a :class:`UserError`: one line, exit code 2, no traceback.
+A user's mistake (wrong option, missing directory) is a :class:`UserError`: one line, exit code 2, no traceback. Pure.
 """
 
 import enum

@@ -2,7 +2,7 @@
 
 A disk needs an entry of its scatter list for each contiguous piece of a direct read or write. With ordinary memory
 that is one for each page, and a virtual disk is five times as slow by it. Where Linux gives no huge pages, these
-buffers are ordinary memory.
+buffers are ordinary memory. Pure.
 """
 
 import ctypes

@@ -1,6 +1,6 @@
 """The ids of the system. Each has its own type, so that a swapped argument is a type error.
 
-Every id is an unsigned integer that fits 64 bits. The metadata service assigns each id once and never again.
+Every id is an unsigned integer that fits 64 bits. The metadata service assigns each id once and never again. Pure.
 """
 
 from typing import Final, NewType

@@ -1,6 +1,8 @@
 """Limits on which several parts of the system agree, with their units in their names and their reasons beside them.
 
 A limit that concerns one module is in that module. Assertions at the end check the relations on which the code relies.
+
+Pure.
 """
 
 from typing import Final

@@ -1,4 +1,4 @@
-"""A remote method: its number on the wire, and the types of its request and its reply."""
+"""A remote method: its number on the wire, and the types of its request and its reply. Pure."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,4 +1,4 @@
-"""Makes text of users and peers safe to print: a file's name can neither control the terminal nor add lines."""
+"""Makes text of users and peers safe to print: a file's name can neither control the terminal nor add lines. Pure."""
 
 import re
 from typing import Final

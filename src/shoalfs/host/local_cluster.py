@@ -1,4 +1,4 @@
-"""The servers of the one-machine cluster of `shoal up`, and the configuration of each. Pure.
+"""The servers of the one-machine cluster of `shoal up`, and the configuration of each.
 
 Every process gets a configuration file of the ordinary kind. So a larger cluster is made by copying these files to more
 machines and changing the addresses.

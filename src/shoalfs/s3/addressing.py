@@ -1,4 +1,4 @@
-"""What a request is about: bucket, key and parameters, from its target, its Host and x-amz-copy-source."""
+"""What a request is about: bucket, key and parameters, from its target, its Host and x-amz-copy-source. Pure."""
 
 import re
 from collections.abc import Mapping, Sequence

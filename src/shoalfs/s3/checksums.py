@@ -1,7 +1,7 @@
 """Checksums of objects: those that clients send, and those of objects that were uploaded in parts.
 
 A checksum is of a whole object or part (FULL_OBJECT), or the checksum of the parts' checksums (COMPOSITE). The CRC of a
-whole can be worked out from those of its parts, without reading it.
+whole can be worked out from those of its parts, without reading it. Pure.
 """
 
 import hashlib

@@ -1,7 +1,7 @@
 """Signature Version 2 of presigned URLs.
 
 boto3 still makes such URLs by default, and the recipient of one cannot change it. In headers, only
-version 4 is accepted.
+version 4 is accepted. Pure.
 """
 
 import base64

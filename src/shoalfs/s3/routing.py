@@ -1,4 +1,4 @@
-"""Which operation a request asks for: a table of operations, and the choice among its rows."""
+"""Which operation a request asks for: a table of operations, and the choice among its rows. Pure."""
 
 import enum
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -2,7 +2,7 @@
 
 A signature is in the Authorization header or, for a presigned URL, in the query. With an aws-chunked body every chunk
 has one that continues the one before; the first continues the request's. See docs.aws.amazon.com, "Authenticating
-Requests (AWS Signature Version 4)". Any region is accepted, since there is only one here.
+Requests (AWS Signature Version 4)". Any region is accepted, since there is only one here. Pure.
 """
 
 import hmac

@@ -2,6 +2,8 @@
 
 Text of users is escaped. What XML 1.0 cannot hold, most control characters, becomes U+FFFD; clients that need the exact
 names ask for ``encoding-type=url`` (:func:`url_encoded`). Requests may have neither a DTD nor entities of their own.
+
+Pure.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Policies: which files of a directory belong in another pool. Pure."""
+"""Policies: which files of a directory belong in another pool."""
 
 import fnmatch
 import os

@@ -1,7 +1,7 @@
 """The metrics of this process. There is one registry, as there is one log.
 
 The parts of a process keep plain counters for themselves. A source reads them, and is called only when Prometheus asks.
-What needs a clock is measured only while ``is_timing``.
+What needs a clock is measured only while ``is_timing``. Pure.
 """
 
 from collections.abc import Callable, Iterable, Iterator

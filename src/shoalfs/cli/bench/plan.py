@@ -1,4 +1,4 @@
-"""What a run of `shoal bench` does: its settings, and its steps in their order. Pure."""
+"""What a run of `shoal bench` does: its settings, and its steps in their order."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""JoinToken: the string that a machine needs to join a cluster. Pure.
+"""JoinToken: the string that a machine needs to join a cluster.
 
 ``shoal1-`` and, in base64url without padding: msgpack of the fields, then their CRC-32. The checksum distinguishes a
 token that was truncated in a terminal from one that the cluster does not know.

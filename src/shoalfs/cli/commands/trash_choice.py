@@ -1,4 +1,4 @@
-"""Chooses what a restore brings back: the names of one removal. Pure.
+"""Chooses what a restore brings back: the names of one removal.
 
 All that a command like rm(1) has removed belongs together. Of another program it is what it has removed from each
 directory since it last listed that (`fs/vfs/removals.py`). Where the records leave a doubt, nothing is chosen: a stale

@@ -1,4 +1,4 @@
-"""From a profile to a verdict: what limited a job or a mount, and the one thing that would help. Pure.
+"""From a profile to a verdict: what limited a job or a mount, and the one thing that would help.
 
 The first rule that applies decides; docs/guide/profile.md has them in the same order.
 """

@@ -1,4 +1,4 @@
-"""Describes problems of targets and pools for operators: what, why, what happens next, what to do. Pure."""
+"""Describes problems of targets and pools for operators: what, why, what happens next, what to do."""
 
 import shlex
 from collections import Counter, defaultdict

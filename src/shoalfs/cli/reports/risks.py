@@ -1,4 +1,4 @@
-"""What the failure of one more disk or machine would lose or stop, each with the next command. Pure.
+"""What the failure of one more disk or machine would lose or stop, each with the next command.
 
 A machine is known by the host in its servers' addresses, so chunkservers with different names on one machine count as
 one.

@@ -1,4 +1,4 @@
-"""What uses the space of each pool, and how to free it. Pure."""
+"""What uses the space of each pool, and how to free it."""
 
 from collections.abc import Iterator
 from typing import Final

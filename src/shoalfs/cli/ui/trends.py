@@ -1,4 +1,4 @@
-"""What only several polls show: the last hour, when a pool will be full, and how far copying has come. Pure."""
+"""What only several polls show: the last hour, when a pool will be full, and how far copying has come."""
 
 import statistics
 from collections import deque

@@ -1,4 +1,4 @@
-"""The state that the page shows, from the reports of `shoal status` and `shoal top`. Pure."""
+"""The state that the page shows, from the reports of `shoal status` and `shoal top`."""
 
 import shlex
 from collections.abc import Mapping, Sequence

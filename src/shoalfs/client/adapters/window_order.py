@@ -1,4 +1,4 @@
-"""Shuffles an epoch of a frozen data set so that a worker can read several neighbouring files at once. Pure.
+"""Shuffles an epoch of a frozen data set so that a worker can read several neighbouring files at once.
 
 A *place* is the position of a file in the order of the image. A *run* is a few consecutive places, which take one read.
 A *window* is the runs that a worker holds and mixes at a time.

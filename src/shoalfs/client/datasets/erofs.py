@@ -1,4 +1,4 @@
-"""The parts of an image that the kernel reads: superblock, directories and inodes of EROFS. Pure.
+"""The parts of an image that the kernel reads: superblock, directories and inodes of EROFS.
 
 They follow from the manifest alone. So an image is checked by producing them again and comparing the bytes, and these
 bytes are a stored format that never changes. The structures are those of Linux's fs/erofs/erofs_fs.h; only flat,

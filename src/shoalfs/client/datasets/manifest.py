@@ -1,4 +1,4 @@
-"""The header and the manifest of an image: which files a version has, and where their bytes are. Pure.
+"""The header and the manifest of an image: which files a version has, and where their bytes are.
 
 docs/internals/formats.md has the layout. Entries are numbered in the order of their keys, and have rows of a fixed
 size, so a manifest is searched where it lies. Any user can write an image: every function here raises BadImage for

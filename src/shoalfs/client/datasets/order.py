@@ -1,4 +1,4 @@
-"""Groups the files of an image by chunk, and sorts them as they lie in it. Pure."""
+"""Groups the files of an image by chunk, and sorts them as they lie in it."""
 
 from array import array
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,4 +1,4 @@
-"""What the attributes of two entries say about whether they are equal. Pure."""
+"""What the attributes of two entries say about whether they are equal."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Who may use a copy: its group, its access control list and its other attributes. Pure.
+"""Who may use a copy: its group, its access control list and its other attributes.
 
 A copy is open to no user to whom its source was closed, whatever group and default list its new directory has.
 """

@@ -1,4 +1,4 @@
-"""Which paths `--include` and `--exclude` leave, and where a pattern may not do what was meant. Pure."""
+"""Which paths `--include` and `--exclude` leave, and where a pattern may not do what was meant."""
 
 import errno
 import fnmatch

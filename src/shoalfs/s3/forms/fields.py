@@ -1,4 +1,4 @@
-"""What the fields of a form mean: the key, the headers of the same upload by PUT, and the answer. Pure."""
+"""What the fields of a form mean: the key, the headers of the same upload by PUT, and the answer."""
 
 import re
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Conditions of requests (If-Match and its like), and ranges. Pure.
+"""Conditions of requests (If-Match and its like), and ranges.
 
 Two conditions together mean what RFC 9110 says: an ETag that matches makes the date irrelevant.
 """

@@ -1,4 +1,4 @@
-"""The headers that describe an object, in uploads and in responses. Pure."""
+"""The headers that describe an object, in uploads and in responses."""
 
 import re
 from collections.abc import Mapping
