@@ -208,7 +208,7 @@ async def test_sweep_follows_no_symlink_that_replaces_a_directory(site, name, mo
     """A pod that still has the volume does that after the sweep has listed the directory above."""
     base = f"{os.path.dirname(site.root)}/{name}"
     deleted, readdir = f"{base}/.deleted/volume", MetadataCache.readdir
-    async with Cluster((), None, str(site.cluster.state)).files() as files:
+    async with Cluster(connection.ClusterChoice(state=str(site.cluster.state))).files() as files:
         await files.makedirs(f"{deleted}/directory", 0o700)
         await files.makedirs(f"{base}/other")
         await files.write(f"{base}/other/kept", b"kept")
@@ -233,7 +233,7 @@ async def test_sweep_follows_no_symlink_that_replaces_a_directory(site, name, mo
 async def test_sweep_refuses_what_a_user_has_named_deleted(site, name, kind):
     base = f"{os.path.dirname(site.root)}/{name}"
     kept = f"{base}/other/kept" if kind == "symlink" else f"{base}/.deleted/kept"
-    async with Cluster((), None, str(site.cluster.state)).files() as files:
+    async with Cluster(connection.ClusterChoice(state=str(site.cluster.state))).files() as files:
         await files.makedirs(kept, 0o700)
         await (
             files.symlink("other", f"{base}/.deleted") if kind == "symlink" else files.chown(f"{base}/.deleted", 7, 7)

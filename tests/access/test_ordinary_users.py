@@ -24,6 +24,7 @@ from shoalfs.base.limits import MIB
 from shoalfs.cli.commands import status as status_command
 from shoalfs.client.mounted.client import MountClient
 from shoalfs.host import mountinfo
+from shoalfs.host.connection import ClusterChoice
 from shoalfs.host.mount_attributes import COMMIT
 
 USER, TEAM = 41_000, 42_000
@@ -302,8 +303,8 @@ def test_a_well_mount_does_not_pass_for_a_healthy_cluster(cluster, mnt, capfd, m
     assert f"shoal status {cluster.point}" in capfd.readouterr().err
     assert main(["status", str(mnt)]) == 0
     assert as_user(lambda: main(["status", "--state", str(cluster.state)])) != 0
-    reach = status_command.locate(None, None, str(cluster.state))
-    monkeypatch.setattr(status_command, "locate", Mock(return_value=reach))
+    reach = ClusterChoice(state=str(cluster.state)).locate()
+    monkeypatch.setattr(ClusterChoice, "locate", Mock(return_value=reach))
     monkeypatch.setattr(status_command, "call", Mock(side_effect=PeerUnreachable("no node answers")))
     assert as_user(lambda: main(["status"])) == main(["status"]) != 0
 

@@ -4,14 +4,16 @@ from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from functools import partial
 from importlib import import_module
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import typer
 from typer.core import TyperCommand
-from typer.models import CommandInfo
+from typer.models import CommandInfo, TyperInfo
 
 from shoalfs.cli.help import Command, Group
 from shoalfs.cli.output import add_json_flag
+
+_Info = TypeVar("_Info", CommandInfo, TyperInfo)
 
 SECTIONS: Final = {
     "For all users": {
@@ -141,6 +143,8 @@ def _imported(name: str, place: str, summary: str) -> Any:
 def _group(name: str, defined: typer.Typer, **settings: Any) -> Any:
     bare, parent = copy(defined), _new_app()
     bare.registered_commands, bare.registered_groups = [], []
+    if (callback := defined.registered_callback) is not None:
+        bare.registered_callback = _spread(callback)
     parent.add_typer(bare, name=name, cls=Group, **settings)
     group = _only_command(parent)
     own = {_name_of(one): partial(_command, one) for one in defined.registered_commands}
@@ -158,11 +162,21 @@ def _name_of(defined: CommandInfo) -> str:
 
 
 def _command(defined: CommandInfo) -> Any:
-    parent, defined = _new_app(), copy(defined)
+    parent, defined = _new_app(), _spread(defined)
     if defined.cls in (None, TyperCommand):
         defined.cls = Command
     parent.registered_commands.append(defined)
     return _only_command(parent)
+
+
+def _spread(defined: _Info) -> _Info:
+    """A copy, whose function has the options that select the cluster as parameters of its own."""
+    from shoalfs.cli.options import with_cluster_options  # `shoal --help` does not need what it imports
+
+    defined = copy(defined)
+    assert defined.callback is not None
+    defined.callback = with_cluster_options(defined.callback)
+    return defined
 
 
 def _new_app() -> typer.Typer:

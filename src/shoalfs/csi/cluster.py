@@ -26,17 +26,16 @@ CALL_S: Final = 50.0  # below the time after which the manifest's sidecars give 
 class Cluster:
     """The options of the command. They are resolved again for each call: a node may join while its mounter runs."""
 
-    mds: tuple[str, ...]
-    config: str | None
-    state: str | None
+    choice: connection.ClusterChoice
 
     def reach(self) -> connection.Reach:
         """Return how to reach the cluster as an operator. Raises UserError."""
-        return connection.locate(list(self.mds), self.config, self.state)
+        return self.choice.locate()
 
     def files(self, root: str = "") -> AbstractAsyncContextManager[AsyncClient]:
         """Connect a client whose paths begin at ``root``. Raises OSError."""
-        return connect_direct(self.mds or None, root=root, config=self.config, state=self.state, label="csi")
+        choice = self.choice
+        return connect_direct(choice.mds, root=root, config=choice.config, state=choice.state, label="csi")
 
     def operator(self) -> AbstractAsyncContextManager[connection.Operator]:
         return ungrouped(connection.connect(self.reach()))

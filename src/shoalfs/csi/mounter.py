@@ -136,7 +136,7 @@ class Mounter:
                 bind_mounts.unmount(point, lazy=is_dead)
                 if is_dead:
                     log.warning("%s: %s", point, unmounting.KILLED)
-                    end_session(mounted, self._cluster.state, self._cluster.config)
+                    end_session(mounted, self._cluster.choice.state, self._cluster.choice.config)
                     self._report_loss(point)
                     return m.Empty()  # its log stays, and says why
             if mounts.at(point) is None:

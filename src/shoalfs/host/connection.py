@@ -70,6 +70,23 @@ class Operator:
     leader: "LeaderFinder"
 
 
+@dataclass(frozen=True)
+class ClusterChoice:
+    """What the options --mds, --config and --state of a command say."""
+
+    mds: list[str] | None = None
+    config: str | None = None
+    state: str | None = None
+
+    @property
+    def is_named(self) -> bool:
+        return bool(self.mds or self.config or self.state)
+
+    def locate(self, mount: mountinfo.Mount | None = None) -> Reach:
+        """As :func:`locate`. ``mount`` contains the path that the command was given."""
+        return locate(self.mds, self.config, self.state, mount)
+
+
 def carriers_of(config: Config) -> "Carriers":
     """As :meth:`Reach.carriers`, for a process with this configuration."""
     net = config.net

@@ -1,6 +1,5 @@
 """The directory that a gateway serves: how it is named, and connecting to it."""
 
-from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 
@@ -8,7 +7,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.connect import Target, connect_direct, find_cluster
 from shoalfs.host import typed_paths
-from shoalfs.host.connection import locate
+from shoalfs.host.connection import ClusterChoice, locate
 from shoalfs.process.machine_files import MachineFiles
 
 
@@ -33,15 +32,15 @@ class ServedDirectory:
         return locate(list(cluster.nodes), self.config, self.state).machine
 
 
-def find(directory: str, mds: Sequence[str] | None, config: str | None, state: str | None) -> ServedDirectory:
+def find(directory: str, cluster: ClusterChoice) -> ServedDirectory:
     """Return the directory that a gateway is to serve.
 
-    ``directory`` is in a mount or, if it is in none, a path in the cluster that the other arguments name.
+    ``directory`` is in a mount or, if it is in none, a path in the cluster that ``cluster`` names.
     """
     try:
         found = typed_paths.read_path(directory)
     except UserError:  # a gateway also takes a relative path from the root
         found = typed_paths.read_path(typed_paths.SCHEME + directory)
     if found.mount is not None:
-        return ServedDirectory(directory, "", config, None)
-    return ServedDirectory(mds or None, found.path, config, state)
+        return ServedDirectory(directory, "", cluster.config, None)
+    return ServedDirectory(cluster.mds, found.path, cluster.config, cluster.state)

@@ -49,9 +49,10 @@ class ClusterPaths:
     unseen: tuple[TypedPath, ...] = ()
 
 
-def locate(paths: Sequence[str], config: str | None, state: str | None) -> ClusterPaths:
-    """The cluster of these paths; without any, the one that ``config`` or ``state`` names. Raises UserError,
+def locate(paths: Sequence[str], choice: connection.ClusterChoice) -> ClusterPaths:
+    """The cluster of these paths; without any, the one that ``choice`` names. Raises UserError,
     ConnectionError."""
+    config, state = choice.config, choice.state
     unseen: list[TypedPath] = []
     cluster_of = cache(lambda point: find_cluster(point, "", config, state)[0])
     read_directory = cache(typed_paths.read_path)  # a list may have a million files
@@ -90,10 +91,10 @@ async def opened(located: ClusterPaths) -> AsyncIterator[ConnectedCluster]:
 
 
 def with_cluster(
-    paths: Sequence[str], config: str | None, state: str | None, work: Callable[[ConnectedCluster], Awaitable[T]]
+    paths: Sequence[str], choice: connection.ClusterChoice, work: Callable[[ConnectedCluster], Awaitable[T]]
 ) -> T:
     """Run ``work`` with the cluster of these paths. Raises UserError, OSError, ShoalError."""
-    located = locate(paths, config, state)
+    located = locate(paths, choice)
 
     async def connected() -> T:
         async with opened(located) as cluster:

@@ -15,10 +15,10 @@ from shoalfs.chunkserver.cache.group import Group, new_group
 from shoalfs.chunkserver.client.cache_messages import CACHE_CLEAR, CACHE_STATUS, CacheStatus
 from shoalfs.chunkserver.client.cache_process import keep_running
 from shoalfs.chunkserver.client.node_cache import CachePaths
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.host import joined, processes
-from shoalfs.host.connection import Reach, call, carriers_of, locate
+from shoalfs.host.connection import Reach, call, carriers_of
 from shoalfs.host.mount_options import parse_options
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import daemon
@@ -75,17 +75,15 @@ def group(
 @app.command("run")
 def run(
     context: typer.Context,
+    cluster: ClusterOptions,
     options: Annotated[
         str, typer.Option("-o", metavar="OPTIONS", help="Mount options, such as cache=DIR,cache_size=SIZE.")
     ] = "",
     for_mounts: Annotated[bool, typer.Option("--for-mounts", help="Exit when no mount uses the cache.")] = False,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Run a cache server in the foreground. A mount starts its own: this is for machines with Python clients only."""
-    config = config or (None if mds else joined.default_config(StateDir(state)))
-    reach = locate(mds, config, state)
+    config = cluster.config or (None if cluster.mds else joined.default_config(StateDir(cluster.state)))
+    reach = cluster.locate()
     loaded = load(config, parse_options(options) | {"mount.mds": list(reach.mds)})
     if not loaded.mount.cache:
         raise UserError("cache run: no directory: add -o cache=DIR,cache_size=SIZE")

@@ -12,12 +12,12 @@ import typer
 from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.cli import readable
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed, period_s
+from shoalfs.cli.options import ClusterOptions, parsed, period_s
 from shoalfs.cli.output import Format, OutputOption, print_json, print_json_line, print_line
 from shoalfs.client import change_log
 from shoalfs.client.sync_client import Client, connect
 from shoalfs.host import typed_paths
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call
 from shoalfs.host.operator_calls import apply_new, ask_new
 from shoalfs.mds.messages import Op
 from shoalfs.mds.messages.change_log import GET_CHANGE_LOG, KEEP_BYTES_MIN, LogState, Phase, SetChangeLog
@@ -32,6 +32,7 @@ app = typer.Typer(rich_markup_mode=None)
 
 
 def changes(
+    cluster: ClusterOptions,
     directory: Annotated[
         str,
         typer.Argument(metavar="PATH", help=f"A path {typed_paths.HELP}. Default: the whole cluster."),
@@ -54,9 +55,6 @@ def changes(
         bool, typer.Option("--follow", "-f", help="Wait for more changes until Ctrl-C; PATH need not exist yet.")
     ] = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """List the creates, finished writes, renames, removals and changes of permissions below a directory, in their
     order. JSON has one object in each line; the last is of the kind `end`, and has the cursor for the next call."""
@@ -64,7 +62,11 @@ def changes(
     path = named.path if named.mount is None else directory
     with ExitStack() as stack:
         with typed_paths.naming_both_readings(named):
-            client = None if named.mount else stack.enter_context(connect(mds or None, config=config, state=state))
+            client = (
+                None
+                if named.mount
+                else stack.enter_context(connect(cluster.mds, config=cluster.config, state=cluster.state))
+            )
             found = _opened(path, start, client, arrived=arrived, follow=follow, may_skip=output is not Format.JSON)
             if found.is_missing and follow and named.is_bare and client is not None:
                 client.stat(named.path.split("/")[1])  # else a mount may be missing, and nothing would ever come
@@ -145,6 +147,7 @@ def _line(change: change_log.Change) -> str:
 
 @app.command()
 def on(
+    cluster: ClusterOptions,
     keep: Annotated[
         str | None, typer.Option(metavar="TIME", help="Drop changes that are older; default: as before, or 7d.")
     ] = None,
@@ -152,9 +155,6 @@ def on(
         str | None,
         typer.Option("--size", metavar="SIZE", help="Drop the oldest changes beyond it; default: as before, or 1GiB."),
     ] = None,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Turn the change log on, or set its retention. Returns when the names that exist are indexed."""
     keep_s = 0 if keep is None else period_s("--keep", keep, values.retention_s)
@@ -173,22 +173,20 @@ def on(
                 return found
             await trio.sleep(_POLL_S)
 
-    say(_described(call(locate(mds, config, state), turn_on)))
+    say(_described(call(cluster.locate(), turn_on)))
 
 
 @app.command()
-def off(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def off(cluster: ClusterOptions) -> None:
     """Turn the change log off, and drop it. All cursors become invalid."""
-    call(locate(mds, config, state), partial(apply_new, Op.SET_CHANGE_LOG, SetChangeLog()))
+    call(cluster.locate(), partial(apply_new, Op.SET_CHANGE_LOG, SetChangeLog()))
     say(_described(LogState()))
 
 
 @app.command()
-def status(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def status(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """Show whether the change log is on, its size, and how far it reaches back."""
-    found = call(locate(mds, config, state), partial(ask_new, GET_CHANGE_LOG))
+    found = call(cluster.locate(), partial(ask_new, GET_CHANGE_LOG))
     if output is Format.JSON:
         print_json(state_as_json(found))
     else:

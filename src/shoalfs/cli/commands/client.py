@@ -11,9 +11,9 @@ from typing import Annotated, Any, Final
 import typer
 
 from shoalfs.base.errors import PosixError, UserError
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_table
-from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.host.connection import Operator, Reach, call
 from shoalfs.host.typed_paths import SCHEME
 from shoalfs.mds.client import grants
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -51,6 +51,7 @@ ForceOption = Annotated[
 
 @app.command()
 def allow(
+    cluster: ClusterOptions,
     name: NameArgument,
     path: Annotated[
         str,
@@ -72,9 +73,6 @@ def allow(
     ] = None,
     force: ForceOption = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Grant a machine access to a directory, or change that grant. Once a machine has a grant, it can access only its
     granted directories. Mounts that a change affects first commit their writes, while their programs wait."""
@@ -94,11 +92,12 @@ def allow(
             urgency=Urgency.SOON if force else Urgency.HARMLESS,
         )
 
-    _change(locate(mds, config, state), name, f"--path {path}", give, output)
+    _change(cluster.locate(), name, f"--path {path}", give, output)
 
 
 @app.command()
 def revoke(
+    cluster: ClusterOptions,
     name: NameArgument,
     path: Annotated[
         str | None,
@@ -118,9 +117,6 @@ def revoke(
         bool, typer.Option("--now", help="Do not let the mounts commit: their last writes are lost.")
     ] = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Revoke grants, also for mounts that are using them; these first get a few seconds to commit their writes. A
     machine whose last grant is revoked can access nothing."""
@@ -137,37 +133,30 @@ def revoke(
             raise UserError(f"{name} has no grant for {path}: see `shoal client list`")
         return await grants.revoke(operator.leader, name, _from_root(path), urgency=urgency)
 
-    _change(locate(mds, config, state), name, "revoke", withdraw, output)
+    _change(cluster.locate(), name, "revoke", withdraw, output)
 
 
 @app.command()
 def enforce(
+    cluster: ClusterOptions,
     off: Annotated[
         bool, typer.Option("--off", help="Stop enforcing: clients without a grant can access everything again.")
     ] = False,
     force: ForceOption = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Enforce grants: clients without a grant can access nothing, and certificates without a role are refused."""
 
     async def switch(operator: Operator) -> GrantsChanged:
         return await grants.enforce(operator.leader, not off, Urgency.SOON if force else Urgency.HARMLESS)
 
-    _change(locate(mds, config, state), None, "enforce", switch, output)
+    _change(cluster.locate(), None, "enforce", switch, output)
 
 
 @app.command("list")
-def list_grants(
-    output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
-) -> None:
+def list_grants(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """List the grants of all machines."""
-    listing = call(locate(mds, config, state), lambda operator: grants.list_all(operator.leader))
+    listing = call(cluster.locate(), lambda operator: grants.list_all(operator.leader))
     if output is Format.JSON:
         print_json(as_json(listing))
     else:

@@ -27,12 +27,11 @@ from shoalfs.cli.cluster import (
 )
 from shoalfs.cli.cluster.installation import Installation, MachineOptions
 from shoalfs.cli.cluster.joining import check_cluster_name
-from shoalfs.cli.options import ConfigOption, MdsOption, parsed
-from shoalfs.cli.options import StateOption as UpStateOption
+from shoalfs.cli.options import ClusterOptions, ConfigOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_rows
 from shoalfs.cli.readable import date
 from shoalfs.host import joined
-from shoalfs.host.connection import call, locate
+from shoalfs.host.connection import ClusterChoice, call
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client import renewal
 from shoalfs.mds.messages.roster import check_name
@@ -98,6 +97,7 @@ StateOption = Annotated[
         help="State directory of the servers; default for root: /var/lib/shoalfs.",
     ),
 ]
+JoinedOptions = Annotated[ClusterChoice, {"config": ConfigOption, "state": StateOption}]
 MachineArgument = Annotated[
     str, typer.Argument(metavar="NODE", help="Name of the machine, from `shoal cluster cert list`.")
 ]
@@ -173,16 +173,15 @@ def join(
 
 @app.command("address")
 def set_addresses(
+    cluster: JoinedOptions,
     hosts: Annotated[
         list[str] | None,
         typer.Argument(metavar="[HOST]...", help="All IP addresses or DNS names of this machine, one for each port."),
     ] = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Print this machine's addresses, or replace them and restart its servers. The cluster knows a machine by its first
     address, so another first one moves it. A command that has failed can be repeated."""
-    local = _existing(config, state)
+    local = _existing(cluster)
     if hosts:
         readdressing.change(local, hosts)
     for host in readdressing.current(local):
@@ -190,10 +189,10 @@ def set_addresses(
 
 
 @app.command("add-metadata")
-def add_metadata(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
+def add_metadata(cluster: JoinedOptions, output: OutputOption = Format.TABLE) -> None:
     """Print the join commands that grow the metadata group to 3 nodes, or to 5, so that it survives one more failure.
     Run each command on a new machine, or on one that has joined as storage."""
-    local = _existing(config, state)
+    local = _existing(cluster)
     nodes = _voting_nodes(local)
     missing = 1 + nodes % 2
     say(
@@ -203,21 +202,19 @@ def add_metadata(output: OutputOption = Format.TABLE, config: ConfigOption = Non
 
 
 @app.command()
-def remove(node: MachineArgument, config: ConfigOption = None, state: StateOption = None) -> None:
+def remove(cluster: JoinedOptions, node: MachineArgument) -> None:
     """Remove a machine from the cluster, whether or not it is running. This waits until its data has moved to other
     machines, removes its metadata node, and revokes its certificate."""
-    machine = trio.run(operating.remove, _existing(config, state), node)
+    machine = trio.run(operating.remove, _existing(cluster), node)
     keys = "; until then it still has the key of the certificate authority" if machine.role == Role.METADATA else ""
     say(f"{node} was removed: run `shoal cluster leave` there{keys}")
 
 
 @app.command()
-def readmit(
-    node: MachineArgument, output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def readmit(cluster: JoinedOptions, node: MachineArgument, output: OutputOption = Format.TABLE) -> None:
     """Print the command with which a reinstalled machine joins again, with the data on its disks. This revokes its old
     certificate and removes its old metadata node."""
-    local = _existing(config, state)
+    local = _existing(cluster)
     if node == operating.own_machine(local):
         raise UserError(f"{node} is this machine: run this on another metadata or operator machine")
     machine = trio.run(partial(operating.remove, local, node, keeps_targets=True))
@@ -228,6 +225,7 @@ def readmit(
 
 @app.command()
 def restore(
+    cluster: JoinedOptions,
     dump: Annotated[
         str | None,
         typer.Argument(metavar="FILE", help="Output of `shoal dump`, or a periodic dump; -: standard input."),
@@ -235,14 +233,12 @@ def restore(
     rejoin: Annotated[
         bool, typer.Option("--rejoin", help="Copy the metadata from the machine that was restored, instead of FILE.")
     ] = False,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Restore the metadata from a dump, and start this machine's servers. First stop all metadata machines; then run
     this with FILE on one, and with --rejoin on the others. The previous metadata is kept in a subdirectory."""
     if rejoin == (dump is not None):
         raise UserError("restore: name a FILE on the first metadata machine, or give --rejoin on the others")
-    local = _existing(config, state)
+    local = _existing(cluster)
     if dump is None:
         restoring.rejoin(local)
         return
@@ -254,6 +250,7 @@ def restore(
 
 @app.command()
 def leave(
+    cluster: JoinedOptions,
     purge: Annotated[bool, typer.Option("--purge", help="Also delete this machine's metadata and chunks.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --purge: do not ask for confirmation.")] = False,
     force: Annotated[
@@ -264,15 +261,13 @@ def leave(
             "changes. The certificate is not revoked.",
         ),
     ] = False,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Remove a cluster's mounts, services, keys and configuration from this machine, and revoke its certificate. If the
     machine runs servers, remove it with `shoal cluster remove` first."""
-    if config is None and not joined.configs() and (left := leaving.drop_half_joined()):
+    if cluster.config is None and not joined.configs() and (left := leaving.drop_half_joined()):
         say(f"removed {', '.join(left)}, left over from an unfinished join")
         return
-    local = _existing(config, state)
+    local = _existing(cluster)
     if purge and not yes:
         if not sys.stdin.isatty():
             raise UserError(f"--purge: deletes this machine's data of cluster {local.name}: add --yes to confirm")
@@ -281,10 +276,10 @@ def leave(
 
 
 @app.command()
-def start(config: ConfigOption = None, state: StateOption = None) -> None:
+def start(cluster: JoinedOptions) -> None:
     """Start this machine's servers if they are not running, and install their services if those are missing. Without
     systemd, run this after each reboot."""
-    local = _existing(config, state)
+    local = _existing(cluster)
     restoring.check_has_metadata(local)
     if not local.services.is_installed(local.kinds()):
         local.install()
@@ -292,9 +287,9 @@ def start(config: ConfigOption = None, state: StateOption = None) -> None:
 
 
 @app.command()
-def stop(config: ConfigOption = None, state: StateOption = None) -> None:
+def stop(cluster: JoinedOptions) -> None:
     """Stop this machine's servers. The machine remains a member, and its mounts stay mounted."""
-    local = _existing(config, state)
+    local = _existing(cluster)
     local.services.stop(local.kinds())
 
 
@@ -305,6 +300,7 @@ app.add_typer(upgrade_app, name="upgrade")
 
 @token_app.command("create")
 def create_token(
+    cluster: JoinedOptions,
     role: Annotated[
         Role,
         typer.Argument(
@@ -323,8 +319,6 @@ def create_token(
         ),
     ] = None,
     output: OutputOption = Format.TABLE,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Create a token, and print the command with which one machine joins. The token is a secret, and is shown only
     once."""
@@ -332,47 +326,44 @@ def create_token(
         bound = "" if name is None else check_name(name)
     except ValueError as error:
         raise UserError(f"--name: {error}") from error
-    local = _existing(config, state)
+    local = _existing(cluster)
     _print_joins(local, role, life, 1, output, bound)
     if role is Role.CLIENT and (warning := trio.run(operating.full_access_warning, local, bound)):
         say(warning)
 
 
 @token_app.command("list")
-def list_tokens(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
+def list_tokens(cluster: JoinedOptions, output: OutputOption = Format.TABLE) -> None:
     """List the tokens that are still valid."""
-    rows = operating.token_rows(trio.run(operating.roster_and_status, _existing(config, state))[0])
+    rows = operating.token_rows(trio.run(operating.roster_and_status, _existing(cluster))[0])
     print_rows(output, rows, {"id": "token", "role": "role", "expires_ns": "expires"})
 
 
 @token_app.command("revoke")
 def revoke_token(
+    cluster: JoinedOptions,
     token: Annotated[
         str, typer.Argument(metavar="ID", help="Token id from `shoal cluster token list`, or the whole token.")
     ],
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Revoke a token."""
     ident = join_token.parse(token).id if "-" in token else token
-    trio.run(operating.revoke_token, _existing(config, state), ident)
+    trio.run(operating.revoke_token, _existing(cluster), ident)
     say(f"token {ident} was revoked")
 
 
 @cert_app.command("list")
-def list_certificates(
-    output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def list_certificates(cluster: JoinedOptions, output: OutputOption = Format.TABLE) -> None:
     """List all machines, with their roles and the expiry dates of their certificates."""
-    rows = operating.certificate_rows(trio.run(operating.roster_and_status, _existing(config, state))[0])
+    rows = operating.certificate_rows(trio.run(operating.roster_and_status, _existing(cluster))[0])
     titles = {"name": "machine", "role": "role", "address": "address", "state": "certificate", "ends_ns": "ends"}
     print_rows(output, rows, titles)
 
 
 @cert_app.command("renew")
-def renew_certificate(config: ConfigOption = None, state: StateOption = None) -> None:
+def renew_certificate(cluster: JoinedOptions) -> None:
     """Renew this machine's certificate now, even if it has expired. Servers and mounts renew it automatically."""
-    files = _existing(config, state).files
+    files = _existing(cluster).files
     trio.run(renewal.check_clock, files)
     trio.run(renewal.note_nodes, files)
     renewed = trio.run(renewal.renew, files)
@@ -380,23 +371,21 @@ def renew_certificate(config: ConfigOption = None, state: StateOption = None) ->
 
 
 @cert_app.command("revoke")
-def revoke_certificate(node: MachineArgument, config: ConfigOption = None, state: StateOption = None) -> None:
+def revoke_certificate(cluster: JoinedOptions, node: MachineArgument) -> None:
     """Revoke a machine's certificate. Within seconds all servers close its connections and refuse new ones."""
-    trio.run(operating.revoke_certificate, _existing(config, state), node)
+    trio.run(operating.revoke_certificate, _existing(cluster), node)
     say(f"the certificate of {node} was revoked")
 
 
 @app.command("cleartext")
 def set_cleartext(
+    cluster: ClusterOptions,
     networks: Annotated[
         list[str] | None,
         typer.Argument(metavar="[NETWORK]...", help="Trusted network, such as 10.1.0.0/16. Replaces the earlier ones."),
     ] = None,
     off: Annotated[bool, typer.Option("--off", help="Encrypt everywhere again, also on open connections.")] = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: UpStateOption = None,
 ) -> None:
     """Send file data without encryption within trusted networks, which saves processor time. Whoever can see their
     packets can read that data, and whoever can change them can read and forge any file's data. Without arguments,
@@ -407,29 +396,27 @@ def set_cleartext(
         wanted = ip_networks.checked(networks or ()) if off or networks else None
     except ValueError as error:
         raise UserError(str(error)) from error
-    setting = call(locate(mds, config, state), partial(cleartext.change, wanted))
+    setting = call(cluster.locate(), partial(cleartext.change, wanted))
     (print_json if output is Format.JSON else cleartext.show)(setting)
 
 
 @upgrade_app.command("status")
-def upgrade_status(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None
-) -> None:
+def upgrade_status(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """Show the version of the cluster and of its servers and clients, and what `finish` still waits for."""
-    versions = upgrading.as_json(call(locate(mds, config, state), partial(upgrading.ask, finish=False)))
+    versions = upgrading.as_json(call(cluster.locate(), partial(upgrading.ask, finish=False)))
     (print_json if output is Format.JSON else upgrading.show)(versions)
 
 
 @upgrade_app.command("finish")
-def finish_upgrade(mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None) -> None:
+def finish_upgrade(cluster: ClusterOptions) -> None:
     """Enable the features of the new release. Refused until all servers and clients run it. Afterwards they cannot be
     downgraded."""
-    found = call(locate(mds, config, state), partial(upgrading.ask, finish=True))
+    found = call(cluster.locate(), partial(upgrading.ask, finish=True))
     say(f"the cluster has version {found.cluster_version}, with all its features")
 
 
-def _existing(config: str | None, state: str | None) -> Installation:
-    return Installation.existing(config, StateDir(state))
+def _existing(cluster: ClusterChoice) -> Installation:
+    return Installation.existing(cluster.config, StateDir(cluster.state))
 
 
 def _voting_nodes(local: Installation) -> int:

@@ -14,7 +14,7 @@ from typing import Annotated, Final
 import typer
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, seconds_option
+from shoalfs.cli.options import ClusterOptions, FileOptions, seconds_option
 from shoalfs.csi import volume_ids
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import daemon
@@ -47,6 +47,7 @@ class Role(enum.StrEnum):
 @app.command()
 def serve(
     context: typer.Context,
+    cluster: ClusterOptions,
     endpoint: Annotated[
         str, typer.Option(envvar="CSI_ENDPOINT", metavar="unix:///PATH", help="Socket on which the driver listens.")
     ],
@@ -63,9 +64,6 @@ def serve(
     ] = None,
     root: RootOption = ROOT,
     name: NameOption = NAME,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Serve the Container Storage Interface, until interrupted. Volumes stay mounted when the driver exits."""
     path, mounter = _socket("--endpoint", endpoint), mounter and _socket("--mounter", mounter)
@@ -79,7 +77,7 @@ def serve(
     from shoalfs.csi.controller import Controller
     from shoalfs.mds.client.machine_upkeep import with_upkeep
 
-    where = Cluster(tuple(mds or ()), config, state)
+    where = Cluster(cluster)
     machine = None if role is Role.NODE and mounter else where.reach().machine
     own_node = node_id if role is Role.ALL and not mounter else None
     gives_grants = machine is not None
@@ -91,10 +89,8 @@ def serve(
 @app.command("mounter")
 def run_mounter(
     context: typer.Context,
+    cluster: ClusterOptions,
     endpoint: Annotated[str, typer.Argument(metavar="unix:///PATH", help="Socket on which the mounter listens.")],
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Run a node's mounts for the driver, outside of the driver's container. When interrupted, it keeps serving until
     the last volume is unstaged. If another mounter has the socket, it waits for that one to exit."""
@@ -103,7 +99,7 @@ def run_mounter(
     from shoalfs.csi import service
     from shoalfs.csi.cluster import Cluster
 
-    daemon.run(partial(service.run_mounter, path, Cluster(tuple(mds or ()), config, state)), context.obj)
+    daemon.run(partial(service.run_mounter, path, Cluster(cluster)), context.obj)
 
 
 @app.command()
@@ -145,10 +141,9 @@ def manifest(
 
 @app.command("add-nodes")
 def add_nodes(
+    cluster: FileOptions,
     wait_s: Annotated[float, seconds_option("--wait", 0, 86_400, "Seconds to wait for the mounters' pods.")] = 300.0,
     name: NameOption = NAME,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Join all new Kubernetes nodes to the cluster. Nodes that have already joined are not changed. It needs
     kubectl and an operator's keys."""
@@ -156,7 +151,7 @@ def add_nodes(
     from shoalfs.cli.kubernetes import nodes
 
     _check_name(name)
-    nodes.add_nodes(Installation.existing(config, StateDir(state)), name, wait_s)
+    nodes.add_nodes(Installation.existing(cluster.config, StateDir(cluster.state)), name, wait_s)
 
 
 @app.command()

@@ -20,11 +20,10 @@ from shoalfs.base import values
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.commands import mount as mount_command
 from shoalfs.cli.options import (
-    ConfigOption,
     CredentialsOption,
     EndpointOption,
+    FileOptions,
     RegionOption,
-    StateOption,
     parsed,
 )
 from shoalfs.cli.output import Format, OutputOption, print_json, print_json_list, print_line, print_rows
@@ -41,6 +40,7 @@ from shoalfs.client.mounted.system_calls import closed_after, syncfs
 from shoalfs.client.private_copies import permissions_of
 from shoalfs.client.transfer.places import Access
 from shoalfs.host import mountinfo, mountpoint, shutdown_order, typed_paths
+from shoalfs.host.connection import ClusterChoice
 from shoalfs.host.mount_options import parse_options
 from shoalfs.host.usable_mounts import MOUNT_ENV
 from shoalfs.process import umask
@@ -78,11 +78,9 @@ def _parse(text: str) -> Reference:
         raise UserError(f"dataset: {error}") from None
 
 
-def _run(
-    config: str | None, state: str | None, work: Callable[[AsyncClient], Awaitable[T]], target: Target = None
-) -> T:
+def _run(cluster: ClusterChoice, work: Callable[[AsyncClient], Awaitable[T]], target: Target = None) -> T:
     async def connected() -> T:
-        async with connect_async(target, config=config, state=state, label="dataset") as client:
+        async with connect_async(target, config=cluster.config, state=cluster.state, label="dataset") as client:
             return await work(client)
 
     writes = logging.getLogger("shoal.fs.file_data")
@@ -92,14 +90,14 @@ def _run(
         return trio.run(connected)
 
 
-def _with_image(version: str, config: str | None, state: str | None, work: Callable[[Image], Awaitable[T]]) -> T:
+def _with_image(version: str, cluster: ClusterChoice, work: Callable[[Image], Awaitable[T]]) -> T:
     reference = _parse(version)
 
     async def opened(client: AsyncClient) -> T:
         async with open_image(client, reference, needs_seal=False) as image:
             return await work(image)
 
-    return _run(config, state, opened)
+    return _run(cluster, opened)
 
 
 async def _warn_of_links(image: Image) -> None:
@@ -111,6 +109,7 @@ async def _warn_of_links(image: Image) -> None:
 
 @app.command("create")
 def create(
+    cluster: FileOptions,
     version: Annotated[str, typer.Argument(metavar="NAME:TAG", help="The data set, and a tag for the new version.")],
     places: SourcesArgument,
     base: Annotated[
@@ -127,8 +126,6 @@ def create(
     endpoint: EndpointOption = None,
     region: RegionOption = None,
     credentials_file: CredentialsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Freeze files as a version that can never change, and print its NAME@DIGEST. Several sources are merged."""
     reference, older = _parse(version), None if base is None else _parse(base)
@@ -161,9 +158,9 @@ def create(
         return written
 
     mounted = mountinfo.mount_of(os.path.realpath(places[0]), mountinfo.mounts()) if os.path.isdir(places[0]) else None
-    is_named = config or state or os.environ.get(MOUNT_ENV)
+    is_named = cluster.is_named or os.environ.get(MOUNT_ENV)
     gc.set_threshold(_YOUNG_OBJECTS)
-    written = _run(config, state, work, mounted.mds if mounted and mounted.is_shoal and not is_named else None)
+    written = _run(cluster, work, mounted.mds if mounted and mounted.is_shoal and not is_named else None)
     stored = f"{size(written.header.new_bytes)} new" if written.is_new else "this version existed already"
     say(f"{reference}: {written.header.files} files, {size(written.header.size_bytes)}; {stored}")
     if written.is_private:
@@ -173,13 +170,12 @@ def create(
 
 @app.command("list")
 def list_versions(
+    cluster: FileOptions,
     name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="A data set; default: all in /frozen.")] = None,
     output: OutputOption = Format.TABLE,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """List versions, the oldest first. "new" is what a version does not share with the one before."""
-    listed = _run(config, state, partial(catalog.versions, dataset=_parse(name)) if name else catalog.all_versions)
+    listed = _run(cluster, partial(catalog.versions, dataset=_parse(name)) if name else catalog.all_versions)
     rows = [dataclasses.asdict(one) for one in listed]
     if output is Format.TABLE:
         rows = [row | {"tags": ", ".join(row["tags"]), "digest": f"@{row['digest'][:SHORT]}"} for row in rows]
@@ -188,11 +184,10 @@ def list_versions(
 
 @app.command("show")
 def show(
+    cluster: FileOptions,
     version: VersionArgument,
     files: Annotated[bool, typer.Option("--files", help="Print the SHA-256 and path of each file instead.")] = False,
     output: OutputOption = Format.TABLE,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Show a version's digest, tags and size."""
 
@@ -204,13 +199,13 @@ def show(
         raise UserError(f"dataset show: {version}: its image was removed: see `shoal trash list`")
 
     if files:
-        manifest = _with_image(version, config, state, _manifest)
+        manifest = _with_image(version, cluster, _manifest)
         regular = (number for number in manifest.numbers if stat.S_ISREG(manifest.row(number).mode))
         _print_paths(output, "sha256", ((manifest.row(one).sha256.hex(), manifest.path(one)) for one in regular))
     elif output is Format.JSON:
-        print_json(_run(config, state, describe))
+        print_json(_run(cluster, describe))
     else:
-        for key, value in _run(config, state, describe).items():
+        for key, value in _run(cluster, describe).items():
             if value != "":
                 print_line(f"{_TITLES.get(key, key):8} {cell(key, ', '.join(value) if key == 'tags' else value)}")
 
@@ -229,14 +224,13 @@ def _print_paths(output: Format, key: str, rows: Iterable[tuple[str, bytes]]) ->
 
 @app.command("diff")
 def diff(
+    cluster: FileOptions,
     old: Annotated[str, typer.Argument(metavar="OLD", help="NAME:TAG or NAME@DIGEST.")],
     new: Annotated[str, typer.Argument(metavar="NEW", help="The version to compare it with.")],
     output: OutputOption = Format.TABLE,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """List the paths that were added, removed or changed, with exit code 1 if there are any."""
-    before, after = (_with_image(version, config, state, _manifest) for version in (old, new))
+    before, after = (_with_image(version, cluster, _manifest) for version in (old, new))
     _print_paths(output, "change", differences(before, after))
     if before.header.digest != after.header.digest:
         raise typer.Exit(1)
@@ -244,11 +238,10 @@ def diff(
 
 @app.command("tag")
 def tag_version(
+    cluster: FileOptions,
     version: VersionArgument,
     tag: Annotated[str, typer.Argument(metavar="TAG", help="The new tag, such as stable.")],
     move: MoveOption = False,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Give a version another tag. Programs that have opened or mounted a version keep it."""
     reference = _parse(version)
@@ -259,11 +252,11 @@ def tag_version(
         await catalog.set_tag(client, found, tagged.tag, move=move)
         say(f"{tagged} is {found}")
 
-    _run(config, state, work)
+    _run(cluster, work)
 
 
 @app.command("verify")
-def verify(version: VersionArgument, config: ConfigOption = None, state: StateOption = None) -> None:
+def verify(cluster: FileOptions, version: VersionArgument) -> None:
     """Read a version, and compare every file with its SHA-256. Prints the damaged ones, with exit code 1."""
     count = 0
 
@@ -281,7 +274,7 @@ def verify(version: VersionArgument, config: ConfigOption = None, state: StateOp
                 say(f"{version} is a plain copy: run `shoal dataset seal {version}` before programs use it")
         return image.manifest.header.files
 
-    files = _with_image(version, config, state, work)
+    files = _with_image(version, cluster, work)
     if count:
         raise ShoalError(
             f"{version}: {count} files are damaged: run `shoal fsck`, or remove it and create it with --full"
@@ -291,12 +284,11 @@ def verify(version: VersionArgument, config: ConfigOption = None, state: StateOp
 
 @app.command("seal")
 def seal(
+    cluster: FileOptions,
     names: Annotated[
         list[str] | None,
         typer.Argument(metavar="[NAME...]", help="Data sets or single versions; default: all in /frozen."),
     ] = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Verify versions that were restored from a backup or copied as files, and make them usable again."""
     from shoalfs.client.datasets.sealing import seal_copy
@@ -318,7 +310,7 @@ def seal(
                 failed += 1
         return failed
 
-    if _run(config, state, work):
+    if _run(cluster, work):
         raise typer.Exit(1)
 
 
@@ -333,13 +325,12 @@ async def _versions_of(client: AsyncClient, reference: Reference | None) -> list
 
 @app.command("export")
 def export_version(
+    cluster: FileOptions,
     version: VersionArgument,
     target: Annotated[
         str,
         typer.Argument(metavar="TARGET", help='A new directory, a new FILE.tar, or "-" for tar on standard output.'),
     ],
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Copy the files of a version out, and verify them. TARGET appears when it is complete."""
     from shoalfs.client.datasets import export
@@ -374,10 +365,10 @@ def export_version(
                 await export.to_directory(image, staged, meter.advance, allowed)
 
     if target == "-":
-        _run(config, state, partial(work, ""))
+        _run(cluster, partial(work, ""))
         return
     with tempfile.TemporaryDirectory(prefix=".export-", dir=os.path.dirname(os.path.abspath(target))) as hidden:
-        _run(config, state, partial(work, f"{hidden}/new"))
+        _run(cluster, partial(work, f"{hidden}/new"))
         _sync(f"{hidden}/new")
         os.rename(f"{hidden}/new", target)
         _sync(hidden)
@@ -390,15 +381,16 @@ def _sync(path: str) -> None:
 
 
 @app.command("remove")
-def remove(version: VersionArgument, config: ConfigOption = None, state: StateOption = None) -> None:
+def remove(cluster: FileOptions, version: VersionArgument) -> None:
     """Remove a tag, and its version unless that has another; or, by digest, a version with all its tags."""
-    is_gone = _run(config, state, partial(catalog.remove, reference=_parse(version)))
+    is_gone = _run(cluster, partial(catalog.remove, reference=_parse(version)))
     say(f"removed {version}" if is_gone else f"removed the tag {version}; the version has other tags")
 
 
 @app.command("mount")
 def mount(
     context: typer.Context,
+    cluster: FileOptions,
     version: VersionArgument,
     mnt: Annotated[str, typer.Argument(metavar="MNT", help="An empty directory outside of any shoalfs mount.")],
     source: Annotated[
@@ -415,8 +407,6 @@ def mount(
     ] = False,
     wait_s: mount_command.WaitOption = 30.0,
     mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Mount a version read-only; the kernel answers lookups and opens itself. Needs root. umount(8) ends it."""
     from shoalfs.client.datasets import mounting
@@ -428,18 +418,20 @@ def mount(
         raise UserError(f"dataset mount: {point}: in a shoalfs mount, which would detach it: name another directory")
     # The cluster is mounted there until the image is open. Detached, that mount lasts as long as the image is in use.
     options = f"{options},ro,subdir=".lstrip(",")
-    mount_command.mount(context, [*filter(None, [source]), point], True, wait_s, options, config, state, mkdir)
+    mount_command.mount(
+        context, [*filter(None, [source]), point], True, wait_s, options, cluster.config, cluster.state, mkdir
+    )
     try:
-        cluster = mountinfo.mounted_at(point, mountinfo.mounts())
-        assert cluster is not None
-        found, image = mounting.open_checked(cluster, reference, for_all=mounting.is_open_to_all(point))
+        mounted = mountinfo.mounted_at(point, mountinfo.mounts())
+        assert mounted is not None
+        found, image = mounting.open_checked(mounted, reference, for_all=mounting.is_open_to_all(point))
     finally:
         mountpoint.unmount(point, lazy=True)
     with closed_after(image):
         if preload:
             with Meter("preloading", BYTES, os.fstat(image).st_blocks * 512) as meter:
                 mounting.preload(image, meter.advance)
-        mounting.mount_image(image, found, point, cluster, direct=not preload, o_direct=o_direct)
+        mounting.mount_image(image, found, point, mounted, direct=not preload, o_direct=o_direct)
         if not preload and parse_options(options).keys().isdisjoint({"mount.cache_bytes", "mount.memory"}):
             mounting.load_neighbours(image, point)
     shutdown_order.register(point)
@@ -448,6 +440,7 @@ def mount(
 
 @app.command("mirror")
 def mirror_versions(
+    cluster: FileOptions,
     names: Annotated[
         list[str], typer.Argument(metavar="NAME...", help="Data sets with all their tags, or single versions.")
     ],
@@ -461,8 +454,6 @@ def mirror_versions(
         str | None,
         typer.Option("--every", metavar="TIME", help="Keep running, with this polling interval, such as 1m."),
     ] = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Copy versions from another cluster to this one. Only files that differ are sent, an interrupted copy goes on, and
     a tag moves when its version is complete. Nothing is removed."""
@@ -486,7 +477,7 @@ def mirror_versions(
     while True:
         for reference in references:
             try:
-                _run(config, state, partial(work, reference))
+                _run(cluster, partial(work, reference))
             except OSError as error:
                 if pause_s is None:
                     raise

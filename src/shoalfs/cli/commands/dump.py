@@ -8,25 +8,23 @@ from typing import Annotated, BinaryIO
 import typer
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.readable import size
 from shoalfs.host import typed_paths
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call
 from shoalfs.mds.messages import OPEN_DUMP, READ_DUMP, OpenDump, ReadDump
 from shoalfs.process.new_file import new_file
 from shoalfs.process.progress import BYTES, Meter, say
 
 
 def dump(
+    cluster: ClusterOptions,
     file: Annotated[str, typer.Argument(metavar="FILE", help="File to write; -: standard output.")],
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Back up all metadata: names, attributes, small files, and where the chunks of large files are. `shoal load`
     restores it. FILE appears when it is complete and on disk."""
     typed_paths.check_local(file)
-    reach = locate(mds, config, state)
+    reach = cluster.locate()
     if file == "-":
         call(reach, partial(fetch, into=sys.stdout.buffer))
         return

@@ -31,7 +31,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import Method
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, BucketSurveyed, SurveyBucket
 from shoalfs.chunkserver.client.messages import LIST, VERIFY, ListChunks, VerifiedChunk, VerifyChunks
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, seconds_option
+from shoalfs.cli.options import ClusterOptions, seconds_option
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.readable import size
 from shoalfs.cli.reports import fsck_findings as judging
@@ -46,7 +46,7 @@ from shoalfs.cli.reports.fsck_findings import (
     unreachable,
     with_paths,
 )
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call
 from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds.messages import (
     CLASSIFY_CHUNKS,
@@ -123,20 +123,18 @@ app = typer.Typer(rich_markup_mode=None)
 @app.callback(invoke_without_command=True)
 def fsck(
     context: typer.Context,
+    cluster: ClusterOptions,
     deep: Annotated[bool, typer.Option("--deep", help="Also read all data and verify its checksums.")] = False,
     grace_s: Annotated[
         float,
         seconds_option("--grace", 0, 1e12, "Seconds before an unreferenced chunk is reported."),
     ] = GARBAGE_GRACE_MS_DEFAULT // 1000,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Check the filesystem while it is in use. Exit code 0 if it is clean, 1 if anything was found."""
     if context.invoked_subcommand is not None:
         return
-    report = call(locate(mds, config, state), partial(check, deep=deep, grace_ms=round(grace_s * 1000)))
+    report = call(cluster.locate(), partial(check, deep=deep, grace_ms=round(grace_s * 1000)))
     if output is Format.JSON:
         print_json(report.as_json())
     else:

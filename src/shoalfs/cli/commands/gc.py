@@ -8,9 +8,9 @@ import typer
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, DELETION_DELAY_MS, REQUEST_TIMEOUT_MS_MAX, TRASH_YIELDS_PERCENT
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, SurveyBucket
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.mds.messages import NOW, OBJECT_STORE, MdsStatus, Op, Target, TargetState, Upkeep
 from shoalfs.process.progress import say
@@ -19,11 +19,9 @@ app = typer.Typer(rich_markup_mode=None)
 
 
 @app.command()
-def status(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def status(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """Show how many chunks wait for deletion, and whether that is delayed or suspended. Exit code 1 if suspended."""
-    found = describe(asked := call(locate(mds, config, state), ask_status))
+    found = describe(asked := call(cluster.locate(), ask_status))
     if output is Format.JSON:
         print_json(found)
     else:
@@ -44,38 +42,34 @@ def status(
 
 @app.command()
 def hold(
+    cluster: ClusterOptions,
     reason: Annotated[str, typer.Option(help="Reason, which `shoal status` shows.")] = "requested by an operator",
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Suspend the deletion of chunks until `release`. Files can still be removed, but their space is not freed."""
     request = Upkeep(deletions_held=True, held_reason=" ".join(reason.split()))  # one line wherever it is shown
-    call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+    call(cluster.locate(), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     say("no chunk is deleted until `shoal gc release`")
 
 
 @app.command()
-def release(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def release(cluster: ClusterOptions) -> None:
     """Resume the deletion of chunks. Chunks that are already waiting no longer count towards the mass-deletion
     limit."""
     request = Upkeep(deletions_held=False, deletions_released_ns=NOW)
-    call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+    call(cluster.locate(), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     say("deletion of unreferenced chunks is resumed")
 
 
 @app.command()
 def now(
+    cluster: ClusterOptions,
     forget_dump: Annotated[
         bool, typer.Option("--forget-dump", help="Also delete what the last `shoal dump` needs to restore files.")
     ] = False,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Delete unreferenced chunks now, without the grace period, and orphan objects in object stores. Files in the trash
     are not affected, nor are the chunks that compaction or a move has replaced since a recent dump."""
-    reach = locate(mds, config, state)
+    reach = cluster.locate()
     found = call(reach, ask_status)
     if found.upkeep.deletions_held:
         raise UserError(f"deletion is suspended: {found.upkeep.held_reason}: to resume it, run `shoal gc release`")
@@ -113,15 +107,13 @@ async def _clear_bucket(target: Target, operator: Operator) -> str:
 
 @app.command()
 def brake(
+    cluster: ClusterOptions,
     percent: Annotated[int, typer.Argument(min=1, max=100, help="Percentage of all chunks; 100: no limit.")],
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Set the mass-deletion limit. If a larger share of all chunks, by number or by size, waits for deletion, they are
     kept for a day, unless space is short."""
     request = Upkeep(brake_percent=percent)
-    call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+    call(cluster.locate(), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     say(f"mass-deletion limit: {percent} % of all chunks")
 
 

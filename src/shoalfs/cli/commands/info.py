@@ -11,12 +11,12 @@ import typer
 from shoalfs.base.errors import PosixError, UserError
 from shoalfs.base.ids import chunk_pg
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_table
 from shoalfs.cli.readable import size
 from shoalfs.host import mount_attributes as attributes
 from shoalfs.host import typed_paths, usable_mounts
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call
 from shoalfs.host.mount_attributes import Described
 from shoalfs.mds.messages import (
     GET_EXTENTS,
@@ -53,11 +53,9 @@ class StoredFile:
 
 
 def info(
+    cluster: ClusterOptions,
     path: Annotated[str, typer.Argument(metavar="PATH", help=f"A path {typed_paths.HELP}.")],
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Show the inode of a path, its extents, and the targets that store them. A symlink is not followed. Users who
     are not operators see everything except the extents."""
@@ -65,10 +63,10 @@ def info(
     mount, inside = found.mount, found.path
     try:
         with typed_paths.naming_both_readings(found):
-            stored = call(locate(mds, config, state, mount), lambda operator: ask(operator, os.fsencode(inside)))
+            stored = call(cluster.locate(mount), lambda operator: ask(operator, os.fsencode(inside)))
         exact = as_json(path, stored)
     except Exception as error:
-        if mds or config or state or mount is None or not usable_mounts.may_answer(error, mount):
+        if cluster.is_named or mount is None or not usable_mounts.may_answer(error, mount):
             raise
         exact = _ask_mount(found.local) | {"path": path}
     if output is Format.JSON:

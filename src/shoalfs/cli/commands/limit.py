@@ -9,10 +9,10 @@ import typer
 from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.base.job_names import ALL_OF_USER, NAME, all_of_user, client_of
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
+from shoalfs.cli.options import ClusterOptions, parsed
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.readable import limit_name, size
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call
 from shoalfs.host.operator_calls import apply_new, ask_new, ask_status
 from shoalfs.mds.messages import Op
 from shoalfs.mds.messages.jobs import BYTES_PER_S_MIN, LIST_JOBS, RATE_MAX, JobListing, Limit
@@ -29,6 +29,7 @@ NameArgument = Annotated[str, typer.Argument(metavar="NAME", help=f"{_KINDS}.")]
 
 @app.command("set")
 def set_(
+    cluster: ClusterOptions,
     name: NameArgument,
     rate: Annotated[
         str | None, typer.Option("--bytes", metavar="SIZE", help="Bytes read and written a second; none: any.")
@@ -37,9 +38,6 @@ def set_(
         str | None,
         typer.Option(metavar="N", help="Changes of names and attributes, and fsyncs, a second; none: any."),
     ] = None,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Cap a job over all its machines, all jobs of a user, or all programs of one client machine. They wait, and get no
     error. A rate that is not given stays as it is."""
@@ -70,11 +68,11 @@ def set_(
         if request.name not in known:
             say(f"{name} is not active now: check its name with `shoal top --jobs` or `shoal session list`")
 
-    call(locate(mds, config, state), work)
+    call(cluster.locate(), work)
 
 
 @app.command()
-def remove(name: NameArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def remove(cluster: ClusterOptions, name: NameArgument) -> None:
     """Remove a limit."""
     request = Limit(_checked(name), 0, 0)
 
@@ -83,16 +81,14 @@ def remove(name: NameArgument, mds: MdsOption = None, config: ConfigOption = Non
             raise UserError(f"limit remove {name}: there is no such limit: see `shoal limit list`")
         await apply_new(Op.SET_LIMIT, request, operator)
 
-    call(locate(mds, config, state), work)
+    call(cluster.locate(), work)
     say(described(request))
 
 
 @app.command("list")
-def list_(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def list_(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """List the limits, and whether each makes calls wait now."""
-    print_rows(output, as_rows(call(locate(mds, config, state), partial(ask_new, LIST_JOBS))), TITLES)
+    print_rows(output, as_rows(call(cluster.locate(), partial(ask_new, LIST_JOBS))), TITLES)
 
 
 def as_rows(found: JobListing) -> list[dict[str, object]]:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from shoalfs.cli.cluster import shipped
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, seconds_option
+from shoalfs.cli.options import ClusterOptions, ConfigOption, seconds_option
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.readable import size
 from shoalfs.cli.reports import bundle as bundling
@@ -16,7 +16,7 @@ from shoalfs.cli.reports import config_check, origins
 from shoalfs.cli.reports import jobs as by_job
 from shoalfs.cli.reports import top as viewing
 from shoalfs.host import joined
-from shoalfs.host.connection import call, locate
+from shoalfs.host.connection import call
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.log_format import is_journal, write_failure
 from shoalfs.process.progress import say
@@ -72,6 +72,7 @@ def template(
 
 
 def top(
+    cluster: ClusterOptions,
     jobs: Annotated[bool, typer.Option("--jobs", help="Show Slurm jobs, pods, users and S3 keys instead.")] = False,
     interval_s: Annotated[float, seconds_option("--interval", 0.1, 3_600, "Seconds between updates.")] = 2.0,
     count: Annotated[
@@ -84,31 +85,27 @@ def top(
         ),
     ] = None,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Show the load of each server and mount, live."""
     if not interval_s > 0:  # nan passes every bound
         raise typer.BadParameter("expected a number", param_hint="--interval")
-    call(locate(mds, config, state), partial(by_job.run if jobs else viewing.run, interval_s, count, output))
+    call(cluster.locate(), partial(by_job.run if jobs else viewing.run, interval_s, count, output))
 
 
 @debug_app.command()
 def bundle(
+    cluster: ClusterOptions,
     file: Annotated[
         str | None, typer.Argument(metavar="FILE", help="Archive to create; default: shoal-debug-DATE-TIME.tar.gz.")
     ] = None,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Write an archive with the state of the cluster and this machine's versions, configuration, metrics and logs. Keys
     and credentials are left out. This also works while the cluster is down."""
     path = file or time.strftime("shoal-debug-%Y%m%d-%H%M%S.tar.gz")
-    if config is None and not mds:
-        config = joined.default_config(StateDir(state))
-    missing = bundling.write(path, bundling.parts(mds or [], config, state))
+    config = cluster.config
+    if config is None and not cluster.mds:
+        config = joined.default_config(StateDir(cluster.state))
+    missing = bundling.write(path, bundling.parts(cluster.mds or [], config, cluster.state))
     if missing:
         say(f"not collected (see missing.txt in the archive): {', '.join(missing)}")
     say(

@@ -17,11 +17,11 @@ import typer
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.ids import InodeId, PoolId
 from shoalfs.base.limits import FRAGMENTS_MAX, REPLICAS_MAX
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.reports.risks import stopped_writes
 from shoalfs.host import typed_paths
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.mds.messages import (
     OBJECT_STORE,
@@ -84,6 +84,7 @@ COLUMNS: Final = {
 
 @app.command("create")
 def create(
+    cluster: ClusterOptions,
     name: Annotated[
         str, typer.Argument(metavar="NAME", help="Name of the new pool: letters, digits, '-', '_' and '.'.")
     ],
@@ -97,9 +98,6 @@ def create(
     min_ack: MinAckOption = None,
     media: MediaOption = None,
     cost: CostOption = None,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Create a replicated or an erasure-coded pool. The number of copies can be changed later; K+M cannot."""
     if (replicas is None) == (erasure is None):
@@ -107,7 +105,7 @@ def create(
     data, width = (1, replicas) if replicas is not None else fragments(erasure or "")
     assert width is not None
     request = CreatePool(name, width, data, min_ack or 0, "" if media in (None, "any") else media or "", cost or "")
-    warning = call(locate(mds, config, state), partial(_apply, op=Op.CREATE_POOL, request=request, name=name))
+    warning = call(cluster.locate(), partial(_apply, op=Op.CREATE_POOL, request=request, name=name))
     is_cold = request.media == OBJECT_STORE
     use = f"shoal tier move PATH {name}" if is_cold else f"shoal pool use {name} DIRECTORY"
     say(f"pool {name} was created: use it with `{use}`")
@@ -117,21 +115,19 @@ def create(
 
 @app.command("set")
 def change(
+    cluster: ClusterOptions,
     name: NameArgument,
     replicas: ReplicasOption = None,
     min_ack: MinAckOption = None,
     rename: Annotated[str | None, typer.Option(metavar="NEW", help="New name of the pool.")] = None,
     media: MediaOption = None,
     cost: CostOption = None,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Change a pool. Copies are added or removed in the background."""
     if replicas is None and min_ack is None and rename is None and media is None and cost is None:
         raise UserError("pool set: give --replicas N, --min-ack N, --media CLASS, --cost LABEL or --rename NEW")
     request = SetPool(name, rename, min_ack, replicas, media="" if media == "any" else media, cost=cost)
-    warning = call(locate(mds, config, state), partial(_apply, op=Op.SET_POOL, request=request, name=rename or name))
+    warning = call(cluster.locate(), partial(_apply, op=Op.SET_POOL, request=request, name=rename or name))
     say(
         f"pool {name} was changed"
         + (": `shoal status` shows the progress of its copies" if replicas is not None else "")
@@ -148,18 +144,16 @@ async def _apply(operator: Operator, *, op: Op, request: CreatePool | SetPool, n
 
 
 @app.command("remove")
-def remove(name: NameArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def remove(cluster: ClusterOptions, name: NameArgument) -> None:
     """Remove a pool. Refused while a directory, file or chunk is in it."""
-    call(locate(mds, config, state), partial(_remove, name=name))
+    call(cluster.locate(), partial(_remove, name=name))
     say(f"pool {name} was removed")
 
 
 @app.command("list")
-def list_pools(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def list_pools(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """List the pools."""
-    print_rows(output, describe(call(locate(mds, config, state), ask_status)), COLUMNS)
+    print_rows(output, describe(call(cluster.locate(), ask_status)), COLUMNS)
 
 
 @app.command("use")

@@ -8,7 +8,7 @@ import typer
 from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.cli import readable
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed, seconds_option
+from shoalfs.cli.options import ClusterOptions, parsed, seconds_option
 from shoalfs.cli.output import Format, OutputOption, print_json
 from shoalfs.client import publishing
 from shoalfs.client.checkpoints import WAIT_S
@@ -19,6 +19,7 @@ from shoalfs.process.progress import say
 
 
 def publish(
+    cluster: ClusterOptions,
     staged: Annotated[
         str, typer.Argument(metavar="STAGED", help="The directory that was written: in a mount, or shoal://PATH.")
     ],
@@ -34,9 +35,6 @@ def publish(
         float, seconds_option("--wait", 0, 86_400, "Seconds to wait for files that are open for writing.")
     ] = WAIT_S,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Make a directory durable, whichever machines wrote it, rename it, and point the symlink `latest` at it. Readers
     see all of it or nothing. After a failure the command may be repeated."""
@@ -47,7 +45,10 @@ def publish(
     is_url = old.mount is None
     if is_url != (new.mount is None):
         raise UserError(f"publish: {staged}, {final}: name both in a mount, or both as shoal://PATH")
-    with umask.for_others(), connect(mds or None, config=config, state=state) if is_url else nullcontext() as client:
+    with (
+        umask.for_others(),
+        connect(cluster.mds, config=cluster.config, state=cluster.state) if is_url else nullcontext() as client,
+    ):
         paths = (old.path, new.path) if is_url else (staged, final)
         try:
             done = publishing.publish(*paths, keep=keep, expect_files=count, wait_s=wait, client=client)

@@ -14,9 +14,9 @@ import typer
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable
 from shoalfs.base.ids import NodeId
 from shoalfs.base.limits import NODE_MAX
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_rows
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call
 from shoalfs.mds.messages.membership import (
     GET_GROUP,
     LEAVE,
@@ -36,15 +36,10 @@ NodeArgument = Annotated[int, typer.Argument(metavar="NODE", min=1, max=NODE_MAX
 
 
 @app.command()
-def status(
-    output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
-) -> None:
+def status(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """Show term, log indices, lag and lease of each metadata node. Exit code 0 if all respond and one is the leader,
     else 1."""
-    reach = locate(mds, config, state)
+    reach = cluster.locate()
     seen = call(reach, partial(ask, addresses=reach.mds))
     rows = describe(seen)
     print_rows(output, rows, _COLUMNS)
@@ -53,25 +48,23 @@ def status(
         raise typer.Exit(1)
 
 
-def leave(node: NodeArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def leave(cluster: ClusterOptions, node: NodeArgument) -> None:
     """Remove a metadata node from the group, whether or not it is running. Its number is never reused."""
 
     async def ask_leader(operator: Operator) -> None:
         await operator.leader.call(LEAVE, Leave(NodeId(node)))
 
-    call(locate(mds, config, state), ask_leader)
+    call(cluster.locate(), ask_leader)
     say(f"node {node} was removed from the metadata group")
 
 
-def transfer_leader(
-    node: NodeArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def transfer_leader(cluster: ClusterOptions, node: NodeArgument) -> None:
     """Make another metadata node the leader, without a pause that clients notice."""
 
     async def ask_leader(operator: Operator) -> None:
         await operator.leader.call(TRANSFER_LEADER, TransferLeader(NodeId(node)))
 
-    call(locate(mds, config, state), ask_leader)
+    call(cluster.locate(), ask_leader)
     say(f"leadership was handed to node {node}")
 
 

@@ -19,10 +19,10 @@ from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, UserError
 from shoalfs.base.limits import BAD_REPLICAS_MAX, GARBAGE_GRACE_MS_DEFAULT, PLANS_MAX
 from shoalfs.cli.commands import fsck
 from shoalfs.cli.commands.fsck import ATTEMPT_MS, check, restarting
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.reports.fsck_findings import Finding, Kind
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call
 from shoalfs.host.operator_calls import mutate
 from shoalfs.mds.messages import (
     PLAN_REPAIR,
@@ -80,17 +80,15 @@ class Outcome:
 
 
 def repair(
+    cluster: ClusterOptions,
     apply: Annotated[
         bool, typer.Option("--apply", help="Apply the repairs. Without this option they are only listed.")
     ] = False,
     deep: Annotated[bool, typer.Option("--deep", help="Also read all data and verify its checksums.")] = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Check the filesystem, and list or apply the repairs. Exit code 0 if nothing is left to repair, else 1."""
-    outcome = call(locate(mds, config, state), partial(carry_out, apply=apply, deep=deep))
+    outcome = call(cluster.locate(), partial(carry_out, apply=apply, deep=deep))
     if output is Format.JSON:
         print_json(outcome.as_json())
     else:

@@ -10,7 +10,7 @@ import trio
 import typer
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.connect import connect_async
@@ -26,6 +26,7 @@ _OF_ONE_PATH: Final = frozenset(
 
 
 def rm(
+    cluster: ClusterOptions,
     paths: Annotated[
         list[str] | None, typer.Argument(metavar="PATH...", help=f"Directories or files {typed_paths.HELP_NOT_BARE}.")
     ] = None,
@@ -35,9 +36,6 @@ def rm(
         bool, typer.Option("--dry-run", "-n", help="Only count what would go, and list what the permissions keep.")
     ] = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Remove directories with everything in them, with your permissions. The trash and snapshots keep files as after
     `rm -r`. After an interruption, run it again. Exit code 1 if anything is left."""
@@ -52,7 +50,7 @@ def rm(
             connecting = (
                 connect_async(point, label="rm")
                 if point
-                else connect_async(mds or None, config=config, state=state, label="rm")
+                else connect_async(cluster.mds, config=cluster.config, state=cluster.state, label="rm")
             )
             async with connecting as client:
                 for tree in trees:

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 import typer
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows, print_table
 from shoalfs.host import typed_paths
+from shoalfs.host.connection import ClusterChoice
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import daemon
 from shoalfs.process.progress import say
@@ -59,6 +60,7 @@ class Switch(enum.StrEnum):
 @app.command()
 def serve(
     context: typer.Context,
+    cluster: ClusterOptions,
     directory: DirectoryArgument = "/",
     listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address to listen on.")] = LISTEN,
     domain: Annotated[
@@ -72,9 +74,6 @@ def serve(
     ] = None,
     tls_key: Annotated[str | None, typer.Option(metavar="FILE", help="Private key of the certificate (PEM).")] = None,
     secret_file: SecretOption = None,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Serve the subdirectories of DIR as S3 buckets, until interrupted."""
     if (tls_cert is None) is not (tls_key is None):
@@ -85,22 +84,20 @@ def serve(
 
     service.parse_listen(listen)
     certificate = None if tls_cert is None or tls_key is None else ServerCertificate(tls_cert, tls_key)
-    place = served.find(directory, mds, config, state)
-    run = partial(service.run, place, listen, _master_key(secret_file, state), tuple(domain or ()), certificate)
+    place = served.find(directory, cluster)
+    run = partial(service.run, place, listen, _master_key(secret_file, cluster.state), tuple(domain or ()), certificate)
     daemon.run(with_upkeep(run, place.machine()), context.obj)
 
 
 @key_app.command()
 def create(
+    cluster: ClusterOptions,
     user: Annotated[str, typer.Option(metavar="NAME", help="The key has the rights of this user: a name or a number.")],
     bucket: Annotated[str, typer.Option(metavar="NAME", help="Restrict the key to this bucket.")] = "",
     read_only: Annotated[bool, typer.Option("--read-only", help="Restrict the key to reading.")] = False,
     directory: DirectoryOption = "/",
     secret_file: SecretOption = None,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Create an access key and print its secret. The key is valid at once."""
     from shoalfs.s3 import accounts, addressing, keys
@@ -113,10 +110,8 @@ def create(
         raise UserError(
             f"--user {user}: there is no such user on this machine: name another, or give a number"
         ) from error
-    master = _master_key(secret_file, state)
-    key = _call(
-        lambda files: keys.AccessKeys(files).create(user, bucket, read_only=read_only), directory, mds, config, state
-    )
+    master = _master_key(secret_file, cluster.state)
+    key = _call(lambda files: keys.AccessKeys(files).create(user, bucket, read_only=read_only), directory, cluster)
     secret = keys.secret(master, key.id)
     if output is Format.JSON:
         print_json(as_json(key, secret))
@@ -125,67 +120,51 @@ def create(
 
 
 @key_app.command("list")
-def list_(
-    directory: DirectoryOption = "/",
-    output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
-) -> None:
+def list_(cluster: ClusterOptions, directory: DirectoryOption = "/", output: OutputOption = Format.TABLE) -> None:
     """List the access keys, without their secrets."""
     from shoalfs.s3 import keys
 
-    found = _call(lambda files: keys.AccessKeys(files).list(), directory, mds, config, state)
+    found = _call(lambda files: keys.AccessKeys(files).list(), directory, cluster)
     print_rows(output, [as_json(key) for key in found], _COLUMNS)
 
 
 @key_app.command()
 def revoke(
+    cluster: ClusterOptions,
     key_id: Annotated[str, typer.Argument(metavar="KEY", help="Access key id, from `shoal s3 key list`.")],
     directory: DirectoryOption = "/",
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Revoke an access key, at once and on all gateways."""
     from shoalfs.s3 import keys
 
-    _call(lambda files: keys.AccessKeys(files).revoke(key_id), directory, mds, config, state)
+    _call(lambda files: keys.AccessKeys(files).revoke(key_id), directory, cluster)
     say(f"{key_id} is revoked")
 
 
 @bucket_app.command("allow-anonymous-read")
 def allow_anonymous_read(
+    cluster: ClusterOptions,
     bucket: Annotated[str, typer.Argument(metavar="BUCKET", help="Name of the bucket.")],
     switch: Annotated[Switch, typer.Argument(metavar="on|off", help="Allow or forbid anonymous reading.")],
     directory: DirectoryOption = "/",
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Let clients without a key read and list, in one bucket, the files that every user may read."""
     from shoalfs.s3 import addressing, keys
 
     if not addressing.is_bucket_name(bucket):
         raise UserError(f"{bucket}: not a valid bucket name")
-    _call(partial(keys.allow_anonymous, bucket=bucket, allow=switch is Switch.ON), directory, mds, config, state)
+    _call(partial(keys.allow_anonymous, bucket=bucket, allow=switch is Switch.ON), directory, cluster)
     say(f"{bucket}: reading without a key is {switch}")
 
 
-def _call(
-    work: "Callable[[AsyncClient], Awaitable[T]]",
-    directory: str,
-    mds: list[str] | None,
-    config: str | None,
-    state: str | None,
-) -> T:
+def _call(work: "Callable[[AsyncClient], Awaitable[T]]", directory: str, cluster: ClusterChoice) -> T:
     """Run ``work`` with a client whose root is the served directory."""
     import trio
 
     from shoalfs.s3 import served
 
     async def connected() -> T:
-        async with served.find(directory, mds, config, state).connect() as files:
+        async with served.find(directory, cluster).connect() as files:
             return await work(files)
 
     return trio.run(connected)

@@ -5,9 +5,9 @@ from typing import Any, Final
 
 import typer
 
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_rows
-from shoalfs.host.connection import call, locate
+from shoalfs.host.connection import call
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.mds.messages import NOW, MdsStatus, Op, ScrubReport, Upkeep
 from shoalfs.process.progress import say
@@ -29,20 +29,18 @@ app = typer.Typer(rich_markup_mode=None)
 
 
 @app.command()
-def start(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def start(cluster: ClusterOptions) -> None:
     """Start a new scrub of all chunks on every target. Damaged chunks are replaced from good copies."""
     request = Upkeep(scrub_requested_ns=NOW)
-    call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+    call(cluster.locate(), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     say("scrub started on all targets: see `shoal scrub status`")
 
 
 @app.command()
-def status(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def status(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """Show each target's scrub: its progress, the time left, when it last finished, and the number of damaged
     chunks."""
-    print_rows(output, describe(call(locate(mds, config, state), ask_status)), _COLUMNS)
+    print_rows(output, describe(call(cluster.locate(), ask_status)), _COLUMNS)
 
 
 def describe(found: MdsStatus) -> list[dict[str, Any]]:

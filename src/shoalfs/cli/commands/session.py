@@ -6,10 +6,10 @@ import typer
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.ids import SessionId
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.reports.diagnosis import open_losses
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call
 from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import EVICT, EvictSession, MdsStatus
@@ -32,21 +32,14 @@ SessionArgument = Annotated[
 
 
 @app.command("list")
-def list_(
-    output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
-) -> None:
+def list_(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """List the client sessions, each with its open files, its leases and the time of its last renewal."""
 
-    print_rows(output, as_rows(call(locate(mds, config, state), ask_status)), COLUMNS)
+    print_rows(output, as_rows(call(cluster.locate(), ask_status)), COLUMNS)
 
 
 @app.command()
-def evict(
-    session: SessionArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def evict(cluster: ClusterOptions, session: SessionArgument) -> None:
     """Evict a client. Its uncommitted writes are lost, its open files return EIO, and its locks are released. A client
     that responds drops its caches at once; otherwise the command waits until its lease expires, at most 20 s."""
 
@@ -57,7 +50,7 @@ def evict(
         leader = LeaderFinder(operator.network, reach.mds, EVICT_MS)
         await leader.call(EVICT, EvictSession(SessionId(session)), EVICT_MS)
 
-    reach = locate(mds, config, state)
+    reach = cluster.locate()
     call(reach, ask)
     say(f"session {session} was evicted")
 

@@ -16,7 +16,7 @@ from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, Sh
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import HEARTBEAT_MS_MAX, STORE_FULL_PERCENT, TARGET_DOWN_MS
 from shoalfs.cli.commands import own_status, pool, raft, session
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
 from shoalfs.cli.reports import backups, certificates, connections, ports, snapshots, space
@@ -32,7 +32,7 @@ from shoalfs.cli.reports.diagnosis import (
 )
 from shoalfs.cli.reports.risks import risks
 from shoalfs.host import mount_waits, mountinfo, usable_mounts
-from shoalfs.host.connection import Operator, Reach, call, locate, own_name
+from shoalfs.host.connection import Operator, Reach, call, own_name
 from shoalfs.host.operator_calls import ask_status, machines_of
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client.availability import unreadable_groups
@@ -72,14 +72,12 @@ class Nodes:
 
 
 def status(
+    cluster: ClusterOptions,
     path: Annotated[
         str | None,
         typer.Argument(metavar="PATH", help="Show only what concerns you on the mount of this path, with its quotas."),
     ] = None,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Show the health of the cluster. Exit code 0 if it is healthy or at risk, 1 if it is degraded or broken. "At risk"
     means that everything works, but one more failure could lose data or stop the service; JSON reports this as
@@ -93,10 +91,10 @@ def status(
         return
     reach = None
     try:
-        reach = locate(mds, config, state)
+        reach = cluster.locate()
         found, members, links, nodes = call(reach, partial(_ask_all, reach))
     except (ShoalError, UserError, PermissionError, ExceptionGroup) as error:
-        is_refused, is_named = usable_mounts.is_not_admitted(error), bool(mds or config or state)
+        is_refused, is_named = usable_mounts.is_not_admitted(error), cluster.is_named
         mounts = _mounts_of(reach) if reach is not None or (is_refused and not is_named) else []
         # To monitoring, a host that cannot see the cluster must not look healthy.
         if mounts and not is_named and all(map(usable_mounts.is_foreign, mounts)):
@@ -105,7 +103,7 @@ def status(
                 return
         elif mounts and is_refused:
             say(f"`shoal status {shlex.quote(mounts[0].point)}` shows how that mount is doing, but not the cluster")
-        for line in mount_waits.of_this_machine(StateDir(state)) if reach else ():
+        for line in mount_waits.of_this_machine(StateDir(cluster.state)) if reach else ():
             say(line)
         raise
     exact = report(found, members, links, nodes, certificates.check_all(reach, found))

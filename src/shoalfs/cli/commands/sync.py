@@ -12,12 +12,10 @@ from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.base.units import duration, size
 from shoalfs.cli.options import (
-    ConfigOption,
+    ClusterOptions,
     CredentialsOption,
     EndpointOption,
-    MdsOption,
     RegionOption,
-    StateOption,
     parsed,
 )
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
@@ -41,6 +39,7 @@ _CLUSTER_HELP: Final = "For shoal:// as SOURCE, another cluster: its name, a nod
 
 
 def sync(
+    cluster: ClusterOptions,
     sources: Annotated[list[str], typer.Argument(metavar="SOURCE...", help=_SOURCE_HELP)],
     target: Annotated[str, typer.Argument(metavar="TARGET", help="A directory, shoal://PATH, or a bucket.")],
     include: Annotated[
@@ -66,14 +65,13 @@ def sync(
     credentials_file: CredentialsOption = None,
     from_cluster: Annotated[str | None, typer.Option(metavar="CLUSTER", help=_CLUSTER_HELP)] = None,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Copy the files of SOURCE that TARGET lacks, or has in another version. Each file appears whole. After an
     interruption, run it again. Exit code 1 if any file has failed."""
     bytes_per_s = parsed("sync: --rate", rate, values.bytes_per_s)
-    to = from_ = places.Access(mds or None, config, state, endpoint or "", region or "", credentials_file or "")
+    to = from_ = places.Access(
+        cluster.mds, cluster.config, cluster.state, endpoint or "", region or "", credentials_file or ""
+    )
     if from_cluster is not None:
         if not sources[0].startswith("shoal://"):
             raise UserError(f"sync: {sources[0]}: with --from-cluster, name the source as shoal://PATH")
@@ -95,6 +93,7 @@ def sync(
 
 
 def clone(
+    cluster: ClusterOptions,
     source: Annotated[str, typer.Argument(metavar="DIR", help="A directory in a mount, or shoal://PATH.")],
     copy: Annotated[str, typer.Argument(metavar="COPY", help="A new name in the same cluster.")],
     exclude: Annotated[
@@ -102,9 +101,6 @@ def clone(
     ] = None,
     owners: Annotated[bool, typer.Option("--owners", help="Keep owners, groups and set-id bits; needs root.")] = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Copy a directory without moving its bytes: the files share their chunks until they are changed. COPY appears when
     it is whole. After an interruption, run it again. Exit code 1 if any file has failed."""
@@ -114,7 +110,7 @@ def clone(
         remedy = "name both in one writable mount of shoalfs, or both as shoal://PATH; `shoal sync` copies elsewhere"
         raise UserError(f"clone: {source}, {copy}: {remedy}")
     if old.mount is None:
-        connecting = connect_async(mds or None, config=config, state=state, label="clone")
+        connecting = connect_async(cluster.mds, config=cluster.config, state=cluster.state, label="clone")
     else:
         if below := mountinfo.mounts_below(old.local, mountinfo.mounts()):
             remedy = "copy with `shoal sync`, or name both as shoal://PATH to clone only the files of the cluster"

@@ -21,11 +21,11 @@ from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import AddTarget
 from shoalfs.cli.cluster.draining import wait_drained
 from shoalfs.cli.cluster.new_targets import add, address_of, replace
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, parsed
+from shoalfs.cli.options import ClusterOptions, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
 from shoalfs.cli.readable import size
 from shoalfs.cli.reports.diagnosis import stuck_groups
-from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.host.connection import Operator, Reach, call
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.messages import MdsStatus, Op, RemoveTarget, SetTarget, SetTargetState, Target, TargetState, Upkeep
@@ -73,12 +73,10 @@ PoolOption = Annotated[
 
 
 @target_app.command("list")
-def list_targets(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def list_targets(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """List the targets with their state, usage and placement groups. "leaving" counts the groups that are still moving
     off a target."""
-    rows = describe(call(locate(mds, config, state), ask_status))
+    rows = describe(call(cluster.locate(), ask_status))
     if output is Format.TABLE:
         rows = [{**row, "state": f"{row['state']}, draining"} if row["draining_when_back"] else row for row in rows]
     print_rows(output, rows, _COLUMNS)
@@ -86,6 +84,7 @@ def list_targets(
 
 @target_app.command("add")
 def add_target(
+    cluster: ClusterOptions,
     node: Annotated[
         str | None,
         typer.Argument(
@@ -111,9 +110,6 @@ def add_target(
         str, typer.Option(metavar="zstd", help="Compress each object if that saves at least 10 %.")
     ] = "",
     pool: PoolOption = "",
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Add a directory or an object store as a target to a running chunkserver. The target persists across restarts."""
     if not directory and not url:
@@ -130,8 +126,8 @@ def add_target(
         raise UserError("--endpoint, --region, --credentials-file, --compression and --pool need --object")
     else:
         request = AddTarget(directory or "", size_bytes)
-    reach = locate(mds, config, state)
-    local = None if mds or config or reach.machine else StateDir(state)
+    reach = cluster.locate()
+    local = None if cluster.mds or cluster.config or reach.machine else StateDir(cluster.state)
     call(reach, partial(add, request, node, pool, local))
     if size_bytes:
         say(f"the target is limited to {size(size_bytes)}")
@@ -146,6 +142,7 @@ def _bytes(text: str) -> int:
 
 @target_app.command("set")
 def set_target(
+    cluster: ClusterOptions,
     target: TargetArgument,
     media: Annotated[
         str,
@@ -153,89 +150,66 @@ def set_target(
             metavar="CLASS", help='Media class: nvme, ssd, hdd or object; "auto": the chunkserver detects it.'
         ),
     ],
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Set the media class of a target. Pools that require another class move their data off it."""
     request = SetTarget(TargetId(target), "" if media == "auto" else media)
-    call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_TARGET, request))
+    call(cluster.locate(), lambda operator: mutate(operator, Op.SET_TARGET, request))
     found = "detected by its chunkserver at its next start" if media == "auto" else media
     say(f"the class of target {target} is {found}")
 
 
 @target_app.command("drain")
-def drain_target(
-    target: TargetArgument,
-    wait: WaitOption = False,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
-) -> None:
+def drain_target(cluster: ClusterOptions, target: TargetArgument, wait: WaitOption = False) -> None:
     """Drain a target: move all its data to other targets. It serves reads until then and accepts no new data."""
-    reach = locate(mds, config, state)
+    reach = cluster.locate()
     _follow_draining(
         reach, _change(reach, lambda t: t.id == target, f"target {target}", TargetState.DRAINING), wait=wait
     )
 
 
 @target_app.command("resume")
-def resume_target(
-    target: TargetArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def resume_target(cluster: ClusterOptions, target: TargetArgument) -> None:
     """Return a draining or out target to service. Chunks that it has missed are copied to it."""
-    _change(locate(mds, config, state), lambda t: t.id == target, f"target {target}", TargetState.SYNCING)
+    _change(cluster.locate(), lambda t: t.id == target, f"target {target}", TargetState.SYNCING)
     say(f"target {target} accepts data again")
 
 
 @target_app.command("remove")
-def remove_target(
-    target: TargetArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def remove_target(cluster: ClusterOptions, target: TargetArgument) -> None:
     """Remove a target that was drained or is out. Refused while a placement group needs it."""
     request = RemoveTarget(TargetId(target))
-    call(locate(mds, config, state), lambda operator: mutate(operator, Op.REMOVE_TARGET, request))
+    call(cluster.locate(), lambda operator: mutate(operator, Op.REMOVE_TARGET, request))
     say(f"target {target} was removed")
 
 
 @target_app.command("replace")
 def replace_target(
+    cluster: ClusterOptions,
     target: TargetArgument,
     directory: Annotated[
         str, typer.Argument(metavar="DIR", help="Empty directory on the new disk, on the machine of the target.")
     ],
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Replace a disk, working or failed: add DIR to the target's chunkserver, drain the target, wait for that, and
     remove it. If the command is interrupted, repeat it."""
     if not os.path.isabs(directory):
         raise UserError(f"{directory}: expected an absolute path, as it is on the machine of target {target}")
-    call(locate(mds, config, state), partial(replace, target, directory))
+    call(cluster.locate(), partial(replace, target, directory))
 
 
 # --- nodes ----------------------------------------------------------------------------------------------------------
 
 
 @node_app.command("list")
-def list_nodes(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def list_nodes(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """List the chunkservers, each with its rack and the totals of its targets."""
-    print_rows(output, by_node(describe(call(locate(mds, config, state), ask_status))), _NODE_COLUMNS)
+    print_rows(output, by_node(describe(call(cluster.locate(), ask_status))), _NODE_COLUMNS)
 
 
 @node_app.command("counters")
-def show_counters(
-    node: NodeArgument,
-    output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
-) -> None:
+def show_counters(cluster: ClusterOptions, node: NodeArgument, output: OutputOption = Format.TABLE) -> None:
     """Show a chunkserver's counters since its start, such as the requests and bytes sent to an object store."""
-    counted = call(locate(mds, config, state), partial(_counters, node))
+    counted = call(cluster.locate(), partial(_counters, node))
     print_rows(output, as_rows(counted), {"counter": "counter", "count": "count"})
 
 
@@ -252,31 +226,21 @@ async def _counters(node: str, operator: Operator) -> dict[str, int]:
 
 
 @node_app.command("drain")
-def drain_node(
-    node: NodeArgument,
-    wait: WaitOption = False,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
-) -> None:
+def drain_node(cluster: ClusterOptions, node: NodeArgument, wait: WaitOption = False) -> None:
     """Drain all targets of a chunkserver."""
-    reach = locate(mds, config, state)
+    reach = cluster.locate()
     _follow_draining(reach, _change(reach, lambda t: t.node == node, f"node {node}", TargetState.DRAINING), wait=wait)
 
 
 @node_app.command("resume")
-def resume_node(
-    node: NodeArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def resume_node(cluster: ClusterOptions, node: NodeArgument) -> None:
     """Return all targets of a chunkserver to service."""
-    _change(locate(mds, config, state), lambda t: t.node == node, f"node {node}", TargetState.SYNCING)
+    _change(cluster.locate(), lambda t: t.node == node, f"node {node}", TargetState.SYNCING)
     say(f"node {node} accepts data again")
 
 
 @node_app.command("remove")
-def remove_node(
-    node: NodeArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def remove_node(cluster: ClusterOptions, node: NodeArgument) -> None:
     """Remove all targets of a chunkserver. Refused while a placement group needs one of them."""
 
     async def remove(operator: Operator) -> None:
@@ -290,7 +254,7 @@ def remove_node(
         for target in chosen:
             await mutate(operator, Op.REMOVE_TARGET, RemoveTarget(target.id))
 
-    call(locate(mds, config, state), remove)
+    call(cluster.locate(), remove)
     say(f"node {node} was removed")
 
 
@@ -298,26 +262,24 @@ def remove_node(
 
 
 @rebalance_app.command("start")
-def start(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def start(cluster: ClusterOptions) -> None:
     """Resume rebalancing after `pause`. Rebalancing is on by default."""
-    _pause(locate(mds, config, state), paused=False)
+    _pause(cluster.locate(), paused=False)
     say("rebalancing is on")
 
 
 @rebalance_app.command("pause")
-def pause(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def pause(cluster: ClusterOptions) -> None:
     """Pause rebalancing. Re-replication and draining continue."""
-    _pause(locate(mds, config, state), paused=True)
+    _pause(cluster.locate(), paused=True)
     say("rebalancing is paused")
 
 
 @rebalance_app.command("status")
-def rebalance_status(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def rebalance_status(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """Show how many placement groups are moving, the time left, and the usage of the fullest and the emptiest target.
     Rebalancing continues until these two are about equal."""
-    row = balance(call(locate(mds, config, state), ask_status))
+    row = balance(call(cluster.locate(), ask_status))
     if output is Format.JSON:
         print_json(row)
     else:

@@ -17,10 +17,10 @@ from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, UserError, le
 from shoalfs.cli import readable
 from shoalfs.cli.commands import trash_choice, trash_purge, trash_restore
 from shoalfs.cli.commands.trash_sources import MountedTrash, OperatorsTrash, Source, is_within
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, YesOption, confirm, parsed
+from shoalfs.cli.options import ClusterOptions, YesOption, confirm, parsed
 from shoalfs.cli.output import Format, JsonList, OutputOption, print_json, print_line
 from shoalfs.host import mountinfo, trash_attribute, typed_paths, usable_mounts
-from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.host.connection import ClusterChoice, Operator, Reach, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.typed_paths import TypedPath
 from shoalfs.mds.messages import LIST_TRASH, REPLACEMENT, ListTrash, Op, Trashed, TrashKind, TrashListing, Upkeep
@@ -74,6 +74,7 @@ class _Way(NamedTuple):
 
 @app.command("list")
 def list_(
+    cluster: ClusterOptions,
     path: Annotated[
         str | None, typer.Argument(metavar="PATH", help=f"Only this path and what was below it: {typed_paths.HELP}.")
     ] = None,
@@ -81,14 +82,11 @@ def list_(
     until: UntilOption = None,
     user: UserOption = None,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """List the files in the trash, oldest first. Operators see all. Other users see, through their mount, the files
     that they own or have removed, in directories that they may write to."""
     query, typed = _query(since, until, user), None if path is None else _read(path)
-    way = _way(mds, config, state, typed)
+    way = _way(cluster, typed)
     top = way.path_of(typed) if typed else os.fsencode("/" if way.mount is None else way.mount.point)
 
     rows, count, withheld = JsonList(), 0, 0
@@ -113,6 +111,7 @@ def list_(
 
 @app.command()
 def restore(
+    cluster: ClusterOptions,
     path: Annotated[str, typer.Argument(metavar="PATH", help=f"A path {typed_paths.HELP}.")],
     to: Annotated[
         str | None, typer.Option(metavar="PATH", help="Restore to this path instead. Its parent directory must exist.")
@@ -128,16 +127,13 @@ def restore(
     until: UntilOption = None,
     user: UserOption = None,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Restore a removed file, or a directory as it was before its last removal. If it is not clear which names went
     together, nothing is restored, and the removals to choose from are listed. Nothing that exists is replaced. Users
     who are no operators restore what `list` shows them. It fails if a part of the removal does not come back."""
     query, typed = _query(since, until, user), _read(path)
     asked = trash_choice.Asked(frozenset(removal or ()), takes_all)
-    way = _way(mds, config, state, typed)
+    way = _way(cluster, typed)
     top, place = way.path_of(typed), None if to is None else _destination(way, to)
 
     def on_restored(name: bytes, is_directory: bool) -> None:
@@ -162,6 +158,7 @@ def restore(
 
 @app.command()
 def purge(
+    cluster: ClusterOptions,
     path: Annotated[
         str | None, typer.Argument(metavar="PATH", help="A removed file, or a directory with everything below it.")
     ] = None,
@@ -169,9 +166,6 @@ def purge(
     user: UserOption = None,
     yes: YesOption = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Permanently delete files from the trash. Their space is freed soon after their last close. Users who are no
     operators purge the files that they own. It asks first if PATH ends with a slash, as an empty variable leaves it."""
@@ -182,7 +176,7 @@ def purge(
         raise UserError(
             f"trash purge: {path} is the whole filesystem, as an empty variable leaves it: use --all for that"
         )
-    way = _Way(locate(mds, config, state)) if mds or config or state else _way(None, None, None, typed)
+    way = _Way(cluster.locate()) if cluster.is_named else _way(None, None, None, typed)
     if way.mount is not None:
         if query.uid not in (None, os.geteuid()):
             raise UserError(f"trash purge: --user {user}: only operators can purge the files of others")
@@ -219,18 +213,16 @@ async def plan_purge(source: Source, *, top: bytes, query: ListTrash, typed: str
 
 @app.command()
 def retention(
+    cluster: ClusterOptions,
     duration: Annotated[
         str | None, typer.Argument(help="Retention period, such as 7d, 12h or 30min; 0 disables the trash.")
     ] = None,
     yes: YesOption = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Show or set how long deleted files stay in the trash. A new value also applies to files that are already
     there, so it asks first if a shorter one would purge some."""
-    reach = locate(mds, config, state)
+    reach = cluster.locate()
     if duration is not None:
         request = Upkeep(trash_retention_ms=(new_ms := parsed("trash retention", duration, values.retention_ms)))
         if not yes and (plan := call(reach, partial(_outlived, retention_ms=new_ms))).count:
@@ -291,11 +283,11 @@ def _uid(user: str) -> int:
         raise UserError(f"trash: --user {user}: no such name on this machine: give the numeric id") from None
 
 
-def _way(mds: list[str] | None, config: str | None, state: str | None, typed: TypedPath | None) -> _Way:
+def _way(cluster: ClusterChoice, typed: TypedPath | None) -> _Way:
     """As an operator if the options name a cluster, or if the servers admit this process as one."""
     mount = None if typed is None else typed.mount
-    if mds or config or state:
-        return _Way(locate(mds, config, state, mount))
+    if cluster.is_named:
+        return _Way(cluster.locate(mount))
     try:
         reach = locate(None, None, None, mount)
         call(reach, lambda operator: operator.leader.call(LIST_TRASH, ListTrash(count=1, until_ns=0)))

@@ -7,9 +7,8 @@ from typing import Annotated
 import typer
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.ui import server
-from shoalfs.host.connection import locate
 from shoalfs.mds.client.machine_upkeep import with_upkeep
 from shoalfs.process import daemon
 from shoalfs.process.config import HostPort
@@ -18,6 +17,7 @@ from shoalfs.s3.http.tls import ServerCertificate
 
 def ui(
     context: typer.Context,
+    cluster: ClusterOptions,
     listen: Annotated[
         str,
         typer.Option(metavar="HOST:PORT", help="Address to listen on; port 0: a free one. All but loopback need TLS."),
@@ -37,9 +37,6 @@ def ui(
     on_demand: Annotated[
         bool, typer.Option("--on-demand", help="Begin to poll the cluster when the page is first opened.")
     ] = False,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Serve a web page with the health, machines, clients and space of the cluster, until interrupted. The page changes
     nothing. Its address is printed, and contains a secret: everyone who has it can see the names of all files."""
@@ -51,7 +48,9 @@ def ui(
         raise UserError(f"--listen: {error}") from error
     certificate = None if tls_cert is None or tls_key is None else ServerCertificate(tls_cert, tls_key)
     reach, options = (
-        locate(mds, config, state),
-        server.Options(address, host or (), certificate, address_file, on_demand, state and os.path.abspath(state)),
+        cluster.locate(),
+        server.Options(
+            address, host or (), certificate, address_file, on_demand, cluster.state and os.path.abspath(cluster.state)
+        ),
     )
     daemon.run(with_upkeep(partial(server.run, reach, options), reach.machine), context.obj)

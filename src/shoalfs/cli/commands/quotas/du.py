@@ -15,10 +15,10 @@ from shoalfs.base.errors import PosixError, ShoalError, UserError
 from shoalfs.cli.commands.quotas.accounts import Order, owner_named
 from shoalfs.cli.commands.quotas.tree_sums import Sums, TreeSums
 from shoalfs.cli.commands.quotas.trees import ClusterTree, Entry, MountedTree, Tree
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.host import mount_attributes, typed_paths, usable_mounts
-from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call
 from shoalfs.mds.messages import Account, AccountKind, AccountStatus, Usage
 from shoalfs.process.progress import say
 
@@ -32,6 +32,7 @@ _KEYS: Final[dict[Order, Callable[[tuple[str, Usage]], Any]]] = {
 
 
 def du(
+    cluster: ClusterOptions,
     paths: Annotated[
         list[str] | None,
         typer.Argument(metavar="[PATH]...", help=f"Paths {typed_paths.HELP}. Default: the working directory."),
@@ -51,9 +52,6 @@ def du(
     only_tops: Annotated[bool, typer.Option("--summarize", "-s", help="The same as --depth 0.")] = False,
     _: Annotated[bool, typer.Option("--human-readable", "-h", help="No effect: tables always have units.")] = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Show the bytes, files and directories below each path, without copies. They are counted already, so only the
     share of one owner takes a walk of the tree. Any user may query a path inside a mount. Exits with 1 if a directory
@@ -66,7 +64,7 @@ def du(
     for path in map(typed_paths.read_path, paths or ["."]):
         if path.mount is None:
             with _pointing_to_mount(path):
-                found = call(locate(mds, config, state), partial(survey.in_cluster, path))
+                found = call(cluster.locate(), partial(survey.in_cluster, path))
         else:
             found = trio.run(survey.in_mount, path.text)
         rows += sorted(found.items(), key=_KEYS[Order.NAME])

@@ -15,10 +15,10 @@ from shoalfs.cli import readable
 from shoalfs.cli.commands.quotas import typed_limits
 from shoalfs.cli.commands.quotas.accounts import Names, Order, Subject, choose, owner_name
 from shoalfs.cli.commands.quotas.owners import Ranking
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
 from shoalfs.host import mount_attributes, usable_mounts
-from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.host.connection import Operator, Reach, call
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.messages import DEFAULT_ID, Account, AccountKind, AccountStatus, Limits
 from shoalfs.process.progress import say
@@ -59,6 +59,7 @@ TITLES: Final = {
 
 @app.command("set")
 def set_(
+    cluster: ClusterOptions,
     path: PathArgument = None,
     size: Annotated[
         str | None, typer.Option("--size", metavar="SIZE", help="Hard limit on bytes, such as 10TiB, or unlimited.")
@@ -94,9 +95,6 @@ def set_(
     group: GroupOption = None,
     default_user: DefaultUserOption = False,
     default_group: DefaultGroupOption = False,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Set the limits of a directory, user or group, or a default. Limits that are not given stay as they hold now.
     Programs that exceed a limit get EDQUOT. A user or group with the limits `unlimited` is exempt from the default."""
@@ -104,7 +102,7 @@ def set_(
     given = {"--size": size, "--files": files, "--soft-size": soft_size, "--soft-files": soft_files, "--grace": grace}
     is_default = default_user or default_group
     fields, warnings = typed_limits.read(given, is_strict=is_default)
-    status = _ask("set", locate(mds, config, state, subject.mount), subject, partial(_change, subject, fields))
+    status = _ask("set", cluster.locate(subject.mount), subject, partial(_change, subject, fields))
     for warning in warnings:
         say(warning)
     row = as_json(subject.name, status, time.time_ns())
@@ -139,25 +137,21 @@ def _limits_of(status: AccountStatus) -> Limits:
 
 @app.command()
 def get(
+    cluster: ClusterOptions,
     path: PathArgument = None,
     user: UserOption = None,
     group: GroupOption = None,
     default_user: DefaultUserOption = False,
     default_group: DefaultGroupOption = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Show the usage of a directory, user or group, and its limits if it has any. Where the cluster is mounted, any
     user may ask about their own usage, their groups, and directories that they may read."""
     subject = choose(path, user, group, default_user=default_user, default_group=default_group)
     try:
-        status = _ask(
-            "get", locate(mds, config, state, subject.mount), subject, lambda quotas: quotas.get(subject.which)
-        )
+        status = _ask("get", cluster.locate(subject.mount), subject, lambda quotas: quotas.get(subject.which))
     except Exception as error:
-        is_named = bool(mds or config or state)
+        is_named = cluster.is_named
         if is_named or not usable_mounts.may_answer(error, subject.mount):
             raise
         status = _ask_mount(subject, error)
@@ -170,6 +164,7 @@ def get(
 
 @app.command("list")
 def list_(
+    cluster: ClusterOptions,
     users: Annotated[bool, typer.Option("--users", help="List all users with files, also without a quota.")] = False,
     groups: Annotated[bool, typer.Option("--groups", help="The same for groups.")] = False,
     order: Annotated[
@@ -179,9 +174,6 @@ def list_(
         int | None, typer.Option(min=1, help=f"Only the first N of them. Default: {SHOWN_MAX}; with JSON all.")
     ] = None,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """List all quotas with their usage, or show who has the space. Sizes are without copies. Paths are from the root of
     the filesystem."""
@@ -189,13 +181,13 @@ def list_(
     if not kinds and (order or top):
         raise UserError("quota list: --sort and --top are for users or groups: add --users or --groups")
     if not kinds:
-        print_rows(output, rows := call(locate(mds, config, state), fetch), TITLES)
+        print_rows(output, rows := call(cluster.locate(), fetch), TITLES)
         if not rows and output is Format.TABLE:
             say("no quota is set; `shoal quota list --users` shows who has the space")
         return
     most = top or (None if output is Format.JSON else SHOWN_MAX)
     rankings = {kind: Ranking(order or Order.SIZE, most) for kind in kinds}
-    call(locate(mds, config, state), partial(_rank, rankings))
+    call(cluster.locate(), partial(_rank, rankings))
     rows = [row for ranking in rankings.values() for row in owner_rows(ranking)]
     print_rows(output, rows, TITLES)
     if top is None and (left_out := sum(ranking.count for ranking in rankings.values()) - len(rows)):
@@ -217,14 +209,12 @@ def owner_rows(ranking: Ranking) -> list[dict[str, Any]]:
 
 @app.command()
 def remove(
+    cluster: ClusterOptions,
     path: PathArgument = None,
     user: UserOption = None,
     group: GroupOption = None,
     default_user: DefaultUserOption = False,
     default_group: DefaultGroupOption = False,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Remove the quota of a directory, user or group, or a default. The quotas of parent directories still apply, and a
     user or group gets the default."""
@@ -234,7 +224,7 @@ def remove(
         await quotas.remove(account := await quotas.account(subject.which))
         return await quotas.get(account)
 
-    status = _ask("remove", locate(mds, config, state, subject.mount), subject, change)
+    status = _ask("remove", cluster.locate(subject.mount), subject, change)
     if status.quota is not None:
         say(f"{subject.name} has the default quota: {typed_limits.as_text(status.quota.limits)}")
     else:

@@ -12,10 +12,10 @@ from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import MIB
 from shoalfs.cli import readable
 from shoalfs.cli.commands.quotas.accounts import Names, Subject, at_path
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, YesOption, confirm, parsed
+from shoalfs.cli.options import ClusterOptions, YesOption, confirm, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.host import typed_paths
-from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.host.connection import Operator, Reach, call
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.messages import GETATTR, LIMIT_MAX, Account, AccountKind, AccountStatus, GetAttr
 from shoalfs.process.progress import say
@@ -28,6 +28,7 @@ _REMEDIES: Final = {errno.ENOTEMPTY: "name a new directory", errno.EINVAL: "give
 
 @app.command("set")
 def set_(
+    cluster: ClusterOptions,
     path: PathArgument,
     evict_above: Annotated[
         str | None,
@@ -38,9 +39,6 @@ def set_(
         ),
     ] = None,
     yes: YesOption = False,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Make a directory a scratch directory. Files that are removed below it skip the trash and the mass-deletion limit,
     and their space is free within seconds. It asks first if a smaller size would evict files."""
@@ -53,7 +51,7 @@ def set_(
         kept_bytes = before.quota.evict_above_bytes if before.quota else 0
         await quotas.set_scratch(before.account, is_scratch=True, evict_above_bytes=size_bytes or kept_bytes)
 
-    reach = locate(mds, config, state, subject.mount)
+    reach = cluster.locate(subject.mount)
     if size_bytes and not yes:
         found = _ask(reach, subject)
         if size_bytes < min(found["evict_above_bytes"] or 0, found["used_bytes"]):
@@ -63,24 +61,18 @@ def set_(
 
 
 @app.command()
-def unset(path: PathArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def unset(cluster: ClusterOptions, path: PathArgument) -> None:
     """Make a scratch directory or a cache an ordinary directory again. Its files stay."""
     subject = at_path(path)
-    reach = locate(mds, config, state, subject.mount)
+    reach = cluster.locate(subject.mount)
     say(_as_text(path, _ask(reach, subject, lambda quotas: quotas.set_scratch(subject.which, is_scratch=False))))
 
 
 @app.command()
-def get(
-    path: PathArgument,
-    output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
-) -> None:
+def get(cluster: ClusterOptions, path: PathArgument, output: OutputOption = Format.TABLE) -> None:
     """Show whether a directory is in a scratch directory or a cache, and how full that cache is."""
     subject = at_path(path)
-    found = _ask(locate(mds, config, state, subject.mount), subject)
+    found = _ask(cluster.locate(subject.mount), subject)
     if output is Format.JSON:
         print_json(found)
     else:

@@ -25,7 +25,7 @@ from shoalfs.cli.commands.snapshots import backup_settings, backup_survey, resti
 from shoalfs.cli.commands.snapshots.backup_device import usual_device
 from shoalfs.cli.commands.snapshots.backup_settings import FILE
 from shoalfs.cli.commands.snapshots.operating import DIRECTORY_HELP, DirectoryArgument, ask, find
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, period_s
+from shoalfs.cli.options import ClusterOptions, period_s
 from shoalfs.cli.readable import date, period
 from shoalfs.host import joined, mountinfo, typed_paths
 from shoalfs.host.connection import Reach, call
@@ -46,6 +46,7 @@ def _digest(data: bytes) -> str:
 
 @app.command()
 def run(
+    cluster: ClusterOptions,
     directory: Annotated[str, typer.Argument(metavar="[DIR]", help=DIRECTORY_HELP)] = "/",
     max_age: Annotated[
         str, typer.Option(metavar="TIME", help="At this age the backup is overdue, and `shoal status` is degraded.")
@@ -54,23 +55,20 @@ def run(
         list[str] | None,
         typer.Option("--restic", metavar="OPTION", help="For `restic backup`, as in --restic=--exclude=*.tmp."),
     ] = None,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Take a snapshot, store it with its quotas in the repository that RESTIC_REPOSITORY names, and remove it. Needs
     root, and an operator's rights. Exit code 1 if a file could not be read. Until it is whole, a backup has the tag
     "incomplete"."""
     max_age_s = period_s("backup run: --max-age", max_age)
-    reach, path = find(directory, mds, config, state)
+    reach, path = find(directory, cluster)
     restic.unlock()  # a wrong password shows before anything is done
-    work = Path(StateDir(state).for_mounts.path, "backup", _digest(path))
+    work = Path(StateDir(cluster.state).for_mounts.path, "backup", _digest(path))
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that snapshot and mount are removed
     with _only_run(work, directory):
         with ExitStack() as stack:
             snapshot = stack.enter_context(_snapshot(reach, path))
             quotas = call(reach, partial(backup_settings.quotas_below, directory=path))
-            point = stack.enter_context(_mounted(snapshot, str(work / "files"), reach, config, state))
+            point = stack.enter_context(_mounted(snapshot, str(work / "files"), reach, cluster.config, cluster.state))
             backup = _store(path, point, snapshot, quotas, option or ())
         restic.mark_whole(path, backup, max_age_s)
     ask(reach, "backup", lambda snapshots: snapshots.note_backup(OffSiteBackup(path, snapshot.created_ns, max_age_s)))
@@ -150,6 +148,7 @@ def _mounted(snapshot: Snapshot, point: str, reach: Reach, config: str | None, s
 
 @app.command()
 def restore(
+    cluster: ClusterOptions,
     target: Annotated[str, typer.Argument(metavar="TARGET", help="An empty directory in a mount, or its mount point.")],
     of: Annotated[str, typer.Option(metavar="DIR", help="The directory that was backed up, by its path then.")] = "/",
     which: Annotated[
@@ -157,16 +156,13 @@ def restore(
         typer.Option("--id", metavar="ID", help="One from `restic snapshots`, instead of the newest whole one of DIR."),
     ] = "",
     overwrite: Annotated[bool, typer.Option("--overwrite", help="TARGET may have files; needs restic 0.17.1.")] = False,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Restore a backup from the repository that RESTIC_REPOSITORY names: files, owners, ACLs, links and quotas. Needs
     root, and an operator's rights. Exit code 1 if anything is missing."""
     if overwrite:
         typed_paths.check_not_root("backup restore", target)
     _, real = typed_paths.read_mounted(target)
-    reach, path = find(real, mds, config, state)
+    reach, path = find(real, cluster)
     ask(reach, f"backup restore: {target}", lambda snapshots: snapshots.directory(path))
     if os.listdir(real):
         if not overwrite:
@@ -216,9 +212,7 @@ def _restore_files(backup: restic.Backup, settings: backup_settings.Settings, ta
 
 
 @app.command()
-def untrack(
-    directory: DirectoryArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def untrack(cluster: ClusterOptions, directory: DirectoryArgument) -> None:
     """Stop showing the age of a directory's last backup, and warning of it. The backups stay in the repository."""
-    reach, path = find(directory, mds, config, state)
+    reach, path = find(directory, cluster)
     ask(reach, "backup untrack", lambda snapshots: snapshots.note_backup(OffSiteBackup(path, 0)))

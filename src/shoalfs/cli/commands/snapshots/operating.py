@@ -9,7 +9,7 @@ import typer
 
 from shoalfs.base.errors import ForOperators, NotAllowed, PosixError, ShoalError, UserError
 from shoalfs.host import typed_paths, usable_mounts
-from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.host.connection import ClusterChoice, Operator, Reach, call
 from shoalfs.mds.client.snapshots import SnapshotClient
 
 T = TypeVar("T")
@@ -18,10 +18,10 @@ DIRECTORY_HELP = f"A directory {typed_paths.HELP}."
 DirectoryArgument = Annotated[str, typer.Argument(metavar="DIR", help=DIRECTORY_HELP)]
 
 
-def find(directory: str, mds: list[str] | None, config: str | None, state: str | None) -> tuple[Reach, bytes]:
+def find(directory: str, cluster: ClusterChoice) -> tuple[Reach, bytes]:
     """The cluster, and the directory's path in it. Raises UserError."""
     found = typed_paths.read_path(directory)
-    return locate(mds, config, state, found.mount), os.fsencode(os.path.normpath(found.path))
+    return cluster.locate(found.mount), os.fsencode(os.path.normpath(found.path))
 
 
 def ask(reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T]]) -> T:

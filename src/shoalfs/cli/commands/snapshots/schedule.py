@@ -10,11 +10,10 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.commands.snapshots.operating import DirectoryArgument, ask, find
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption, YesOption, confirm, period_s
+from shoalfs.cli.options import ClusterOptions, YesOption, confirm, period_s
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.readable import duration, period
 from shoalfs.host import typed_paths
-from shoalfs.host.connection import locate
 from shoalfs.mds.client.snapshots import SnapshotClient
 from shoalfs.mds.messages import SNAPSHOTS_MAX, Schedule, ScheduleStatus, SnapshotState
 from shoalfs.process.progress import say
@@ -31,6 +30,7 @@ def _keep_option(what: str) -> Any:
 
 @app.command("set")
 def set_(
+    cluster: ClusterOptions,
     directory: DirectoryArgument,
     hourly: Annotated[int | None, _keep_option("every hour")] = None,
     daily: Annotated[int | None, _keep_option("every day, at 00:00 UTC")] = None,
@@ -41,9 +41,6 @@ def set_(
         str | None, typer.Option(metavar="TEXT", help="The beginning of the names; by default the directory's name.")
     ] = None,
     yes: YesOption = False,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Add schedules to a directory, or change them; its others stay. Each takes its first snapshot at once. With a
     lower N than before, the surplus snapshots are removed, so it asks first."""
@@ -53,7 +50,7 @@ def set_(
         wanted["every-" + "".join(every.split())] = period_s("snapshot schedule set: --every", every), keep
     if not wanted or (every is None) != (keep is None):
         raise UserError("snapshot schedule set: give --hourly N, --daily N, --weekly N, or --every TIME with --keep N")
-    reach, path = find(directory, mds, config, state)
+    reach, path = find(directory, cluster)
     if prefix is None:
         prefix = re.sub(r"[^A-Za-z0-9_]+", "-", os.fsdecode(os.path.basename(path))).strip("-")[:64]
     if not prefix.isascii():
@@ -102,20 +99,16 @@ def as_row(status: ScheduleStatus) -> dict[str, Any]:
 
 
 @app.command("list")
-def list_(
-    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def list_(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """List the schedules, and when their next snapshots are due."""
-    found = ask(locate(mds, config, state), "snapshot schedule list", SnapshotClient.schedules)
+    found = ask(cluster.locate(), "snapshot schedule list", SnapshotClient.schedules)
     print_rows(output, [as_row(one) for one in found], _COLUMNS | {"missed": "missed", "failure": "failure"})
 
 
 @app.command()
 def remove(
+    cluster: ClusterOptions,
     names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Schedules, as `list` shows them.")],
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Remove schedules. Their snapshots stay until you remove them."""
 
@@ -126,5 +119,5 @@ def remove(
         for name in names:
             await snapshots.set_schedule(replace(known[name], keep=0))
 
-    ask(locate(mds, config, state), "snapshot schedule remove", work)
+    ask(cluster.locate(), "snapshot schedule remove", work)
     say(f"removed {', '.join(names)}; the snapshots stay")

@@ -10,10 +10,11 @@ import trio
 import typer
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_json_list, print_line, print_rows
 from shoalfs.cli.readable import duration, size
 from shoalfs.host import typed_paths
+from shoalfs.host.connection import ClusterChoice
 from shoalfs.process import umask
 from shoalfs.process.progress import BYTES, Meter, say
 
@@ -48,18 +49,12 @@ def _place(text: str, *, may_be_bare: bool = True) -> _Place:
     return _Place(_CLUSTER if found.mount is None else found.mount.point, os.path.normpath(found.of_client))
 
 
-def _run(
-    place: _Place,
-    access: tuple[list[str] | None, str | None, str | None],
-    work: Callable[["AsyncClient"], Awaitable[T]],
-) -> T:
+def _run(place: _Place, cluster: ClusterChoice, work: Callable[["AsyncClient"], Awaitable[T]]) -> T:
     from shoalfs.client.connect import connect_async
 
-    mds, config, state = access
-
     async def connected() -> T:
-        target = mds or None if place.top == _CLUSTER else place.top
-        async with connect_async(target, config=config, state=state, label="snapshot") as client:
+        target = cluster.mds if place.top == _CLUSTER else place.top
+        async with connect_async(target, config=cluster.config, state=cluster.state, label="snapshot") as client:
             return await work(client)
 
     return trio.run(connected)
@@ -74,12 +69,10 @@ def _write_back(place: _Place) -> None:
 
 
 def versions(
+    cluster: ClusterOptions,
     path: PathArgument,
     everything: Annotated[bool, typer.Option("--all", help="Also list snapshots in which it has not changed.")] = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """List the earlier versions of a file, each in the last snapshot that has it, with the path at which any program
     can read it. For a directory, list all its snapshots. Exit code 1 if there is none."""
@@ -92,7 +85,7 @@ def versions(
         # A mount of a subdirectory does not show the list of all snapshots.
         return [one._replace(path=(place.top if one.client is client else _CLUSTER) + one.path) for one in found]
 
-    found = _run(place, (mds, config, state), work)
+    found = _run(place, cluster, work)
     rows: list[dict[str, Any]] = [
         {"snapshot": one.snapshot, "taken_ns": one.taken_ns, "mtime_ns": one.status.mtime_ns}
         | {"size_bytes": None if one.status.is_dir else one.status.size_bytes, "path": one.path}
@@ -107,13 +100,11 @@ def versions(
 
 
 def diff(
+    cluster: ClusterOptions,
     path: Annotated[str, typer.Argument(metavar="DIR", help=f"A directory {typed_paths.HELP}.")],
     name: NameArgument,
     other: Annotated[str | None, typer.Argument(metavar="[OTHER]", help="A snapshot; by default the present.")] = None,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """List what was added, removed and modified in a directory since a snapshot. A rename counts as a removal and an
     addition. Exit code 1 if a directory could not be read."""
@@ -141,7 +132,7 @@ def diff(
 
     if other is None:
         _write_back(place)
-    _run(place, (mds, config, state), work)
+    _run(place, cluster, work)
     if output is Format.JSON:
         print_json_list(one._asdict() for one in kept)
     if any(one.change == "unreadable" for one in kept):
@@ -149,15 +140,13 @@ def diff(
 
 
 def restore(
+    cluster: ClusterOptions,
     path: PathArgument,
     name: NameArgument,
     to: Annotated[str | None, typer.Option(metavar="NEW", help="Restore to this path instead of PATH.")] = None,
     replace: Annotated[bool, typer.Option("--replace", help="Replace files that exist and have changed.")] = False,
     delete: Annotated[bool, typer.Option("--delete", help="As --replace, and remove what was added since.")] = False,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Restore a file or a directory from a snapshot, without moving its bytes. Only root restores other users as
     owners. After an interruption, run it again with --replace. Exit code 1 if any file has failed."""
@@ -183,7 +172,7 @@ def restore(
 
     _write_back(target)
     with umask.for_others(), meter:
-        _run(place, (mds, config, state), work)
+        _run(place, cluster, work)
     counts = report.counts
     if output is Format.JSON:
         print_json(as_json(report))

@@ -9,10 +9,9 @@ import typer
 from shoalfs.base.errors import UserError
 from shoalfs.cli.commands.snapshots import schedule, self_help
 from shoalfs.cli.commands.snapshots.operating import DIRECTORY_HELP, DirectoryArgument, ask, find
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_rows
 from shoalfs.cli.readable import size
-from shoalfs.host.connection import locate
 from shoalfs.mds.client.snapshots import SnapshotClient
 from shoalfs.mds.messages import Snapshot
 from shoalfs.process.progress import say
@@ -39,16 +38,14 @@ def as_json(rows: list[dict[str, Any]], held_bytes: int) -> dict[str, Any]:
 
 @app.command()
 def create(
+    cluster: ClusterOptions,
     directory: DirectoryArgument,
     name: Annotated[str, typer.Argument(metavar="NAME", help="A name that no snapshot of the cluster has.")],
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Take a snapshot of a directory and all below it, except scratch directories. It has every write that has returned
     on any mount, and is on disk when this returns. For operators."""
-    reach, path = find(directory, mds, config, state)
+    reach, path = find(directory, cluster)
     if not name.isascii():
         raise UserError(f"snapshot create: {name}: a name has only ASCII letters, digits and _ . + @ -")
     made = ask(reach, f"snapshot create: {directory} {name}", lambda snapshots: snapshots.take(path, name))
@@ -62,15 +59,13 @@ def create(
 
 @app.command("list")
 def list_(
+    cluster: ClusterOptions,
     directory: Annotated[str | None, typer.Argument(metavar="[DIR]", help=DIRECTORY_HELP)] = None,
     output: OutputOption = Format.TABLE,
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """List all snapshots, or those that were taken of DIR or above it. Each "keeps" the data that was changed or
     removed after it, and that no later snapshot has. For operators; others use `versions`."""
-    reach, path = (locate(mds, config, state), None) if directory is None else find(directory, mds, config, state)
+    reach, path = (cluster.locate(), None) if directory is None else find(directory, cluster)
     listing = ask(reach, "snapshot list", SnapshotClient.all)
     rows = [
         as_row(one)
@@ -89,10 +84,8 @@ def list_(
 
 @app.command()
 def remove(
+    cluster: ClusterOptions,
     names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Snapshots, as `list` shows them.")],
-    mds: MdsOption = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Remove snapshots, also from a full cluster. Programs that read them get errors. For operators."""
 
@@ -103,7 +96,7 @@ def remove(
         for name in names:
             await snapshots.remove(known[name])
 
-    ask(locate(mds, config, state), "snapshot remove", work)
+    ask(cluster.locate(), "snapshot remove", work)
     say(f"removed {', '.join(names)}: the space is freed in the background (`shoal gc status`)")
 
 

@@ -12,7 +12,7 @@ import typer
 from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.cli.commands.tiers.shared import RateOption, print_result
-from shoalfs.cli.options import ConfigOption, StateOption, parsed
+from shoalfs.cli.options import FileOptions, parsed
 from shoalfs.cli.output import Format, OutputOption, print_line, print_rows
 from shoalfs.cli.readable import duration, period, size
 from shoalfs.client.tiers import Tiers
@@ -54,6 +54,7 @@ _POLICY_COLUMNS: Final = {
 
 @app.command("set")
 def set_policy(
+    choice: FileOptions,
     directory: Annotated[str, typer.Argument(metavar="DIR", help=f"A directory {typed_paths.HELP}.")],
     to: Annotated[str, typer.Option("--to", metavar="POOL", help="Pool to which unused files are moved.")],
     after: Annotated[
@@ -74,8 +75,6 @@ def set_policy(
     promote: Annotated[
         str, typer.Option(metavar="WHEN", help="When to move cold files back: never, on-read, or 'after N reads'.")
     ] = "never",
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Set the policy of a directory, which moves its unused files to another pool. It replaces the directory's previous
     policy. A file follows the policy of the nearest directory above it that has one. `shoal tier run` applies the
@@ -96,49 +95,42 @@ def set_policy(
         promote=bool(reads),
         promote_reads=reads or 1,
     )
-    with_cluster([directory], config, state, partial(_set_policy, policy=wanted))
+    with_cluster([directory], choice, partial(_set_policy, policy=wanted))
     least = f" of {size(wanted.size_bytes_min)} or more" if wanted.size_bytes_min else ""
     unused = f"that are not used for {period(1000 * wanted.after_s)}"
     say(f"files{least} in {directory} {unused} go to pool {to}: `shoal tier run` moves them")
 
 
 @app.command("list")
-def list_policies(
-    path: PathArgument = None,
-    output: OutputOption = Format.TABLE,
-    config: ConfigOption = None,
-    state: StateOption = None,
-) -> None:
+def list_policies(choice: FileOptions, path: PathArgument = None, output: OutputOption = Format.TABLE) -> None:
     """List the policies of all directories."""
-    rows = [describe(policy) for policy in with_cluster(named(path), config, state, _policies)]
+    rows = [describe(policy) for policy in with_cluster(named(path), choice, _policies)]
     print_rows(output, rows, _POLICY_COLUMNS)
 
 
 @app.command("remove")
 def remove_policy(
-    directory: Annotated[str, typer.Argument(metavar="DIR", help="A directory with a policy.")],
-    config: ConfigOption = None,
-    state: StateOption = None,
+    choice: FileOptions, directory: Annotated[str, typer.Argument(metavar="DIR", help="A directory with a policy.")]
 ) -> None:
     """Remove the policy of a directory. Files stay where they are."""
-    with_cluster([directory], config, state, _remove_policy)
+    with_cluster([directory], choice, _remove_policy)
 
 
 @app.command("test")
 def try_policy(
+    choice: FileOptions,
     directory: Annotated[str, typer.Argument(metavar="DIR", help="A directory with a policy.")],
     lists: Annotated[
         bool, typer.Option("--list", help="Also list the files, with paths from the root of the filesystem.")
     ] = False,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Show what the policy of a directory would move now, and what that data costs before and after the move."""
-    with_cluster([directory], config, state, partial(_test_policy, lists=lists))
+    with_cluster([directory], choice, partial(_test_policy, lists=lists))
 
 
 def run(
     context: typer.Context,
+    choice: FileOptions,
     path: PathArgument = None,
     every: Annotated[str, typer.Option(metavar="TIME", help="Interval between scans for unused files.")] = "1h",
     once: Annotated[bool, typer.Option("--once", help="Apply all policies once, and exit.")] = False,
@@ -149,8 +141,6 @@ def run(
             metavar="SIZE", help="Bandwidth limit while programs are reading; default: at most an eighth of --rate."
         ),
     ] = None,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Apply the policies, in the foreground, until SIGTERM. A cluster needs only one such process."""
     every_s, bytes_per_s = parsed("--every", every, values.duration_s), parsed("--rate", rate, values.bytes_per_s)
@@ -158,9 +148,9 @@ def run(
     if busy_rate is not None:
         rates = Rates(bytes_per_s, parsed("--busy-rate", busy_rate, values.bytes_per_s))
     if once:
-        print_result(with_cluster(named(path), config, state, partial(_run_once, rates=rates)), "moved")
+        print_result(with_cluster(named(path), choice, partial(_run_once, rates=rates)), "moved")
     else:
-        located = locate(named(path), config, state)
+        located = locate(named(path), choice)
         daemon.run(with_upkeep(partial(_serve, located, every_s, rates), located.reach.machine), context.obj)
 
 

@@ -12,7 +12,7 @@ from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.commands.tiers import policy as policy_cli
 from shoalfs.cli.commands.tiers.progress import MeteredThrottle
 from shoalfs.cli.commands.tiers.shared import RateOption, WaitOption, print_result
-from shoalfs.cli.options import ConfigOption, StateOption, parsed
+from shoalfs.cli.options import FileOptions, parsed
 from shoalfs.cli.output import Format, OutputOption, print_line, print_name, print_rows
 from shoalfs.cli.readable import size
 from shoalfs.client.tiers import Tiers
@@ -40,19 +40,18 @@ PathsArgument = Annotated[
 
 @app.command("move")
 def move(
+    choice: FileOptions,
     path: PathArgument,
     pool: Annotated[str, typer.Argument(metavar="POOL", help="Name of the pool, from `shoal pool list`.")],
     recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Move all files below a directory.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show how much data would move.")] = False,
     rate: RateOption = "0",
     wait: WaitOption = "10m",
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Move the data of a file to another pool. The file can stay in use. Later writes also go to that pool, unless it
     is an object store. The move can be interrupted at any time; run the same command to resume it."""
     is_local = typed_paths.read_path(path).mount is not None
-    if not recursive and (os.path.isdir(path) if is_local else with_cluster([path], config, state, _is_directory)):
+    if not recursive and (os.path.isdir(path) if is_local else with_cluster([path], choice, _is_directory)):
         raise UserError(f"tier move: {path} is a directory: use --recursive for all files below it")
     _report_mounts([path])
     work = partial(
@@ -62,27 +61,28 @@ def move(
         retry_s=parsed("--wait", wait, values.duration_s),
     )
     if dry_run:
-        print_result(with_cluster([path], config, state, partial(_count, pool=pool))[0], "would move")
+        print_result(with_cluster([path], choice, partial(_count, pool=pool))[0], "would move")
     else:
-        print_result(with_cluster([path], config, state, work), "moved")
+        print_result(with_cluster([path], choice, work), "moved")
 
 
 @app.command("pause")
-def pause(path: policy_cli.PathArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def pause(choice: FileOptions, path: policy_cli.PathArgument = None) -> None:
     """Pause all policies and `tier move` commands in the cluster. `shoal warmup` is not paused."""
-    with_cluster(policy_cli.named(path), config, state, lambda cluster: Records(cluster.client).pause(is_paused=True))
+    with_cluster(policy_cli.named(path), choice, lambda cluster: Records(cluster.client).pause(is_paused=True))
     say("moves are paused until `shoal tier resume`")
 
 
 @app.command("resume")
-def resume(path: policy_cli.PathArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def resume(choice: FileOptions, path: policy_cli.PathArgument = None) -> None:
     """Resume moves after `shoal tier pause`."""
-    with_cluster(policy_cli.named(path), config, state, lambda cluster: Records(cluster.client).pause(is_paused=False))
+    with_cluster(policy_cli.named(path), choice, lambda cluster: Records(cluster.client).pause(is_paused=False))
     say("moves are resumed")
 
 
 @app.command("find")
 def find(
+    choice: FileOptions,
     path: PathArgument,
     pool: Annotated[
         str | None, typer.Option(metavar="NAME", help="Print the files that have data in this pool instead.")
@@ -90,25 +90,21 @@ def find(
     null: Annotated[
         bool, typer.Option("--print0", "-0", help="Print exact names, each terminated by NUL, for xargs -0.")
     ] = False,
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Print the paths of cold files, as find(1) would: those that `shoal warmup` would bring back."""
     _report_mounts([path])
-    with_cluster([path], config, state, partial(_find, named=path, pool=pool, show=print_name if null else print_line))
+    with_cluster([path], choice, partial(_find, named=path, pool=pool, show=print_name if null else print_line))
 
 
 @app.command("where")
-def where(
-    path: PathArgument, output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None
-) -> None:
+def where(choice: FileOptions, path: PathArgument, output: OutputOption = Format.TABLE) -> None:
     """Show how much of a file, or of all files below a directory, is in which pool."""
     _report_mounts([path])
     try:
-        rows = with_cluster([path], config, state, _where)
+        rows = with_cluster([path], choice, _where)
     except Exception as error:
         mount = typed_paths.read_path(path).mount
-        if config or state or mount is None or not usable_mounts.may_answer(error, mount):
+        if choice.is_named or mount is None or not usable_mounts.may_answer(error, mount):
             raise
         links = SkippedLinks()
         rows = as_rows(places_below(path, links.add))
@@ -117,6 +113,7 @@ def where(
 
 
 def warmup(
+    choice: FileOptions,
     paths: PathsArgument = None,
     listed: Annotated[
         str | None,
@@ -132,8 +129,6 @@ def warmup(
     ] = False,
     rate: RateOption = "0",
     wait: WaitOption = "10m",
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Bring data back from cold pools before a job needs it. Each file moves to its own pool, or to its directory's
     pool if that is faster. Symlinks are followed. This counts as a read of the files."""
@@ -153,9 +148,9 @@ def warmup(
         retry_s=parsed("--wait", wait, values.duration_s),
     )
     if not check:
-        print_result(with_cluster(named, config, state, work), "brought back")
+        print_result(with_cluster(named, choice, work), "brought back")
         return
-    cold, all_bytes = with_cluster(named, config, state, partial(_count, pool=None))
+    cold, all_bytes = with_cluster(named, choice, partial(_count, pool=None))
     print_result(cold, "is cold:")
     warm_bytes = max(0, all_bytes - cold.size_bytes)
     print_line(
@@ -182,23 +177,22 @@ def _warm_cache(paths: list[str]) -> None:
     print_line(f"read {size(meter.done)}; {unchecked if done.unchecked_bytes else 'the cache has all their chunks'}")
 
 
-def pin(paths: PathsArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
+def pin(choice: FileOptions, paths: PathsArgument = None) -> None:
     """Pin files, or everything in a directory, so that no policy moves them. Without a path, list what is pinned.
     To hold a job to one version of a data set, open it as NAME@DIGEST instead."""
     if not paths:
-        for kept in with_cluster([], config, state, lambda cluster: Records(cluster.client).pins()):
+        for kept in with_cluster([], choice, lambda cluster: Records(cluster.client).pins()):
             print_line(kept.path)
         return
-    with_cluster(paths, config, state, partial(_pin, is_kept=True))
+    with_cluster(paths, choice, partial(_pin, is_kept=True))
 
 
 def unpin(
+    choice: FileOptions,
     paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Pinned files or directories.")],
-    config: ConfigOption = None,
-    state: StateOption = None,
 ) -> None:
     """Unpin files or directories, so that policies can move them again."""
-    with_cluster(paths, config, state, partial(_pin, is_kept=False))
+    with_cluster(paths, choice, partial(_pin, is_kept=False))
 
 
 async def _is_directory(cluster: ConnectedCluster) -> bool:
