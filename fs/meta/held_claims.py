@@ -27,7 +27,6 @@ class HeldClaim(Struct):
     serial: int
     directory: Inode  # dated with the grant; its rights stay as they are while the claim lasts
     granted_s: float
-    is_lasting: bool  # False: the cluster is older than version 15, and the claim ends with the commit of one file
     ino: InodeId | None = None  # where the name leads
     used_s: float = 0.0
 
@@ -86,8 +85,6 @@ class HeldClaims:
         if ino is not None:
             self.inodes[ino] += 1
         self.held.move_to_end(name)
-        if not claim.is_lasting:
-            self.end((name,))
         return (ino is not None) - (before is not None)
 
     def contest(self, name: _Name) -> None:

@@ -265,8 +265,7 @@ class MetadataCache:
                 and self.early.is_wanted(parent)
                 and self._may_claim(parent, name)
             ):
-                spent, is_lasting = self._spent(parent, name), self.room.keeps_claims
-                request = msgspec.structs.replace(request, claim=self.next_serial(), spent=spent, is_lasting=is_lasting)
+                request = msgspec.structs.replace(request, claim=self.next_serial(), spent=self._spent(parent, name))
             found = (await self.read_in_session(m.LOOKUP, request)).body
             if found.inode is not None and is_list(parent) and self._views.is_reused(found.inode):
                 self.drop_everything()
@@ -283,7 +282,7 @@ class MetadataCache:
                 self.shared.learn(asking, found.inode, is_whole=found.inode.is_file)
             if found.claimed_in is not None:
                 self._cache.has_quotas = found.has_quotas
-                claim = HeldClaim(request.claim, found.claimed_in, self._clock(), request.is_lasting)
+                claim = HeldClaim(request.claim, found.claimed_in, self._clock())
                 self._learn_claim(asking, (parent, name), claim, found.times_ns)
         if found.inode is None and found.is_shared:
             self.early.missing(parent)
@@ -293,7 +292,7 @@ class MetadataCache:
         return found.inode if found.inode is None else self._listener.view(found.inode)
 
     async def claim(self, who: m.Credentials, parent: InodeId, name: bytes, ino: InodeId | None) -> None:
-        """Request a lasting claim on a name on which no uncommitted change relies, if it leads to ``ino`` (None:
+        """Request a claim on a name on which no uncommitted change relies, if it leads to ``ino`` (None:
         nowhere). Raises ShoalError."""
         if not self._may_claim(parent, name):
             return
@@ -304,7 +303,7 @@ class MetadataCache:
             self._cache.shared.note(parent, is_shared=reply.is_shared)
             if reply.directory is not None:
                 self._cache.has_quotas = reply.has_quotas
-                claim = HeldClaim(wanted.serial, reply.directory, self._clock(), is_lasting=True, ino=ino)
+                claim = HeldClaim(wanted.serial, reply.directory, self._clock(), ino=ino)
                 self._learn_claim(asking, (parent, name), claim, reply.times_ns)
 
     def _may_claim(self, parent: InodeId, name: bytes) -> bool:

@@ -40,7 +40,7 @@ from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leader.tier_service import TierService
-from shoalfs.mds.leader.write_leases import WriteLeases, keeps_claims, takes_shared_writes
+from shoalfs.mds.leader.write_leases import WriteLeases
 from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating
 from shoalfs.mds.locks.service import LockService
@@ -416,20 +416,20 @@ class MdsService:
         if not request.session or request.name in (b".", b".."):
             inode = reads.lookup(txn, request).inode
             return m.LookedUp(inode, self._coherence.lease(request.session, inode))
-        if request.spent:
-            self._coherence.sharing.spend(request.session, request.parent, request.spent)
+        for spent in request.spent:
+            self._coherence.sharing.end_claim(request.session, request.parent, spent.serial)
         found = reads.find(txn, directory := dentry.search(txn, request.who, request.parent), request.name)
         if found is None and request.claim and (claimed := self._writes.claim_early(txn, request, directory)):
             return claimed
         reply = self._coherence.looked_up(request, found)
         session, sharing = request.session, self._coherence.sharing
         is_shared = found is not None and (reply.is_shared or found.ino in sharing.inodes)
-        if found is not None and is_shared and self._writes.leases_partly(txn, session):
+        if found is not None and is_shared and self._writes.leases_partly(session):
             single = sharing.lease_name(session, request.parent, request.name, found)
             reply = msgspec.structs.replace(reply, single_leased=single)
             if found.ino in sharing.inodes:
                 rights = sharing.lease_for_stat(session, found)
-                reply = msgspec.structs.replace(reply, inode=sharing.shown(txn, session, found), rights_leased=rights)
+                reply = msgspec.structs.replace(reply, inode=sharing.shown(session, found), rights_leased=rights)
         if found is None or not (request.with_content and reply.leased):
             return reply
         return msgspec.structs.replace(reply, content=reads.content_of(txn, found))
@@ -446,8 +446,6 @@ class MdsService:
         if request.is_as_stored:
             return m.Stat(inode)
         session, coherence = request.session, self._coherence
-        if request.spent:
-            coherence.sharing.spend(session, inode.ino, request.spent)
         if coherence.write_backs:
             inode = coherence.write_backs.shown(session, inode)
         version, stats = request.answered
@@ -457,8 +455,8 @@ class MdsService:
             return m.Stat(
                 inode, leased, content=reads.content_of(txn, inode) if leased and request.with_content else None
             )
-        rights_leased = self._writes.leases_partly(txn, session) and coherence.sharing.lease_for_stat(session, inode)
-        return m.Stat(coherence.sharing.shown(txn, session, inode, request.changed_ns), rights_leased=rights_leased)
+        rights_leased = self._writes.leases_partly(session) and coherence.sharing.lease_for_stat(session, inode)
+        return m.Stat(coherence.sharing.shown(session, inode, request.changed_ns), rights_leased=rights_leased)
 
     def _readdir(self, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, Payload]:
         """Read a page of a listing, and lease its names and inodes."""
@@ -526,7 +524,7 @@ class MdsService:
             takes_tree_steps=self._state.setting(txn, reads.takes_tree_steps),
             grows_chunks=self._state.setting(txn, reads.grows_chunks),
             gives_credits=self._quotas.gives_credits(txn),
-            keeps_claims=self._state.setting(txn, keeps_claims),
+            keeps_claims=True,
         )
         has_room = self._state.setting(txn, reads.takes_commit_times) and not room.is_store_full
         return m.Renewed(
@@ -538,7 +536,7 @@ class MdsService:
             voters=self._state.setting(txn, reads.inline_voters),
             takes_links=self._state.setting(txn, reads.takes_links),
             takes_whole_files=self._state.setting(txn, reads.takes_whole_files),
-            takes_shared_writes=self._state.setting(txn, takes_shared_writes),
+            takes_shared_writes=True,
             takes_commit_times=self._state.setting(txn, reads.takes_commit_times),
             takes_xattrs=has_room,
             takes_data_steps=has_room and not room.has_quotas,
@@ -562,7 +560,7 @@ class MdsService:
         self._state.sessions.release(request.session, request.inos)
         self._coherence.sharing.closed(request.session, request.inos)
         for one in request.claims[:CLAIMS_MAX]:
-            self._coherence.sharing.spend(request.session, one.parent, (m.SpentClaim(one.serial),))
+            self._coherence.sharing.end_claim(request.session, one.parent, one.serial)
         for ino in request.inos:
             self._coherence.table.closed(request.session, ino)
         return Nothing()

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from shoalfs.base.errors import BadMessage, NotLeader, PosixError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import (
+    CLAIMS_MAX,
     CLOSED_BYTES_MAX,
     FILE_SIZE_BYTES_MAX,
     RANGE_AHEAD_BYTES_MAX,
@@ -18,12 +19,11 @@ from shoalfs.base.limits import (
     RECALLED_ENTRIES_MAX,
 )
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
-from shoalfs.base.versions import LASTING_CLAIMS, PARTIAL_LEASES, SHARED_WRITES
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.byte_ranges import ByteRanges
-from shoalfs.mds.leases.claims import CLAIMS_PER_SESSION_MAX, Claims
+from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.coherence import THROUGH_MS, Coherence
 from shoalfs.mds.leases.sharing import Shared
 from shoalfs.mds.model import dentry, permission
@@ -31,26 +31,13 @@ from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.ops.write_set import WriteSet, child_of
 from shoalfs.mds.query import scans
-from shoalfs.mds.store import keys, records
+from shoalfs.mds.store import keys
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 from shoalfs.transport.rpc.service import Call
 from shoalfs.transport.waiting import wait_for
 
 _RESERVED: Final = frozenset({*dentry.DOTS, SNAPSHOTS_NAME})
 _RECALLS_MAX: Final = 3  # for one range; then others take it all the time, and the write is committed at once
-
-
-def takes_shared_writes(txn: ReadTxn) -> bool:
-    """Whether the cluster allows claims and ranges. An older node would not restore them when it becomes the leader."""
-    return SHARED_WRITES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
-
-
-def takes_partial_leases(txn: ReadTxn) -> bool:
-    return PARTIAL_LEASES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
-
-
-def keeps_claims(txn: ReadTxn) -> bool:
-    return LASTING_CLAIMS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 class WriteLeases:
@@ -80,53 +67,37 @@ class WriteLeases:
         assert self._state.coherence is not None
         return self._state.coherence
 
-    def leases_partly(self, txn: ReadTxn, session: SessionId) -> bool:
+    def leases_partly(self, session: SessionId) -> bool:
         """Whether the session may get partial leases."""
-        is_known = bool(session) and not self._state.sessions.in_grace(session)
-        return is_known and self._state.setting(txn, takes_partial_leases)
+        return bool(session) and not self._state.sessions.in_grace(session)
 
     def claim(self, txn: ReadTxn, request: m.Claim) -> m.Claimed:
         session, wanted, sharing = request.session, request.claimed, self._coherence.sharing
         shared = sharing.inodes.get(wanted.parent)
         if shared is None or not isinstance(claims := shared.parts, Claims):
             return m.Claimed(None, is_shared=False)
-        sharing.spend(session, wanted.parent, request.spent)
-        if request.unused:
-            claims.end(session, request.unused)
-        may_grant = shared.may_grant(session) and not self._state.sessions.in_grace(session)
-        if not may_grant or (wanted.ino == request.unused and not wanted.serial):
+        for spent in request.spent:
+            claims.end(session, spent.serial)
+        if not (shared.may_grant(session) and self.leases_partly(session)):
             return m.Claimed(None)
-        if not self._state.setting(txn, takes_shared_writes) or self._quotas.refused(txn, session, (wanted.parent,)):
+        if self._quotas.refused(txn, session, (wanted.parent,)):
             return m.Claimed(None)
         directory = _to_create_in(txn, request.who, wanted.parent)
         if directory is None or not self._may_claim(txn, session, directory, wanted):
             return m.Claimed(None)
-        if wanted.serial:
-            sharing.changed(shared, session)  # the name will be changed, so the rights may be leased
-            if not (self.leases_partly(txn, session) and sharing.lease_rights(session, directory)):
-                return m.Claimed(None)
-            if not self._add_lasting(txn, claims, session, wanted.serial, wanted.name):
-                return m.Claimed(None)
-            dated, times_ns = self._at_claim(txn, session, directory)
-            return m.Claimed(dated, rights_leased=True, has_quotas=has_quotas(txn), times_ns=times_ns)
-        now_ns = sharing.now_ns()
-        if not claims.add(session, wanted.ino, wanted.name, self._now_ms(), now_ns, is_rename=request.is_rename):
+        sharing.changed(shared, session)  # the name will be changed, so the rights may be leased
+        if not sharing.lease_rights(session, directory):
             return m.Claimed(None)
-        sharing.changed(shared, session)
-        if not self.leases_partly(txn, session):
-            return m.Claimed(directory, has_quotas=has_quotas(txn), claimed_ns=now_ns)
-        rights_leased = sharing.lease_rights(session, directory)
-        dated, times_ns = self._at_claim(txn, session, directory)
-        return m.Claimed(dated, True, rights_leased, has_quotas(txn), claimed_ns=now_ns, times_ns=times_ns)
+        if not claims.add(session, wanted.serial, wanted.name, self._now_ms()):
+            return m.Claimed(None)
+        dated, times_ns = self._at_claim(session, directory)
+        return m.Claimed(dated, rights_leased=True, has_quotas=has_quotas(txn), times_ns=times_ns)
 
-    def _at_claim(self, txn: ReadTxn, session: SessionId, directory: m.Inode) -> tuple[m.Inode, tuple[int, int]]:
+    def _at_claim(self, session: SessionId, directory: m.Inode) -> tuple[m.Inode, tuple[int, int]]:
         """Return ``directory`` and ``times_ns`` of :class:`Claimed`."""
-        shown = self._coherence.sharing.shown(txn, session, directory)
+        shown = self._coherence.sharing.shown(session, directory)
         now_ns = max(self._coherence.sharing.now_ns(), shown.ctime_ns)
         return replace(shown, mtime_ns=now_ns, ctime_ns=now_ns), (shown.mtime_ns, shown.ctime_ns)
-
-    def _add_lasting(self, txn: ReadTxn, claims: Claims, session: SessionId, serial: int, name: bytes) -> bool:
-        return self._state.setting(txn, keeps_claims) and claims.add_lasting(session, serial, name, self._now_ms())
 
     def claim_early(self, txn: ReadTxn, request: m.Lookup, directory: m.Inode) -> m.LookedUp | None:
         """The reply to a lookup that has found no such name, if it gets a claim. That is only while the directory
@@ -137,19 +108,16 @@ class WriteLeases:
             return None
         if name in _RESERVED or coherence.table.blocked(WriteSet({(directory.ino, name)})):
             return None
-        if not self.leases_partly(txn, session) or not _may_create(request.who, directory):
+        if not self.leases_partly(session) or not _may_create(request.who, directory):
             return None
         if (is_limited := has_quotas(txn)) and self._quotas.refused(txn, session, (directory.ino,)):
             return None
         if not sharing.lease_rights(session, directory):
             return None
-        if request.is_lasting:
-            if not self._add_lasting(txn, claims, session, request.claim, name):
-                return None
-        elif not claims.add_early(session, request.claim, name, self._now_ms()):
+        if not claims.add(session, request.claim, name, self._now_ms()):
             return None
         sharing.changed(shared, session)
-        dated, times_ns = self._at_claim(txn, session, directory)
+        dated, times_ns = self._at_claim(session, directory)
         reply = m.LookedUp(None, is_shared=True, claimed_in=dated, has_quotas=is_limited, times_ns=times_ns)
         return replace(reply, shares_subdirectories=sharing.shares_subdirectories(directory.ino))
 
@@ -166,7 +134,7 @@ class WriteLeases:
             return False
         if wanted.name in _RESERVED or table.blocked(WriteSet({name})):
             return False
-        if not (wanted.serial and wanted.ino):
+        if not wanted.ino:
             return dentry.find(txn, directory, wanted.name) is None
         if child_of(txn, *name) != wanted.ino or table.writer(wanted.ino) != session:
             return False
@@ -177,7 +145,7 @@ class WriteLeases:
         """Whether :meth:`recall_first` has to precede the answer to this read request."""
         if type(request) is m.GetAttr:
             return request.is_by_handle or request.ends_sharing
-        if type(request) is m.Claim and not request.unused and (coherence := self._state.coherence) is not None:
+        if type(request) is m.Claim and (coherence := self._state.coherence) is not None:
             shared = coherence.sharing.inodes.get(parent := request.claimed.parent)
             return coherence.conflicts.is_contended(parent) if shared is None else not shared.ready.is_set()
         return type(request) is m.LeaseFree and request.recalls
@@ -241,7 +209,7 @@ class WriteLeases:
             return refusal
         if inode.is_file and coherence.may_write_at_once(session, ino):
             return m.WriteLeased(granted=True, has_quotas=has_quotas(self._txn))
-        if inode.is_dir and self.leases_partly(self._txn, session):
+        if inode.is_dir and self.leases_partly(session):
             coherence.sharing.before_lease(self._txn, session, inode)
         shared = None if wanted is None else await self._shared_file(coherence, session, ino)
         if shared is None or wanted is None:
@@ -259,7 +227,7 @@ class WriteLeases:
         await self._lead()
         if coherence.is_over:
             raise NotLeader  # the leadership that granted the lease has ended
-        if request.appends and inode.is_file and shared is not None and self.leases_partly(self._txn, session):
+        if request.appends and inode.is_file and shared is not None and self.leases_partly(session):
             inode = inodes.load(self._txn, ino)
             answer = replace(answer, inode=inode, rights_leased=coherence.sharing.lease_rights(session, inode))
         return replace(answer, has_quotas=has_quotas(self._txn))
@@ -278,8 +246,7 @@ class WriteLeases:
             return inode, None, m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
         if inode.is_dir and self._quotas.refused(txn, session, (ino,)):
             return inode, None, m.WriteLeased(granted=False, has_quotas=True)
-        has_ranges = inode.is_file and not is_shown(ino) and self._state.setting(txn, takes_shared_writes)
-        return inode, wanted if has_ranges else None, None
+        return inode, wanted if inode.is_file and not is_shown(ino) else None, None
 
     async def _shared_file(self, coherence: Coherence, session: SessionId, ino: InodeId) -> Shared | None:
         """A file is shared from its second writer on, once its bytes have left the inode for good: a commit to inline
@@ -324,16 +291,13 @@ class WriteLeases:
         """A session that an earlier leader knew reports what it has not committed."""
         session, sharing = report.session, self._coherence.sharing
         self._coherence.restore_writes(session, report.writes)
-        for one in report.claims[:CLAIMS_PER_SESSION_MAX]:
-            if _is_kind(txn, one.parent, is_dir=True) and (one.serial or child_of(txn, one.parent, one.name) is None):
+        for one in report.claims[:CLAIMS_MAX]:
+            if _is_kind(txn, one.parent, is_dir=True):
                 shared = sharing.share(one.parent, Claims, session, is_needed=True)
-                if shared is None or not isinstance(shared.parts, Claims):
-                    continue
-                shared.times.claimed(session, sharing.now_ns())
-                if one.serial:
-                    shared.parts.add_lasting(session, one.serial, one.name, self._now_ms())
-                else:
-                    shared.parts.add(session, one.ino, one.name, self._now_ms(), sharing.now_ns(), is_rename=False)
+                if shared is not None and isinstance(shared.parts, Claims):
+                    shared.times.claimed(session, sharing.now_ns())
+                    # A mount of 0.9.0 gives no serials in the first report after a handover.
+                    shared.parts.add(session, one.serial or -one.ino, one.name, self._now_ms())
         for leased in report.ranges[: 2 * RANGES_PER_SESSION_MAX]:
             if leased.ino in sharing.inodes or _is_kind(txn, leased.ino, is_dir=False):
                 shared = sharing.share(leased.ino, ByteRanges, session, is_needed=True)

@@ -44,12 +44,12 @@ class Looks:
             if (ended := self._for_claims.get((directory, name))) is not None:
                 await wait_for(ended)
                 return
-            self._for_claims[directory, name], serial = trio.Event(), claims.lasting(holder, name)
+            self._for_claims[directory, name], serial = trio.Event(), claims.serial(name)
             self._leases.contention.recalled(directory)
             try:
                 seen = await self._leases.recalls.look(holder, directory, m.Look(name))
-                if serial and seen is not None and seen.done and seen.directory is None:
-                    claims.spend(holder, m.SpentClaim(serial))
+                if seen is not None and seen.done and seen.directory is None:
+                    claims.end(holder, serial)
             finally:
                 self._for_claims.pop((directory, name)).set()
 

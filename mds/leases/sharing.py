@@ -44,7 +44,7 @@ from shoalfs.mds.locks.contention import Contention
 from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.model.step import is_removal
 from shoalfs.mds.ops.invalidation import touched_by
-from shoalfs.mds.ops.write_set import WriteSet, child_of
+from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.waiting import wait_for
@@ -58,7 +58,7 @@ ATTRIBUTES: Final = b""
 _LOOK_MS: Final = 500
 _APPENDS_PAUSE_MS: Final = 600_000  # instead of PAUSE_MS, for a file whose rights are leased: its times are exact
 _STILL_READS_MAX: Final = 16  # of one session before a change; then the expected change is not coming
-_UNUSED_MS: Final = 2 * NEW_FILE_MS  # a mount commits a file sooner, so an older claim is of a call that has failed
+_UNUSED_MS: Final = 2 * NEW_FILE_MS + 8_000  # a mount commits its files, and releases an idle claim, sooner
 _CREATING: Final = frozenset({m.Op.STEPS, m.Op.CREATE})
 _ADDING: Final = _CREATING | {op for op, one in m.FOOTPRINTS.items() if one.effect is m.Effect.ADDS_NAMES} - {
     m.Op.RESTORE_OWN  # it has no session, and recalls all that an operator's restore does
@@ -297,14 +297,11 @@ class Sharing:
         is_changing = shared.altering or name in shared.removing or self.others(session, directory, name)
         return not is_changing and shared.leases.lease_name(session, name, is_dir=found.is_dir)
 
-    def shown(self, txn: ReadTxn, session: SessionId, inode: m.Inode, changed_ns: int = 0) -> m.Inode:
+    def shown(self, session: SessionId, inode: m.Inode, changed_ns: int = 0) -> m.Inode:
         """The attributes of a directory with its claims, for a stat by the session. ``changed_ns``: as in GetAttr."""
         shared = self.inodes.get(inode.ino)
         if shared is None or not isinstance(claims := shared.parts, Claims):
             return inode
-        if claims.committing and claims.version_seen != inode.version:
-            claims.note_stored(partial(child_of, txn, inode.ino))
-            claims.version_seen = inode.version
         if changed_ns > inode.ctime_ns and session in claims.holders():
             shared.times.changed(min(changed_ns, self.now_ns()))
         return shared.times.shown(claims.shown(inode), session, claims.holders())
@@ -358,12 +355,10 @@ class Sharing:
         admitted = self._admitted[change] = _Admitted(txn, not change.touched.names and ops <= _COMMITS, only_adds)
         if not self.inodes:
             return []
-        for parent, name in change.touched.names:
+        for parent, name in () if only_adds else change.touched.names:
             if (shared := self.inodes.get(parent)) is not None and isinstance(shared.parts, Claims):
-                shared.parts.committing.add(name)
-                if not admitted.only_adds:
-                    shared.removing.add(name)
-                    shared.leases.recall_name(change, name)
+                shared.removing.add(name)
+                shared.leases.recall_name(change, name)
         awaited: list[tuple[Shared, Collection[SessionId]]] = []
         for ino in self.inodes.keys() & change.touched.inodes:
             shared = self.inodes[ino]
@@ -530,7 +525,7 @@ class Sharing:
             shared.is_changing |= directory.mtime_ns == directory.ctime_ns
 
     def end(self, change: Change) -> None:
-        """End the claims on the names that the mutation has made."""
+        """A mutation that was admitted has ended."""
         if change not in self._admitted:
             return
         admitted = self._admitted.pop(change)
@@ -539,25 +534,16 @@ class Sharing:
         for ino in self.inodes.keys() & change.touched.inodes if self.inodes else ():
             if isinstance(ranges := self.inodes[ino].parts, ByteRanges):
                 ranges.committing.pop(change, None)
-        names: dict[InodeId, list[bytes]] = {}
         for parent, name in change.touched.names if self.inodes else ():
             if parent in self.inodes:
-                names.setdefault(parent, []).append(name)
-        for parent, changed in names.items():
-            if isinstance(claims := self.inodes[parent].parts, Claims):
-                self.inodes[parent].removing.difference_update(changed)
-                claims.committing.difference_update(changed)
-                try:
-                    claims.end_stored(changed, partial(child_of, admitted.txn, parent))
-                except DamagedRecord:
-                    continue  # the claims end as unused ones, and the next request for the name reports the damage
+                self.inodes[parent].removing.discard(name)
 
     # --- sessions ----------------------------------------------------------------------------------------------------
 
-    def spend(self, session: SessionId, directory: InodeId, spent: Sequence[m.SpentClaim]) -> None:
+    def end_claim(self, session: SessionId, directory: InodeId, serial: int) -> None:
+        """The session gives up a claim."""
         if (shared := self.inodes.get(directory)) is not None and isinstance(shared.parts, Claims):
-            for one in spent:
-                shared.parts.spend(session, one)
+            shared.parts.end(session, serial)
 
     def closed(self, session: SessionId, inos: Iterable[InodeId]) -> None:
         """The session does not have these files open any more."""

@@ -68,7 +68,7 @@ class NewAttributes(Message, frozen=True):
     """What was set on a new file before its mount committed the create: fields that are not None. As in SetAttr, but
     without NOW and set-id bits. ``ctime_ns``: the change time that programs have seen; the leader uses its own time if
     that is earlier. ``directory_ns``: likewise the mtime and ctime that the name gave its directory.
-    ``claimed_ns``: in a shared directory instead; see :class:`Claimed`."""
+    ``claimed_ns``: the same in a shared directory, where the name was made under a claim."""
 
     mode: int | None = None  # permission bits
     uid: int | None = None

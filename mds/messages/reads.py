@@ -15,8 +15,7 @@ class Lookup(Message, frozen=True):
 
     ``session``: grant leases, and reply normally if the name does not exist; without one (0) that is ENOENT.
     ``with_content``: an open is likely to follow. ``claim``: a create is, so a missing name in a shared directory is
-    claimed under this serial, which is used once. ``spent``: of earlier such claims there. ``is_lasting``: see
-    :class:`Claim`.
+    claimed under this serial, which is used once. ``spent``: earlier claims there, which end first.
     """
 
     who: Credentials
@@ -26,7 +25,7 @@ class Lookup(Message, frozen=True):
     with_content: bool = False
     claim: int = 0
     spent: tuple[SpentClaim, ...] = ()
-    is_lasting: bool = False
+    is_lasting: bool = True  # a leader of 0.9.0 needs it set; it has no other effect
 
 
 class Content(Message, frozen=True):
@@ -132,7 +131,7 @@ class GetAttr(Message, frozen=True):
     ends_sharing: bool = False  # of a directory, first; so its times stand still until the next change
     shown_ns: int = 0  # mounts of 0.9.0 set it; it has no effect
     with_content: bool = False  # as in Lookup
-    spent: tuple[SpentClaim, ...] = ()  # likewise
+    spent: tuple[SpentClaim, ...] = ()  # unused
     is_as_stored: bool = False  # for a report: no other session has to commit, and no lease is granted. From 0.9.0 on
     changed_ns: int = 0  # the mount's latest ctime of this shared directory, perhaps of an uncommitted change
 
@@ -255,7 +254,7 @@ class Opened(Message, frozen=True):
 
 
 class Release(Message, frozen=True):
-    """The session has closed these inodes, and gives up these lasting claims. Unknown ones are ignored."""
+    """The session has closed these inodes, and gives up these claims. Unknown ones are ignored."""
 
     session: SessionId
     inos: tuple[InodeId, ...]

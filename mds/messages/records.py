@@ -331,7 +331,7 @@ MOUNT_CREDENTIALS: Final = Credentials(0, 0, is_checked=True)
 
 
 class ClaimedName(Message, frozen=True):
-    """A name in a shared directory, with the serial of a lasting claim on it, or else with the file that has it."""
+    """A name in a shared directory, with the serial of a claim on it. ``ino``: see :class:`Claim`."""
 
     parent: InodeId
     name: bytes
@@ -340,7 +340,7 @@ class ClaimedName(Message, frozen=True):
 
 
 class SpentClaim(Message, frozen=True):
-    """What has become of the early claim with this serial: the file ``ino`` has its name, or (0) none will."""
+    """A claim that its session gives up."""
 
     serial: int
-    ino: InodeId = InodeId(0)
+    ino: InodeId = InodeId(0)  # unused

@@ -301,20 +301,15 @@ class WriteLeased(Message, frozen=True):
 class Claim(Message, frozen=True):
     """Request the right to a name in a shared directory. The leader never waits for this.
 
-    A WRITE_BACK of the directory ends any claim. With a serial in ``claimed`` the claim is a lasting one, which
-    otherwise ends with its release, or with a look at its name. It is granted only if the name leads to the inode in
-    ``claimed`` or, if that is 0, does not exist.
-
-    Without a serial, as mounts of 0.8.0 ask, the claim is on a free name, for one file that the session creates or,
-    with ``is_rename``, has created under another claim there. It ends with that file's commit. ``unused``: no file will
-    get that number, so its claim in the directory ends first. If it is the number in ``claimed``, that is all.
+    The claim ends with its release, a look at its name, or a WRITE_BACK of the directory. It is granted only if the
+    name leads to the inode in ``claimed`` or, if that is 0, does not exist.
     """
 
     who: Credentials
     session: SessionId
     claimed: ClaimedName
-    is_rename: bool = False
-    next_name: bytes = b""  # that mounts of 0.4.0 would like to have too; it is never granted
+    is_rename: bool = False  # this and the next two only keep their places
+    next_name: bytes = b""
     unused: InodeId = InodeId(0)
     spent: tuple[SpentClaim, ...] = ()  # as in Lookup
 
@@ -323,8 +318,8 @@ class Claimed(Message, frozen=True):
     """The reply to a claim on a name.
 
     If ``directory`` is None the claim is refused: the mutation has to be sent, and gets the error if there is one.
-    Otherwise its owner, mode and access control lists stay as they are until the claim ends; before cluster version 12,
-    until such a WRITE_BACK. ``is_shared`` and ``rights_leased``: as in LookedUp.
+    Otherwise its owner, mode and access control lists stay as they are until the claim ends. ``is_shared`` and
+    ``rights_leased``: as in LookedUp.
 
     The times of ``directory`` are those of the grant, before which no change is dated. A stat shows the mtime and the
     ctime in ``times_ns``; None: the leader is of 0.9.0.
@@ -334,7 +329,7 @@ class Claimed(Message, frozen=True):
     is_shared: bool = True
     rights_leased: bool = False
     has_quotas: bool = True  # as in WriteLeased
-    claimed_ns: int | None = None  # the leader's time, which the file's commit gives the directory as its mtime
+    claimed_ns: int | None = None  # unused
     times_ns: tuple[int, int] | None = None
 
 

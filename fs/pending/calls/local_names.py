@@ -300,8 +300,6 @@ class LocalNames:
         unclaimed = [name for name in names if not self._view.is_claimed(name)]
         directories = dict.fromkeys([name[0] for name in unclaimed if name[0] not in shared])
         to_claim = [name for name in unclaimed if name[0] not in directories]
-        if to_claim and not self._session.room.keeps_claims:
-            return False
         for directory in directories:
             await self._directories.before_change(directory)
         found = [*map(self._view.name, names)]

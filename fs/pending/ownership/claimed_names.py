@@ -50,17 +50,15 @@ class ClaimedNames:
     async def claim(self, who: m.Credentials, name: Name, ino: InodeId | None) -> None:
         """Claim a name if it leads to ``ino``, whose write lease this mount has, or (None) nowhere. Raises
         ShoalError."""
-        if name not in self._claims.held and not self._queue.relies_on(name) and self._session.room.keeps_claims:
+        if name not in self._claims.held and not self._queue.relies_on(name):
             await self._metadata.claim(who, *name, ino)
 
     def name(self, directory: InodeId, name: bytes) -> InodeId | Unknown | None:
         """Return where a claimed name leads, as long as no other client can have changed it."""
         if (claim := self._claims.held.get(key := (directory, name))) is not None:
             return claim.ino
-        if (claim := self._claims.ended.get(key)) is None or not self._queue.relies_on(key):
-            return UNKNOWN
-        file = None if claim.ino is None else self._queue.files.get(claim.ino)
-        return claim.ino if claim.is_lasting or (file is not None and file.is_claimed) else UNKNOWN
+        claim = self._claims.ended.get(key)
+        return claim.ino if claim is not None and self._queue.relies_on(key) else UNKNOWN
 
     def asked_for(self, name: Name) -> None:
         """End the claim on a name that another client needs, and those on the committed names beside it: these are
@@ -74,10 +72,8 @@ class ClaimedNames:
 
     def reported(self) -> list[m.ClaimedName]:
         """Return the claims that a new leader has to know: those on which uncommitted changes rely."""
-        files = {(one.request.parent, one.request.name): one.ino for one in self._queue.files.values() if one.has_claim}
+        files = [(one.request.parent, one.request.name) for one in self._queue.files.values() if one.has_claim]
         steps = [(directory, name) for directory, names in self._queue.claimed.items() for name in names]
-        if not (steps or self._session.room.keeps_claims):
-            return [m.ClaimedName(*name, ino) for name, ino in files.items()]
         return [m.ClaimedName(*name, InodeId(0), self._serial(name)) for name in {*files, *steps}]
 
     def _serial(self, name: Name) -> int:
@@ -100,12 +96,12 @@ class ClaimedNames:
     async def _release(self) -> None:
         ended = self._claims.ended
         due = {name: claim for name, claim in ended.items() if not self._queue.relies_on(name)}
-        lasting = [m.ClaimedName(*name, InodeId(0), claim.serial) for name, claim in due.items() if claim.is_lasting]
+        released = [m.ClaimedName(*name, InodeId(0), claim.serial) for name, claim in due.items()]
         try:
-            if lasting:
-                await self._session.read(m.RELEASE, m.Release(self._session.session, (), tuple(lasting)))
+            if released:
+                await self._session.read(m.RELEASE, m.Release(self._session.session, (), tuple(released)))
         except ShoalError as error:
-            log.debug("%d claims are not released, so the leader will recall them: %s", len(lasting), error)
+            log.debug("%d claims are not released, so the leader will recall them: %s", len(released), error)
         for name, claim in due.items():
             if ended.get(name) is claim:
                 del ended[name]

@@ -56,7 +56,7 @@ class LeasedView:
         """Return the directory as :meth:`writable` does, if a step may change this name in it."""
         if (claim := self._claims.get(name)) is None:
             return self.writable(name[0])
-        may_step = claim.is_lasting and self._queue.room and is_small(claim.directory)
+        may_step = self._queue.room and is_small(claim.directory)
         return self.directory_of(name) if may_step else None
 
     def may_make(self, request: m.Create) -> bool:
@@ -68,9 +68,9 @@ class LeasedView:
         return directory is not None and can_be_made(directory, request.mode, self._metadata.map)
 
     def free_claim(self, name: Name) -> m.Inode | None:
-        """Return the directory, if this mount may create a file locally under a lasting claim on the name."""
+        """Return the directory, if this mount may create a file locally under a claim on the name."""
         claim = self._claims.get(name)
-        is_free = claim is not None and claim.is_lasting and claim.ino is None and name not in self._changing
+        is_free = claim is not None and claim.ino is None and name not in self._changing
         return self.directory_of(name) if is_free and len(self._queue.files) < NEW_FILES_MAX else None
 
     def may_make_in(self, ino: InodeId) -> m.Inode | None:

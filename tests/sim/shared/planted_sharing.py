@@ -178,14 +178,14 @@ def a_mutation_does_not_wait_for_a_claim(patch):
 
 @mistake(SharedNameWorld, _create_again)
 def a_name_is_claimed_twice(patch):
-    real = Claims.add_early
+    real = Claims.add
 
     def add(self, session, serial, name, now_ms):
         for holder in self.holders(name):
             self.drop(holder)
         return real(self, session, serial, name, now_ms)
 
-    patch.setattr(Claims, "add_early", add)
+    patch.setattr(Claims, "add", add)
 
 
 @mistake(SharedNameWorld, _stat)
@@ -245,13 +245,16 @@ async def _look_at_a_removed_name_after_a_failover(world):
 
 
 @mistake(OrderedSharedNameWorld, _look_at_a_removed_name)
-def a_lasting_claim_ends_with_a_commit(patch):
-    def end_stored(self, names, find):
-        for name in names:
-            for holder in self.holders(name):
-                self.spend(holder, m.SpentClaim(self.lasting(holder, name)))
+def a_claim_ends_with_a_commit(patch):
+    real = Sharing.end
 
-    patch.setattr(Claims, "end_stored", end_stored)
+    def end(self, change):
+        real(self, change)
+        for parent, name in change.touched.names:
+            if (shared := self.inodes.get(parent)) is not None and shared.parts.holders(name):
+                self.end_claim(*shared.parts.holders(name), parent, shared.parts.serial(name))
+
+    patch.setattr(Sharing, "end", end)
 
 
 @mistake(OrderedSharedNameWorld, _look_at_a_removed_name)

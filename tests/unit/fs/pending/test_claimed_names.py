@@ -21,7 +21,7 @@ from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.quotas import QuotaClient
-from shoalfs.mds.leader import quota_leases, write_leases
+from shoalfs.mds.leader import quota_leases
 from shoalfs.mds.leases import conflicts, sharing
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.transport.rpc.client_pool import open_network
@@ -357,23 +357,6 @@ async def test_idle_claims_are_released_without_a_recall(cluster, monkeypatch):
         assert await one.vfs.lookup(ROOT, directory, b"a")
 
 
-async def test_before_cluster_version_15_a_claim_is_for_one_new_file(cluster, monkeypatch):
-    monkeypatch.setattr(write_leases, "LASTING_CLAIMS", write_leases.LASTING_CLAIMS._replace(version=1 << 30))
-    async with shared(cluster, monkeypatch, ordered_close=True) as (one, two, directory):
-        assert await one.vfs.lookup_or_none(ROOT, directory, b"a") is None
-        ino, _ = await one.make(b"a", directory)
-        assert one.new_files[ino].is_claimed
-        assert (await one.vfs.lookup(ROOT, directory, b"a")).ino == ino
-        await cluster.stop_mds()
-        await cluster.start_mds()
-        assert (await two.vfs.lookup(ROOT, directory, b"a")).ino == ino
-        await share(directory, one, two)
-        await put(one, directory, b"b")
-        sent = counted(one)
-        await one.vfs.unlink(ROOT, directory, b"b")
-        assert m.Op.UNLINK in sent
-
-
 async def test_a_change_of_the_directory_follows_the_claimed_files(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, two, directory):
         for name in await listed(two, directory):
@@ -395,7 +378,14 @@ async def test_a_change_of_the_directory_follows_the_claimed_files(cluster, monk
         assert refused.value.errno == errno.EACCES
 
 
-async def test_claims_outlast_a_restart_of_the_leader(cluster, monkeypatch):
+def _without_serials(claims):
+    """As a mount of 0.9.0 reports after a handover."""
+    return [m.ClaimedName(one.request.parent, one.request.name, one.ino) for one in claims._queue.files.values()]
+
+
+@pytest.mark.parametrize("reported", [claimed_names.ClaimedNames.reported, _without_serials])
+async def test_claims_outlast_a_restart_of_the_leader(cluster, monkeypatch, reported):
+    monkeypatch.setattr(claimed_names.ClaimedNames, "reported", reported)
     async with shared(cluster, monkeypatch) as (one, two, directory):
         inos = [(await who.make(name, directory))[0] for who, name in ((one, b"one"), (two, b"two"))]
         await cluster.stop_mds()

@@ -7,16 +7,29 @@ from sim.leases.lease_group import POOLS
 DIRECTORY = _root(POOLS[0], Layout(), 0)
 
 
-def test_a_stored_file_counts_once_and_stays_claimed_until_its_mutation_ends():
-    claims, stored = Claims(), {b"a": 10}
-    for ino, name in ((10, b"a"), (11, b"b")):
-        assert claims.add(1, ino, name, 0, 0, is_rename=False)
-    claims.committing.update((b"a", b"b"))
-    claims.note_stored(stored.get)
-    assert claims.shown(DIRECTORY).size_bytes == 1
-    assert list(claims.holders(b"a")) == [1]
-    claims.end_stored((b"a", b"b"), stored.get)
-    assert claims.shown(DIRECTORY).size_bytes == 1
-    assert not claims.holders(b"a")
+def test_only_a_repeated_request_gets_a_claimed_name():
+    claims = Claims()
+    assert claims.add(1, 5, b"a", 0)
+    assert claims.add(1, 5, b"a", 0)
+    for session, serial, name in ((2, 5, b"a"), (1, 6, b"a"), (1, 5, b"b"), (1, 0, b"b")):
+        assert not claims.add(session, serial, name, 0)
+    assert (claims.members, claims.holders(b"b")) == ({1}, ())
+
+
+def test_a_late_release_leaves_a_newer_claim_on_the_name():
+    claims = Claims()
+    claims.add(1, 5, b"a", 0)
+    claims.end(1, 5)
+    assert not claims.members
+    assert claims.add(1, 6, b"a", 0)
+    claims.end(1, 5)
+    claims.end(2, 6)
+    assert claims.holders(b"a") == (1,)
+
+
+def test_the_link_count_is_unknown_while_a_name_is_claimed():
+    claims = Claims()
+    claims.add(1, 5, b"a", 0)
+    assert claims.shown(DIRECTORY).nlink == 1
     claims.drop(1)
     assert claims.shown(DIRECTORY) == DIRECTORY
