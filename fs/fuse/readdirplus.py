@@ -111,7 +111,8 @@ class DirectoryPages:
         if not (left_s and self._keeps_names()):
             self._vfs.repeats.listed(directory, shown)
             expiring = self._vfs.replies.names
-            names = [one[0] for one in shown if _keeps_name(one)] if expiring.timeout_s else []
+            may_keep = expiring.timeout_s and not self._vfs.is_wanted_elsewhere(directory)
+            names = [one[0] for one in shown if _keeps_name(one)] if may_keep else []
             return Part(owned, expiring.grant(thread, directory, names, left_s), attr_s)
         return Part(owned, min(self._timeouts.entry_s, left_s), attr_s)
 

@@ -7,6 +7,9 @@ request for each file, so the names are kept only while giving them up would cos
 * or they are many, as in a data set between two epochs. These are kept until the writer has made about as many, or
   until one of them is removed.
 
+A program that only lists the directory again and again would keep some names in the kernel for ever. So while a writer
+wants the directory, listings put none there.
+
 Each removal of a kept name waits for this mount, even if that is frozen. So the mount tells the leader which names it
 has, if they are few. And it gives up those that it has listed although no program has used them, with their
 inodes.
@@ -25,6 +28,7 @@ from shoalfs.mds.messages import Invalidate
 _DIRECTORIES_MAX: Final = 4_096  # beyond, the oldest count is forgotten
 _NAMED_MAX: Final = 1_024  # names in one acknowledgement
 _LISTED_MAX: Final = 256  # directories that were listed unasked; beyond, the names of the oldest stay like any others
+_WANTED_S: Final = 5.0  # a busy writer that was refused asks again long before
 _GIVEN_UP: Final = 1 << 62
 
 
@@ -42,6 +46,7 @@ class KeptNames:
         handles: OpenHandles,
         is_in_kernel: Callable[[InodeId], bool],
         loaded_in: Callable[[InodeId], int],
+        clock: Callable[[], float],
     ) -> None:
         self._cache = cache
         self._handles = handles
@@ -49,6 +54,12 @@ class KeptNames:
         self._is_in_kernel = is_in_kernel
         self._loaded_in = loaded_in
         self._refusals: dict[InodeId, int] = {}  # since the names were last in use
+        self._clock = clock
+        self._wanted_until_s: dict[InodeId, float] = {}  # the earliest first
+
+    def is_wanted(self, directory: InodeId) -> bool:
+        """Whether another mount has lately asked for the write lease of the directory."""
+        return directory in self._wanted_until_s and self._clock() < self._wanted_until_s[directory]
 
     def choose(self, request: Invalidate) -> tuple[InodeId, ...]:
         """Return the recalled directories whose existing names stay. Call this before anything is dropped."""
@@ -90,6 +101,10 @@ class KeptNames:
         for directory in directories:
             count = max(len(self._cache.names(directory)), self._loaded_in(directory))
             refusals = self._refusals.pop(directory, 0)
+            self._wanted_until_s.pop(directory, None)
+            self._wanted_until_s[directory] = self._clock() + _WANTED_S
+            if len(self._wanted_until_s) > _DIRECTORIES_MAX:
+                del self._wanted_until_s[next(iter(self._wanted_until_s))]
             if self._is_in_kernel(directory):
                 yield directory
             # A writer that was refused asks again after so many changes.

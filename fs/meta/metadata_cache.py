@@ -175,7 +175,7 @@ class MetadataCache:
         self._valid = False  # Invariant: if False, nothing is kept, here or in the kernel
         self.readers = ReaderLeases(session, cache, self.left_s, above.missed_reply)
         self.moved = MovedNames(self.known, self.left_s, clock)
-        self.kept = KeptNames(cache, handles, self.replies.names.may_have_in, above.loaded_in)
+        self.kept = KeptNames(cache, handles, self.replies.names.may_have_in, above.loaded_in, clock)
         self.early = EarlyClaims()
         self.next_serial = itertools.count(1 + secrets.randbits(62)).__next__  # an earlier process may have had claims
         self.contended = ContendedFiles(clock)
@@ -351,7 +351,9 @@ class MetadataCache:
             with self._cache.ask() as asking:
                 # If so, another open is likely to follow.
                 was_opened = _closed_file(self._changing, self._handles, ino) is not None
-                request = self._cache.shared.request(ino, self.session, with_content=was_opened, may_lag=may_lag)
+                request = self._cache.shared.request(
+                    ino, self.session, with_content=was_opened, may_lag=may_lag, goes_on=counts_up
+                )
                 entry = (await self.read_in_session(m.GETATTR, request)).body
                 if entry.leased:
                     self._learn(asking, entry.inode)

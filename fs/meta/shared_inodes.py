@@ -18,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import CONTENDED_READS_MAX
+from shoalfs.base.limits import CONTENDED_CHANGES_MAX, CONTENDED_READS_MAX
 from shoalfs.base.tally import Counting, Tally
 from shoalfs.fs.meta.held_claims import HeldClaims
 from shoalfs.mds.messages import WHOLE_FILE, GetAttr, Inode
@@ -26,6 +26,9 @@ from shoalfs.mds.messages import WHOLE_FILE, GetAttr, Inode
 _COUNT_MAX: Final = 4_096
 _NEWS_S: Final = 0.01  # a stat that follows a reply so closely is most likely a part of the same call
 _BELOW_NS: Final = 1_000  # more than the extension's answers for one time
+# A program that fills a tree asks for the directories above it in each path. If they stand still, each is a request.
+# Such a stat ends the sharing as soon as a change does.
+_STATS_TO_COME: Final = CONTENDED_READS_MAX // CONTENDED_CHANGES_MAX
 _UNKNOWN_LINKS: Final = 1  # by convention, the link count of a directory whose subdirectories are not counted
 
 _Name = tuple[InodeId, bytes]
@@ -179,11 +182,20 @@ class SharedInodes:
     # --- times -------------------------------------------------------------------------------------------------------
 
     def request(
-        self, ino: InodeId, session: SessionId, *, with_content: bool = False, may_lag: bool = False
+        self,
+        ino: InodeId,
+        session: SessionId,
+        *,
+        with_content: bool = False,
+        may_lag: bool = False,
+        goes_on: bool = False,
     ) -> GetAttr:
-        """A GetAttr for the inode, which also reports what this mount has done by itself."""
+        """A GetAttr for the inode, which also reports what this mount has done by itself. ``goes_on``: the caller is
+        about to ask again and again."""
         rights = self._rights(ino)
         answered = (0, 0) if rights is None else (rights.inode.version, CONTENDED_READS_MAX - rights.stats_left)
+        if goes_on and rights is not None and rights.inode.is_dir:
+            answered = rights.inode.version, _STATS_TO_COME
         return GetAttr(
             ino, session, may_lag, answered=answered, with_content=with_content, changed_ns=self.ctime_ns(ino)
         )

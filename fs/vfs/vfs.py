@@ -67,6 +67,7 @@ class Vfs:
         self.still = StillDirectories(core.metadata)
         self.outsiders = outsiders
         self.replies = core.metadata.replies
+        self.is_wanted_elsewhere = core.metadata.kept.is_wanted
         self.moved = core.metadata.moved
         self.kernel = core.kernel
         self._cache = core.cache

@@ -196,6 +196,21 @@ def test_idle_mount_keeps_many_names_until_the_writer_has_made_as_many(monkeypat
     run_job(2, script, kind=OldKernels)
 
 
+def test_mount_that_only_lists_does_not_keep_the_lease_from_a_writer():
+    async def script(job):
+        await cached(job)
+        (writer, reader), directory = job.ranks, await job.ranks[0].find("d")
+        await writer.put("d/refused")
+        assert job.coherence.table.writer(directory) is None
+        for _ in range(15):
+            await trio.sleep(0.1)
+            await reader.linux.listdir(directory)
+        await writer.put("d/granted")
+        assert job.coherence.table.writer(directory) is not None
+
+    run_job(2, script, kind=OldKernels)
+
+
 def test_directory_that_is_listed_again_and_again_stands_still():
     """As Python's importer does, whenever the mtime has changed."""
 
