@@ -39,7 +39,6 @@ from shoalfs.base.limits import (
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
 from shoalfs.base.method import A, Method, Q
-from shoalfs.base.versions import COPY_BATCHES
 from shoalfs.chunkserver.client.chain import checked, error_of
 from shoalfs.chunkserver.client.messages import (
     FETCH_MANY,
@@ -234,7 +233,7 @@ class ChunkClient:
         try:
             stored = (await self.call(target.address, PUT_MANY, request, payload)).body
         except ShoalError:
-            self._put_bytes_max.pop(target.id, None)  # its server may have gone back to an older release
+            self._put_bytes_max.pop(target.id, None)  # its server may have been restarted with another limit
             raise
         results, self._put_bytes_max[target.id] = stored.results, min(stored.bytes_max, PUT_LARGE_BYTES_MAX)
         if len(results) != len(puts):
@@ -323,8 +322,8 @@ class ChunkClient:
         Returns them in their order, or their errors (ChunkMissing, ChunkCorrupt). Several must be within the limits of
         GET_MANY.
         """
-        if len(wanted) == 1 or not await self._sends_batches(source.address):
-            return [await self._fetch_one(source, one) for one in wanted]
+        if len(wanted) == 1:
+            return [await self._fetch_one(source, wanted[0])]
         chunks, sizes_bytes, _ = zip(*wanted, strict=True)
         request = FetchChunks(source.target, chunks, sum(sizes_bytes))
         body, payload = await self.call(source.address, FETCH_MANY, request, timeout_ms=COLD_GET_TIMEOUT_MS)
@@ -339,12 +338,6 @@ class ChunkClient:
             else _if_wanted(source, one, Fetched([part], came.ino, came.file_offset_bytes), digest)
             for one, came, part, digest in zip(wanted, body.chunks, parts, hashes, strict=True)
         ]
-
-    async def _sends_batches(self, address: str) -> bool:
-        try:
-            return COPY_BATCHES.is_in((await self._network.hello(address)).version)
-        except UserError as error:  # as in call()
-            raise PeerUnreachable(str(error)) from error
 
     async def _fetch_one(self, source: CopySource, wanted: Wanted) -> Fetched | ShoalError:
         parts: list[memoryview] = []
@@ -362,8 +355,7 @@ class ChunkClient:
     async def sync(
         self, target: Target, chunks: Sequence[ChunkId], *, timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT
     ) -> tuple[Receipt, ...]:
-        """Sync these chunks. Returns durable receipts for those that the target has, in their order. Raises
-        ChunkMissing if one is missing and the chunkserver is too old to answer for each."""
+        """Sync these chunks. Returns durable receipts for those that the target has, in their order."""
         request = SyncChunks(target.id, tuple(chunks), skips_missing=True, permits=self._permits.of_all(chunks))
         reply = await self.call(target.address, SYNC, request, timeout_ms=timeout_ms)
         synced = {receipt.chunk for receipt in reply.body.receipts}

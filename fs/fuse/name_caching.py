@@ -40,8 +40,7 @@ def begin(table: MountTable, kernel: KernelCache, core: Core, held: Succession |
     if entry_s > _EXPIRY_S_MAX:
         kernel.allow_names()
     if held is not None:
-        # Releases before 0.8.0 record nothing, and give long timeouts unless one is set.
-        if is_inherited and held.keeps_names.read().get(0, table.entry_timeout_ms is None):
+        if is_inherited and held.keeps_names.read().get(0):
             kernel.begin_epoch()
         held.keeps_names.put_now({0: kernel.keeps_names})
     if not kernel.keeps_names:

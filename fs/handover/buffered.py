@@ -37,8 +37,6 @@ class KeptGrants(BufferedRecords):
         self._granted = Table[int, m.Inode](records, "granted", int, m.Inode)
         self._shared = Table[int, bool](records, "granted shared", int, bool)  # those whose files have claims
         self._creators = Table[int, m.Credentials](records, "creator", int, m.Credentials)
-        # Only 0.7.0 writes this table: its extension also had files that were created under claims.
-        self._staged = Table[InodeId, tuple[m.Inode, m.Create]](records, "staged", InodeId, tuple[m.Inode, m.Create])
         # The files of the last commit that had any. Their copies are left if the process was killed just after it.
         self._last_taken = Table[int, list[InodeId]](records, "taken", int, list[InodeId])
         self._taken: list[InodeId] = []  # since the last commit
@@ -124,19 +122,16 @@ class KeptBuffered(KeptGrants):
     def take_left(self, steps: KeptSteps, *, programs_go_on: bool) -> None:
         """Record the files that the predecessor had not taken over, as if it had. Open ones need their programs."""
         taken, granted, shared = self._last_taken.read().get(0, ()), self._granted.read(), self._shared.read()
-        number, creators, staged = steps.last_number(), self._creators.read(), self._staged.read()
+        number, creators = steps.last_number(), self._creators.read()
         with self.taking([buffered.ino for buffered, _, _ in self._left]):
             for left, unique, opcode in sorted(self._left, key=lambda left: left[0].directory_ns):
                 if left.ino in taken or not (programs_go_on or left.is_flushed):
                     continue
-                directory, claimed = staged.get(left.ino) or (granted[left.parent_node], None)
-                is_claimed = claimed is not None or left.parent_node in shared
-                claimed_ns = max(directory.ctime_ns, left.directory_ns) if is_claimed else None
+                directory = granted[left.parent_node]
+                claimed_ns = max(directory.ctime_ns, left.directory_ns) if left.parent_node in shared else None
                 buffered = left._replace(mapped=creators.get(left.parent_node), claimed_ns=claimed_ns)
                 number += 1
                 request = buffered.request(directory.ino)
-                if claimed is not None:
-                    request = msgspec.structs.replace(claimed, attributes=request.attributes)
                 inode = empty_file(directory, request, buffered.made_ns)
                 steps.put(number, RecordedFile(request, buffered.leased_ns, buffered.is_flushed))
                 steps.leasing((buffered.ino,))
@@ -148,8 +143,6 @@ class KeptBuffered(KeptGrants):
                     steps.put(number, RecordedStep(buffered.dating_step(origin.ino), (origin,)))
             for node in granted:
                 self.revoked(node)
-            for ino in staged:
-                self._staged.remove(ino)
         self._left = []
         self._records.commit()
 

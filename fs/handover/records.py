@@ -21,9 +21,8 @@ import lmdb
 import msgspec
 
 FORMAT: Final = 6
-"""Of all that a successor inherits. Code with a lower one cannot take over: 1 has no steps, 2 no closes among them,
-3 no sizes in its journal, and no holes or renames in the copies of new files, 4 does not record whether the
-kernel's names expire, 5 has no log."""
+"""Of all that a successor inherits. Code with a lower one cannot take over."""
+OLDEST_FORMAT: Final = 5  # that of OLDEST_RELEASE; it has no log
 
 K = TypeVar("K")
 V = TypeVar("V")

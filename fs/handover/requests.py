@@ -86,7 +86,7 @@ class Requests:
         self._unsettled = dict(self._sent)
         self._inherited = self._outcomes.read()
         for key in [key for key, body in self._inherited.items() if not _is_done(key[1], body)]:
-            del self._inherited[key]  # 0.8.0 records these
+            del self._inherited[key]  # 0.8.0 records these, and its format is that of 0.9.0
             self._outcomes.remove(key)
         self.continued = SessionId(self._session)
         self._lost = Table[int, None](records, "session lost", int, None)  # has a row while ``is_lost``

@@ -8,8 +8,9 @@ It talks to no cluster, answers no request, and has one thread. It has imported 
 begins within milliseconds, shares those pages with it, and is of the same release whatever was installed since.
 
 **A handover** (SIGUSR2) brings the installed release in. The holder first runs it as a trial, which reads the
-configuration and compares the format of the records. Then it executes it, with its descriptors open. The server works
-all that time; it gives way when the new holder is ready to fork.
+configuration and compares the format of the records; if that is older, it also finds out whether it can use the
+cluster. Then the holder executes it, with its descriptors open. The server works all that time; it gives way when the
+new holder is ready to fork.
 
 **Giving up** (`fs/holder/restart_policy.py`) closes /dev/fuse: programs get ENOTCONN, as from any mount that was
 killed.
@@ -28,16 +29,18 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import IO, Final
 
 import msgspec
 
 from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.versions import OLDEST_RELEASE
 from shoalfs.fs.fuse.binding import loader
 from shoalfs.fs.fuse.kernel_cache import refuse_requests, resend_requests
 from shoalfs.fs.handover.journal import Journal
-from shoalfs.fs.handover.records import FORMAT, Records
+from shoalfs.fs.handover.records import FORMAT, OLDEST_FORMAT, Records
 from shoalfs.fs.handover.succession import BEGAN, ENDED, Inheritance, Memory
 from shoalfs.fs.holder import status
 from shoalfs.fs.holder.restart_policy import RestartPolicy
@@ -80,19 +83,27 @@ class _Handed(_Trial, frozen=True):
     handovers: int
 
 
+def is_passed_trial(try_cluster: Callable[[], None]) -> bool:
+    """Whether a holder has started this program only as a trial. Raises if that fails: UserError, or what
+    ``try_cluster`` raises."""
+    text = os.environ.get(status.UPGRADE)
+    if text is None or not (trial := msgspec.json.decode(text, type=_Trial)).is_trial:
+        return False
+    if trial.format > FORMAT:
+        raise UserError(f"this release keeps records of format {FORMAT}, the mount of {trial.format}: mount again")
+    if trial.format < OLDEST_FORMAT:
+        raise UserError(f"it runs a release before {OLDEST_RELEASE}: hand it over to that one first, or mount again")
+    if trial.format < FORMAT:  # its cluster may be too old for this release, and then the mount would die
+        try_cluster()
+    return True
+
+
 def hold(
     arguments: list[str], point: str, session_file_path: str, readiness: Readiness, *, programs_go_on: bool
 ) -> Inheritance | int:
     """Become the holder of the mount that ``shoal`` makes with ``arguments``. Returns in each server that is forked,
-    with its inheritance; and in the holder at the end, with its exit code. Raises UserError, and ShoalError when it
-    gives up."""
+    with its inheritance; and in the holder at the end, with its exit code. Raises ShoalError when it gives up."""
     text = os.environ.pop(status.UPGRADE, None)
-    if text is not None:
-        trial = msgspec.json.decode(text, type=_Trial)
-        if trial.format > FORMAT:
-            raise UserError(f"this release keeps records of format {FORMAT}, the mount of {trial.format}: mount again")
-        if trial.is_trial:
-            return 0
     for name in _IMPORTED_LATE:
         importlib.import_module(name)
     gc.collect()

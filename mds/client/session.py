@@ -27,7 +27,7 @@ from typing import Final, Protocol, TypeVar, cast
 import msgspec
 import trio
 
-from shoalfs.base.errors import DeadlineExceeded, Retry, SessionGone, ShoalError, from_wire, wire_code
+from shoalfs.base.errors import DeadlineExceeded, Retry, SessionGone, ShoalError, VersionMismatch, from_wire, wire_code
 from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import (
     CHANGES_TOGETHER_MAX,
@@ -40,6 +40,7 @@ from shoalfs.base.limits import (
     SLOTS_PER_SESSION,
 )
 from shoalfs.base.method import Message, Method, Nothing
+from shoalfs.base.versions import OLDEST_VERSION
 from shoalfs.mds.client import map_updates
 from shoalfs.mds.client.ample_owners import AmpleOwners
 from shoalfs.mds.client.cluster_clock import ClusterClock
@@ -97,6 +98,7 @@ from shoalfs.mds.raft.incarnations import SESSIONS_SKIPPED
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.rpc.service import Call, Service
+from shoalfs.transport.wire.session import UPGRADE_FIRST
 
 log = logging.getLogger("shoal.mds.client")
 
@@ -617,7 +619,21 @@ async def _open_new(leader: LeaderFinder, client: str, previous: PreviousSession
     nonce = os.urandom(16)
     previous.remember(nonce)  # first: if this client is killed before the session exists, the next one ends it
     opened = await _open(leader, client, nonce)
+    if await _is_too_old(leader, opened.session):
+        await _end_left(leader, client, nonce)  # or `upgrade finish` would wait until it has expired
+        raise VersionMismatch(f"the cluster at {leader.address} has a version below {OLDEST_VERSION}: {UPGRADE_FIRST}")
     return msgspec.structs.replace(opened, map=await _whole_map(leader))
+
+
+async def _is_too_old(leader: LeaderFinder, session: SessionId) -> bool:
+    """Whether the upgrade to OLDEST_VERSION is not finished. Only a leader of 0.9.0 serves such a cluster, and it tells
+    clients the version only by the flags of a renewal."""
+    if cast("Network", leader.network).version_at(leader.address) > OLDEST_VERSION:
+        return False
+    try:
+        return not (await leader.call(RENEW, Renew(session))).body.room.keeps_claims
+    except SessionGone:
+        return False  # the session that replaces it is checked
 
 
 async def _whole_map(leader: LeaderFinder) -> ClusterMap:
@@ -687,8 +703,8 @@ async def open_session(
 ) -> AsyncIterator[MdsClient]:
     """Open a session, renew it while the block runs, and end it afterwards. ``client`` names this client to operators.
 
-    Raises ShoalError if no leader answers within the timeout of ``start``. Later calls are repeated for ``retry_ms``,
-    or without a limit if it ``is_hard``.
+    Raises ShoalError if no leader answers within the timeout of ``start``, or the cluster is too old. Later calls are
+    repeated for ``retry_ms``, or without a limit if it ``is_hard``.
     """
     start = start or SessionStart()
     opened = await _begin(LeaderFinder(network, addresses, start.timeout_ms, start.on_failure), client, start)

@@ -20,11 +20,9 @@ The code lives in the checkout's top-level folders (``fs``, ``mds``, ``chunkserv
 file make them ``shoalfs.fs`` and so on. Import them by that name only.
 """
 
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-from shoalfs.moved_modules import MovedModules
 from shoalfs.version import __version__
 
 if TYPE_CHECKING:
@@ -64,8 +62,6 @@ _MODULES: Final = {
     "open_dataset": "datasets.version",
     "publish": "publishing",
 }
-
-sys.meta_path.insert(0, MovedModules())
 
 
 def __getattr__(name: str) -> Any:

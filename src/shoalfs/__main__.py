@@ -32,7 +32,6 @@ _NEXT: Final[dict[type[errors.ShoalError], str]] = {
     errors.PeerUnreachable: "`shoal raft status` shows which metadata nodes answer: start the others",
     errors.DeadlineExceeded: "check the metadata nodes with `shoal raft status`, then try again",
     errors.WrongCluster: "check the address, and cluster.id in the configuration",
-    errors.VersionMismatch: "install the same release of shoalfs on both sides",
     errors.Overloaded: "try again later",
 }
 """Remedies for errors whose message has none."""

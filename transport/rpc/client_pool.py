@@ -271,6 +271,11 @@ class Network:
                 self._dial(spare)
         return min(busy, key=lambda connection: connection.in_flight, default=first)
 
+    def version_at(self, address: str) -> int:
+        """The version of the protocol on the connection to ``address``; 0 if there is none now."""
+        peer = self._peers.get(address)
+        return 0 if peer is None or peer.connection is None else peer.connection.peer.version
+
     async def hello(self, address: str) -> Hello:
         """The hello of the peer at ``address``; connects if necessary. Raises as :meth:`call`."""
         peer = self._peer(address)

@@ -510,5 +510,5 @@ class Connection:
 
     def _say_wait(self) -> None:
         """Bytes that are queued already say as much when they arrive."""
-        if not self.is_for_reads and self.peer.takes_waits and not self._driver.output.queued_bytes:
+        if not (self.is_for_reads or self.peer.reads_only or self._driver.output.queued_bytes):
             self._driver.send([self._wire.one_way(Kind.WAIT, 0, b"", 0)])

@@ -15,7 +15,6 @@ from shoalfs.base.buffers import Payload
 from shoalfs.base.limits import LINKS_REPORTED_MAX
 from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.base.metrics.families import Family, counter, gauge
-from shoalfs.base.versions import FIRST_VERSION
 from shoalfs.transport.rpc import activity
 from shoalfs.transport.rpc.cleartext import Cleartext
 from shoalfs.transport.rpc.connection_limit import ConnectionLimit
@@ -39,8 +38,8 @@ class Call(msgspec.Struct, eq=False):
 
     def wait_while(self, is_moving: Callable[[], bool]) -> None:
         """From now on the time in which ``is_moving`` holds counts as progress, for the handler and for its caller.
-        It must become False when the work hangs. A caller of a release before 0.5.0 does not wait longer."""
-        if self.peer.takes_waits and self.timeout_s < inf:
+        It must become False when the work hangs."""
+        if not self.peer.reads_only and self.timeout_s < inf:
             self.connection.progress.follow(self, is_moving)
 
 
@@ -68,7 +67,7 @@ class Service:
     proved identities (see LinkInfo) that are refused. ``oldest_version``: so are peers that speak nothing as new."""
 
     def __init__(self) -> None:
-        self.oldest_version = FIRST_VERSION
+        self.oldest_version = 0
         self.counters: Counter[str] = Counter()
         self.accepted: set[Connection] = set()
         self.by_token: WeakValueDictionary[bytes, Connection] = WeakValueDictionary()  # the same, and ended ones

@@ -50,13 +50,15 @@ from shoalfs.base.limits import (
     REQUEST_TIMEOUT_MS_MAX,
 )
 from shoalfs.base.method import AnyMethod, Message
-from shoalfs.base.versions import FIRST_VERSION, NEWEST_VERSION, OLDEST_RELEASE, OLDEST_VERSION
+from shoalfs.base.versions import NEWEST_VERSION, OLDEST_RELEASE, OLDEST_VERSION
 from shoalfs.transport.wire.frame import Kind, State, Wire
 from shoalfs.transport.wire.link_status import HostList
 from shoalfs.version import __version__
 
 # What a hello offers at least. So even the oldest server answers it, and this side can say how to upgrade.
-PROTOCOL_VERSION: Final = FIRST_VERSION
+PROTOCOL_VERSION: Final = 5
+UPGRADE_FIRST: Final = f"upgrade the cluster to {OLDEST_RELEASE} first, and run its `shoal cluster upgrade finish`"
+_SAME_RELEASE: Final = "install the newer release of shoalfs on both sides"
 
 
 class Hello(Message, frozen=True):
@@ -65,13 +67,13 @@ class Hello(Message, frozen=True):
     ``cluster_id`` is 16 bytes, or empty, which fits any cluster, if the sender does not know it yet. ``role`` is
     "client", "chunkserver", "mds" or "admin"; ``name`` is for people. ``credits`` is how many requests the receiver of
     this hello may have outstanding at its sender. ``no_verbs`` says why a dialler that may use verbs does not; else it
-    is empty. ``release`` is the sender's release of shoalfs, empty before 0.2.0.
+    is empty. ``release`` is the sender's release of shoalfs.
 
-    The sender speaks the versions from ``version`` to ``newest``, which is 0 if it is of a release that speaks one
-    only. In the hello that a session keeps of its peer, ``version`` is the one that both have agreed on.
+    The sender speaks the versions from ``version`` to ``newest``; a session fills that in. In the hello that it keeps
+    of its peer, ``version`` is the one that both have agreed on.
 
-    ``reads_only``: the dialler sends only GET and GET_MANY, or the requests for readers, and accepts Declined.
-    ``takes_waits``: the sender understands WAIT frames, as releases from 0.5.0 on do.
+    ``reads_only``: the dialler sends only GET and GET_MANY, or the requests for readers, and accepts Declined. It
+    gets no WAIT frames. ``takes_waits`` is the opposite; only 0.9.0 reads it.
 
     ``hosts``: the addresses of a server that has several, without the port; it is known by the first. ``takes_paths``:
     it answers the methods of rpc/port_reports.py. ``token``: random bytes by which the dialler names this connection.
@@ -289,11 +291,10 @@ class Session:
             raise ProtocolViolation(str(error)) from None
         newest = max(peer.version, peer.newest)
         agreed = min(newest, self._hello.newest)
-        if newest < OLDEST_VERSION:
+        if agreed < max(peer.version, self._hello.version, OLDEST_VERSION):
             found = self._differ("speaks protocol", _speaks(peer), _speaks(self._hello))
-            raise VersionMismatch(f"{found}: upgrade the older one to {OLDEST_RELEASE} first, then release by release")
-        if agreed < max(peer.version, self._hello.version):
-            raise VersionMismatch(self._differ("speaks protocol", _speaks(peer), _speaks(self._hello)))
+            is_of_cluster = newest < OLDEST_VERSION and (self._dialler or peer.role in ("mds", "chunkserver"))
+            raise VersionMismatch(f"{found}: {UPGRADE_FIRST if is_of_cluster else _SAME_RELEASE}")
         if len(peer.cluster_id) not in (0, 16) or not 0 < peer.credits <= CREDITS_MAX:
             raise ProtocolViolation("a malformed hello")
         if peer.cluster_id and self._hello.cluster_id and peer.cluster_id != self._hello.cluster_id:

@@ -49,7 +49,6 @@ struct buffered_file {
     size_t size; /* the length of ``data`` */
     size_t length;
     char name[NAME_MAX]; /* not NUL-terminated */
-    /* These are zero in a copy of 0.6.0. */
     bool keeps_place; /* it was opened again, moved or unmapped, and stays among the closed files when written */
     uint32_t opcode; /* the operation of the request ``unique``; 0: CREATE */
     uint32_t hole_before, hole_after;

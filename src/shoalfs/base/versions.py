@@ -49,7 +49,6 @@ MANY_LOCKS: Final = Feature("many-locks", 14)
 USER_LIMITS: Final = Feature("user-limits", 14)
 REMOVED_BYTES: Final = Feature("removed-bytes", 14)
 PACKED_MERGES: Final = Feature("packed-merges", 14)
-COPY_BATCHES: Final = Feature("copy-batches", 14)  # of a connection alone
 TREE_STEPS: Final = Feature("tree-steps", 14)
 LARGE_CREDITS: Final = Feature("large-credits", 14)
 GROWN_CHUNKS: Final = Feature("grown-chunks", 14)
@@ -109,6 +108,6 @@ FEATURES: Final[tuple[Feature, ...]] = (
     SHOWN_TIMES,
 )
 
-OLDEST_VERSION: Final = 12  # a peer that speaks only older versions is refused
-OLDEST_RELEASE: Final = "0.6.0"  # the first that speaks it
+OLDEST_VERSION: Final = 15  # a peer that speaks only older versions is refused
+OLDEST_RELEASE: Final = "0.9.0"  # the first that speaks it
 NEWEST_VERSION: Final = max(feature.version for feature in FEATURES)

@@ -9,15 +9,17 @@ import trio
 
 from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.node_options import node_options
-from shoalfs.base.errors import NotAllowed, PosixError, SessionGone, UserError, WrongCluster
+from shoalfs.base.errors import NotAllowed, PosixError, SessionGone, UserError, VersionMismatch, WrongCluster
 from shoalfs.base.ids import ROOT_INODE, SessionId
 from shoalfs.base.method import Nothing
+from shoalfs.base.versions import OLDEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.session import MdsClient, SessionOwner, SessionStart, caches_nothing, open_session
+from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.server import run
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 
 ROOT = m.ROOT_CREDENTIALS
@@ -322,3 +324,21 @@ async def test_chunk_numbers_are_never_handed_out_twice(tmp_path):
                     sequence = await session.chunk_sequence()
                     assert sequence not in seen
                     seen.add(sequence)
+
+
+async def test_a_leader_of_the_previous_release_is_used_only_once_its_upgrade_is_finished(tmp_path, monkeypatch):
+    renew, is_finished = MdsService._renew, False
+
+    def of_previous_release(service, txn, request):
+        reply = renew(service, txn, request)
+        return msgspec.structs.replace(reply, room=msgspec.structs.replace(reply.room, keeps_claims=is_finished))
+
+    monkeypatch.setattr(MdsService, "_renew", of_previous_release)
+    monkeypatch.setattr(Network, "version_at", lambda network, address: OLDEST_VERSION)
+    async with node(tmp_path) as carriers:
+        with pytest.RaisesGroup(pytest.RaisesExc(VersionMismatch, match="upgrade finish"), flatten_subgroups=True):
+            async with client(carriers):
+                pass
+        is_finished = True
+        async with client(carriers) as session:
+            assert len((await session.read(m.STATUS, m.GetStatus())).body.sessions) == 1

@@ -24,7 +24,7 @@ from shoalfs.host import (
     unmounting,
     usable_mounts,
 )
-from shoalfs.host.connection import carriers_of, locate
+from shoalfs.host.connection import LEADER_TIMEOUT_MS, carriers_of, locate, own_name
 from shoalfs.host.mount_options import parse_options
 from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
@@ -171,8 +171,10 @@ def _serve(
             cache.check_settings(config.mount)
     inheritance = None
     if options.has_holder:
-        from shoalfs.fs.holder.process import hold
+        from shoalfs.fs.holder.process import hold, is_passed_trial
 
+        if is_passed_trial(partial(_try_cluster, options, config)):
+            raise typer.Exit
         outcome = hold(arguments, point, options.session_file_path, readiness, programs_go_on=options.is_held)
         if isinstance(outcome, int):
             raise typer.Exit(outcome)  # this is the holder, and the mount has ended
@@ -185,6 +187,28 @@ def _serve(
         cache.start_for_mount(config.mount, arguments[arguments.index(point) + 1 :])
     serve = partial(mounting.run, options, carriers_of(config), readiness.waiting, inheritance)
     daemon.run(with_upkeep(serve, config.cluster.files), readiness, settings)
+
+
+def _try_cluster(options: "MountOptions", config: Config) -> None:
+    """Open a session as the mount would, and end it. Raises ShoalError."""
+    import trio
+
+    from shoalfs.mds.client.roster import single_error
+    from shoalfs.mds.client.session import SessionStart, caches_nothing, open_session
+    from shoalfs.mds.messages import CLIENT
+    from shoalfs.transport.rpc.client_pool import open_network
+    from shoalfs.transport.wire.session import Hello
+
+    async def visit() -> None:
+        hello = Hello(cluster_id=options.cluster_id, role=CLIENT, name=own_name())
+        async with (
+            open_network(carriers_of(config), hello, caches_nothing()) as network,
+            open_session(network, options.metadata, own_name(), start=SessionStart(LEADER_TIMEOUT_MS)),
+        ):
+            pass
+
+    with single_error():
+        trio.run(visit)
 
 
 def _arguments(

@@ -10,7 +10,6 @@ from harness.in_process.one_chunkserver import running
 from shoalfs.base import erasure
 from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, PeerUnreachable, TargetFull
 from shoalfs.base.limits import BLOCK_BYTES, GET_MANY_BYTES_MAX, GET_MANY_CHUNK_BYTES_MAX, GET_MANY_CHUNKS_MAX, MIB
-from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.chunkserver import buffer_sizes
 from shoalfs.chunkserver.client import chunk_client
 from shoalfs.chunkserver.client.messages import GET, GetChunk
@@ -67,17 +66,13 @@ def copy_orders(*sources):
     return [m.CopyOrder(chunk, len(data), hash_of(data), sources, False) for chunk, data in DATA.items()]
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_batch_takes_one_request_unless_the_source_is_old(tmp_path, monkeypatch, calls, is_old):
-    if is_old:
-        unknown = chunk_client.COPY_BATCHES._replace(version=NEWEST_VERSION + 1)
-        monkeypatch.setattr(chunk_client, "COPY_BATCHES", unknown)
+async def test_batch_takes_one_request(tmp_path, monkeypatch, calls):
     async with running(tmp_path) as cluster:
         await registered(cluster, 2)
         for chunk, data in DATA.items():
             await cluster.put(2, chunk, data, ino=100 + chunk, offset_bytes=chunk)
         assert await obeyed(cluster, monkeypatch, copy_orders(m.CopySource(2, HERE))) == (set(DATA), set())
-        assert (calls["chunk.fetch_many"], calls["chunk.get"]) == ((0, len(DATA)) if is_old else (1, 0))
+        assert (calls["chunk.fetch_many"], calls["chunk.get"]) == (1, 0)
         for chunk, data in DATA.items():
             read, payload = await cluster.client.call(HERE, GET, GetChunk(1, chunk, 0, len(data)))
             assert (read.ino, read.file_offset_bytes, payload) == (100 + chunk, chunk, data)

@@ -40,12 +40,6 @@ def test_successor_invalidates_only_names_with_long_timeouts(held):
     assert found == [False, False, True, True, False]
 
 
-@pytest.mark.parametrize(("timeout_ms", "minor", "expected"), [(None, 44, True), (250, 44, False), (None, 43, False)])
-def test_successor_of_a_release_without_the_record_goes_by_its_default(held, timeout_ms, minor, expected):
-    held.mounted = object()
-    assert [begins_epoch(held, timeout_ms, minor) for _ in range(2)] == [expected, False]
-
-
 @pytest.mark.parametrize(("flags2", "is_used"), [(None, False), (~8 & 0xFFFF, False), (8, True)])
 def test_only_a_kernel_that_announces_it_is_told_to_expire_names(flags2, is_used):
     """Any other would take the notification for an invalidation, and detach mounts."""

@@ -75,25 +75,6 @@ async def process(tmp_path, monkeypatch):
         os.close(fd)
 
 
-async def test_a_claimed_file_that_0_7_0_has_left_in_its_extension_is_committed(process):
-    async with process(ORDERED) as (held, vfs, _):
-        commits, directory = Inside(held._parts).commits, await vfs.attributes.getattr(ROOT_INODE)
-        await commits.prepare()
-        ino, given = commits.number(), m.NewAttributes(claimed_ns=directory.ctime_ns)
-        request = m.Create(ROOT, ROOT_INODE, b"f", 0o640, True, 0, ino, attributes=given)
-        Table(held._records, "staged", int, tuple).put_now({ino: (directory, request)})
-    left = Buffered(*[0] * (len(Buffered._fields) - 2))._replace(
-        ino=ino, data=b"closed", is_closed=True, is_flushed=True, attributes=(None, None, None, 5, 7, None)
-    )
-    async with (
-        process(ORDERED, copies=Mock(keep_buffered=lambda *_: [(0, 0, left)])),
-        process.cluster.client() as other,
-    ):
-        assert await other.read_file(b"f") == b"closed"
-        found = await other.vfs.attributes.getattr(ino)
-        assert (found.mode & 0o777, found.mtime_ns) == (0o640, 7)
-
-
 async def test_a_claimed_file_that_is_left_in_the_extension_is_committed_under_a_claim(process):
     async with process(ORDERED) as (held, vfs, _):
         commits, directory = Inside(held._parts).commits, await vfs.attributes.getattr(ROOT_INODE)

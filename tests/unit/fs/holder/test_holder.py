@@ -4,10 +4,17 @@ import signal
 import socket
 import subprocess
 import sys
+from unittest.mock import Mock
+
+import pytest
 
 from harness.waits import wait_until
+from shoalfs.base.errors import UserError, VersionMismatch
+from shoalfs.fs.handover.records import FORMAT, OLDEST_FORMAT
+from shoalfs.fs.holder.process import is_passed_trial
 from shoalfs.fs.holder.restart_policy import ENDS_MAX, FAILED_STARTS_MAX, RestartPolicy
 from shoalfs.fs.holder.server import Server
+from shoalfs.fs.holder.status import UPGRADE
 
 
 def test_servers_that_serve_for_a_while_are_replaced_for_ever():
@@ -45,3 +52,17 @@ def test_a_server_without_its_main_thread_counts_as_ended_before_it_can_be_reape
             assert not server.is_reaped()
         finally:
             server.send(signal.SIGKILL)
+
+
+@pytest.mark.parametrize(
+    ("number", "refusal"),
+    [
+        (OLDEST_FORMAT - 1, "hand it over to"),
+        (OLDEST_FORMAT, "old cluster"),
+        (FORMAT + 1, "mount again"),
+    ],
+)
+def test_a_trial_fails_for_records_or_a_cluster_that_this_release_cannot_take_over(monkeypatch, number, refusal):
+    monkeypatch.setenv(UPGRADE, f'{{"format": {number}, "is_trial": true}}')
+    with pytest.raises((UserError, VersionMismatch), match=refusal):
+        is_passed_trial(Mock(side_effect=VersionMismatch("old cluster")))

@@ -2,7 +2,6 @@
 
 import socket
 
-import msgspec
 import pytest
 import trio
 
@@ -16,7 +15,6 @@ from shoalfs.transport.carriers.tcp import TcpCarrier
 from shoalfs.transport.rpc import server as server_module
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.wire import session
-from shoalfs.transport.wire.session import Session
 
 READ = Method(50, "test.read", Number, Number, 0, 64 * MIB, roles=ANYBODY)
 SAY = Method(51, "test.say", Text, Number, roles=ANYBODY)
@@ -89,37 +87,13 @@ async def test_a_crowd_sends_each_byte_once_and_is_named(slow, autojump_clock):
     [(READ, Number(300 * KIB), 2), (SAY, Text("x" * 4_050), 200)],
     ids=["large", "many"],
 )
-@pytest.mark.parametrize("takes_waits", [True, False])
-async def test_calls_wait_in_a_queue_that_moves(
-    slow, autojump_clock, monkeypatch, method, request_, count, takes_waits
-):
-    if not takes_waits:
-        as_of_0_4(monkeypatch)
+async def test_calls_wait_in_a_queue_that_moves(slow, autojump_clock, method, request_, count):
     async with slow.network() as network, trio.open_nursery() as calls:
         for _ in range(count):
             calls.start_soon(network.call, "memory:server", method, request_)
         await trio.sleep(1)
         await network.call("memory:server", ECHO, Number(0))
         assert trio.current_time() > 25
-
-
-def as_of_0_4(monkeypatch) -> None:
-    """Hellos lack the last field, and WAIT is an unknown frame."""
-    greeting = Session.greeting
-
-    def older(self, *reason, **wishes):
-        self._hello = msgspec.structs.replace(self._hello, takes_waits=False)
-        return greeting(self, *reason, **wishes)
-
-    monkeypatch.setattr(Session, "greeting", older)
-    monkeypatch.setattr(session, "Waiting", lambda: pytest.fail("a WAIT came"))
-
-
-async def test_an_older_caller_gets_no_wait_and_no_more_time(slow, autojump_clock, monkeypatch):
-    as_of_0_4(monkeypatch)
-    async with slow.network() as network:
-        await network.call("memory:server", ECHO, Number(0), bytes(60 * KIB))
-        assert await seconds_until_timeout(network, WORK, Number(60)) == pytest.approx(10, abs=0.1)
 
 
 async def test_a_handler_has_time_while_its_work_moves(slow, autojump_clock):

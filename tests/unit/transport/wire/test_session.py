@@ -136,7 +136,7 @@ def test_another_version_is_refused_by_name():
 
 @pytest.mark.parametrize(
     ("caller", "server", "agreed"),
-    [((5, 12), (5, 13), 12), ((5, 13), (5, 12), 12), ((5, 14), (13, 13), 13), ((13, 15), (5, 14), 14)],
+    [((5, 92), (5, 93), 92), ((5, 93), (5, 92), 92), ((5, 94), (93, 93), 93), ((93, 95), (5, 94), 94)],
 )
 def test_both_sides_agree_on_the_newest_version_that_both_speak(caller, server, agreed):
     one, two = pair(Hello(caller[0], newest=caller[1]), Hello(server[0], newest=server[1]))
@@ -145,15 +145,21 @@ def test_both_sides_agree_on_the_newest_version_that_both_speak(caller, server, 
 
 
 def test_versions_without_one_in_common_are_refused_with_both_ranges():
-    with pytest.raises(VersionMismatch, match=r"server speaks protocol 13 to 14 .* speaks protocol 5 to 12"):
-        pair(Hello(5, newest=12), Hello(13, newest=14))
+    with pytest.raises(VersionMismatch, match=r"server speaks protocol 93 to 94 .* speaks protocol 5 to 92"):
+        pair(Hello(5, newest=92), Hello(93, newest=94))
 
 
-@pytest.mark.parametrize("dialler", [False, True])
-@pytest.mark.parametrize(("fields", "release"), [(6, "before 0.2.0"), (8, "0.5.0")])
-def test_a_peer_before_0_6_learns_how_to_upgrade(dialler, fields, release):
-    sent = msgspec.structs.astuple(Hello(5, release="0.5.0", newest=11))[:fields]
-    with pytest.raises(VersionMismatch, match=rf"shoalfs {release}.*: upgrade the older one to 0\.6\.0 first"):
+FINISH = r"upgrade the cluster to 0\.9\.0 first, and run its `shoal cluster upgrade finish`"
+
+
+@pytest.mark.parametrize(
+    ("dialler", "role", "way"),
+    [(True, "mds", FINISH), (False, "chunkserver", FINISH), (False, "client", "install the newer release")],
+)
+@pytest.mark.parametrize(("fields", "release"), [(6, "before 0.2.0"), (8, "0.8.0")])
+def test_a_peer_before_the_previous_release_learns_how_to_upgrade(dialler, role, way, fields, release):
+    sent = msgspec.structs.astuple(Hello(5, role=role, release="0.8.0", newest=14))[:fields]
+    with pytest.raises(VersionMismatch, match=rf"shoalfs {release}.*: {way}"):
         receive(new_session(Hello(), {}, dialler=dialler), encode_head(Kind.HELLO, msgspec.msgpack.encode(sent)))
 
 
