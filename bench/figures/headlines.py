@@ -21,6 +21,7 @@ HEADLINES = (
     Headline("write a data set of such files, files/s", "node", "write"),
     Headline("load a checkpoint, MiB/s", "node", "load"),
     Headline("save a checkpoint, MiB/s", "node", "save"),
+    Headline("ranks on four machines save small checkpoints, shards/s", "ranks", "save small checkpoints"),
     Headline("append to a file and fsync, calls/s", "calls", "append and fsync"),
     Headline("create a file here and read it there, calls/s", "calls", "create here"),
     Headline("append on two machines in turn, calls/s", "calls", "append on two"),
@@ -31,21 +32,27 @@ def _block(name: str) -> re.Pattern[str]:
     return re.compile(rf"<!-- figures {name} -->\n.*?<!-- end -->", re.DOTALL)
 
 
-def _line(block: str, headline: Headline) -> str:
+def _machine(block: str) -> str:
+    found = re.search(r"<sub>(shoalfs [\d.]+\d).* turns?\. (.*)</sub>", block)
+    return f"{found[1]} on {found[2]}"
+
+
+def _line(block: str, headline: Headline, mark: str) -> str:
     head, *rows = (
         [cell.strip() for cell in line.split("|")[1:-1]] for line in block.splitlines() if line.startswith("| ")
     )
     cells = dict(zip(head, next(row for row in rows if row[0].startswith(headline.row)), strict=True))
-    return f"| {' | '.join([headline.title, *(cells.get(system, '').partition('±')[0] for system in SYSTEMS)])} |"
+    medians = (cells.get(system, "").partition("±")[0] for system in SYSTEMS)
+    return f"| {' | '.join([headline.title + mark, *medians])} |"
 
 
 def updated(readme: str, performance: str) -> str:
-    """Return the README with the medians of the page ``performance``, and the machine that they are of."""
+    """Return the README with the medians of the page ``performance``, and the machines that they are of."""
     blocks = {one.table: _block(one.table).search(performance)[0] for one in HEADLINES}
     lines = [f"| Higher is better | {' | '.join(SYSTEMS)} |", "|---" * (1 + len(SYSTEMS)) + "|"]
-    lines += [_line(blocks[one.table], one) for one in HEADLINES]
-    captions = (re.search(r"<sub>(shoalfs [\d.]+\d).* turns?\. (.*)</sub>", block) for block in blocks.values())
-    caption = " ".join(dict.fromkeys(f"{found[1]} on {found[2]}" for found in captions))
+    marks = {machine: "†" * at for at, machine in enumerate(dict.fromkeys(map(_machine, blocks.values())))}
+    lines += [_line(blocks[one.table], one, marks[_machine(blocks[one.table])]) for one in HEADLINES]
+    caption = " ".join(mark + machine for machine, mark in marks.items())
     return _block("headlines").sub(
         lambda _: marked("headlines", "\n".join([*lines, "", f"<sub>{caption}</sub>"])), readme
     )
