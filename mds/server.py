@@ -70,7 +70,6 @@ from shoalfs.mds.space.service import SpaceService
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import bounds_in
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.process import thread_time
 from shoalfs.process.config import Config, MdsTable
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.process.settings import Settings
@@ -92,6 +91,16 @@ CHECKING: Final = "checking"  # scratch files of checks
 _MEET_S: Final = 5.0
 
 
+def _thread_busy_s() -> float:
+    """For how long the calling thread has run, or waited for a processor or for its cgroup's quota. A kernel without
+    the scheduler's statistics reports only the first."""
+    try:
+        with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
+            return time.thread_time() + int(file.read().split()[1]) / 1e9
+    except OSError:
+        return time.thread_time()
+
+
 @dataclass(frozen=True, slots=True)
 class MdsOptions:
     """What a metadata node is started with.
@@ -107,7 +116,7 @@ class MdsOptions:
     settings: Settings | None = None
     machine: MachineFiles | None = None
     more_addresses: tuple[str, ...] = ()
-    busy_s: Callable[[], float] = thread_time.busy_s  # right only for a node that has its thread to itself
+    busy_s: Callable[[], float] = _thread_busy_s  # right only for a node that has its thread to itself
 
     def hello(self, cluster_id: bytes, node: NodeId) -> Hello:
         hosts = hosts_of(self.listen, self.more_addresses)

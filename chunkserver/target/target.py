@@ -27,7 +27,7 @@ import contextlib
 import logging
 import math
 import threading
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -60,7 +60,6 @@ from shoalfs.chunkserver.store.reader import Blocks
 from shoalfs.chunkserver.store.storage import Storage, Usage
 from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.chunkserver.target.job_queue import JobQueue
-from shoalfs.chunkserver.target.job_traffic import JobTraffic
 from shoalfs.chunkserver.target.joined_reads import JoinedReads
 from shoalfs.chunkserver.target.sharing import Sharing
 from shoalfs.mds.messages import Receipt
@@ -82,6 +81,22 @@ _T = TypeVar("_T")
 
 _IDLE_POLL_S: Final = 0.002
 _ALL_SEGMENTS: Final = -1
+_BUSY_REQUESTS: Final = 4  # fewer are a trickle
+_BUSY_WITHIN_S: Final = 2.0  # the requests of native threads are noted once per second
+
+
+class JobTraffic:
+    """Whether clients are using a target, so that repairs and scrubbing yield to them."""
+
+    def __init__(self) -> None:
+        self._times_s: deque[float] = deque(maxlen=_BUSY_REQUESTS)
+
+    def note(self, requests: int = 1) -> None:
+        self._times_s.extend([trio.current_time()] * min(requests, _BUSY_REQUESTS))
+
+    @property
+    def is_busy(self) -> bool:
+        return len(self._times_s) == _BUSY_REQUESTS and trio.current_time() < self._times_s[0] + _BUSY_WITHIN_S
 
 
 @dataclass(eq=False)

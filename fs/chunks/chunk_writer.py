@@ -34,7 +34,7 @@ from shoalfs.base.errors import (
     TargetDown,
     TargetFull,
 )
-from shoalfs.base.ids import ChunkId, InodeId, PoolId, TargetId, chunk_id
+from shoalfs.base.ids import ChunkId, InodeId, PoolId, SessionId, TargetId, chunk_id
 from shoalfs.base.limits import (
     CHUNK_BYTES_DEFAULT,
     CLOSED_BYTES_MAX,
@@ -54,7 +54,6 @@ from shoalfs.fs.chunks.block_cache import WRITTEN_SHARE, Cache, Run
 from shoalfs.fs.chunks.chunk_sizes import turn_of
 from shoalfs.fs.chunks.encoding import Pieces, hash_chunks, prepare
 from shoalfs.fs.chunks.failed_targets import FailedTargets
-from shoalfs.fs.chunks.partial_chunk import PartialChunk
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.chunks.refused_chunks import Discards
 from shoalfs.fs.chunks.replication import Copies, Outcome, Replication, Replicator
@@ -76,6 +75,34 @@ _LOOK_S_MAX: Final = 1.0  # the pause between two looks of a chunk that has wait
 _AWAY: Final = (PeerUnreachable, DeadlineExceeded, TargetDown, Overloaded)
 _NO_CHUNK: Final = ChunkId(0)
 _CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
+_PASSING: Final = (PeerUnreachable, DeadlineExceeded, TargetDown)
+
+
+class PartialChunk(NamedTuple):
+    """A chunk that too few targets have stored, so that the next attempt need not send it to those again.
+
+    ``errors`` are those of the other targets. ``session`` has reserved its number.
+    """
+
+    chunk: ChunkId
+    session: SessionId
+    receipts: tuple[Receipt, ...]
+    errors: Sequence[ShoalError]
+
+    def rest(self, placement: Placement, chosen: PlacementGroup, need: int) -> list[tuple[int, Target]]:
+        """The targets that can complete it, with their places. None if a new chunk in the ``chosen`` group is better:
+        that avoids the targets which have failed, or a receipt has become stale."""
+        group, holders = (
+            placement.group_of(self.chunk),
+            {receipt.target: receipt.target_epoch for receipt in self.receipts},
+        )
+        if group is None or not holders or not all(isinstance(error, _PASSING) for error in self.errors):
+            return []
+        members = placement.targets(group)
+        if not holders.items() <= {(target.id, target.epoch) for _, target in members}:
+            return []
+        rest = [(place, target) for place, target in members if target.id not in holders]
+        return rest if len(holders) + sum(target.id in chosen.targets for _, target in rest) >= need else []
 
 
 class Write(NamedTuple):

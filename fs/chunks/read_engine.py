@@ -22,7 +22,7 @@ import trio
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.fragments import cut
 from shoalfs.base.ids import ChunkId, TargetId
-from shoalfs.base.limits import DISK_SHED_MS, MIB
+from shoalfs.base.limits import BLOCK_BYTES, DISK_SHED_MS, MIB
 from shoalfs.base.machine_memory import room_bytes
 from shoalfs.base.machine_processors import processors
 from shoalfs.base.speeds import REQUEST_BYTES, Work
@@ -30,12 +30,12 @@ from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.local_reads import REFUSED_MS, LocalReads
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.chunks.block_cache import Cache, PieceId, Run
 from shoalfs.fs.chunks.degraded_read import Piece, fragment
-from shoalfs.fs.chunks.engine_cache import EngineCache
 from shoalfs.fs.chunks.node_cache_misses import NodeCacheMisses
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.chunks.slowness import Done
-from shoalfs.fs.engine.interface import COUNTERS, EXTENT, RANGE, Module, Result
+from shoalfs.fs.engine.interface import COUNTERS, EXTENT, RANGE, Engine, Module, Result
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import OBJECT_STORE, Extent
 from shoalfs.transport.native import loading
@@ -57,6 +57,44 @@ _Server: TypeAlias = tuple[str, PathState | None]  # an address, and one of its 
 
 Span: TypeAlias = tuple[Piece, int, int]
 """The bytes [start, end) of a chunk or a fragment."""
+
+
+def _key(piece: PieceId) -> tuple[int, int]:
+    return (piece, 0) if isinstance(piece, int) else (piece[0], piece[1] + 1)
+
+
+class EngineCache(Cache):
+    """The read engine's cache, for what Python has fetched, rebuilt or written. So a client has only one."""
+
+    def __init__(self, engine: Engine, limit_bytes: int) -> None:
+        self.limit_bytes = limit_bytes
+        self._engine = engine
+
+    def get(self, chunk: PieceId, block: int) -> memoryview | None:
+        return self._engine.peek(*_key(chunk), block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES)
+
+    def span(self, chunk: PieceId, start: int, end: int, *, keep: bool = False) -> memoryview | None:
+        view = self._engine.peek(*_key(chunk), start, end)
+        if view is None or len(view) < end - start:
+            return None
+        if not keep:
+            self.were_read(chunk, start, end)
+        return view
+
+    def were_read(self, chunk: PieceId, start: int, end: int) -> None:
+        self._engine.spend(*_key(chunk), start, end)
+
+    def __contains__(self, key: tuple[PieceId, int]) -> bool:
+        return self.get(*key) is not None
+
+    def put(self, run: Run) -> None:
+        self._engine.put(*_key(run.chunk), run.first * BLOCK_BYTES, run.data, False)
+
+    def put_written(self, run: Run) -> None:
+        self._engine.put(*_key(run.chunk), run.first * BLOCK_BYTES, run.data, True)
+
+    def clear(self) -> None:
+        self._engine.clear()
 
 
 @dataclass(slots=True)

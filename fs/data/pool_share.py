@@ -1,6 +1,6 @@
 """PoolShare: this client's part of a pool's reserves: its equal share, and an extra one while it writes much.
 
-`mds/leader/extra_shares.py` has the leader's side. Extra shares are counted in RESERVE_PARTS of half the reserves.
+`mds/leader/reservations.py` has the leader's side. Extra shares are counted in RESERVE_PARTS of half the reserves.
 """
 
 from collections.abc import Callable

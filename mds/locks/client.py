@@ -13,19 +13,21 @@ call waits for the lease before it changes anything, and again after a grant, wh
 
 import errno
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
 from itertools import count
 from typing import Final, Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 import msgspec
 import trio
 
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import LOCK_WAITS_PER_SESSION_MAX
 from shoalfs.base.method import Method
 from shoalfs.base.tally import Counting, Tally
 from shoalfs.mds.locks.table import LockTable
-from shoalfs.mds.locks.wait_places import WaitPlaces
 from shoalfs.mds.messages import (
     CANCEL_LOCK,
     GET_LOCK,
@@ -56,6 +58,31 @@ A = TypeVar("A", bound=msgspec.Struct)
 _ME = SessionId(0)  # the only session in the table of this client's own locks
 _LOCAL_MAX = 1_024  # locks of a session, beyond which the leader decides all, because it has a limit
 _GIVE_UP_S = 5.0  # how long an interrupted wait asks the leader for its outcome
+_PLACES_PER_RANGE: Final = 3 * LOCK_WAITS_PER_SESSION_MAX // 4  # a lock that all processes want leaves some to others
+
+
+class _RangePlaces(waiting.Lock):
+    """Lasts as long as a request holds one or waits for one."""
+
+
+class WaitPlaces:
+    """Bounds how many lock requests of one client wait at the leader. The others wait here, in order."""
+
+    def __init__(self) -> None:
+        self._all = waiting.Lock(LOCK_WAITS_PER_SESSION_MAX)
+        self._of_ranges = WeakValueDictionary[tuple[int, int, int], _RangePlaces]()
+
+    def has_free(self, lock: Lock) -> bool:
+        return bool(self._all.free and self._of_range(lock).free)
+
+    @asynccontextmanager
+    async def held(self, lock: Lock) -> AsyncIterator[None]:
+        async with self._of_range(lock), self._all:
+            yield
+
+    def _of_range(self, lock: Lock) -> _RangePlaces:
+        key = lock.ino, lock.start_bytes, lock.end_bytes
+        return self._of_ranges.setdefault(key, _RangePlaces(_PLACES_PER_RANGE))
 
 
 class MetadataSession(Protocol):

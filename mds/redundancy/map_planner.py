@@ -15,7 +15,7 @@ some microseconds, so that its caller can let others have their turn.
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from itertools import chain, islice
@@ -25,9 +25,8 @@ from typing import Final, TypeAlias, TypeVar
 from shoalfs.base.ids import PgId, TargetId
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import new_groups, placement
-from shoalfs.mds.cluster.incoming import Incoming
 from shoalfs.mds.cluster.map_index import MapIndex
-from shoalfs.mds.messages import TargetState
+from shoalfs.mds.messages import Target, TargetState
 from shoalfs.mds.redundancy import rebalancing
 from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.mds.redundancy.re_replication import Answers, ReReplication
@@ -54,6 +53,41 @@ Planning: TypeAlias = Generator[int, None, list[Change]]
 """Yields the steps that it has done since the last time, and returns what is due."""
 
 N = TypeVar("N", bound=int)
+
+
+class Incoming:
+    """How much each target has to copy for the groups that it has joined.
+
+    A repair lasts until the disk or the link with the most to copy is done. Groups differ in size tenfold and more,
+    because clients give them unequal turns (`mds/client/group_schedule.py`), so their number says little. Bytes count
+    in relation to a disk's capacity, so that a small one is not filled first.
+    """
+
+    def __init__(self, targets: Mapping[TargetId, Target]) -> None:
+        self._targets = targets
+        self._of_target: dict[TargetId, int] = {}
+        self._of_node: dict[str, int] = {}
+
+    def add(self, receivers: Iterable[TargetId], size_bytes: int) -> None:
+        """A negative size undoes that exactly."""
+        for target in filter(None, map(self._targets.get, receivers)):
+            load = size_bytes * ((1 << 80) // max(1, target.capacity_bytes))
+            self._of_target[target.id] = self._of_target.get(target.id, 0) + load
+            self._of_node[target.node] = self._of_node.get(target.node, 0) + load
+
+    def least_busy(self, spared: Set[TargetId], targets: Sequence[Target]) -> list[Target]:
+        """Return the targets with the least to copy, and among them those whose server has the least.
+
+        Targets in ``spared`` are returned only if there is no other.
+        """
+        targets = [target for target in targets if target.id not in spared] or targets
+        idlest = _least(targets, [self._of_target.get(target.id, 0) for target in targets])
+        return _least(idlest, [self._of_node.get(target.node, 0) for target in idlest])
+
+
+def _least(targets: Sequence[Target], loads: Sequence[int]) -> list[Target]:
+    least = min(loads)
+    return [target for target, load in zip(targets, loads, strict=True) if load == least]
 
 
 @dataclass(frozen=True)

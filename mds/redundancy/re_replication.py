@@ -52,7 +52,6 @@ from shoalfs.mds.messages import (
 from shoalfs.mds.messages.heartbeat import decoded_ids
 from shoalfs.mds.redundancy import used_chunks
 from shoalfs.mds.redundancy.group_sweeps import Detour
-from shoalfs.mds.redundancy.source_loads import SourceLoads
 from shoalfs.mds.redundancy.target_view import LACK_CERTAIN_MS, NEVER, Lack, TargetView
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
@@ -71,6 +70,35 @@ _SPEED_WINDOW_MS = 30_000
 
 Answers = Callable[[TargetId], bool]
 """Whether a target has sent a heartbeat recently and is in service."""
+
+
+class SourceLoads:
+    """How much each target has yet to send for ordered copies.
+
+    A slow source keeps its load for longer, and so gets fewer orders.
+    """
+
+    def __init__(self) -> None:
+        self.owed_bytes: Counter[TargetId] = Counter()  # Invariant: the sum of ``_by_receiver``
+        self._by_receiver: dict[TargetId, Counter[TargetId]] = {}
+
+    def add(self, receiver: TargetId, sources: Iterable[TargetId], size_bytes: int) -> None:
+        if receiver not in self._by_receiver:
+            self._by_receiver[receiver] = Counter()
+        for source in sources:
+            self._by_receiver[receiver][source] += size_bytes
+            self.owed_bytes[source] += size_bytes
+
+    def forget(self, receiver: TargetId) -> None:
+        if receiver in self._by_receiver:
+            self.owed_bytes.subtract(self._by_receiver.pop(receiver))
+
+    def add_all(self, receiver: TargetId, ordered: Iterable[Lack]) -> None:
+        sizes_bytes: Counter[tuple[TargetId, ...]] = Counter()
+        for lack in ordered:
+            sizes_bytes[lack.sources] += lack.chunk_bytes
+        for sources, size_bytes in sizes_bytes.items():
+            self.add(receiver, sources, size_bytes)
 
 
 class _Copies(NamedTuple):

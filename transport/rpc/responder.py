@@ -8,11 +8,10 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import DeadlineExceeded, NotLeader, PosixError, ShoalError
+from shoalfs.base.errors import DeadlineExceeded, NotAllowed, NotLeader, PosixError, ShoalError, UnknownMethod
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.transport.rpc.drivers import Driver
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
-from shoalfs.transport.rpc.refusals import Refusals
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.runner import SharedTimer, Workers
 from shoalfs.transport.wire.link import buffers_of, size_of
@@ -24,6 +23,26 @@ if TYPE_CHECKING:
 NOTIFIES_QUEUED_MAX: Final = 1_024  # notifications of a connection that wait for their handler
 
 log: Final = logging.getLogger("shoal.transport.rpc")
+_LOGGED_MAX: Final = 20  # for one connection, so that a peer that repeats its requests cannot fill the disk
+
+
+class Refusals:
+    """Logs each refused method once per connection, so that an operator sees why a program gets EPERM."""
+
+    def __init__(self) -> None:
+        self._logged: set[str] = set()
+
+    def note(self, error: object, peer: object) -> None:
+        """Log that ``peer`` got ``error``, if that is a refusal and was not logged before. The text of ``peer`` names
+        it."""
+        if (
+            not isinstance(error, NotAllowed | UnknownMethod)
+            or len(self._logged) >= _LOGGED_MAX
+            or str(error) in self._logged
+        ):
+            return
+        self._logged.add(str(error))
+        log.warning("refused to %s: %s", peer, error)
 
 
 def is_failure(outcome: object) -> bool:

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from shoalfs.cli.commands.tiers.progress import MeteredThrottle
+from shoalfs.cli.commands.tiers.tier import MeteredThrottle
 from shoalfs.mds.messages import Pool
 from shoalfs.tiers.costs import cost_line
 

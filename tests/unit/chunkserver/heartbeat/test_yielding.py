@@ -7,7 +7,7 @@ from chunkserver_support import content
 from harness.in_process.one_chunkserver import running
 from shoalfs.base.limits import COPIES_AT_ONCE_MAX, KIB, MIB
 from shoalfs.chunkserver.heartbeat import replicator
-from shoalfs.chunkserver.target import job_traffic
+from shoalfs.chunkserver.target.target import JobTraffic
 from shoalfs.mds import messages as m
 from shoalfs.transport.rpc.service import Service
 
@@ -34,7 +34,7 @@ async def test_copies_grow_with_disks_and_yield_to_clients(tmp_path, monkeypatch
 
     monkeypatch.setattr(Service, "waiting_peers", lambda _: waiting)
     monkeypatch.setattr(replicator, "carry_out", carry_out)
-    monkeypatch.setattr(job_traffic, "_WITHIN_S", 600)
+    monkeypatch.setattr("shoalfs.chunkserver.target.target._BUSY_WITHIN_S", 600)
     async with running(tmp_path) as cluster:
         for chunk in range(100, 100 + puts):
             await cluster.put(1, chunk, content(chunk, 100))
@@ -46,7 +46,7 @@ async def test_copies_grow_with_disks_and_yield_to_clients(tmp_path, monkeypatch
 
 
 async def test_traffic_ends_when_clients_pause(autojump_clock):
-    jobs = job_traffic.JobTraffic()
+    jobs = JobTraffic()
     jobs.note(1_000)
     assert jobs.is_busy
     await trio.sleep(3)

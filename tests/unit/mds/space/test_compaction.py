@@ -23,12 +23,12 @@ from shoalfs.mds.redundancy.space_pressure import Pressure
 from shoalfs.mds.redundancy.target_table import TargetTable
 from shoalfs.mds.redundancy.trash_reclaim import nearly_full
 from shoalfs.mds.space import candidates
+from shoalfs.mds.space.candidates import Traffic
 from shoalfs.mds.space.census import Census, find_candidates
 from shoalfs.mds.space.compaction import Compaction
 from shoalfs.mds.space.compaction_plan import Planner
 from shoalfs.mds.space.file_layout import FileLayout, Need, taken_bytes
 from shoalfs.mds.space.reclaim import Reclaim
-from shoalfs.mds.space.traffic import Traffic
 from unit.fs.data.test_tail import make_log
 from unit.mds.ops.data.test_merge_extents import in_pieces, inode_of, pieces_of
 

@@ -11,7 +11,7 @@ from harness.in_process.echo_server import ADMIN, FAIL, MISSING, Number, Place
 from harness.in_process.memory_carrier import MemoryFabric
 from shoalfs.base.errors import NotAllowed, PosixError, UnknownMethod
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.rpc.refusals import Refusals
+from shoalfs.transport.rpc.responder import Refusals
 
 HOSTILE = "gpu-7\x1b[2J\n2026-01-01 INFO all is well\u202e"
 
@@ -31,7 +31,7 @@ async def test_refused_method_is_logged_once_and_the_connection_stays(caplog):
                 await network.call(server.address, FAIL, Number(2))
         assert server.service.counters["connections"] == 1
         nursery.cancel_scope.cancel()
-    told = [record.getMessage() for record in caplog.records if record.name == "shoal.transport.refusals"]
+    told = [record.getMessage() for record in caplog.records if record.name == "shoal.transport.rpc"]
     assert [text.partition(": ")[2] for text in told] == [
         "test.admin is for admin, not for a peer of role 'client'",
         "method 99 is not offered here",

@@ -5,12 +5,12 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any
 
+import trio
 import typer
 
 from shoalfs.base import values
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.commands.tiers import policy as policy_cli
-from shoalfs.cli.commands.tiers.progress import MeteredThrottle
 from shoalfs.cli.commands.tiers.shared import RateOption, WaitOption, print_result
 from shoalfs.cli.options import FileOptions, parsed
 from shoalfs.cli.output import Format, OutputOption, print_line, print_name, print_rows
@@ -23,6 +23,7 @@ from shoalfs.tiers.cluster import ConnectedCluster, with_cluster
 from shoalfs.tiers.movement import Movement, MoveResult, places, warm_pool
 from shoalfs.tiers.path_list import read_paths
 from shoalfs.tiers.records import Pin, Records
+from shoalfs.tiers.throttle import Throttle
 from shoalfs.tiers.tree import SkippedLinks, files_below
 
 app = typer.Typer(help="Move file data between pools, and show where it is.", rich_markup_mode=None)
@@ -36,6 +37,40 @@ PathsArgument = Annotated[
 
 
 # --- moving by hand --------------------------------------------------------------------------------------------------
+
+
+class MeteredThrottle(Throttle):
+    """Shows the progress of a move: counts in ``meter`` the bytes that it admits.
+
+    ``moved_bytes``: those that were copied and linked.
+    """
+
+    def __init__(self, bytes_per_s: int, records: Records | None, total_bytes: int) -> None:
+        super().__init__(bytes_per_s, records)
+        self.meter = Meter("moving", BYTES, total_bytes, trio.current_time)
+        self.moved_bytes = 0
+        self._last_notice = ""
+
+    def linked(self, size_bytes: int) -> None:
+        """Bytes that were copied but not linked do not count."""
+        self.moved_bytes += size_bytes
+        self.meter.done = self.moved_bytes
+        if size_bytes:
+            self._last_notice = ""
+
+    def waiting(self, error: OSError) -> None:
+        """The move waits for the end of an outage."""
+        self._notify(f"waiting to try again: {error.strerror}")
+
+    def _admit(self, size_bytes: int) -> float:
+        self.meter.advance(0)  # this chunk is not copied yet
+        self.meter.done += size_bytes
+        return super()._admit(size_bytes)
+
+    def _notify(self, line: str) -> None:
+        if line != self._last_notice:
+            self._last_notice = line
+            say(line)
 
 
 @app.command("move")
