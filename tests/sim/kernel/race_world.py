@@ -26,8 +26,8 @@ from sim.kernel.inodes import Machine
 from sim.kernel.linux import Kernel
 from sim.leases.file_mount import FileMount
 from sim.leases.file_world import FileWorld
-from sim.leases.lease_group import run_history
 from sim.raft.check_registers import RegisterCall, is_linearizable
+from sim.world import play
 
 RECORD_BYTES = 8
 _RECORDS = 6  # of the file at first: a page and a half
@@ -96,7 +96,7 @@ class RaceWorld(FileWorld):
 
     def __init__(self, seed: int, *, names_expire: bool = False, is_ordered: bool = True) -> None:
         self.ordered_names = self.ordered_close = is_ordered
-        super().__init__(seed, math.inf)
+        super().__init__(seed)
         self._machine = Machine(seed % 2 == 0, seed % 5 != 4, 4 * RECORD_BYTES, self.chance.choice((0.15, 0.4)))
         if names_expire:
             expiry = {"names_expire_s": TIMEOUT_MS_MAX / 1000, "has_expire_only": seed % 2 == 1}
@@ -126,10 +126,8 @@ class RaceWorld(FileWorld):
         await self._write(kernel, number, 0, _RECORDS)
         await kernel.close(number)
 
-    async def _end(self, nursery: trio.Nursery) -> None:
-        for mount in self.mounts:
-            mount.kill()
-        nursery.cancel_scope.cancel()
+    async def settle(self) -> None:
+        """Each race has made its last reads."""
 
     def check(self) -> None:
         for name, calls in self._calls.items():
@@ -522,11 +520,5 @@ RACES = (
 
 def simulate_race(race: str, seed: int, *, is_ordered: bool = True) -> RaceWorld:
     """Run one history. ``is_ordered``: with the settings of a new cluster. Raises Broken."""
-    made: list[RaceWorld] = []
-
-    async def main() -> None:
-        made.append(RaceWorld(seed, names_expire=race.startswith("expiring"), is_ordered=is_ordered))
-        await made[0].play(getattr(RaceWorld, race))
-
-    run_history(seed, main)
-    return made[0]
+    options = {"names_expire": race.startswith("expiring"), "is_ordered": is_ordered}
+    return play(RaceWorld, getattr(RaceWorld, race), seed, **options)

@@ -20,8 +20,8 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from sim.broken import Broken
-from sim.leases.file_world import TTL_S
 from sim.shared.ranks import DATA, Job, Rank, run_job
+from sim.world import TTL_S
 
 STEP_S_MAX = 100.0
 REST_S = 8.0  # sharing ends well within it

@@ -25,17 +25,13 @@ from dataclasses import dataclass
 
 import trio
 
-from harness.in_process.metadata import command
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId, TargetId
-from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.mds.ops.log_entry import encode_entry
 from sim.broken import Broken
 from sim.leases.file_histories import LogCall
 from sim.leases.file_mount import LOG, VALUE_BYTES, FileMount, Program
 from sim.leases.file_world import CAUSES, FileWorld
-from sim.leases.lease_group import run_history
 from sim.raft.check_registers import RegisterCall, is_linearizable
 
 DIRECTORY = b"checkpoints"
@@ -75,12 +71,12 @@ def check_checkpoints(calls: Sequence[CheckpointCall]) -> int:
 
 
 class CheckpointWorld(FileWorld):
-    def __init__(self, seed: int, calm_s: float) -> None:
+    def __init__(self, seed: int) -> None:
         self.directory = InodeId(0)
         self.checkpoints: list[CheckpointCall] = []
         self.repeats: dict[bytes, int] = {}
         self.renaming: dict[CheckpointCall, float] = {}  # saves, and since when
-        super().__init__(seed, calm_s)
+        super().__init__(seed)
 
     def program(self, mount: FileMount) -> "Job":
         return Job(mount, self)
@@ -106,8 +102,7 @@ class CheckpointWorld(FileWorld):
             return
         target = TargetId(chance.choice((1, 2)))
         self.servers.restart(target, lose=True)
-        request = m.RegisterTarget(bytes([target]) * 16, f"node{target}", f"memory:c{target}", 1 << 40)
-        self.group.apply(encode_entry(int(trio.current_time() * 1e9), [(0, command(request, seq=0))]))
+        self.register_target(target, int(trio.current_time() * 1e9))
 
     def has_ended(self, session: SessionId) -> bool:
         return session not in self._sessions
@@ -223,15 +218,3 @@ class Job(Program):
         number = await self._handle(LOG)
         self._followed += await self.mount.linux.read(number, len(self._followed))
         call.value, call.ended = self._followed, trio.current_time()
-
-
-def simulate_checkpoints(seed: int, seconds: float, kinds: Sequence[str], *, calm_s: float = 3.0) -> CheckpointWorld:
-    """Run one history. Raises Broken."""
-    made: list[CheckpointWorld] = []
-
-    async def main() -> None:
-        made.append(CheckpointWorld(seed, calm_s))
-        await made[0].run(seconds, kinds)
-
-    run_history(seed, main)
-    return made[0]

@@ -1,9 +1,7 @@
 """A small world for leases: virtual time, a network that delays and breaks, mounts that are stopped or cut off, leaders
 that come and go. One seed, one history.
 
-What is real: the metadata service with its leases, its batcher, its duties and its state machine; the client's session,
-its cache and its fencing; the transport. What is not: Raft (one log that never forgets, with a leader that the world
-appoints), disks, and the kernel (see sim/kernel).
+What is real is as in sim/world.py, below a simulated kernel (see sim/kernel). There are no chunkservers.
 
 The promise that is checked, for every question of every mount: the answer was the truth at some moment between its
 asking and its answering. The truth changes when a mutation is applied. For the mount that mutates, and for it alone,
@@ -12,22 +10,18 @@ the old truth may last until its call has returned.
 
 import os
 import random
-from collections import Counter
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import trio
 
-from harness.in_process.no_engine import NoEngine
+from harness.in_process.metadata import LAYOUT
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.vfs.connection import Dispatcher
-from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.mds import messages as m
-from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.model import dentry
@@ -36,9 +30,8 @@ from sim.broken import Broken
 from sim.kernel.inodes import Machine
 from sim.kernel.linux import Kernel
 from sim.leases.hindered import Hindered
-from sim.leases.lease_group import ADDRESSES, NODES, TTL_MS, Group, end_after, run_history, serve_node
-from sim.leases.lease_network import Line, SimFabric, parts_of
-from unit.fs.world import Servers
+from sim.leases.lease_group import NODES, end_after
+from sim.world import TTL_S, Mount, World
 
 NAMES = (b"a", b"b", b"c")
 FILES = 3
@@ -56,10 +49,9 @@ class _Mutation:
     ended: float = float("inf")
 
 
-class Mount(Hindered):
-    def __init__(self, world: "World", number: int) -> None:
-        self.world, self.number = world, number
-        self.line = Line(random.Random(world.chance.random()))
+class CheckedMount(Mount, Hindered):
+    def __init__(self, world: "CoherenceWorld", number: int) -> None:
+        super().__init__(world, number)
         self.linux = Kernel(Machine(is_recent=number != 1), world.chance, world.counts)
         self.metadata: MetadataCache
         self.session: MdsClient
@@ -83,22 +75,11 @@ class Mount(Hindered):
             self.world.finish(mutation)
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
-        handles = OpenHandles(self.linux.device.native)
-        options = PartOptions(creates_locally=False, clock=trio.current_time)
-
-        def make(session: MdsClient) -> Parts:
-            engine = NoEngine.of_parts(session, options)
-            return Parts(session, Servers(session.map), handles, self.linux.device.cache, options, engine=engine)
-
-        calls = Dispatcher(handles, NoLedger())
-        async with (
-            parts_of(self.world.fabric, self.line, ADDRESSES, f"mount{self.number}", calls, make) as parts,
-            trio.open_nursery() as nursery,
-        ):
+        handles, cache = OpenHandles(self.linux.device.native), self.linux.device.cache
+        async with self.serving(handles, cache, creates_locally=False) as (parts, nursery):
             self.session, self.metadata = parts.core.session, parts.core.metadata
             self._doubt, self.metadata.invalidate_doubtful = self.metadata.invalidate_doubtful, self._decided
             self._mutate, self.metadata.mutate = self.metadata.mutate, self._noted_mutate
-            nursery.start_soon(parts.run)
             self.linux.device.mount(parts, nursery)
             task_status.started()
             await trio.sleep_forever()
@@ -108,17 +89,17 @@ class Mount(Hindered):
     async def stat(self, ino: InodeId) -> None:
         asked = trio.current_time()
         found = await self.linux.stat(ino)
-        self.world.check(("inode", ino), (found.mode, found.ctime_ns), asked, self)
+        self.world.check_answer(("inode", ino), (found.mode, found.ctime_ns), asked, self)
 
     async def look(self, name: bytes) -> None:
         asked = trio.current_time()
-        self.world.check(("name", name), await self.linux.lookup((ROOT_INODE, name)), asked, self)
+        self.world.check_answer(("name", name), await self.linux.lookup((ROOT_INODE, name)), asked, self)
 
     async def listing(self) -> None:
         asked = trio.current_time()
         there = await self.linux.listdir(ROOT_INODE)
         for name in NAMES:
-            self.world.check(("name", name), there.get(name), asked, self)
+            self.world.check_answer(("name", name), there.get(name), asked, self)
 
     async def touch(self, ino: InodeId) -> None:
         await self._change(self.linux.chmod(ino, self.line.chance.randrange(0o777)), ("inode", ino))
@@ -149,19 +130,18 @@ class Mount(Hindered):
 # --- the world -------------------------------------------------------------------------------------------------------
 
 
-class World:
-    def __init__(self, seed: int, mounts: int = 3) -> None:
-        self.chance = random.Random(seed)
-        self.fabric = SimFabric()
-        self.counts: Counter[str] = Counter()
-        self.group = Group(self.chance, self._note_truth)
-        self.mounts = [Mount(self, number) for number in range(mounts)]
+class CoherenceWorld(World):
+    mount_kind, layout, targets, calm_s = CheckedMount, LAYOUT, (), 2.0
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self._make_mounts()
         # Of each register, what was true from when on; and the mutations of each mount.
         self._truth: dict[Any, list[tuple[float, Any]]] = {}
-        self._mutations: dict[Mount, list[_Mutation]] = {mount: [] for mount in self.mounts}
-        self.files: list[InodeId] = []
+        self._mutations: dict[CheckedMount, list[_Mutation]] = {mount: [] for mount in self.mounts}
+        self.inos: list[InodeId] = []
 
-    def begin(self, mount: Mount, registers: set[Any]) -> _Mutation:
+    def begin(self, mount: CheckedMount, registers: set[Any]) -> _Mutation:
         mutation = _Mutation(registers, trio.current_time())
         self._mutations[mount].append(mutation)
         return mutation
@@ -170,13 +150,12 @@ class World:
         mutation.ended = trio.current_time()
 
     def _note_truth(self) -> None:
-        """An entry was applied: what has it changed?"""
         now = trio.current_time()
         with self.group.store.read() as txn:
             for name in NAMES:
                 entry = dentry.find(txn, reads.getattr_(txn, m.GetAttr(ROOT_INODE)).inode, name)
                 self._note(("name", name), None if entry is None else entry.ino, now)
-            for ino in self.files:
+            for ino in self.inos:
                 inode = reads.getattr_(txn, m.GetAttr(ino)).inode
                 self._note(("inode", ino), (inode.mode, inode.ctime_ns), now)
 
@@ -185,7 +164,7 @@ class World:
         if not history or history[-1][1] != value:
             history.append((now, value))
 
-    def check(self, register: Any, value: Any, asked: float, mount: Mount) -> None:
+    def check_answer(self, register: Any, value: Any, asked: float, mount: CheckedMount) -> None:
         """The answer must have been true between ``asked`` and now; see the module for the mount that mutates."""
         self.counts["questions"] += 1
         now = trio.current_time()
@@ -208,30 +187,21 @@ class World:
         )
 
     async def run(self, seconds: float, kinds: Sequence[str]) -> None:
-        async with trio.open_nursery() as nursery:
-            for node in NODES:
-                await nursery.start(serve_node, self.group, self.fabric, node)
-            self.group.elect(NODES[0])
+        async with self.running(), trio.open_nursery() as work:
+            for _ in range(3):
+                work.start_soon(self._break_things, kinds)
+            work.start_soon(end_after, seconds, work.cancel_scope, kinds, self.counts)
             for mount in self.mounts:
-                await nursery.start(mount.run)
-            await self._make_files()
-            async with trio.open_nursery() as work:
                 for _ in range(3):
-                    work.start_soon(self._break_things, kinds)
-                work.start_soon(end_after, seconds, work.cancel_scope, kinds, self.counts)
-                for mount in self.mounts:
-                    for _ in range(3):
-                        work.start_soon(self._use, mount)
-            nursery.cancel_scope.cancel()
+                    work.start_soon(self._use, mount)
 
-    async def _make_files(self) -> None:
-        session = self.mounts[0].session
+    async def _make_files(self, mount: CheckedMount) -> None:
         for number in range(FILES):
             request = m.Create(ROOT, ROOT_INODE, b"file%d" % number, 0o644, True)
-            self.files.append((await session.mutate(m.Op.CREATE, request, m.Created)).inode.ino)
+            self.inos.append((await mount.session.mutate(m.Op.CREATE, request, m.Created)).inode.ino)
         self._note_truth()
 
-    async def _use(self, mount: Mount) -> None:
+    async def _use(self, mount: CheckedMount) -> None:
         chance = random.Random(self.chance.random())
         while True:
             await trio.sleep(chance.expovariate(1 / 0.02))
@@ -240,13 +210,13 @@ class World:
                 # A program that needs a stopped mount hangs; there are others.
                 with trio.move_on_after(0.003 if mount.linux.device.stops else chance.choice((0.003, 30, 30, 30))):
                     if draw < 0.35:
-                        await mount.stat(chance.choice(self.files))
+                        await mount.stat(chance.choice(self.inos))
                     elif draw < 0.75:
                         await mount.look(chance.choice(NAMES))
                     elif draw < 0.78:
                         await mount.listing()
                     elif draw < 0.86:
-                        await mount.touch(chance.choice(self.files))
+                        await mount.touch(chance.choice(self.inos))
                     elif draw < 0.92:
                         await mount.create(chance.choice(NAMES))
                     elif draw < 0.97:
@@ -259,24 +229,12 @@ class World:
     async def _break_things(self, kinds: Sequence[str]) -> None:
         chance = random.Random(self.chance.random())
         while True:
-            await trio.sleep(chance.expovariate(1 / 2.0))
+            await trio.sleep(chance.expovariate(1 / self.calm_s))
             kind, mount = chance.choice(list(kinds)), chance.choice(self.mounts)
             self.counts[kind] += 1
-            long_s = chance.choice((0.05, 0.5, 0.5 * TTL_MS / 1000, 1.5 * TTL_MS / 1000, 3 * TTL_MS / 1000))
+            long_s = chance.choice((0.05, 0.5, 0.5 * TTL_S, 1.5 * TTL_S, 3 * TTL_S))
             await mount.hinder(kind, long_s)
             if kind == "leader" and self.group.leader:
                 self.group.depose()
                 await trio.sleep(chance.choice((0.0, 0.1, 1.0)))
                 self.group.elect(chance.choice(NODES))
-
-
-def simulate(seed: int, seconds: float, kinds: Sequence[str]) -> World:
-    """Run one history. Raises Broken."""
-    made: list[World] = []
-
-    async def main() -> None:
-        made.append(World(seed))
-        await made[0].run(seconds, kinds)
-
-    run_history(seed, main)
-    return made[0]

@@ -10,22 +10,18 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from harness.in_process.no_engine import NoEngine
 from harness.in_process.vfs_world import Inside
 from harness.native.compiled_part import CompiledPart, Programs
 from shoalfs.base.errors import ShoalError
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Dispatcher
-from shoalfs.fs.vfs.parts import PartOptions, Parts
-from shoalfs.mds.client.ledger import NoLedger
-from shoalfs.mds.client.session import MdsClient
+from shoalfs.fs.vfs.parts import Parts
 from sim.broken import Broken
 from sim.kernel.linux import Kernel
 from sim.leases.file_histories import LogCall
 from sim.leases.hindered import Hindered
-from sim.leases.lease_group import ADDRESSES
-from sim.leases.lease_network import Line, parts_of
+from sim.world import Mount
 
 if TYPE_CHECKING:
     from sim.leases.file_world import FileWorld
@@ -38,12 +34,11 @@ VALUE_BYTES = 8
 FIRST = b"0-000000"
 
 
-class FileMount(Hindered, Inside):
+class FileMount(Mount, Hindered, Inside):
     """One mount with its kernel and its programs, until it is killed."""
 
     def __init__(self, world: "FileWorld", number: int) -> None:
-        self.world, self.number = world, number
-        self.line = Line(random.Random(world.chance.random()))
+        super().__init__(world, number)
         self.linux = Kernel(world.machine(number), world.chance, world.counts)
         self.kernel = self.linux.device.cache
         self.handles = OpenHandles(self.linux.device.native)
@@ -54,33 +49,27 @@ class FileMount(Hindered, Inside):
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
         self.started: list[Running] = []
-        options = PartOptions(
-            ordered_names=self.world.ordered_names, ordered_close=self.world.ordered_close, clock=trio.current_time
-        )
-        calls = Dispatcher(self.handles, NoLedger())
+        chosen = {"ordered_names": self.world.ordered_names, "ordered_close": self.world.ordered_close}
+        with self.scope:
+            async with self.serving(self.handles, self.kernel, self.compiled, **chosen) as (parts, nursery):
+                Inside.__init__(self, parts)
+                self.programs = Programs(self.vfs, self.compiled)
+                self.linux.device.mount(parts, nursery)
+                task_status.started()
+                if self.world.files:
+                    self.start_programs(nursery)
+                else:
+                    self.world.ready.append(nursery)
+                await trio.sleep_forever()
 
-        def make(session: MdsClient) -> Parts:
-            engine = NoEngine.of_parts(session, options)
-            return Parts(session, self.world.servers, self.handles, self.kernel, options, self.compiled, engine=engine)
-
+    def _dispatcher(self, handles: OpenHandles) -> Dispatcher:
         def lost() -> None:
             self.world.heard_of_loss(self.session.session)
             self.parts.session_lost()
 
+        calls = super()._dispatcher(handles)
         calls.owner.on_lost = lost
-        with self.scope:
-            async with parts_of(self.world.fabric, self.line, ADDRESSES, f"mount{self.number}", calls, make) as parts:
-                Inside.__init__(self, parts)
-                self.programs = Programs(self.vfs, self.compiled)
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(parts.run)
-                    self.linux.device.mount(parts, nursery)
-                    task_status.started()
-                    if self.world.files:
-                        self.start_programs(nursery)
-                    else:
-                        self.world.ready.append(nursery)
-                    await trio.sleep_forever()
+        return calls
 
     def start_programs(self, nursery: trio.Nursery) -> None:
         self.started = [self.world.program(self) for _ in range(PROGRAMS)]
@@ -89,7 +78,7 @@ class FileMount(Hindered, Inside):
 
     def kill(self) -> None:
         """As SIGKILL together with the machine: nobody hears of it. What its programs had not heard they never will."""
-        self.line.cut()
+        super().kill()
         self.scope.cancel()
 
 

@@ -2,9 +2,8 @@
 time, while lines are cut and reset, mounts stand still or are gone, sessions are evicted, and leaders change or crash.
 One seed, one history.
 
-What is real: all of a mount from its FUSE handlers down to its session, and the metadata service with
-its leases. What is not: Raft (see lease_group.py), disks, the kernel (see sim/kernel), and chunkservers, which are
-a dictionary that never fails.
+What is real is as in sim/world.py, and the FUSE handlers too, below a simulated kernel (see sim/kernel). Chunkservers
+never fail.
 
 What is checked (see file_histories.py): registers, and a log. Beside that, what only somebody who sees all can say, at
 the moment when it happens:
@@ -19,69 +18,42 @@ import math
 import os
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
 
 import trio
 
-from harness.in_process.metadata import command
 from shoalfs.base.errors import ShoalError
-from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
-from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
+from shoalfs.base.ids import ROOT_INODE, SessionId
 from shoalfs.mds import messages as m
-from shoalfs.mds.cluster.map_store import load_map
-from shoalfs.mds.model import extents, inline
-from shoalfs.mds.model.store_format import Layout
-from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.write_set import child_of
-from shoalfs.mds.query import reads, scans
+from shoalfs.mds.query import scans
 from sim.broken import Broken
 from sim.kernel.inodes import Machine
 from sim.leases.file_histories import FileCall, Histories, Register, check_log, check_registers
 from sim.leases.file_mount import FIRST, LOG, PLACES, VALUE_BYTES, FileMount, Program, Running
-from sim.leases.lease_group import NODES, TTL_MS, Group, end_after, run_history, serve_node
-from sim.leases.lease_network import SimFabric
-from unit.fs.world import Servers
+from sim.leases.lease_group import NODES, end_after
+from sim.world import TTL_S, World
 
-TTL_S = TTL_MS / 1000
-MOUNTS = 3
-LAYOUT = Layout(chunk_bytes=1 << 20, inline_bytes_max=1_000)
 QUIET_S = 2 * TTL_S
 CAUSES = ("reset", "cut", "stop", "kill", "evict", "leader", "crash")
 
 
-class FileWorld:
+class FileWorld(World):
+    mount_kind = FileMount
     ordered_names = ordered_close = False  # of its mounts
-    mount_count = MOUNTS
     forgets_conflicts = True
 
-    def __init__(self, seed: int, calm_s: float) -> None:
-        self.chance = random.Random(seed)
-        self.fabric = SimFabric()
-        self.group = Group(self.chance, self._note_truth, LAYOUT)
-        self.counts: Counter[str] = Counter()
-        self.files: dict[str, InodeId] = {}
+    def __init__(self, seed: int) -> None:
         self.ready: list[trio.Nursery] = []  # of mounts that wait for the files
         self.histories = Histories()
-        self.mounts: list[FileMount] = []
-        self.calm_s = calm_s  # between two faults, on the average, of each of two who make them
-        self.is_quiet = False  # programs do nothing any more
         self._written = 0
         self._log = b""
         self._write_of: dict[tuple[Register, bytes], FileCall] = {}
         self._now_at: dict[Register, bytes] = {}
         self._sessions: set[SessionId] = set()
         self._ended_at: dict[SessionId, float] = {}
-        self._nodes: dict[int, trio.CancelScope] = {}
-        self._add_targets()
-        with self.group.store.read() as txn:
-            self.servers = Servers(load_map(txn))
-
-    def _add_targets(self) -> None:
-        for number in (1, 2):
-            request = m.RegisterTarget(bytes([number]) * 16, f"node{number}", f"memory:c{number}", 1 << 40)
-            self.group.apply(encode_entry(1, [(0, command(request, seq=0))]))
+        super().__init__(seed)
 
     # --- what programs do --------------------------------------------------------------------------------------------
 
@@ -134,19 +106,24 @@ class FileWorld:
     # --- what is true ------------------------------------------------------------------------------------------------
 
     def _note_truth(self) -> None:
-        """An entry was applied: what has it changed?"""
-        now = trio.current_time() if self.mounts else 0.0
+        now = self._note_sessions()
         with self.group.store.read() as txn:
-            sessions = {session for session, _ in scans.sessions(txn)}
-            for session in self._sessions - sessions:
-                self.excuse("session ended", session)
-                self._ended_at[session] = now
             contents = {name: self._content(txn, ino) for name, ino in self.files.items()}
         self._note_log(contents.pop(LOG, b""), now)
         for name, content in contents.items():
             for offset in PLACES[name]:
                 self._note((name, offset), content[offset : offset + VALUE_BYTES], now)
+
+    def _note_sessions(self) -> float:
+        """Excuse those that have ended. Returns the time."""
+        now = trio.current_time()
+        with self.group.store.read() as txn:
+            sessions = {session for session, _ in scans.sessions(txn)}
+        for session in self._sessions - sessions:
+            self.excuse("session ended", session)
+            self._ended_at[session] = now
         self._sessions = sessions
+        return now
 
     def _note_log(self, content: bytes, now: float) -> None:
         if not content.startswith(self._log):
@@ -173,22 +150,10 @@ class FileWorld:
             raise Broken(f"{register}: {value!r} was committed at {now:.4f}: session {call.session} had ended")
         call.committed = now
 
-    def _content(self, txn: Any, ino: InodeId) -> bytes:
-        inode = reads.getattr_(txn, m.GetAttr(ino)).inode
-        content = bytearray(inline.load(txn, ino).ljust(inode.size_bytes, b"\0"))
-        for extent in extents.visible(txn, inode, 0, FILE_SIZE_BYTES_MAX):
-            content[extent.offset_bytes : extent.end_bytes] = extent.data or self._stored(extent)
-        return bytes(content)
-
-    def _stored(self, extent: m.Extent) -> bytes:
-        chunk = next(held[extent.chunk] for held in self.servers.chunks.values() if extent.chunk in held)
-        return chunk[extent.chunk_offset_bytes :][: extent.length_bytes]
-
     # --- a history ---------------------------------------------------------------------------------------------------
 
     async def run(self, seconds: float, kinds: Sequence[str]) -> None:
-        async with trio.open_nursery() as nursery:
-            await self._begin(nursery)
+        async with self.running():
             for mount, waiting in zip(self.mounts, self.ready, strict=True):
                 mount.start_programs(waiting)
             async with trio.open_nursery() as trouble:
@@ -197,9 +162,8 @@ class FileWorld:
                     trouble.start_soon(self._forget_conflicts)
                 if kinds:
                     for _ in range(2):
-                        trouble.start_soon(self._break_things, nursery, kinds)
-            await self._end(nursery)
-        self.check()
+                        trouble.start_soon(self._break_things, kinds)
+            await self.settle()
 
     async def _forget_conflicts(self) -> None:
         """For four seconds in five, as at the leader's bound. Otherwise all would stay contended, and never leased."""
@@ -211,42 +175,11 @@ class FileWorld:
                         state.coherence.conflicts.forget(ino)
             await trio.sleep(1.0)
 
-    async def play(self, script: Callable[[Any], Awaitable[None]]) -> None:
-        """A directed history: no program runs and nothing breaks but what the script says. It gets the world."""
-        async with trio.open_nursery() as self.nursery:
-            await self._begin(self.nursery)
-            await trio.sleep(0.1)  # until all have renewed their sessions
-            await script(self)
-            await self._end(self.nursery)
-        self.check()
-
-    async def replace_leader(self) -> None:
-        """For scripts. The mounts notice it at once."""
-        node = next(node for node in NODES if node != self.group.leader)
-        self.group.depose()
-        self.group.elect(node)
-        for mount in self.mounts:
-            mount.line.reset()
-        await trio.lowlevel.checkpoint()
-
-    async def _begin(self, nursery: trio.Nursery) -> None:
-        for node in NODES:
-            await self._start_node(nursery, node)
-        self.group.elect(NODES[0])
-        nursery.start_soon(self._keep_targets_up)
-        self.mounts = [FileMount(self, number) for number in range(self.mount_count)]
-        for mount in self.mounts:
-            await nursery.start(mount.run)
-        await self._make_files(self.mounts[0])
-
-    async def _end(self, nursery: trio.Nursery) -> None:
+    async def settle(self) -> None:
         self.is_quiet = True
-        await self._heal(nursery)
+        await self._heal()
         await trio.sleep(QUIET_S)
         await self._read_all()
-        for mount in self.mounts:
-            mount.kill()
-        nursery.cancel_scope.cancel()
 
     def check(self) -> None:
         self.counts["checked"] = check_registers(self.histories.calls, FIRST)
@@ -266,21 +199,6 @@ class FileWorld:
             await mount.pending.commit_closed()
         self.files.update(made)
 
-    async def _keep_targets_up(self) -> None:
-        """In the place of heartbeats."""
-        while True:
-            for state in self.group.states.values():
-                for number in self.servers.chunks:
-                    state.targets.report(m.TargetReport(number, 1, 1 << 40, 0, 0), int(trio.current_time() * 1000))
-            await trio.sleep(1.0)
-
-    async def _start_node(self, nursery: trio.Nursery, node: int) -> None:
-        async def run(*, task_status: "trio.TaskStatus[None]") -> None:
-            with trio.CancelScope() as self._nodes[node]:
-                await serve_node(self.group, self.fabric, node, task_status=task_status)
-
-        await nursery.start(run)
-
     async def _read_all(self) -> None:
         """At the end all mounts agree."""
         for mount in self.mounts:
@@ -293,17 +211,17 @@ class FileWorld:
                         await reader._use(name, offset, is_write=False)
             await reader._read_log()
 
-    async def _heal(self, nursery: trio.Nursery) -> None:
+    async def _heal(self) -> None:
         """The metadata service first: a mount that starts waits for it."""
         if not self.group.leader:
             self.group.elect(self.chance.choice(NODES))
         for node, scope in list(self._nodes.items()):
             if scope.cancelled_caught:
-                await self._start_node(nursery, node)
+                await self._start_node(node)
         for number, mount in enumerate(self.mounts):
             if mount.scope.cancel_called or mount.parts is None:  # its start was cancelled with the faults
                 self.mounts[number] = FileMount(self, number)
-                await nursery.start(self.mounts[number].run)
+                await self.nursery.start(self.mounts[number].run)
             while mount.linux.device.stops:
                 mount.go_on()
             while mount.line.cuts:
@@ -311,7 +229,7 @@ class FileWorld:
 
     # --- faults ------------------------------------------------------------------------------------------------------
 
-    async def _break_things(self, nursery: trio.Nursery, kinds: Sequence[str]) -> None:
+    async def _break_things(self, kinds: Sequence[str]) -> None:
         chance = random.Random(self.chance.random())
         while True:
             await trio.sleep(chance.expovariate(1 / self.calm_s))
@@ -327,11 +245,11 @@ class FileWorld:
                 await trio.sleep(min(long_s, TTL_S))
                 if self.mounts[number] is mount:
                     self.mounts[number] = FileMount(self, number)
-                    await nursery.start(self.mounts[number].run)
+                    await self.nursery.start(self.mounts[number].run)
             elif kind == "evict":
-                nursery.start_soon(self._evict, mount.session.session)
+                self.nursery.start_soon(self.evict_session, mount.session.session)
             elif kind in ("leader", "crash") and self.group.leader:
-                await self._change_leader(nursery, chance, crash=kind == "crash")
+                await self._change_leader(chance, crash=kind == "crash")
 
     async def _aim(self, number: int) -> int:
         """Which mount the next fault hits, and when, if chance has chosen this one."""
@@ -340,14 +258,7 @@ class FileWorld:
     async def _break_more(self, chance: random.Random, kind: str) -> None:
         """What else may happen in worlds like this."""
 
-    async def _evict(self, session: SessionId) -> None:
-        """`shoal session evict`"""
-        if self.group.leader:
-            with suppress(ShoalError):
-                # The handler asks nothing of the call: who may evict was checked before it.
-                await self.group.services[self.group.leader]._evict(None, m.EvictSession(session), memoryview(b""))
-
-    async def _change_leader(self, nursery: trio.Nursery, chance: random.Random, *, crash: bool) -> None:
+    async def _change_leader(self, chance: random.Random, *, crash: bool) -> None:
         node = self.group.leader
         self.group.depose()
         if crash:
@@ -357,7 +268,7 @@ class FileWorld:
             self.group.elect(next(n for n in NODES if n != node) if crash else chance.choice(NODES))
         if crash:
             await trio.sleep(chance.choice((0.1, 1.0)))
-            await self._start_node(nursery, node)
+            await self._start_node(node)
 
 
 class OrderedFileWorld(FileWorld):
@@ -365,9 +276,9 @@ class OrderedFileWorld(FileWorld):
 
     ordered_names = ordered_close = True
 
-    def __init__(self, seed: int, calm_s: float) -> None:
+    def __init__(self, seed: int) -> None:
         self._checks: dict[bytes, Callable[[], None]] = {}
-        super().__init__(seed, calm_s)
+        super().__init__(seed)
 
     async def closed(self, mount: FileMount, check: Callable[[], None]) -> None:
         self.counts["closed early"] += any(not entry.inodes for entry in mount.queue.entries)
@@ -384,26 +295,3 @@ class OrderedFileWorld(FileWorld):
             made = [name for name in self._checks if child_of(txn, ROOT_INODE, name)]
         for name in made:
             self._checks.pop(name)()
-
-
-def simulate_files(
-    seed: int, seconds: float, kinds: Sequence[str], *, calm_s: float = 3.0, kind=FileWorld
-) -> FileWorld:
-    """Run one history. Raises Broken."""
-    made: list[FileWorld] = []
-
-    async def main() -> None:
-        made.append(kind(seed, calm_s))
-        await made[0].run(seconds, kinds)
-
-    run_history(seed, main)
-    return made[0]
-
-
-def play(make: Callable[[int, float], FileWorld], script: Callable[[Any], Awaitable[None]], seed: int = 0) -> None:
-    """Run one directed history; the seed decides only the delays. Raises Broken."""
-
-    async def main() -> None:
-        await make(seed, math.inf).play(script)
-
-    run_history(seed, main)

@@ -180,8 +180,8 @@ def _now_ms() -> int:
     return int(trio.current_time() * 1000)
 
 
-def run_history(seed: int, main: Callable[[], Any]) -> None:
-    """Run ``main`` in virtual time, with all chance from the seed. Raises Broken."""
+def run_history(seed: int, main: Callable[[], Any]) -> Any:
+    """Run ``main`` in virtual time, with all chance from the seed, and return its result. Raises Broken."""
     with pytest.MonkeyPatch.context() as patch:
         patch_process(patch)
         patch.setattr(client_module, "boot_time", trio.current_time)
@@ -193,7 +193,7 @@ def run_history(seed: int, main: Callable[[], Any]) -> None:
         patch.setattr(trio._core._run, "_r", random.Random(seed))
         patch.setattr(leader_module, "random", random.Random(seed))
         try:
-            trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+            return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
         except BaseExceptionGroup as group:
             broken = group.subgroup(Broken)
             if broken is None:

@@ -23,16 +23,17 @@ from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
-from sim.leases.coherence_world import NAMES, World
-from sim.leases.lease_group import run_history
+from sim.leases.coherence_world import NAMES, CoherenceWorld
 
 READERS = ("memory:reader1", "memory:reader2", "memory:reader3")
 DIRECTORIES = 4
 
 
-class ReaderWorld(World):
+class ReaderWorld(CoherenceWorld):
+    mount_count = 4
+
     def __init__(self, seed):
-        super().__init__(seed, mounts=4)
+        super().__init__(seed)
         self.names = []
         self._times, self._states = [0.0], [self.group.store.rows.copy()]
 
@@ -42,7 +43,7 @@ class ReaderWorld(World):
         with self.group.store.read() as txn:
             for name in self.names:
                 self._note(("name", name), child_of(txn, *name), now)
-            for ino in self.files:
+            for ino in self.inos:
                 self._note(("inode", ino), inodes.load(txn, ino).mode, now)
 
     async def run(self, seconds, kinds):
@@ -65,15 +66,15 @@ class ReaderWorld(World):
                 await serve(Carriers(self.fabric), address, service, Hello(PROTOCOL_VERSION, CLUSTER, m.MDS, address))
             await trio.sleep(chance.choice((0, 0, 0.5)))
 
-    async def _make_files(self):
-        await super()._make_files()
-        metadata = self.mounts[0].metadata
-        await metadata.read(m.RELEASE, m.Release(metadata.session, tuple(self.files)))
+    async def _make_files(self, mount):
+        await super()._make_files(mount)
+        metadata = mount.metadata
+        await metadata.read(m.RELEASE, m.Release(metadata.session, tuple(self.inos)))
         for number in range(DIRECTORIES):
             made = await metadata.mutate(m.Op.MKDIR, m.Mkdir(ROOT, ROOT_INODE, b"%d" % number, 0o755), m.Entry)
             self.names += [(made.inode.ino, name) for name in NAMES]
         for name in self.names[::2]:
-            await metadata.mutate(m.Op.LINK, m.Link(ROOT, self.chance.choice(self.files), *name), m.Entry)
+            await metadata.mutate(m.Op.LINK, m.Link(ROOT, self.chance.choice(self.inos), *name), m.Entry)
         for state in self.group.states.values():
             state.readers = lambda: READERS
 
@@ -88,7 +89,7 @@ class ReaderWorld(World):
                 self.counts[type(error).__name__] += 1
 
     async def _do_one(self, mount, chance):
-        draw, name, ino = chance.random(), chance.choice(self.names), chance.choice(self.files)
+        draw, name, ino = chance.random(), chance.choice(self.names), chance.choice(self.inos)
         metadata, asked, (directory, _) = mount.metadata, trio.current_time(), name
         if mount.number == 3:  # the simulated kernel has no link(2)
             await trio.sleep(3 * draw)
@@ -97,9 +98,9 @@ class ReaderWorld(World):
             await metadata.getattr(directory)
             await metadata.readers.lease([directory])
         elif draw < 0.45:
-            self.check(("name", name), await mount.linux.lookup(name), asked, mount)
+            self.check_answer(("name", name), await mount.linux.lookup(name), asked, mount)
         elif draw < 0.6:
-            self.check(("inode", ino), (await mount.linux.stat(ino)).mode, asked, mount)
+            self.check_answer(("inode", ino), (await mount.linux.stat(ino)).mode, asked, mount)
         elif draw < 0.85:
             metadata._cache._forget_names(directory)
             self._check_entry(name, await metadata.lookup(ROOT, *name), asked, mount)
@@ -112,18 +113,6 @@ class ReaderWorld(World):
             await mount._change(mount.linux.unlink(name), ("name", name))
 
     def _check_entry(self, name, inode, asked, mount):
-        self.check(("name", name), inode and inode.ino, asked, mount)
+        self.check_answer(("name", name), inode and inode.ino, asked, mount)
         if inode is not None:
-            self.check(("inode", inode.ino), inode.mode, asked, mount)
-
-
-def simulate(seed, seconds, kinds):
-    """Run one history. Raises Broken."""
-    made = []
-
-    async def main():
-        made.append(ReaderWorld(seed))
-        await made[0].run(seconds, kinds)
-
-    run_history(seed, main)
-    return made[0]
+            self.check_answer(("inode", inode.ino), inode.mode, asked, mount)

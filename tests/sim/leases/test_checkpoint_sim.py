@@ -16,10 +16,11 @@ from sim.hunt import hunt, searches_for
 from sim.leases.checkpoint_world import (
     CHECKPOINT_CAUSES,
     CheckpointCall,
+    CheckpointWorld,
     check_checkpoints,
-    simulate_checkpoints,
 )
 from sim.seeds import seeds
+from sim.world import simulate
 
 SECONDS = 14.0
 PLANTED_SECONDS = 6.0
@@ -28,7 +29,7 @@ PLANTED_SEEDS = 20
 
 @pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_a_load_finds_a_whole_checkpoint_whatever_breaks(seed: int):
-    counts = simulate_checkpoints(seed, SECONDS, CHECKPOINT_CAUSES).counts
+    counts = simulate(CheckpointWorld, seed, SECONDS, CHECKPOINT_CAUSES).counts
     assert counts["save done"] > 10, counts
     assert counts["load done"] > 20, counts
     assert counts["records"], counts
@@ -36,14 +37,14 @@ def test_a_load_finds_a_whole_checkpoint_whatever_breaks(seed: int):
 
 @pytest.mark.long
 def test_with_nothing_broken_every_save_and_load_succeeds():
-    counts = simulate_checkpoints(1, SECONDS, ()).counts
+    counts = simulate(CheckpointWorld, 1, SECONDS, ()).counts
     assert counts["save done"] > 50, counts
     assert not counts["save unknown"] + counts["load unknown"], counts
 
 
 @pytest.mark.long
 def test_power_is_lost_and_the_log_is_followed():
-    counts = [simulate_checkpoints(seed, SECONDS, ("power",)).counts for seed in range(2)]
+    counts = [simulate(CheckpointWorld, seed, SECONDS, ("power",)).counts for seed in range(2)]
     assert sum(c["power"] for c in counts) > 3
     assert min(c["records"] for c in counts) > 10
 
@@ -98,7 +99,7 @@ def test_a_planted_mistake_is_found(plant: Any, monkeypatch: Patch):
     causes, first = MISTAKES[plant]
 
     def history(seed: int) -> None:
-        simulate_checkpoints(seed, PLANTED_SECONDS, causes, calm_s=1.0)
+        simulate(CheckpointWorld, seed, PLANTED_SECONDS, causes, calm_s=1.0)
 
     hunt(plant.__name__, history, PLANTED_SEEDS, first)
 
@@ -107,7 +108,7 @@ def test_a_planted_mistake_is_found(plant: Any, monkeypatch: Patch):
 def test_commands_that_do_little_change_nothing():
     """As if one command could remove a single extent."""
     with bounded(rows_max=1):
-        simulate_checkpoints(2, PLANTED_SECONDS, CHECKPOINT_CAUSES)
+        simulate(CheckpointWorld, 2, PLANTED_SECONDS, CHECKPOINT_CAUSES)
 
 
 # --- the checker ------------------------------------------------------------------------------------------------------

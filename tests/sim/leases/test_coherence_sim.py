@@ -11,9 +11,10 @@ from shoalfs.mds.leases.lease_table import LeaseTable
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
 from sim.hunt import hunt, searches_for
-from sim.leases.coherence_world import simulate
+from sim.leases.coherence_world import CoherenceWorld
 from sim.leases.lease_group import Group
 from sim.seeds import seeds
+from sim.world import simulate
 
 SECONDS = 20.0
 EVERYTHING = ("reset", "cut", "stop", "leader")
@@ -29,7 +30,7 @@ FOUND_BY = {
 
 @pytest.mark.parametrize("seed", seeds(3, quick=0))
 def test_no_mount_is_told_what_is_no_longer_true(seed: int):
-    world = simulate(seed, SECONDS, EVERYTHING)
+    world = simulate(CoherenceWorld, seed, SECONDS, EVERYTHING)
     assert world.counts["questions"] > 300, world.counts
     assert world.counts["kernel"], "nothing was answered from a cache"
     assert world.counts["mutations"] > 40
@@ -37,11 +38,11 @@ def test_no_mount_is_told_what_is_no_longer_true(seed: int):
 
 @pytest.mark.parametrize("seed", seeds(1, quick=0))
 def test_a_mount_that_was_silent_misses_no_change(seed: int):
-    assert simulate(seed, SECONDS, SILENCES).counts["mute"]
+    assert simulate(CoherenceWorld, seed, SECONDS, SILENCES).counts["mute"]
 
 
 def test_with_nothing_broken_nothing_fails():
-    world = simulate(1, SECONDS / 4, ("none",))
+    world = simulate(CoherenceWorld, 1, SECONDS / 4, ("none",))
     assert set(world.counts) == {"questions", "kernel", "mutations", "PosixError", "none"}
 
 
@@ -138,7 +139,7 @@ MISTAKES = [
 def test_a_planted_mistake_is_found(plant, monkeypatch: pytest.MonkeyPatch):
     plant(monkeypatch)
     name = plant.__name__
-    hunt(name, lambda seed: simulate(seed, SECONDS, EVERYTHING), PLANTED_SEEDS, FOUND_BY.get(name, 0))
+    hunt(name, lambda seed: simulate(CoherenceWorld, seed, SECONDS, EVERYTHING), PLANTED_SEEDS, FOUND_BY.get(name, 0))
 
 
 def missed_recalls_are_not_repeated(patch: pytest.MonkeyPatch) -> None:
@@ -148,7 +149,7 @@ def missed_recalls_are_not_repeated(patch: pytest.MonkeyPatch) -> None:
 @searches_for(missed_recalls_are_not_repeated)
 def test_missed_recalls_that_are_not_repeated_are_found(monkeypatch: pytest.MonkeyPatch):
     missed_recalls_are_not_repeated(monkeypatch)
-    hunt("no catching up", lambda seed: simulate(seed, SECONDS, SILENCES), PLANTED_SEEDS, 9)
+    hunt("no catching up", lambda seed: simulate(CoherenceWorld, seed, SECONDS, SILENCES), PLANTED_SEEDS, 9)
 
 
 def an_admission_outlasts_its_leadership(patch: pytest.MonkeyPatch) -> None:
@@ -171,7 +172,7 @@ def test_an_admission_that_outlasts_its_leadership_is_found(monkeypatch: pytest.
         return reply
 
     def history(seed: int) -> None:
-        simulate(seed, SECONDS, ("leader",))
+        simulate(CoherenceWorld, seed, SECONDS, ("leader",))
 
     monkeypatch.setattr(MetadataCache, "handle_invalidate", slowly)
     monkeypatch.setattr(Group, "elect", lambda self, node: elect(self, 1))

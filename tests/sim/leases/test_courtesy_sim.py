@@ -16,8 +16,9 @@ from shoalfs.mds.query import scans
 from sim.broken import Broken
 from sim.hunt import hunt, searches_for
 from sim.leases.file_mount import LOG, Running
-from sim.leases.file_world import CAUSES, TTL_S, FileWorld, play, simulate_files
+from sim.leases.file_world import CAUSES, FileWorld
 from sim.seeds import seeds
+from sim.world import TTL_S, play, simulate
 
 SLACK_S = 0.6  # a pass of the leader's background tasks, and a retry
 
@@ -25,8 +26,8 @@ SLACK_S = 0.6  # a pass of the leader's background tasks, and a retry
 class OutageWorld(FileWorld):
     """Its leader still hears the chunkservers while all mounts are cut off."""
 
-    def __init__(self, seed, calm_s):
-        super().__init__(seed, calm_s)
+    def __init__(self, seed):
+        super().__init__(seed)
         self._switch = trio.Lock()
 
     async def _keep_targets_up(self):
@@ -202,8 +203,8 @@ class Locking(Running):
 
 
 class LockWorld(OutageWorld):
-    def __init__(self, seed, calm_s):
-        super().__init__(seed, calm_s)
+    def __init__(self, seed):
+        super().__init__(seed)
         self.holders = {}
 
     def program(self, mount):
@@ -218,7 +219,7 @@ class LockWorld(OutageWorld):
 
 
 def lock_history(seed):
-    return simulate_files(seed, 30.0, (*CAUSES, "mute", "outage"), calm_s=2.0, kind=LockWorld)
+    return simulate(LockWorld, seed, 30.0, (*CAUSES, "mute", "outage"), calm_s=2.0)
 
 
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
@@ -228,7 +229,7 @@ def test_no_two_live_sessions_hold_a_lock_whatever_breaks(seed):
 
 @pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_outages_of_all_mounts_cost_no_session(seed):
-    counts = simulate_files(seed, 16.0, ("outage",), calm_s=4.0, kind=OutageWorld).counts
+    counts = simulate(OutageWorld, seed, 16.0, ("outage",), calm_s=4.0).counts
     assert counts["outage"]
     assert not [what for what in counts if what.startswith("excused") or what[0].isupper()], counts
 

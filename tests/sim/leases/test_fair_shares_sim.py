@@ -6,9 +6,10 @@ import trio
 from shoalfs.mds.leader.fair_shares import BULK_COST, FairShares
 from shoalfs.mds.leader.service import MdsService
 from sim.leases import lease_group
-from sim.leases.file_world import CAUSES, simulate_files
-from sim.names.step_world import simulate_steps
+from sim.leases.file_world import CAUSES, FileWorld
+from sim.names.step_world import StepWorld
 from sim.seeds import seeds
+from sim.world import simulate
 
 
 class Saturated(FairShares):
@@ -22,8 +23,8 @@ class Saturated(FairShares):
 
 
 @pytest.mark.parametrize("seed", seeds(3, quick=0, in_ci=2))
-@pytest.mark.parametrize("simulate", [simulate_files, simulate_steps])
-def test_promises_hold_at_a_saturated_leader(simulate, seed, monkeypatch):
+@pytest.mark.parametrize("kind", [FileWorld, StepWorld])
+def test_promises_hold_at_a_saturated_leader(kind, seed, monkeypatch):
     services = []
 
     class SharingService(MdsService):
@@ -38,5 +39,5 @@ def test_promises_hold_at_a_saturated_leader(simulate, seed, monkeypatch):
                 await super().run()
 
     monkeypatch.setattr(lease_group, "MdsService", SharingService)
-    simulate(seed, 6.0, () if seed == 1 else CAUSES)
+    simulate(kind, seed, 6.0, () if seed == 1 else CAUSES)
     assert sum(service.counters["requests_held"] for service in services) > 50

@@ -6,10 +6,11 @@ import pytest
 from sim.broken import Broken
 from sim.hunt import hunt, searches_for
 from sim.leases.file_histories import FileCall, LogCall, check_log, check_registers
-from sim.leases.file_world import CAUSES, OrderedFileWorld, simulate_files
+from sim.leases.file_world import CAUSES, FileWorld, OrderedFileWorld
 from sim.leases.planted_leases import MISTAKES, grants_come_late
 from sim.names.test_order_sim import commands_pass_the_queue, ready_entries_pass_waiting_ones
 from sim.seeds import seeds
+from sim.world import simulate
 
 SECONDS = 14.0
 PLANTED_SECONDS = 6.0
@@ -26,7 +27,7 @@ FOUND_BY = {
 
 @pytest.mark.parametrize("seed", seeds(3, quick=0))
 def test_bytes_are_registers_whatever_breaks(seed: int):
-    world = simulate_files(seed, SECONDS, CAUSES)
+    world = simulate(FileWorld, seed, SECONDS, CAUSES)
     counts = world.counts
     assert counts["checked"] > 30, counts
     assert counts["late"] > 10, "little was kept, so little was tried"
@@ -39,7 +40,7 @@ def test_bytes_are_registers_whatever_breaks(seed: int):
 
 @pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_bytes_are_registers_also_if_closes_do_not_wait(seed: int):
-    counts = simulate_files(seed, SECONDS, CAUSES, kind=OrderedFileWorld).counts
+    counts = simulate(OrderedFileWorld, seed, SECONDS, CAUSES).counts
     assert counts["closed early"], counts
     assert counts["closed as a step"], counts
 
@@ -48,12 +49,12 @@ def test_bytes_are_registers_also_if_closes_do_not_wait(seed: int):
 def test_a_name_that_overtakes_a_closed_file_is_found(monkeypatch: pytest.MonkeyPatch):
     ready_entries_pass_waiting_ones(monkeypatch)
     commands_pass_the_queue(monkeypatch)
-    hunt("no place", lambda seed: simulate_files(seed, PLANTED_SECONDS, (), kind=OrderedFileWorld), PLANTED_SEEDS, 16)
+    hunt("no place", lambda seed: simulate(OrderedFileWorld, seed, PLANTED_SECONDS, ()), PLANTED_SEEDS, 16)
 
 
 @pytest.mark.long
 def test_without_faults_nothing_fails_and_nothing_is_excused():
-    world = simulate_files(1, SECONDS, ())
+    world = simulate(FileWorld, 1, SECONDS, ())
     told = {"reads", "writes", "kernel", "commits checked", "checked", "records", "late", "appended late"}
     assert world.counts["appended late"] > 10, "few appends were kept in memory"
     assert set(world.counts) <= told, world.counts
@@ -66,7 +67,7 @@ def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
     plant(monkeypatch)
 
     def history(seed: int) -> None:
-        simulate_files(seed, PLANTED_SECONDS, causes, calm_s=1.0)
+        simulate(FileWorld, seed, PLANTED_SECONDS, causes, calm_s=1.0)
 
     hunt(name, history, 2 * PLANTED_SEEDS, FOUND_BY.get(name, 0))
 
@@ -74,7 +75,7 @@ def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
 @searches_for(grants_come_late)
 def test_recalls_may_overtake_grants(monkeypatch: pytest.MonkeyPatch):
     grants_come_late(monkeypatch)
-    assert simulate_files(0, PLANTED_SECONDS, (), calm_s=1.0).counts["late"]
+    assert simulate(FileWorld, 0, PLANTED_SECONDS, (), calm_s=1.0).counts["late"]
 
 
 def test_there_are_enough():

@@ -15,8 +15,8 @@ from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.inode_path import find_path
 from shoalfs.mds.query import scans
-from sim.leases.file_world import TTL_S
 from sim.shared.ranks import DATA, run_job
+from sim.world import TTL_S
 
 SHARED, EXCLUSIVE, UNLOCK = m.LockKind.READ, m.LockKind.WRITE, m.LockKind.UNLOCK
 NEW = b"n" * len(DATA)

@@ -16,9 +16,10 @@ from shoalfs.mds.leases.directory_leases import DirectoryLeases
 from shoalfs.mds.readers import service
 from sim.broken import Broken
 from sim.hunt import hunt, replacing, searches_for
-from sim.leases.reader_world import simulate
+from sim.leases.reader_world import ReaderWorld
 from sim.seeds import seeds
 from sim.shared.ranks import DATA, run_job
+from sim.world import simulate
 
 SECONDS = 12.0
 FAULTS = ("reset", "cut", "stop", "leader", *["none"] * 8)
@@ -40,7 +41,7 @@ MISTAKES = {
 
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_no_mount_gets_an_old_answer_from_a_reader(seed):
-    world = simulate(seed, SECONDS, FAULTS)
+    world = simulate(ReaderWorld, seed, SECONDS, FAULTS)
     assert sum(mount.metadata.readers.answers for mount in world.mounts) > 20, world.counts
     assert world.counts["mutations"] > 5
 
@@ -142,4 +143,4 @@ def test_a_lease_that_covers_busy_inodes_is_found(script, monkeypatch):
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(name, monkeypatch):
     monkeypatch.setattr(*MISTAKES[name])
-    hunt(name, lambda seed: simulate(seed, SECONDS, FAULTS), 100, FOUND_BY.get(name, 0))
+    hunt(name, lambda seed: simulate(ReaderWorld, seed, SECONDS, FAULTS), 100, FOUND_BY.get(name, 0))

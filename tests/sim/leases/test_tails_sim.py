@@ -14,8 +14,9 @@ from shoalfs.mds.store import keys, records
 from sim.hunt import hunt, searches_for
 from sim.leases.file_mount import LOG, FileMount
 from sim.leases.file_world import CAUSES, FileWorld
-from sim.leases.lease_group import NODES, run_history
+from sim.leases.lease_group import NODES
 from sim.seeds import seeds
+from sim.world import simulate
 
 
 class TailWorld(FileWorld):
@@ -46,20 +47,9 @@ def short_tails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merge_queue, "TAIL_S", 1.0)
 
 
-def simulate(seed: int, seconds: float) -> TailWorld:
-    made: list[TailWorld] = []
-
-    async def main() -> None:
-        made.append(TailWorld(seed, calm_s=3.0))
-        await made[0].run(seconds, CAUSES)
-
-    run_history(seed, main)
-    return made[0]
-
-
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_a_log_with_a_tail_is_a_log_whatever_breaks(seed: int):
-    counts = simulate(seed, 14.0).counts
+    counts = simulate(TailWorld, seed, 14.0, CAUSES).counts
     assert counts["inlined"] > 3, counts
     assert counts["tails merged"], counts
 
@@ -85,4 +75,4 @@ def an_append_goes_where_its_mount_saw_the_end(patch: pytest.MonkeyPatch) -> Non
 @pytest.mark.parametrize("plant", [a_merge_joins_the_pieces_backwards, an_append_goes_where_its_mount_saw_the_end])
 def test_a_planted_mistake_is_found(plant, monkeypatch: pytest.MonkeyPatch):
     plant(monkeypatch)
-    hunt(plant.__name__, lambda seed: simulate(seed, 8.0), 20)
+    hunt(plant.__name__, lambda seed: simulate(TailWorld, seed, 8.0, CAUSES), 20)

@@ -5,7 +5,7 @@ The seed draws each mount's kernel, the bounds of its records of pages, how many
 whether the pool is full. In a full pool no write has a reservation, chunks wait for room, and garbage is deleted as
 soon as no mount needs it. Files are compacted all the time.
 
-What is real is as in sim/slow/slow_world.py; the kernel is that of page_cache.py. What is checked: no call fails or
+What is real is as in sim/world.py; the kernel is that of page_cache.py. What is checked: no call fails or
 hangs, a program sees its own rows, and a third mount sees each row that was synced, or a later value of it.
 """
 
@@ -17,7 +17,6 @@ from unittest import mock
 
 import trio
 
-from harness.in_process.no_engine import NoEngine
 from harness.in_process.vfs_world import Client
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.errors import ShoalError
@@ -25,26 +24,20 @@ from shoalfs.base.limits import KIB, MIB
 from shoalfs.fs.meta.mappings import Mappings
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs import page_records
-from shoalfs.fs.vfs.connection import Dispatcher
 from shoalfs.fs.vfs.mapped_pages import MappedPages
-from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.mds import messages as m
-from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages.space import Compact
 from shoalfs.mds.model import extents
 from shoalfs.mds.query import reads, scans
 from shoalfs.mds.store.keys import U64_MAX
 from sim.broken import Broken
-from sim.leases.file_world import FileWorld
-from sim.leases.lease_group import ADDRESSES, NODES, run_history
-from sim.leases.lease_network import Line, parts_of
 from sim.mapped.page_cache import PAGE, PageCache
+from sim.world import Mount, World, run_world
 from unit.fs.world import Servers
 
 WRITERS = 2
 ROW_BYTES = 64
-CAPACITY_BYTES = 1 << 40
 ENDED_S = 120.0  # after the last round has begun
 
 
@@ -64,29 +57,19 @@ class WaitingServers(Servers):
         return await super().put(target, **more)
 
 
-class Mount:
+class MappingMount(Mount):
     def __init__(self, world: "MappedWorld", number: int) -> None:
-        self.world, self.number = world, number
-        self.line = Line(random.Random(world.chance.random()))
+        super().__init__(world, number)
+        self.servers = WaitingServers(world)
         self.pages = PageCache(world.chance, world.counts, is_recent=world.chance.random() < 0.5)
 
     async def run(self, *, task_status) -> None:
         compiled = CompiledPart(believed=lambda: bool(self.client.metadata.left_s()))
         handles = OpenHandles(native=compiled, mappings=Mappings(is_recording=True))
-        options, self.calls = PartOptions(clock=trio.current_time), Dispatcher(handles, NoLedger())
-
-        def make(session):
-            engine = NoEngine.of_parts(session, options)
-            return Parts(session, WaitingServers(self.world), handles, self.pages, options, compiled, engine=engine)
-
-        async with (
-            parts_of(self.world.fabric, self.line, ADDRESSES, f"mount{self.number}", self.calls, make) as parts,
-            trio.open_nursery() as nursery,
-        ):
+        async with self.serving(handles, self.pages, compiled) as (parts, nursery):
             self.client, self.files = Client(parts, compiled), parts.vfs.files
             mapped = MappedPages(handles, self.pages, self.files)
             self.pages.attach(mapped, self.files, nursery)
-            nursery.start_soon(parts.run)
             nursery.start_soon(parts.vfs.attributes.poll_unleased)
             nursery.start_soon(page_records.PageRecords(handles, mapped.collect).run)
             task_status.started()
@@ -95,7 +78,7 @@ class Mount:
 class Rank:
     """A program that maps one file, and owns every second row of it."""
 
-    def __init__(self, mount: Mount, name: str) -> None:
+    def __init__(self, mount: MappingMount, name: str) -> None:
         self.mount, self.world, self.pages = mount, mount.world, mount.pages
         self.name, self.ino = name, self.world.files[name]
         self.chance = random.Random(self.world.chance.random())
@@ -131,11 +114,11 @@ class Rank:
         await trio.sleep(self.chance.choice((0, 0.01, 0.1, 1.2)))
 
 
-class MappedWorld(FileWorld):
-    """Of FileWorld it uses the servers."""
+class MappedWorld(World):
+    mount_kind, mount_count = MappingMount, WRITERS + 1
 
     def __init__(self, seed: int) -> None:
-        super().__init__(seed, 0.0)
+        super().__init__(seed)
         self.is_full = seed % 3 != 2
         self.size_bytes = PAGE * self.chance.choice((2, 6, 20))
         self.rows_max = self.chance.choice((4, 20, 60))
@@ -148,37 +131,16 @@ class MappedWorld(FileWorld):
         self.numbers = count(1)
         self.synced: dict[str, dict[int, int]] = {name: {} for name in self.names}
 
-    def _note_truth(self) -> None:
-        """The checker does not look inside."""
-
-    async def _keep_targets_up(self) -> None:
-        while True:
-            for state in self.group.states.values():
-                for number in self.servers.chunks:
-                    report = m.TargetReport(number, 1, CAPACITY_BYTES, self.is_full * CAPACITY_BYTES * 98 // 100, 0)
-                    state.targets.report(report, int(trio.current_time() * 1000))
-            await trio.sleep(1.0)
-
     async def work(self, seconds: float) -> None:
-        async with trio.open_nursery() as nursery:
-            for node in NODES:
-                await self._start_node(nursery, node)
-            self.group.elect(NODES[0])
-            nursery.start_soon(self._keep_targets_up)
-            self.mounts = [Mount(self, number) for number in range(WRITERS + 1)]
-            for mount in self.mounts:
-                await nursery.start(mount.run)
+        async with self.running():
             for name in self.names:
                 data = row(0) * (self.size_bytes // ROW_BYTES)
                 self.files[name] = await self.mounts[-1].client.write_file(name.encode(), data)
             await self.mounts[-1].client.pending.commit_closed()
             for chore, pause_s in ((self._compact, 0.7), (self._delete_early, 0.1), (self._check_rows, 3.0)):
-                nursery.start_soon(self._repeat, chore, pause_s)
+                self.nursery.start_soon(self._repeat, chore, pause_s)
             await self._run_ranks(seconds)
             await self._check_rows()
-            for mount in self.mounts:
-                mount.line.cut()
-            nursery.cancel_scope.cancel()
 
     async def _run_ranks(self, seconds: float) -> None:
         with trio.move_on_after(seconds + ENDED_S):
@@ -238,12 +200,9 @@ class MappedWorld(FileWorld):
 
 def simulate(seed: int, seconds: float = 12.0) -> MappedWorld:
     """Run one history. Raises Broken."""
-    made = []
 
-    async def main() -> None:
-        made.append(world := MappedWorld(seed))
+    async def work(world: MappedWorld) -> None:
         with mock.patch.multiple(page_records, **world.limits):
             await world.work(seconds)
 
-    run_history(seed, main)
-    return made[0]
+    return run_world(MappedWorld, seed, work)

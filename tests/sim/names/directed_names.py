@@ -10,8 +10,8 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from sim.broken import Broken
-from sim.leases.file_world import TTL_S
 from sim.names.name_world import LARGE, NameProgram, NameWorld
+from sim.world import TTL_S
 
 Script = Callable[[NameWorld], Awaitable[None]]
 DIRECTED: dict[str, Script] = {}

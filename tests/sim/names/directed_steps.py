@@ -14,10 +14,10 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.ops.log_entry import encode_entry
 from sim.broken import Broken
-from sim.leases.file_world import TTL_S
 from sim.names.name_world import LARGE
 from sim.names.step_trees import Node
 from sim.names.step_world import Changer, Looker, StepWorld
+from sim.world import TTL_S
 
 Script = Callable[[StepWorld], Awaitable[None]]
 DIRECTED: dict[str, Script] = {}

@@ -11,7 +11,6 @@ import itertools
 import math
 import os
 from collections.abc import Sequence
-from typing import Any
 
 import trio
 
@@ -21,12 +20,10 @@ from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from sim.broken import Broken
 from sim.leases.file_mount import FileMount, Running
-from sim.leases.file_world import MOUNTS, FileWorld
-from sim.leases.lease_group import run_history
+from sim.leases.file_world import FileWorld
 from sim.names.name_histories import Kind, NameCall, check_names
 
 DIRECTORY = b"d"
@@ -37,7 +34,7 @@ _TURN_S = 3.5
 
 
 class NameWorld(FileWorld):
-    def __init__(self, seed: int, calm_s: float) -> None:
+    def __init__(self, seed: int) -> None:
         self.directory = InodeId(0)
         self.calls: list[NameCall] = []
         self._known: set[InodeId] = set()  # inodes that the metadata service has had in the directory
@@ -45,12 +42,12 @@ class NameWorld(FileWorld):
         self.untold: dict[str, None] = {}  # names that were made without asking: somebody elsewhere should look
         self.fresh: dict[str, None] = {}  # names that are used once, until the metadata service has them
         self.numbers = itertools.count()  # of programs: what they fill the directory with has names of its own
-        super().__init__(seed, calm_s)
+        super().__init__(seed)
 
     @property
     def favourite(self) -> int:
         """The mount that does most of the work, for a while: else nobody would ever have the directory to itself."""
-        return int(trio.current_time() / _TURN_S) % MOUNTS
+        return int(trio.current_time() / _TURN_S) % self.mount_count
 
     def program(self, mount: FileMount) -> Running:
         return NameProgram(mount, self)
@@ -97,15 +94,10 @@ class NameWorld(FileWorld):
                     raise Broken(f"closed and synced with {size_bytes} bytes: {inode or ino}")
 
     def _note_truth(self) -> None:
-        now = trio.current_time() if self.mounts else 0.0
+        now = self._note_sessions()
+        if not self.directory:
+            return
         with self.group.store.read() as txn:
-            sessions = {session for session, _ in scans.sessions(txn)}
-            for session in self._sessions - sessions:
-                self.excuse("session ended", session)
-                self._ended_at[session] = now
-            self._sessions = sessions
-            if not self.directory:
-                return
             for ino in sorted(self._made.keys() - self._known):  # one log entry may create a file and remove its name
                 if (inode := records.INODE.load(txn, keys.inode(ino))) is not None and not inode.nlink:
                     self._note_told(ino, now)
@@ -285,17 +277,3 @@ class NameProgram(Running):
     async def _answered(self, call: NameCall, kind: Kind) -> None:
         await self.mount.linux.device.running()
         call.kind, call.ended = kind, trio.current_time()
-
-
-def simulate_names(
-    seed: int, seconds: float, kinds: Any, *, calm_s: float = 3.0, kind: type[NameWorld] = NameWorld
-) -> NameWorld:
-    """Run one history. Raises Broken."""
-    made: list[NameWorld] = []
-
-    async def main() -> None:
-        made.append(kind(seed, calm_s))
-        await made[0].run(seconds, kinds)
-
-    run_history(seed, main)
-    return made[0]

@@ -27,12 +27,11 @@ from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.store import keys, records
 from sim.broken import Broken
 from sim.leases.file_mount import FileMount
-from sim.leases.file_world import TTL_S, FileWorld
-from sim.leases.lease_group import run_history
+from sim.leases.file_world import FileWorld
+from sim.world import TTL_S, play
 
 TROUBLES = ("pool", "quota", "silence", "restart", "reader")
 _SIZES = (0, 10, 10, 900, 3_000, 3_000, 20_000)  # the inode has room for 1,000
@@ -65,7 +64,7 @@ class OrderWorld(FileWorld):
         self._top: InodeId | None = None
         self._is_full = self._is_killed = False
         self._numbers = count()
-        super().__init__(seed, calm_s=0.0)
+        super().__init__(seed)
         self._directories: list[InodeId] = []
         self._inos: dict[Name, InodeId] = {}
         put = self.servers.put
@@ -232,9 +231,7 @@ class OrderWorld(FileWorld):
             gate.set()
         elif kind == "restart":
             number = chance.choice((1, 2))
-            request = m.RegisterTarget(bytes([number]) * 16, f"node{number}", f"memory:c{number}", 1 << 40)
-            _, (outcome,) = self.group.apply(encode_entry(1, [(0, command(request, seq=0))]))
-            assert not outcome.code
+            self.register_target(number)
             self.servers.restart(number, lose=False)
         elif kind == "quota":
             account = m.Account(m.AccountKind.DIRECTORY, self._top)
@@ -280,11 +277,4 @@ def _without(state: State, name: Name | None) -> State:
 
 def simulate_order(seed: int, calls: int, troubles: tuple[str, ...], *, kills: bool = False) -> OrderWorld:
     """Run one history. Raises Broken."""
-    made: list[OrderWorld] = []
-
-    async def main() -> None:
-        made.append(world := OrderWorld(seed))
-        await world.play(lambda _: world.history(calls, troubles, kills=kills))
-
-    run_history(seed, main)
-    return made[0]
+    return play(OrderWorld, lambda world: world.history(calls, troubles, kills=kills), seed)

@@ -27,7 +27,6 @@ from shoalfs.mds.store import keys, records
 from sim.broken import Broken
 from sim.leases.file_mount import FileMount, Running
 from sim.leases.file_world import FileWorld
-from sim.leases.lease_group import run_history
 from sim.names.name_world import LARGE
 from sim.names.step_trees import Node, Stored, Tree
 
@@ -39,11 +38,11 @@ _GONE = (errno.ENOENT, errno.ESTALE)
 class StepWorld(FileWorld):
     ordered_names = True
 
-    def __init__(self, seed: int, calm_s: float) -> None:
+    def __init__(self, seed: int) -> None:
         self.trees: list[Tree] = []
         self.numbers = itertools.count()
         self._changing: set[FileMount] = set()
-        super().__init__(seed, calm_s)
+        super().__init__(seed)
 
     def program(self, mount: FileMount) -> Running:
         if mount in self._changing:
@@ -324,15 +323,3 @@ class Changer(Looker):
         mode = 0o700 | (self.tree.now.modes[node] + 1) & 0o77
         self.tree.begin(f"chmod {node.ino} {mode:o}", {}, {node: mode})
         await self._call(self.mount.programs.chmod(node.ino, mode))
-
-
-def simulate_steps(seed: int, seconds: float, kinds: Any, *, calm_s: float = 3.0, kind=StepWorld) -> StepWorld:
-    """Run one history. Raises Broken."""
-    made: list[StepWorld] = []
-
-    async def main() -> None:
-        made.append(kind(seed, calm_s))
-        await made[0].run(seconds, kinds)
-
-    run_history(seed, main)
-    return made[0]

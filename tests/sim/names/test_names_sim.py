@@ -7,12 +7,13 @@ import pytest
 
 from sim.broken import Broken
 from sim.hunt import hunt, searches_for
-from sim.leases.file_world import CAUSES, play
+from sim.leases.file_world import CAUSES
 from sim.names.directed_names import DIRECTED, WORLDS
 from sim.names.name_histories import NameCall, check_names
-from sim.names.name_world import NameWorld, OrderedNameWorld, simulate_names
+from sim.names.name_world import NameWorld, OrderedNameWorld
 from sim.names.planted_names import MISTAKES
 from sim.seeds import seeds
+from sim.world import play, simulate
 
 SECONDS = 12.0
 PLANTED_SECONDS = 8.0
@@ -25,7 +26,7 @@ FOUND_BY = {
 
 @pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_names_are_those_of_one_directory_whatever_breaks(seed: int):
-    counts = simulate_names(seed, SECONDS, CAUSES).counts
+    counts = simulate(NameWorld, seed, SECONDS, CAUSES).counts
     assert counts["checked"] > 30, counts
     excused = sum(count for what, count in counts.items() if what.startswith("excused"))
     assert excused <= 2 + counts["make"] / 4, counts
@@ -33,7 +34,7 @@ def test_names_are_those_of_one_directory_whatever_breaks(seed: int):
 
 @pytest.mark.long
 def test_without_faults_nothing_fails_and_many_creates_are_local():
-    counts = sum((simulate_names(seed, SECONDS, ()).counts for seed in range(1, 4)), Counter())
+    counts = sum((simulate(NameWorld, seed, SECONDS, ()).counts for seed in range(1, 4)), Counter())
     told = {
         "made here",
         "made by the native extension",
@@ -56,7 +57,7 @@ def test_without_faults_nothing_fails_and_many_creates_are_local():
 @pytest.mark.parametrize("seed", seeds(2, quick=1, in_ci=2))
 @pytest.mark.long
 def test_names_are_those_of_one_directory_where_removals_are_steps(seed: int):
-    world = simulate_names(seed, SECONDS, ("reset",) if seed % 2 else (), kind=OrderedNameWorld)
+    world = simulate(OrderedNameWorld, seed, SECONDS, ("reset",) if seed % 2 else ())
     assert world.counts["checked"] > 30, world.counts
 
 
@@ -77,7 +78,7 @@ def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
     MISTAKES[name](monkeypatch)
 
     def history(seed: int) -> None:
-        simulate_names(seed, PLANTED_SECONDS, CAUSES if seed % 2 else (), calm_s=1.5)
+        simulate(NameWorld, seed, PLANTED_SECONDS, CAUSES if seed % 2 else (), calm_s=1.5)
 
     hunt(name, history, PLANTED_SEEDS, FOUND_BY.get(name, 0))
 

@@ -8,14 +8,15 @@ import trio
 
 from shoalfs.fs.pending.queue import queue_sender
 from sim.broken import Broken
-from sim.leases.file_world import CAUSES, play
+from sim.leases.file_world import CAUSES
 from sim.names.directed_steps import DIRECTED, PAUSE_S
 from sim.names.name_world import LARGE
 from sim.names.planted_steps import MISTAKES
 from sim.names.step_trees import Node, Tree
-from sim.names.step_world import Changer, EagerStepWorld, StepWorld, simulate_steps
+from sim.names.step_world import Changer, EagerStepWorld, StepWorld
 from sim.patch_check import CheckedPatch
 from sim.seeds import seeds
+from sim.world import play, simulate
 
 SECONDS = 10.0
 
@@ -27,13 +28,13 @@ def no_timer(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("seed", seeds(3, quick=0, in_ci=2))
 def test_trees_are_those_of_their_calls_whatever_breaks(seed: int):
-    counts = simulate_steps(seed, SECONDS, CAUSES, calm_s=2.0, kind=EagerStepWorld if seed % 2 else StepWorld).counts
+    counts = simulate(EagerStepWorld if seed % 2 else StepWorld, seed, SECONDS, CAUSES, calm_s=2.0).counts
     assert counts["calls"] > 10, counts
 
 
 @pytest.mark.long
 def test_without_faults_nothing_fails_and_many_calls_are_steps():
-    counts = simulate_steps(1, SECONDS, ()).counts
+    counts = simulate(StepWorld, 1, SECONDS, ()).counts
     assert set(+counts) == {"calls", "looks", "synced", "steps"}, counts
     assert counts["steps"] > counts["calls"] / 8, counts
 

@@ -1,7 +1,6 @@
 """The ranks of a job, each on a mount of its own with the settings of a new cluster, and what they cost the leader."""
 
 import errno
-import math
 import os
 from contextlib import asynccontextmanager
 
@@ -13,7 +12,7 @@ from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from sim.kernel.inodes import Machine
 from sim.leases.file_world import FileWorld
-from sim.leases.lease_group import run_history
+from sim.world import run_world
 
 DATA = b"x" * 100
 
@@ -104,15 +103,12 @@ class Job(FileWorld):
 
 
 def run_job(ranks: int, script, seed: int = 0, kind: type[Job] = Job) -> None:
-    async def main() -> None:
-        job = kind(seed, math.inf)
+    """As ``play``, but it ends with the script."""
+
+    async def run(job: Job) -> None:
         job.mount_count = ranks
-        async with trio.open_nursery() as job.nursery:
-            await job._begin(job.nursery)
+        async with job.running():
             await trio.sleep(0.1)  # until all have renewed their sessions
             await script(job)
-            for mount in job.mounts:
-                mount.kill()
-            job.nursery.cancel_scope.cancel()
 
-    run_history(seed, main)
+    run_world(kind, seed, run)

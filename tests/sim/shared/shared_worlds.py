@@ -17,7 +17,6 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from sim.broken import Broken
 from sim.leases.file_mount import PLACES, FileMount, Program, Running
 from sim.leases.file_world import FileWorld
-from sim.leases.lease_group import run_history
 from sim.names.name_world import NameProgram, NameWorld
 from sim.names.step_trees import Node
 from sim.names.step_world import Changer, EagerStepWorld
@@ -37,12 +36,12 @@ class SharedNameWorld(NameWorld):
 
     forgets_conflicts = False
 
-    def __init__(self, seed: int, calm_s: float) -> None:
+    def __init__(self, seed: int) -> None:
         self.is_exact = True  # nothing breaks
         self.added, self.removed = [0, 0], [0, 0]
         self.locks = defaultdict(trio.Lock)  # a kernel lets one call at a time change a name
         self.temporaries = set()  # names that were used
-        super().__init__(seed, calm_s)
+        super().__init__(seed)
 
     async def run(self, seconds, kinds) -> None:
         self.is_exact = not kinds
@@ -162,9 +161,9 @@ class SharedStepWorld(EagerStepWorld):
 
     forgets_conflicts = False
 
-    def __init__(self, seed: int, calm_s: float) -> None:
+    def __init__(self, seed: int) -> None:
         self.top = ROOT_INODE
-        super().__init__(seed, calm_s)
+        super().__init__(seed)
 
     def changer(self, mount: FileMount) -> Changer:
         return SharingChanger(mount)
@@ -211,15 +210,3 @@ class RangeProgram(Program):
         elif self.mount.number < len(places):
             await self._use("large", places[self.mount.number], is_write=True)
             self.world.counts["under a range"] += bool(self.mount.pending.ranges.reported())
-
-
-def simulate(kind, seed: int, seconds: float, causes, *, calm_s: float = 3.0):
-    """Run one history. Raises Broken."""
-    made = []
-
-    async def main() -> None:
-        made.append(kind(seed, calm_s))
-        await made[0].run(seconds, causes)
-
-    run_history(seed, main)
-    return made[0]

@@ -3,10 +3,11 @@
 import pytest
 
 from sim.broken import Broken
-from sim.leases.file_world import CAUSES, play
+from sim.leases.file_world import CAUSES
 from sim.seeds import seeds
 from sim.shared.planted_sharing import MISTAKES
-from sim.shared.shared_worlds import OrderedSharedNameWorld, SharedFileWorld, SharedNameWorld, SharedStepWorld, simulate
+from sim.shared.shared_worlds import OrderedSharedNameWorld, SharedFileWorld, SharedNameWorld, SharedStepWorld
+from sim.world import play, simulate
 
 
 @pytest.mark.parametrize("seed", seeds(2, quick=0))

@@ -17,7 +17,8 @@ from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
 from sim.slow import session_losses
 from sim.slow.crowds import outgrow_a_contended_inode, wait_in_a_crowd
-from sim.slow.slow_world import play, simulate
+from sim.slow.slow_world import SlowWorld, simulate
+from sim.world import play
 
 MISTAKES = {}
 """By name: what plants it, the history of a seed, and words of the violation."""
@@ -36,7 +37,7 @@ def with_faults(*faults):
 
 
 def with_losses(commit, *, is_overwritten):
-    return partial(play, partial(session_losses.lose_the_session_at_each_wait, commit, is_overwritten))
+    return partial(play, SlowWorld, partial(session_losses.lose_the_session_at_each_wait, commit, is_overwritten))
 
 
 @mistake(with_losses(session_losses.close_a_chunk, is_overwritten=True), "older one has landed")
@@ -76,13 +77,13 @@ def a_slow_write_back_counts_as_done(patch):
     patch.setattr(Recalls, "_write_back", ask_once)
 
 
-@mistake(partial(play, wait_in_a_crowd), "stalled")
+@mistake(partial(play, SlowWorld, wait_in_a_crowd), "stalled")
 def waiting_mutations_take_the_workers(patch):
     ask = RequestBatcher._ask
     patch.setattr(RequestBatcher, "_ask", lambda self, taken, at_once: ask(self, taken, at_once=False))
 
 
-@mistake(partial(play, wait_in_a_crowd), "stalled|has failed")
+@mistake(partial(play, SlowWorld, wait_in_a_crowd), "stalled|has failed")
 def waiting_requests_take_all_credits_and_slots(patch):
     create = WaitingPlaces.__init__
 
@@ -93,7 +94,7 @@ def waiting_requests_take_all_credits_and_slots(patch):
     patch.setattr(WaitingPlaces, "__init__", without_bound)
 
 
-@mistake(partial(play, outgrow_a_contended_inode), "has failed")
+@mistake(partial(play, SlowWorld, outgrow_a_contended_inode), "has failed")
 def a_contended_commit_gives_up(patch):
     async def limited(self, attempt, units):
         for _ in range(COMMIT_ATTEMPTS_MAX - 1):

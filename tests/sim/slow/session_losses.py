@@ -76,7 +76,7 @@ async def lose_the_session_at_each_wait(commit, is_overwritten, world: SlowWorld
 
     async def end_session() -> None:
         session = first.client.session.session
-        await world._evict(session)
+        await world.evict_session(session)
         with suppress(SessionGone):
             await first.client.session.read(m.GETATTR, m.GetAttr(ROOT_INODE, session))
         assert first.client.session.session != session

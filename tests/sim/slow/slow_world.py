@@ -2,7 +2,7 @@
 
 Three mounts run two dozen programs each. A mount's chunks and requests share one interface with a rate and a queue, so
 that a write-back takes longer than every timer of a recall. No kernel orders the calls on a file. What is real is as in
-sim/leases/file_world.py; the checker is that of harness/workloads/promises.py, and never looks inside.
+sim/world.py; the checker is that of harness/workloads/promises.py, and never looks inside.
 """
 
 import os
@@ -14,7 +14,6 @@ from itertools import count
 
 import trio
 
-from harness.in_process.no_engine import NoEngine
 from harness.in_process.vfs_world import Client, Kernel
 from harness.native.compiled_part import CompiledPart
 from harness.workloads.promises import VALUE_BYTES, Call, record, violations
@@ -22,16 +21,12 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import KIB
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.vfs.connection import Dispatcher
 from shoalfs.fs.vfs.file_locks import FileLocks
-from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.mds import messages as m
-from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from sim.broken import Broken
-from sim.leases.file_world import TTL_S, FileWorld
-from sim.leases.lease_group import ADDRESSES, NODES, run_history
-from sim.leases.lease_network import Line, parts_of
+from sim.leases.lease_network import Line
+from sim.world import TTL_S, Mount, World, play
 from unit.fs.world import Servers
 
 PROGRAMS = 24  # on each mount
@@ -60,36 +55,24 @@ class LinkedServers(Servers):
         return await super().put(target, payload=payload, **more)
 
 
-class Mount:
+class SlowMount(Mount):
     def __init__(self, world: "SlowWorld", number: int) -> None:
-        self.world, self.number = world, number
-        self.line = Line(random.Random(world.chance.random()))
+        super().__init__(world, number)
         self.line.interface.bytes_per_s, self.line.interface.queued_bytes = BYTES_PER_S, 8 * KIB
         self.servers = LinkedServers(world.servers, self.line)
 
     async def run(self, *, task_status) -> None:
         compiled = CompiledPart(believed=lambda: bool(self.client.metadata.left_s()))
-        handles, options = OpenHandles(native=compiled), PartOptions(clock=trio.current_time)
-        calls = Dispatcher(handles, NoLedger())
-
-        def make(session):
-            engine = NoEngine.of_parts(session, options)
-            return Parts(session, self.servers, handles, Kernel(), options, compiled, engine=engine)
-
-        async with (
-            parts_of(self.world.fabric, self.line, ADDRESSES, f"mount{self.number}", calls, make) as parts,
-            trio.open_nursery() as nursery,
-        ):
+        async with self.serving(OpenHandles(native=compiled), Kernel(), compiled) as (parts, _):
             self.client, self.files = Client(parts, compiled), parts.vfs.files
             self.locks = FileLocks(parts.core.session.locks, self.files)
-            nursery.start_soon(parts.run)
             task_status.started()
 
 
 class Program:
     """One thread. After an error it opens its files again."""
 
-    def __init__(self, mount: Mount) -> None:
+    def __init__(self, mount: SlowMount) -> None:
         self.mount, self.world, self.files = mount, mount.world, mount.files
         self.chance = random.Random(self.world.chance.random())
         self.number = next(self.world.numbers)
@@ -225,29 +208,15 @@ STEPS = (
 """What the programs of a mount do, with their mean pauses. The others use the registers."""
 
 
-class SlowWorld(FileWorld):
-    """Of FileWorld it uses the servers."""
+class SlowWorld(World):
+    mount_kind = SlowMount
 
     def __init__(self, seed: int) -> None:
-        super().__init__(seed, 0.0)
+        super().__init__(seed)
         self.calls: list[Call] = []
         self.lossy: set[int] = set()
         self.numbers = count(1)
         self._held_up = set()  # mounts whose own calls may wait
-
-    def _note_truth(self) -> None:
-        """The checker does not look inside."""
-
-    async def start(self, nursery: trio.Nursery) -> None:
-        self.nursery = nursery
-        for node in NODES:
-            await self._start_node(nursery, node)
-        self.group.elect(NODES[0])
-        nursery.start_soon(self._keep_targets_up)
-        self.mounts = [Mount(self, number) for number in range(self.mount_count)]
-        for mount in self.mounts:
-            await nursery.start(mount.run)
-        await trio.sleep(0.1)  # until all have renewed their sessions
 
     async def make(self, name: str, data: bytes = b"") -> InodeId:
         self.files[name] = await self.mounts[-1].client.write_file(name.encode(), data)
@@ -272,7 +241,7 @@ class SlowWorld(FileWorld):
                     await trio.sleep(1)
                 await trio.sleep_until(end_s)
                 self.is_quiet = True
-        self.check_calls()
+        self.check()
         await self.read_all(self.mounts[-1])
 
     async def _inject(self, fault: str) -> None:
@@ -283,7 +252,7 @@ class SlowWorld(FileWorld):
             self._held_up = {mount.number for mount in self.mounts}
             await self.replace_leader()
         elif fault == "evict":
-            await self._evict(victim.client.session.session)
+            await self.evict_session(victim.client.session.session)
         elif fault == "reset":
             victim.line.reset()
         else:
@@ -292,7 +261,7 @@ class SlowWorld(FileWorld):
             await trio.sleep(SHORT_CUT_S if fault == "short cut" else 1.5 * TTL_S)
             victim.line.heal()
 
-    async def read_all(self, mount: Mount) -> None:
+    async def read_all(self, mount: SlowMount) -> None:
         reader = Program(mount)
         for kind, place in dict.fromkeys((call.kind, call.place) for call in self.calls):
             name, at = place.split("@")
@@ -302,7 +271,7 @@ class SlowWorld(FileWorld):
                 await reader.read_log(name)
         await reader.close_all()
 
-    def check_calls(self) -> None:
+    def check(self) -> None:
         """Raises Broken."""
         for call in self.calls:
             if call.kind == "own" and call.mount in self._held_up:
@@ -312,23 +281,5 @@ class SlowWorld(FileWorld):
         self.counts = Counter(call.kind for call in self.calls if not call.error)
 
 
-def play(script: Callable[[SlowWorld], Awaitable[None]], seed: int = 0) -> SlowWorld:
-    """Run one history. Raises Broken."""
-    made = []
-
-    async def main() -> None:
-        made.append(world := SlowWorld(seed))
-        async with trio.open_nursery() as nursery:
-            await world.start(nursery)
-            await script(world)
-            for mount in world.mounts:
-                mount.line.cut()
-            nursery.cancel_scope.cancel()
-        world.check_calls()
-
-    run_history(seed, main)
-    return made[0]
-
-
 def simulate(seed: int, seconds: float, faults: Sequence[str]) -> SlowWorld:
-    return play(lambda world: world.work(seconds, faults), seed)
+    return play(SlowWorld, lambda world: world.work(seconds, faults), seed)

@@ -10,7 +10,8 @@ from sim.seeds import seeds
 from sim.slow.crowds import outgrow_a_contended_inode, wait_in_a_crowd
 from sim.slow.planted_timeouts import MISTAKES
 from sim.slow.session_losses import COMMITS, lose_the_session_at_each_wait
-from sim.slow.slow_world import play, simulate
+from sim.slow.slow_world import SlowWorld, simulate
+from sim.world import play
 
 FAULTS = [("long cut", "leader"), (), ("short cut", "reset"), ("evict", "long cut"), ("leader", "short cut")]
 """Those of each seed."""
@@ -25,16 +26,16 @@ def test_promises_hold_on_slow_links_whatever_breaks(seed):
 @pytest.mark.parametrize("is_overwritten", [False, True], ids=["alone", "overwritten"])
 @pytest.mark.parametrize("commit", [COMMITS[0], *(pytest.param(one, marks=pytest.mark.long) for one in COMMITS[1:])])
 def test_session_that_ends_during_a_commit_neither_confirms_nor_overwrites(commit, is_overwritten):
-    play(partial(lose_the_session_at_each_wait, commit, is_overwritten))
+    play(SlowWorld, partial(lose_the_session_at_each_wait, commit, is_overwritten))
 
 
 @pytest.mark.long
 def test_hundreds_of_calls_that_wait_for_a_dead_mount_delay_no_other():
-    play(wait_in_a_crowd)
+    play(SlowWorld, wait_in_a_crowd)
 
 
 def test_file_outgrows_its_inode_while_others_overwrite_it():
-    play(outgrow_a_contended_inode)
+    play(SlowWorld, outgrow_a_contended_inode)
 
 
 @searches_for(*(plant for plant, *_ in MISTAKES.values()))

@@ -4,7 +4,7 @@ history.
 The calls come one at a time. Some are of a second mount, which reads, writes, creates and removes. The seed draws the
 mount's options, the bounds of the leader's commands, whether the leader trims files, and how often each call comes.
 
-What is real is as in sim/slow/slow_world.py, and all of fs/handover but what the native extension records. What is
+What is real is as in sim/world.py, and all of fs/handover but what the native extension records. What is
 checked, against a plain model:
 
 * no call fails or hangs, and both mounts see the bytes and names that the calls have left;
@@ -34,11 +34,10 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.ops.write_set import child_of
 from sim.broken import Broken
 from sim.leases import lease_group
-from sim.leases.file_world import FileWorld
-from sim.leases.lease_group import NODES, run_history
-from sim.mapped.mapped_world import MappedWorld, Mount
+from sim.mapped.mapped_world import MappingMount
 from sim.mapped.page_cache import PAGE
 from sim.takeovers.held_mount import POINTS, HeldMount, Process
+from sim.world import World, run_world
 
 FILES_MAX = 3
 SIZE_BYTES_MAX = 60_000
@@ -272,12 +271,12 @@ IN_PLACE = [Program.write, Program.update, Program.append, Program.truncate, Pro
 """In every fourth history the program is alone, and keeps changing one file."""
 
 
-class TakeoverWorld(FileWorld):
-    """Of FileWorld it uses the servers. ``markers``: those that are not committed, with the closes before each."""
+class TakeoverWorld(World):
+    """``markers``: those that are not committed, with the closes before each."""
 
     def __init__(self, seed: int) -> None:
         self.markers: dict[bytes, dict[File, int]] = {}
-        super().__init__(seed, 0.0)
+        super().__init__(seed)
         self.is_ordered, self.has_last_successor = seed % 4 != 3, seed % 2 == 0
         self.is_in_place = seed % 4 == 2
         self.items_max = self.chance.choice((3, 3, 8))
@@ -297,23 +296,22 @@ class TakeoverWorld(FileWorld):
         if self.mounts:
             self.held.passes("applied")
 
+    async def _start_mounts(self) -> None:
+        await self.nursery.start(self.other.run)
+        self.nursery.start_soon(self.held.run)
+        await self.held.waiting.park()
+        self.mounts = [self.held, self.other]
+
+    def _stop_mounts(self) -> None:
+        self.other.kill()
+
     async def work(self, calls: int) -> None:
         ordered = {"ordered_names": self.is_ordered, "ordered_close": self.is_ordered}
         self.held = HeldMount(self, PartOptions(clock=trio.current_time, **ordered))
-        self.other, self.is_full = Mount(self, 0), False
-        async with trio.open_nursery() as nursery:
-            for node in NODES:
-                await self._start_node(nursery, node)
-            self.group.elect(NODES[0])
-            nursery.start_soon(MappedWorld._keep_targets_up, self)
-            await nursery.start(self.other.run)
-            nursery.start_soon(self.held.run)
-            await self.held.waiting.park()
-            self.mounts, program = [self.held, self.other], Program(self)
-            await self._run(program, calls)
+        self.other = MappingMount(self, 0)
+        async with self.running():
+            await self._run(program := Program(self), calls)
             await self._in_time(self._end, program)
-            self.other.line.cut()
-            nursery.cancel_scope.cancel()
 
     async def _run(self, program: Program, calls: int) -> None:
         """In phases, each of which prefers some calls, and lacks others. Calls tend to stay with one file."""
@@ -363,14 +361,11 @@ class TakeoverWorld(FileWorld):
 
 def simulate(seed: int, calls: int = 300) -> TakeoverWorld:
     """Run one history. Raises Broken."""
-    made = []
 
-    async def main() -> None:
-        made.append(world := TakeoverWorld(seed))
+    async def work(world: TakeoverWorld) -> None:
         idle = mock.patch.object(BackgroundPlan, "trim_files", return_value=iter(()))
         with bounded(world.items_max), nullcontext() if world.trims else idle:
             await world.work(calls // 2 if world.is_in_place else calls)
 
     with mock.patch.object(lease_group, "TTL_MS", SESSION_TTL_MS):  # a session has to outlast several takeovers
-        run_history(seed, main)
-    return made[0]
+        return run_world(TakeoverWorld, seed, work)
