@@ -40,7 +40,7 @@ def mounted(group, point):
     """The mount is killed at the end."""
     point.mkdir(exist_ok=True)
     client = group.hosts.client
-    command = [sys.executable, "-m", "shoalfs", "mount", point, "--config", group.root / f"{client.name}.toml"]
+    command = [sys.executable, "-m", "shoalfs", "mount", point, "--config", group.config("mount")]
     process = start_server(command, point.with_suffix(".log"), namespaces=[f"/run/netns/{client.netns}"])
     try:
         mountpoint.wait_answers(str(point), SERVES_S)
@@ -91,7 +91,7 @@ def test_replay_gives_the_tree_after_killed_leaders_and_mounts():
         wait_until(lambda: len(follow()) > wanted, "more changes", SERVES_S)
 
     with metadata_group() as group, mounted(group, reader := group.root / "reader"):
-        assert group.command("change-log", "on").returncode == 0
+        assert group.shoal("change-log", "on").returncode == 0
         for name in "ab":
             with mounted(group, writer := group.root / "writer") as process:
                 (thread := threading.Thread(target=churn, args=(writer / name,), daemon=True)).start()
@@ -138,7 +138,7 @@ def test_follower_gets_each_file_whole_from_any_tool_across_a_failover(tmp_path)
         mounted(group, writer := group.root / "writer"),
     ):
         group.root.chmod(0o755)
-        assert group.command("change-log", "on").returncode == 0
+        assert group.shoal("change-log", "on").returncode == 0
         (writer / "in").mkdir()
         cursors.append(shoalfs.arrivals(reader / "in").cursor)
         for number, tool in enumerate(chance.sample(TOOLS, len(TOOLS))):

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.daemons.mds_group import CLUSTER, Load, MdsGroup, Nemesis, check_all, metadata_group
+from harness.daemons.mds_group import Load, MdsGroup, Nemesis, check_all, metadata_group
+from harness.daemons.on_hosts import CLUSTER
 from harness.machine.hosts import Host, require_hosts, run
 from harness.waits import wait_until
 
@@ -47,7 +48,7 @@ def has_led(group: MdsGroup, load: Load, host: Host) -> bool:
     """If it has not, it is asked to."""
     if load.told()["answers"].get(group.addresses[host.number - 1]):
         return True
-    group.command("mds", "transfer-leader", host.number)
+    group.shoal("mds", "transfer-leader", host.number)
     return False
 
 
@@ -78,14 +79,14 @@ def test_power_is_lost(group: MdsGroup, nemesis: Nemesis):
 
 
 def wait_for_line(group: MdsGroup, text: str, *hosts: Host) -> None:
-    wait_until(lambda: all(text in group.log(host) for host in hosts), f"{len(hosts)} nodes say: {text}", 120.0)
+    wait_until(lambda: all(text in group.log(host.name) for host in hosts), f"{len(hosts)} nodes say: {text}", 120.0)
 
 
 def test_a_node_with_a_full_disk_waits_and_the_others_go_on(group: MdsGroup, nemesis: Nemesis):
     leader = group.leader()
     filler = leader.fill_disk()
     wait_for_line(group, "is full: this node waits until", leader)
-    assert "Traceback" not in group.log(leader)
+    assert "Traceback" not in group.log(leader.name)
     nemesis.load.wait_progress(100)
     filler.unlink()
     wait_for_line(group, "has free space again", leader)
@@ -163,13 +164,13 @@ def test_lost_disk_and_foreign_log_are_refused_by_the_group(group: MdsGroup, nem
     stranger.wait(20)
     group.start(follower)
     assert group.end_of(follower) == 2
-    assert f"holds cluster {'ab' * 16}, the configuration names {CLUSTER}" in group.log(follower).splitlines()[-1]
+    assert f"holds cluster {'ab' * 16}, the configuration names {CLUSTER}" in group.log(follower.name).splitlines()[-1]
     nemesis.load.wait_progress(20)
     # An empty disk under its old number.
     shutil.rmtree(data)
     group.start(follower)
     assert group.end_of(follower) == 2
-    assert f"node {follower.number} has lost the log" in group.log(follower).splitlines()[-1]
+    assert f"node {follower.number} has lost the log" in group.log(follower.name).splitlines()[-1]
     nemesis.load.wait_progress(20)
     # Its own disk again.
     shutil.rmtree(data)
@@ -197,7 +198,7 @@ def test_garbage_on_the_raft_port_disturbs_nobody(group: MdsGroup, nemesis: Neme
         assert process.wait(60) == 0, (group.root / "garbage.log").read_text()
     nemesis.load.wait_progress(50)
     assert all(process.poll() is None for process in group.processes.values())
-    assert "Traceback" not in "".join(group.log(host) for host in group.hosts.hosts)
+    assert "Traceback" not in "".join(group.log(host.name) for host in group.hosts.hosts)
     check_all(group, nemesis.load)
 
 

@@ -6,7 +6,6 @@ speed, a cut or a dead host is met by the filesystem and by nothing else.
 
 import contextlib
 import json
-import signal
 import subprocess
 import sys
 import time
@@ -14,29 +13,26 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from harness.cluster import NEW_CLUSTER, shoal
+from harness.cluster import NEW_CLUSTER
 from harness.commands import start_server
 from harness.daemons import server_counters
+from harness.daemons.on_hosts import PORT, OnHosts, kill_all, mds_address
 from harness.machine.hosts import Host, Hosts, run
 from harness.mount_processes import kill_both
 from harness.waits import wait_until
 from shoalfs.host import mountpoint
-from shoalfs.process.config import render
 
-CLUSTER = "da" * 16
-MDS_PORT, PORT = 7400, 7410
 READY_S = 90.0
 
 
-class DataCluster:
+class DataCluster(OnHosts):
     """``mds`` and ``mount``: further settings of these tables."""
 
     def __init__(self, hosts: Hosts, mds: dict[str, object], mount: dict[str, object]) -> None:
-        self.hosts = hosts
-        self.root = hosts.root
+        super().__init__(hosts)
         self.point = self.root / "mnt"
         self.point.mkdir()
-        self.address = f"tcp:{hosts.client.address}:{MDS_PORT}"
+        self.address = mds_address(hosts.client)
         self.servers: dict[Host, subprocess.Popen[bytes]] = {}
         self.mds: subprocess.Popen[bytes] | None = None
         self.mount: subprocess.Popen[bytes] | None = None
@@ -48,45 +44,35 @@ class DataCluster:
     def write_configurations(self, **mount: object) -> None:
         """``mount``: what its next start does otherwise."""
         for host in self.hosts.hosts:
-            served = {"name": host.name, "listen": f"tcp:{host.address}:{PORT}", "mds": [self.address]}
+            served = {"name": host.name, "listen": f"tcp:{host.address}:{PORT}", "mds": self._mount["mds"]}
             self._write(host, host.name, {"chunkserver": {**served, "targets": [{"path": str(self.target(host))}]}})
-        self._write(self.hosts.client, "mds", {"mds": self._mds})
+        self._write_mds()
         self._write(self.hosts.client, "mount", {"mount": {**self._mount, **mount}})
 
-    def _write(self, host: Host, name: str, tables: dict[str, dict[str, Any]]) -> None:
-        """Between machines everything is encrypted."""
-        self.config(name).write_text(render({"cluster": {"id": CLUSTER}, "tls": self.hosts.tls(host), **tables}))
-
-    def config(self, name: str) -> Path:
-        return self.root / f"{name}.toml"
+    def _write_mds(self) -> None:
+        self._write(self.hosts.client, "mds", {"mds": self._mds})
 
     def target(self, host: Host) -> Path:
         return host.root / "target"
 
     # --- processes ---------------------------------------------------------------------------------------------------
     def start_mds(self) -> None:
-        command = [sys.executable, "-m", "shoalfs", "mds", "run", "--config", self.config("mds")]
-        self.mds = self.hosts.client.start(command, self.root / "mds.log")
+        self.mds = self._run_server(self.hosts.client, "mds", "mds")
 
     def start(self, *hosts: Host) -> None:
         for host in hosts or self.hosts.hosts:
             assert host not in self.servers or self.servers[host].poll() is not None, f"{host.name} runs already"
-            command = [sys.executable, "-m", "shoalfs", "chunkserver", "run", "--config", self.config(host.name)]
-            self.servers[host] = host.start(command, self.root / f"{host.name}.log")
+            self.servers[host] = self._run_server(host, "chunkserver", host.name)
 
     def kill(self, *hosts: Host) -> None:
-        for host in hosts:
-            self.servers[host].send_signal(signal.SIGKILL)
-        for host in hosts:
-            self.servers[host].wait(20.0)
+        kill_all([self.servers[host] for host in hosts])
 
     def start_mount(self) -> None:
         self.mount = self._mount_at(self.hosts.client, self.point, "mount")
 
-    def mount_on(self, host: Host) -> Path:
+    def mount_on(self, host: Host, name: str = "") -> Path:
         """One more mount, over the network of this host."""
-        name = f"mount-{host.number}"
-        point = self.root / name
+        point = self.root / (name := name or f"mount-{host.number}")
         point.mkdir()
         self._write(host, name, {"mount": self._mount})
         self.others[point] = self._mount_at(host, point, name)
@@ -94,11 +80,7 @@ class DataCluster:
 
     def mount_again(self, name: str) -> Path:
         """One more mount on the clients' host."""
-        point = self.root / name
-        point.mkdir()
-        self._write(self.hosts.client, name, {"mount": self._mount})
-        self.others[point] = self._mount_at(self.hosts.client, point, name)
-        return point
+        return self.mount_on(self.hosts.client, name)
 
     def _mount_at(self, host: Host, point: Path, name: str) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-m", "shoalfs", "mount", point, "--config", self.config(name)]
@@ -118,13 +100,10 @@ class DataCluster:
         self.mount.wait()
         run("umount", "-l", self.point, check=False)
 
-    def log(self, name: str) -> str:
-        return (self.root / f"{name}.log").read_text(errors="replace")
-
     # --- looking -----------------------------------------------------------------------------------------------------
     def command(self, *arguments: object, check: bool = True) -> str:
-        """`shoal` on the clients' host."""
-        done = shoal(*arguments, "--config", self.config("mount"), netns=self.hosts.client.netns)
+        """Returns its stdout."""
+        done = self.shoal(*arguments)
         assert not check or done.returncode == 0, f"{arguments}: {done.stdout[-2000:]}{done.stderr}"
         return done.stdout
 
@@ -163,7 +142,7 @@ class DataCluster:
         stays so, also if rebalancing begins."""
 
         def is_clean() -> bool:
-            done = shoal("fsck", "--deep", "--config", self.config("mount"), netns=self.hosts.client.netns)
+            done = self.shoal("fsck", "--deep")
             assert ("fsck: clean" in done.stdout) == (done.returncode == 0), done.stdout[-2000:] + done.stderr
             return done.returncode == 0
 
@@ -211,8 +190,7 @@ def data_cluster(
         cluster.start_mount()
         yield cluster
     except BaseException:
-        for path in sorted(cluster.root.glob("*.log")):
-            print(f"== {path.name}\n{path.read_text(errors='replace')[-4000:]}")
+        cluster.print_logs()
         raise
     finally:
         cluster.close()

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from harness.cluster import shoal
+from harness.daemons.on_hosts import OnHosts, kill_all, mds_address
 from harness.in_process.metadata import contents
 from harness.machine.hosts import Host, Hosts
 from harness.waits import wait_until
@@ -21,74 +21,45 @@ from harness.workloads.metadata_load import CLIENTS
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.lmdb_store import LmdbStore
 
-CLUSTER = "7e" * 16
-PORT = 7400
 SERVES_S = 60.0
 STOPS = 5
 
 
-class MdsGroup:
+class MdsGroup(OnHosts):
     def __init__(self, hosts: Hosts, env: dict[str, str] | None = None) -> None:
-        self.hosts = hosts
-        self.root = hosts.root
-        self.env = env or {}
-        self.addresses = [f"tcp:{host.address}:{PORT}" for host in hosts.hosts]
+        super().__init__(hosts)
+        self.env = env
+        self.addresses = [*map(mds_address, hosts.hosts)]
         self.processes: dict[Host, subprocess.Popen[bytes]] = {}
-        for host in [*hosts.hosts, hosts.client]:
-            self._config(host).write_text(self._text(host))
+        for host in hosts.hosts:
+            self._write_node(host, host.name, hosts.hosts, {"replicas": 1})
+        self._write(hosts.client, "mount", {"mount": {"mds": self.addresses}})
 
     # --- nodes -------------------------------------------------------------------------------------------------------
-    def _config(self, host: Host) -> Path:
-        return self.root / f"{host.name}.toml"
-
-    def _text(self, host: Host) -> str:
-        tls = "".join(f'{name} = "{path}"\n' for name, path in self.hosts.tls(host).items())
-        text = f'[cluster]\nid = "{CLUSTER}"\n[tls]\n{tls}'
-        if host is self.hosts.client:
-            return text + f"[mount]\nmds = {json.dumps(self.addresses)}\n"
-        peers = ", ".join(f'{number} = "{address}"' for number, address in enumerate(self.addresses, 1))
-        return text + (
-            f'[mds]\nreplicas = 1\nnode = {host.number}\nlisten = "tcp:{host.address}:{PORT}"\n'
-            f'data_dir = "{host.root}/mds"\npeers = {{ {peers} }}\n'
-        )
 
     def start(self, *hosts: Host) -> None:
         for host in hosts or self.hosts.hosts:
             assert host not in self.processes or self.processes[host].poll() is not None, f"{host.name} runs already"
-            command = [sys.executable, "-m", "shoalfs", "mds", "run", "--config", self._config(host)]
-            self.processes[host] = host.start(command, self.log_path(host), self.env)
+            self.processes[host] = self._run_server(host, "mds", host.name, self.env)
 
     def kill(self, *hosts: Host) -> None:
-        for host in hosts:
-            self.processes[host].send_signal(signal.SIGKILL)
-        for host in hosts:
-            self.processes[host].wait(20.0)
+        kill_all([self.processes[host] for host in hosts])
 
     def stop(self) -> None:
         """As an operator would."""
         for process in self.processes.values():
             process.send_signal(signal.SIGTERM)
         for host, process in self.processes.items():
-            assert process.wait(30.0) == 0, self.log(host)
+            assert process.wait(30.0) == 0, self.log(host.name)
 
     def end_of(self, host: Host, timeout_s: float = 30.0) -> int:
         """The exit code of a node that ends by itself."""
         return self.processes[host].wait(timeout_s)
 
-    def log_path(self, host: Host) -> Path:
-        return self.root / f"{host.name}.log"
-
-    def log(self, host: Host) -> str:
-        return self.log_path(host).read_text(errors="replace")
-
     # --- looking -----------------------------------------------------------------------------------------------------
-    def command(self, *arguments: object) -> subprocess.CompletedProcess[str]:
-        """`shoal` on the clients' host."""
-        client = self.hosts.client
-        return shoal(*arguments, "--config", self._config(client), netns=client.netns)
 
     def status(self) -> list[dict[str, Any]]:
-        told = self.command("raft", "status", "-o", "json").stdout
+        told = self.shoal("raft", "status", "-o", "json").stdout
         return json.loads(told) if told else []
 
     def leader(self) -> Host:
@@ -115,7 +86,7 @@ class MdsGroup:
             time.sleep(0.2)
 
     def fsck(self) -> None:
-        done = self.command("fsck", "-o", "json")
+        done = self.shoal("fsck", "-o", "json")
         assert done.returncode == 0, done.stdout + done.stderr
         assert json.loads(done.stdout)["clean"], done.stdout
 
@@ -214,8 +185,7 @@ def metadata_group(count: int = 3, disk_mib: int = 256, env: dict[str, str] | No
         try:
             yield group
         finally:
-            for host in hosts.hosts:  # pytest shows it if the test failed
-                print(f"== {host.name}\n{group.log(host)[-4000:]}")
+            group.print_logs()
     finally:
         hosts.close()
 

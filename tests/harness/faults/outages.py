@@ -9,13 +9,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from harness.daemons.data_cluster import MDS_PORT, PORT, READY_S, DataCluster
+from harness.daemons.data_cluster import READY_S, DataCluster
+from harness.daemons.on_hosts import kill_all, mds_address
 from harness.machine.hosts import Host, Hosts
 from harness.waits import wait_until
 
 JOB = Path(__file__).parents[1] / "workloads/outage_job.py"
 SERVERS = 3
-MOUNT = {"names": "ordered", "close": "ordered"}  # as in a new cluster
 
 
 class GroupCluster(DataCluster):
@@ -24,26 +24,18 @@ class GroupCluster(DataCluster):
     def __init__(self, hosts: Hosts, mds: dict[str, object]) -> None:
         self.machines = hosts.hosts[:SERVERS]
         self.nodes: dict[Host, subprocess.Popen[bytes]] = {}
-        self._peers = {str(host.number): f"tcp:{host.address}:{MDS_PORT}" for host in self.machines}
-        super().__init__(hosts, {"replicas": 2, **mds}, {"mds": [*self._peers.values()], **MOUNT})
+        super().__init__(hosts, {"replicas": 2, **mds}, {"mds": [*map(mds_address, self.machines)]})
 
-    def write_configurations(self, **mount: object) -> None:
+    def _write_mds(self) -> None:
         for host in self.machines:
-            served = {"name": host.name, "listen": f"tcp:{host.address}:{PORT}", "mds": self._mount["mds"]}
-            self._write(host, host.name, {"chunkserver": {**served, "targets": [{"path": str(self.target(host))}]}})
-            node = {"node": host.number, "listen": self._peers[str(host.number)], "data_dir": str(host.root / "mds")}
-            self._write(host, f"mds-{host.number}", {"mds": {**self._mds, **node, "peers": self._peers}})
-        self._write(self.hosts.client, "mount", {"mount": {**self._mount, **mount}})
+            self._write_node(host, f"mds-{host.number}", self.machines, self._mds)
 
     def start_nodes(self, *hosts: Host) -> None:
         for host in hosts:
-            command = [sys.executable, "-m", "shoalfs", "mds", "run", "--config", self.config(f"mds-{host.number}")]
-            self.nodes[host] = host.start(command, self.root / f"mds-{host.number}.log")
+            self.nodes[host] = self._run_server(host, "mds", f"mds-{host.number}")
 
     def kill_nodes(self, *hosts: Host) -> None:
-        for host in hosts:
-            self.nodes[host].kill()
-            self.nodes[host].wait(20.0)
+        kill_all([self.nodes[host] for host in hosts])
 
     def start_all(self) -> None:
         self.start_nodes(*self.machines)
@@ -58,8 +50,7 @@ def survive_outages(outage_s: float, mds: dict[str, object], say: Callable[[str]
         wait_until(lambda: len(cluster.status().get("targets", ())) == SERVERS, "it serves", READY_S)
         _run_job(cluster, [cluster.mount_on(host) for host in cluster.hosts.hosts[SERVERS:]], outage_s, say)
     except BaseException:
-        for path in sorted(cluster.root.glob("*.log")):
-            print(f"== {path.name}\n{path.read_text(errors='replace')[-3000:]}")
+        cluster.print_logs()
         raise
     finally:
         cluster.close()
@@ -75,14 +66,14 @@ def _run_job(cluster: GroupCluster, points: list[Path], outage_s: float, say: Ca
         for host in hosts:
             host.cut(*(other for other in hosts if other is not host))
 
-    def kill_all() -> None:
+    def kill_servers() -> None:
         cluster.kill_nodes(*cluster.machines)
         cluster.kill(*cluster.machines)
 
     most = cluster.machines[:2]
     faults = [
         ("no network", cut, outage_s, lambda: [host.heal() for host in hosts]),
-        ("a restart of all servers", kill_all, 0.0, cluster.start_all),
+        ("a restart of all servers", kill_servers, 0.0, cluster.start_all),
         ("no quorum", lambda: cluster.kill_nodes(*most), outage_s, lambda: cluster.start_nodes(*most)),
     ]
     with open(cluster.root / "job.log", "wb") as log:
