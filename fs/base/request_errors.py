@@ -5,7 +5,7 @@ the error and its place, and the mount continues. If the mount ended, all progra
 after each remount if the cause is on the disks. Even so, no wrong data is written, because two cases are handled
 elsewhere:
 
-* if tracking the uncommitted bytes of a file fails, they are dropped (`fs/data/file_data.py`);
+* if tracking the uncommitted bytes of a file fails, they are dropped (`fs/data/dirty_file.py`);
 * what all requests share (the session, the order of mutations, recalls of leases) runs in separate tasks. An exception
   there ends the process, because it would be unknown which changes were applied and which caches are valid.
 """

@@ -30,6 +30,7 @@ from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.chunks.slow_targets import SlowTargets
 from shoalfs.fs.data.chunk_growth import ChunkGrowth
 from shoalfs.fs.data.committer import sync_units
+from shoalfs.fs.data.dirty_file import FileServices
 from shoalfs.fs.data.extent_mover import ExtentMover
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.merging.merge_queue import MergeQueue
@@ -98,7 +99,7 @@ class FileTable:
         self._write_back = WriteBack(budget.dirty_bytes, metadata, writer)
         self.budget = self._write_back.budget
         self.reservation = self._write_back.reservation
-        self._services = Services(
+        self._services: Services = FileServices(
             metadata=metadata,
             writer=writer,
             reader=self.reader,

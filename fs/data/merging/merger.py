@@ -75,7 +75,7 @@ class Merger:
         return around
 
     async def merge(self, start: int, end: int) -> int:
-        """As :meth:`shoalfs.fs.data.file_data.FileData.merge`."""
+        """As :meth:`shoalfs.fs.data.file_flushes.FileFlushes.merge`."""
         own, count = self.tail.within(start, end), 0
         for run in tail.runs(await self._spans(start, end)):
             count += await self._replace(run, [memoryview(b"".join(piece.data for piece in run))])
