@@ -181,7 +181,7 @@ def test_user_sees_no_files_of_others_and_cannot_block_root(own):
     (own.point / "private").write_text("of root")
     assert msgspec.json.decode(read(b"0" + LAST), type=Profile).files == []
     with pytest.raises(OSError, match="busy"):
-        run_as(lambda: [len(os.getxattr(own.point, JOB + b"%d" % number)) for number in range(17)])
+        run_as(lambda: [len(os.getxattr(own.point, JOB + b"%d" % number)) for number in range(17)], uid=4321)
     assert os.getxattr(own.point, ATTRIBUTE + b"0")
     os.getxattr(own.point, ATTRIBUTE + b"0" + END)
 
