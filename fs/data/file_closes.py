@@ -73,7 +73,9 @@ class FileCloses(FileFlushes):
             return None
         try:
             if is_new and self._appends:
-                self._put(0, self._appends.take(), self._times.last_ns, is_given=True)
+                written_ns = self._times.last_ns
+                self._put(0, self._appends.take(), written_ns, is_given=True)
+                self._times.last_ns = written_ns  # it is no further write, and a program may have seen the time
             if is_new and (self._times.last_ns or not self.size_bytes):
                 self._services.metadata.keep_times(self.inode)  # or files would be ordered by their commits
             if is_new and self._closes and self._dirty:

@@ -192,6 +192,14 @@ def test_random_calls_find_an_earlier_fault(fresh, extensions, name):
         search()
 
 
+def test_close_keeps_the_times_of_a_new_file_that_python_has_appended_to(patient, mnt):
+    fd = os.open(patient / "log", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
+    os.write(fd, b"x")
+    shown = attributes_of(fd)
+    os.close(fd)
+    assert attributes_of(mnt / "log") == shown
+
+
 def attributes_of(file):
     found = os.stat(file)
     return {field: getattr(found, f"st_{field}") for field in FIELDS}
