@@ -41,9 +41,8 @@ class KeptGrants(BufferedRecords):
         self._last_taken = Table[int, list[InodeId]](records, "taken", int, list[InodeId])
         self._taken: list[InodeId] = []  # since the last commit
         self._awaits_commit = False
-        self._left = [
-            (Buffered(*file), unique, op) for unique, op, file in native.keep_buffered(fd, OPENS_BYTES, first_handle)
-        ]
+        left = native.keep_buffered(fd, OPENS_BYTES, first_handle, records.commit)
+        self._left = [(Buffered(*file), unique, op) for unique, op, file in left]
 
     @property
     def has_grants(self) -> bool:

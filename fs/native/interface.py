@@ -345,10 +345,13 @@ class Creates(Protocol):
 class BufferedCopies(Protocol):
     """The copies of buffered files for a successor (``kept_files.c``)."""
 
-    def keep_buffered(self, fd: int, start_bytes: int, first_handle: int, /) -> list[tuple[int, int, tuple[Any, ...]]]:
+    def keep_buffered(
+        self, fd: int, start_bytes: int, first_handle: int, record: Callable[[], None], /
+    ) -> list[tuple[int, int, tuple[Any, ...]]]:
         """From now on copy each file that is created here into the memfd, from that offset on. Returns the copies that
         are there already: the number and the opcode of the last request that must not be applied twice, and the file
-        as :meth:`Creates.take_buffered` returns it."""
+        as :meth:`Creates.take_buffered` returns it. ``record`` is called when a request waits for
+        :meth:`buffered_recorded`."""
 
     def buffered_recorded(self) -> None:
         """The files that were taken over, and the directories that were granted, are recorded for a successor."""

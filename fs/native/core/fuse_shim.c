@@ -115,10 +115,10 @@ static bool offer(const struct fuse_in_header *header, const void *body, size_t 
     return true;
 }
 
-/* Answers the request, or offers it to Python. False: it is for libfuse. Python first takes over the new files that the
- * request concerns, and the writes. */
+/* Answers the request, or offers it to Python, which first takes over what it concerns. False: it is for libfuse. */
 static bool dispatch(struct session *session, struct request *request, const void *message)
 {
+    kept_catch_up(&session->creates.kept, request);
     if (session->device.fd >= 0 && !serve_has_declined(session, message) &&
         (answer_concurrently(session, request) || answer_for_new_files(session, request, false)))
         return true;

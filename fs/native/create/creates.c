@@ -161,6 +161,7 @@ void creates_end(struct session *session)
     creates->kept.is_on = false;
     creates->limits_owners = false;
     Py_CLEAR(creates->taker);
+    Py_CLEAR(creates->kept.recorder);
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */

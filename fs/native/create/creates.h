@@ -1,5 +1,5 @@
 /*
- * Creates files without a request to Python, under names that are the mount's own (fs/pending/ownership/leased_view.py).
+ * Creates files without asking Python, under names that are the mount's own (fs/pending/ownership/leased_view.py).
  *
  * Python grants a leased directory together with every name that exists in it or may exist: any other name is free, and
  * its LOOKUP is answered here. In a shared directory Python answers the LOOKUP, and offers the name if that has brought

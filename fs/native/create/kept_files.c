@@ -86,6 +86,19 @@ bool keep_bytes(struct kept_files *kept, const struct buffered_file *file, size_
     return true;
 }
 
+void kept_catch_up(const struct kept_files *kept, const struct request *request)
+{
+    uint32_t opcode = request->header.opcode;
+    PyObject *done;
+
+    if (!kept->is_on || !kept->is_behind || (opcode != FUSE_CREATE && opcode != FUSE_RENAME && opcode != FUSE_RENAME2))
+        return;
+    done = PyObject_CallNoArgs(kept->recorder);
+    if (!done)
+        PyErr_WriteUnraisable(kept->recorder); /* Python gets the request, and fails it if it cannot record that */
+    Py_XDECREF(done);
+}
+
 /* Drops the copy in a slot whose file is no longer here. */
 static bool drop_copy(struct kept_files *kept, size_t slot)
 {
@@ -165,11 +178,12 @@ static PyObject *keep_buffered(PyObject *module, PyObject *args)
     struct creates *creates = &session_of(module)->creates;
     struct buffered_file *file;
     long long start;
-    PyObject *left;
+    PyObject *left, *recorder;
     int fd;
 
-    if (!PyArg_ParseTuple(args, "iLK", &fd, &start, &creates->first_handle))
+    if (!PyArg_ParseTuple(args, "iLKO", &fd, &start, &creates->first_handle, &recorder))
         return NULL;
+    Py_XSETREF(creates->kept.recorder, Py_NewRef(recorder));
     if (!map_memory(&creates->kept, fd, start))
         return PyErr_SetFromErrno(PyExc_OSError);
     creates->kept.is_on = creates->kept.is_behind = true;

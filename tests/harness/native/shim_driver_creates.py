@@ -175,7 +175,7 @@ def _check_copies(maker: Maker) -> None:
     shim, fd = maker.shim, memory_file("copies")
     shim.take_buffered(ALL)
     shim.create_no_more(DIRECTORY)
-    assert shim.keep_buffered(fd, 4096, 0) == []
+    assert shim.keep_buffered(fd, 4096, 0, int) == []
     shim.create_in(DIRECTORY, [], -1, -1, b"")
     shim.give_numbers(FIRST + COUNT, COUNT)
     assert maker.create(b"early") is None, "the directory is not recorded"
@@ -191,9 +191,9 @@ def _check_copies(maker: Maker) -> None:
     os.close(wake)
     taken = shim.take_buffered(ALL)
     assert maker.create(b"late") is None, "their slots are still needed"
-    assert shim.keep_buffered(fd, 4096, 0) == [(4000, CREATE, file) for file in taken]
+    assert shim.keep_buffered(fd, 4096, 0, int) == [(4000, CREATE, file) for file in taken]
     shim.buffered_recorded()
-    assert shim.keep_buffered(fd, 4096, 0) == []
+    assert shim.keep_buffered(fd, 4096, 0, int) == []
     for count in range(1, 40):  # a large file in one slot after the other
         shim.buffered_recorded()
         assert os.fstat(fd).st_blocks * 512 < 5 << 20, "free slots keep only some pages"
@@ -202,7 +202,10 @@ def _check_copies(maker: Maker) -> None:
         for at in range(0, 200_000, 10_000):
             assert maker.ask(WRITE, write_body(handle, at, bytes([count]) * 10_000), node)
         taken = shim.take_buffered(ALL)
-    assert shim.keep_buffered(fd, 4096, 0) == [(4000, CREATE, file) for file in taken]
+    assert shim.keep_buffered(fd, 4096, 0, shim.buffered_recorded) == [(4000, CREATE, file) for file in taken]
+    shim.give_numbers(FIRST + COUNT + 100 * 40, 1)
+    assert maker.create(b"recorded first")
+    shim.take_buffered(ALL)
     shim.create_no_more(DIRECTORY)
     os.close(fd)
 
@@ -210,7 +213,7 @@ def _check_copies(maker: Maker) -> None:
 def _check_any_calls(maker: Maker) -> None:
     """Random calls on one file, until it is Python's. Python, and a successor, get what it has become."""
     rng, shim, fd = random.Random(3), maker.shim, memory_file("copies")
-    shim.keep_buffered(fd, 0, 0)
+    shim.keep_buffered(fd, 0, 0, int)
     shim.give_numbers(FIRST + 4 * COUNT, COUNT)
     assert all(shim.create_in(node, [], -1, -1, b"", 9) for node in (DIRECTORY, ELSEWHERE))
     answered = Counter()
@@ -238,7 +241,7 @@ def _check_any_calls(maker: Maker) -> None:
             answered[opcode], content = answered[opcode] + 1, calls[opcode][1]
             parent, name = (to, name + b"+") if opcode == RENAME else (parent, name)
             handle = struct.unpack_from("=Q", done[1])[0] if opcode == OPEN else handle
-        (taken,), ((*_, copy),) = maker.taken or shim.take_buffered(ALL), shim.keep_buffered(fd, 0, 0)
+        (taken,), ((*_, copy),) = maker.taken or shim.take_buffered(ALL), shim.keep_buffered(fd, 0, 0, int)
         for one in (Buffered(*taken), Buffered(*copy)):
             found = (bytes(one.offset_bytes) + one.data).ljust(one.hole_end_bytes, b"\0")
             assert (one.parent_node, one.name, one.handle, found) == (parent, name, handle, content)
