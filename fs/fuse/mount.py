@@ -35,6 +35,7 @@ from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.loss_list import LossList
 from shoalfs.fs.base.memory import Budget, dirty_bytes_for
 from shoalfs.fs.base.root import Root
+from shoalfs.fs.base.settings import MountSettings
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.fuse import abort_helper, metrics, name_caching, outage_log, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
@@ -74,7 +75,7 @@ from shoalfs.fs.vfs.last_commit import until_stalled
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.page_records import PageRecords
-from shoalfs.fs.vfs.parts import PartOptions, Parts
+from shoalfs.fs.vfs.parts import Parts
 from shoalfs.host import kernel_limits, mountinfo, nfs_exports, shutdown_order, unmounting, wait_settings
 from shoalfs.host.mountpoint import IN_CONTAINER
 from shoalfs.host.previous_session import session_file
@@ -125,7 +126,7 @@ class MountOptions:
     cluster_id: bytes = b""
     session_file_path: str = ""  # see host/previous_session.py; empty: the next mount cannot close this session
     start_ms: int = START_MS
-    is_held: bool = False  # a successor serves the programs: nothing is acknowledged that only this process knows
+    is_held: bool = False  # as in MountSettings
     waits: wait_settings.WaitSettings = field(default_factory=wait_settings.read)
 
     @property
@@ -140,7 +141,7 @@ class MountOptions:
     @property
     def has_holder(self) -> bool:
         """A mount needs none if all its closes and changes of names wait for their commits."""
-        return self.is_held or not (self.table.read_only or self.table.close == "durable" or self.table.sync)
+        return self.is_held or not (self.table.read_only or MountSettings(self.table).durable_close)
 
     @property
     def journal_bytes(self) -> int:
@@ -167,18 +168,8 @@ class MountOptions:
         return self.table.receivers or max(1, min(affordable, _DEFAULT_RECEIVERS_MAX))
 
     @property
-    def of_parts(self) -> PartOptions:
-        ordered_names, ordered_close = self.table.names == "ordered", self.table.close in ("ordered", "early")
-        return PartOptions(
-            self.budget,
-            self.table.replication,
-            durable_close=self.table.close == "durable" or self.table.sync,
-            ordered_names=ordered_names,
-            ordered_close=ordered_close,
-            creates_locally=not self.is_held or (ordered_close and ordered_names),
-            notes_reads=not (self.table.no_atime or self.table.read_only),
-            is_read_only=self.table.read_only,
-        )
+    def settings(self) -> MountSettings:
+        return MountSettings(self.table, self.budget, self.is_held)
 
 
 def fuse_options(options: MountOptions) -> set[str]:
@@ -236,8 +227,9 @@ async def run(
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         engine = ReadEngine(session, chunks, options.budget, has_page_cache=True, read_ahead_end=shim.read_ahead_end)
-        of_parts = replace(options.of_parts, fence=fence, losses=lost)
-        return Parts(session, chunks, handles, kernel, of_parts, shim, kept, engine=engine)
+        return Parts(
+            session, chunks, handles, kernel, options.settings, shim, kept, engine=engine, fence=fence, losses=lost
+        )
 
     losses = LossReport(options.mountpoint, options.session_file_path)
     async with _until_cancelled(losses.raise_if_failed, inheritance) as end:

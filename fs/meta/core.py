@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
+from shoalfs.fs.base.settings import MountSettings
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.changing_files import ChangingFiles
 from shoalfs.fs.meta.fetched_files import FetchedFiles
@@ -24,6 +25,7 @@ class Core:
     ``metadata`` sends requests through ``session``, and keeps what is leased in ``cache``.
     """
 
+    settings: MountSettings
     session: MdsClient
     cache: LeaseCache
     metadata: MetadataCache

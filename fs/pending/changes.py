@@ -43,7 +43,6 @@ from shoalfs.fs.pending.closing.closed_files import ClosedFiles
 from shoalfs.fs.pending.closing.closing import Closing
 from shoalfs.fs.pending.closing.file_changes import FileChanges
 from shoalfs.fs.pending.closing.late_closes import LateCloses
-from shoalfs.fs.pending.modes import Modes
 from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
 from shoalfs.fs.pending.ownership.credits import Credits
 from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases, OnPage
@@ -59,7 +58,7 @@ from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.acl import ACL_BYTES_MAX
 
-__all__ = ["Counts", "Extension", "LateCloses", "LocalSizes", "Modes", "PendingChanges", "UnlinkRun"]
+__all__ = ["Counts", "Extension", "LateCloses", "LocalSizes", "PendingChanges", "UnlinkRun"]
 
 
 class Counts(NamedTuple):
@@ -98,13 +97,14 @@ class PendingChanges:
         released: Callable[[InodeId, FileData | None], None],
         on_page: OnPage,
         extension: Extension,
-        modes: Modes,
+        *,
+        takes_ranges: bool,
     ) -> None:
         self._core = core
         self._records = core.records
-        self._modes = modes
+        self._settings = settings = core.settings
         self._reported_lost = 0  # as in :attr:`counts`, at the last syncfs
-        self.is_eager = modes.is_eager
+        self.is_eager = settings.is_eager
         self._take_gathered = extension.take_gathered
         self._sender = sender = QueueSender(core, self._calls_of_sender())
         self._times = sender.times
@@ -115,21 +115,21 @@ class PendingChanges:
         self._closes = closes = ClosedFiles(core, sender, self.late)
         self._commits = commits = Commits(core, sender, self._retire_numbers)
         self._view = view = LeasedView(core, queue)
-        self._directories = leases = DirectoryLeases(core, queue, commits, on_page, self._grant_natively, modes)
+        self._directories = leases = DirectoryLeases(core, queue, commits, on_page, self._grant_natively)
         self._entries = entries = EntryLeases(core, queue, leases)
-        self._files = files = FileChanges(core, modes, sender, view, closes, entries)
-        if not modes.returns_early:
+        self._files = files = FileChanges(core, sender, view, closes, entries)
+        if not settings.returns_early:
             extension = extension._replace(creates=None)
         self._native = native = NativeCreates(extension, core, closes, sender, view, commits, leases, files)
         self.claims = claims = ClaimedNames(core, queue)
         self._creates = LocalCreates(core, queue, view, native, commits, leases, entries, claims, files)
         self.credits = Credits(core, queue)
         self._names = LocalNames(core, queue, view, native, commits, leases, entries, claims, self.credits)
-        self.closing = Closing(core, modes, sender, closes, files)
-        self.sizes = LocalSizes(core, queue, self.credits, view, sender.times, is_enabled=modes.returns_early)
-        self.ranges = RangeLeases(core, is_enabled=modes.takes_ranges)
+        self.closing = Closing(core, sender, closes, files)
+        self.sizes = LocalSizes(core, queue, self.credits, view, sender.times, is_enabled=settings.returns_early)
+        self.ranges = RangeLeases(core, is_enabled=takes_ranges)
         self._recalls = WriteRecalls(core, queue, view, native, commits, closes, leases, entries, claims, self.ranges)
-        directories = leases if modes.creates_locally else None
+        directories = leases if settings.creates_locally else None
         self.listener = CacheListener(core, queue, view, native, commits, closes, directories, self._names, self.claims)
 
     async def run(self) -> None:
@@ -196,7 +196,7 @@ class PendingChanges:
 
     async def create(self, request: m.Create) -> m.Inode | None:
         """Create a file locally, under the directory's write lease or a claim. Returns None if the leader has to."""
-        if not self._modes.creates_locally or self._records.was_applied(m.Op.CREATE):
+        if not self._settings.creates_locally or self._records.was_applied(m.Op.CREATE):
             return None
         return await self._creates.make(request)
 
@@ -284,7 +284,7 @@ class PendingChanges:
 
     async def before_overwrite(self, file: m.Inode) -> None:
         """Request the write lease of a small file that is being truncated."""
-        if not self._modes.creates_locally:
+        if not self._settings.creates_locally:
             return
         if self._directories.is_eager:
             # Its old content is committed whole first, or the truncation could not wait for the new one.

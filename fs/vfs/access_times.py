@@ -48,10 +48,10 @@ _UNSENT_MAX: Final = 262_144  # reads to be sent while the leader does not respo
 class AccessTimes:
     """Collects the reads of files, and reports their times to the leader.
 
-    ``notes``: whether the reads of this mount are recorded. :meth:`opened_natively` must precede each recall.
+    :meth:`opened_natively` must precede each recall.
     """
 
-    def __init__(self, core: Core, pending: PendingChanges, *, notes: bool) -> None:
+    def __init__(self, core: Core, pending: PendingChanges) -> None:
         self._cache = core.cache
         self._metadata = core.metadata
         self._file_table = core.files
@@ -59,7 +59,7 @@ class AccessTimes:
         self._kernel = core.kernel
         self._pages = core.pages
         self._pending = pending
-        self._notes = notes
+        self._notes = not (core.settings.table.no_atime or core.settings.table.read_only)  # reads are recorded
         self._now_ns = core.metadata.now_ns
         # In the order of the reads. The mount shows these times at once.
         self._unsent: dict[InodeId, m.ReadFile] = {}

@@ -13,7 +13,6 @@ import logging
 import os
 import time
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 
 import trio
@@ -24,9 +23,8 @@ from shoalfs.base.limits import SCAN_CHUNK_BYTES_MAX
 from shoalfs.fs.base.interfaces import Chunks, Kernel
 from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.loss_list import LossList
-from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.base.settings import MountSettings
 from shoalfs.fs.chunks.read_engine import ReadEngine
-from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable, TableCalls
 from shoalfs.fs.meta.changing_files import ChangingFiles
@@ -43,7 +41,7 @@ from shoalfs.fs.meta.shared_inodes import SharedInodes
 from shoalfs.fs.meta.step_records import StepRecords
 from shoalfs.fs.native.interface import Active
 from shoalfs.fs.native.miss_interface import Miss
-from shoalfs.fs.pending.changes import Extension, Modes, PendingChanges
+from shoalfs.fs.pending.changes import Extension, PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.cache_check import SWITCH, CacheCheck
@@ -61,23 +59,6 @@ from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import DirEntry, Inode, Invalidate, LookedUp, Lookup
 
 log = logging.getLogger("shoal.fs.parts")
-
-
-@dataclass(frozen=True, slots=True)
-class PartOptions:
-    budget: Budget = field(default_factory=Budget)
-    replication: Replication = "fanout"
-    durable_close: bool = False
-    ordered_names: bool = False  # changes of names may return before they are on disk, unless closes may not
-    ordered_close: bool = False  # with ``ordered_names``: the close of any small change may return early, too
-    committed_close: bool = False  # no close returns before its commit
-    creates_locally: bool = True  # False: the leader creates all files
-    notes_reads: bool | None = None  # whether reads change access times; None: these are not tracked
-    has_page_cache: bool = True  # the kernel caches what programs read
-    clock: Callable[[], float] | None = None  # the clock of leases; None: the same as `boot_time`
-    is_read_only: bool = False
-    fence: LossFence = field(default_factory=LossFence)
-    losses: LossList | None = None
 
 
 class Handover:
@@ -114,39 +95,42 @@ class Parts:
         chunks: Chunks,
         handles: OpenHandles,
         kernel: Kernel,
-        options: PartOptions,
+        settings: MountSettings,
         native: Active | None = None,
         handover: Handover | None = None,
         *,
         engine: ReadEngine,
+        fence: LossFence | None = None,
+        losses: LossList | None = None,
     ) -> None:
         self._handover = handover or Handover()
-        self.compacts_for_others = options.has_page_cache and not options.is_read_only  # a mount, and not a job
-        self._has_page_cache = options.has_page_cache
-        self.core = self._make_core(session, chunks, handles, kernel, options, native, engine)
-        core = self.core
-        if options.has_page_cache:  # clients without a kernel check the permissions of cached files with their own ids
+        self.compacts_for_others = settings.has_kernel and not settings.table.read_only  # a mount, and not a job
+        above = TableCalls(handles.is_held, self._make_file, LossFence() if fence is None else fence, losses)
+        make_files = partial(
+            FileTable,
+            chunks=chunks,
+            budget=settings.budget,
+            engine=engine,
+            replication=settings.table.replication,
+            above=above,
+            has_page_cache=settings.has_kernel,
+        )
+        self.core = core = self._make_core(settings, session, handles, kernel, native, make_files)
+        if settings.has_kernel:  # clients without one check the permissions of cached files with their own ids
             session.ids.enable(lambda root_uid: None if native is None else native.check_opens(root_uid))
         self.pending = PendingChanges(
             core,
             self._unhold,
             self._offer_listed,
             Extension(native, self._end_gathering),
-            Modes(
-                creates_locally=options.creates_locally,
-                takes_ranges=options.creates_locally and not self._handover.programs_go_on,
-                ordered_names=options.ordered_names,
-                ordered_close=options.ordered_close,
-                durable_close=options.durable_close,
-                committed_close=options.committed_close,
-            ),
+            # A successor would not know the leased ranges.
+            takes_ranges=settings.creates_locally and not self._handover.programs_go_on,
         )
-        notes = options.notes_reads
-        self._access_times = None if notes is None else AccessTimes(core, self.pending, notes=notes)
+        self._access_times = AccessTimes(core, self.pending) if settings.tracks_access_times else None
         attributes = Attributes(core, self.pending, self._access_times)
         repeats = RepeatedAnswers(handles, attributes)
         self._opens = NativeOpens(core, self.pending, repeats)
-        self._scans = DirectoryLoader(core, self._make_loaded(attributes, native, options), self._offer_listed)
+        self._scans = DirectoryLoader(core, self._make_loaded(attributes, native), self._offer_listed)
         self._files = OpenFiles(core, self.pending, attributes, self._scans, self._opens)
         self.gathering = WriteGathering(core, self.pending, self._files)  # only a real mount runs it
         self._listings = DirectoryStreams(core, self.pending, self._handover.last_directory_handle)
@@ -155,26 +139,22 @@ class Parts:
         check = CacheCheck(core, lambda inode: attributes.view(self.pending.listener.peek(inode)))
         self._check = check if os.environ.get(SWITCH) == "1" else None
 
-    def _make_loaded(
-        self, attributes: Attributes, native: Active | None, options: PartOptions
-    ) -> LoadedFiles | PrefetchedFiles:
-        core, engine, budget = self.core, self.core.files.engine, options.budget
+    def _make_loaded(self, attributes: Attributes, native: Active | None) -> LoadedFiles | PrefetchedFiles:
+        core, engine, budget = self.core, self.core.files.engine, self.core.settings.budget
         if native is None:
             return PrefetchedFiles(core, self._opens.has_all, min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2))
         return LoadedFiles(core, self.pending, attributes, native, engine.pack, budget.loaded_bytes)
 
     def _make_core(
         self,
+        settings: MountSettings,
         session: MdsClient,
-        chunks: Chunks,
         handles: OpenHandles,
         kernel: Kernel,
-        options: PartOptions,
         native: Active | None,
-        engine: ReadEngine,
+        make_files: Callable[[MetadataCache], FileTable],
     ) -> Core:
-        share, clock = options.budget.share, options.clock or partial(time.clock_gettime, time.CLOCK_BOOTTIME)
-
+        share, clock = settings.budget.share, settings.clock or partial(time.clock_gettime, time.CLOCK_BOOTTIME)
         cache = LeaseCache(
             handles.invalidator.invalidate,
             handles.invalidator.evict_names,
@@ -197,32 +177,25 @@ class Parts:
             loaded_in=lambda directory: 0 if native is None else native.loaded_in(handles.node_of(directory)),
         )
         metadata = MetadataCache(session, cache, handles, changing, above, clock)
-        files = self._make_files(metadata, chunks, handles, options, engine)
+        files = make_files(metadata)
         releases = ReleaseQueue(metadata, self._handover.release_queued, self._release_sent, self._stepped)
         pages = PageVersions(share)
-        fetched = FetchedFiles(max(options.budget.cache_bytes, int(SCAN_BYTES_MAX * share)))
+        fetched = FetchedFiles(max(settings.budget.cache_bytes, int(SCAN_BYTES_MAX * share)))
         records = self._handover.steps
         return Core(
-            session, cache, metadata, files, handles, releases, pages, kernel, fetched, changing, records, self._drain
-        )
-
-    def _make_files(
-        self, metadata: MetadataCache, chunks: Chunks, handles: OpenHandles, options: PartOptions, engine: ReadEngine
-    ) -> FileTable:
-        above = TableCalls(
-            is_open=handles.is_held,
-            make=self._make_file,
-            fence=options.fence,
-            losses=options.losses,
-        )
-        return FileTable(
+            settings,
+            session,
+            cache,
             metadata,
-            chunks,
-            options.budget,
-            engine,
-            replication=options.replication,
-            above=above,
-            has_page_cache=options.has_page_cache,
+            files,
+            handles,
+            releases,
+            pages,
+            kernel,
+            fetched,
+            changing,
+            records,
+            self._drain,
         )
 
     async def run(self) -> None:
@@ -234,7 +207,7 @@ class Parts:
                 nursery.start_soon(part.run)
             if self._check is not None:
                 nursery.start_soon(self._check.run)
-            if self._has_page_cache:
+            if core.settings.has_kernel:
                 nursery.start_soon(self.vfs.attributes.poll_unleased)
             if self._access_times is not None:
                 nursery.start_soon(self._access_times.run)
@@ -261,7 +234,7 @@ class Parts:
         """Whether this client counts among those that share the targets' reserves: a mount always, others once they
         have written. There may be thousands that only read."""
         budget = self.core.files.budget
-        return self._has_page_cache or budget.used_bytes + budget.drained_bytes > 0
+        return self.core.settings.has_kernel or budget.used_bytes + budget.drained_bytes > 0
 
     def backlog(self) -> tuple[int, ...]:
         """Amounts of what :meth:`commit_all` has left to do. The second falls with each chunk that is stored."""

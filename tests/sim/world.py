@@ -18,6 +18,7 @@ import trio
 
 from harness.in_process.metadata import command
 from harness.in_process.no_engine import NoEngine
+from harness.in_process.settings import settings_of
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId, SessionId
@@ -25,7 +26,7 @@ from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Dispatcher
-from shoalfs.fs.vfs.parts import PartOptions, Parts
+from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.client.session import MdsClient
@@ -57,8 +58,8 @@ class Mount:
     async def serving(
         self, handles: OpenHandles, kernel: Kernel, native: CompiledPart | None = None, **chosen: bool
     ) -> AsyncIterator[tuple[Parts, trio.Nursery]]:
-        """Open a session, and run the parts until they are cancelled. ``chosen``: fields of PartOptions."""
-        options, self.calls = PartOptions(clock=trio.current_time, **chosen), self._dispatcher(handles)
+        """Open a session, and run the parts until they are cancelled. ``chosen``: fields of MountSettings."""
+        options, self.calls = settings_of(clock=trio.current_time, **chosen), self._dispatcher(handles)
 
         def make(session: MdsClient) -> Parts:
             engine = NoEngine.of_parts(session, options)

@@ -14,7 +14,6 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.closing.closed_files import ClosedFiles
 from shoalfs.fs.pending.closing.file_changes import Close, FileChanges
-from shoalfs.fs.pending.modes import Modes
 from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 
@@ -24,9 +23,9 @@ log = logging.getLogger("shoal.fs.pending")
 class Closing:
     """Closes and releases the written files of one mount."""
 
-    def __init__(self, core: Core, modes: Modes, sender: QueueSender, closes: ClosedFiles, files: FileChanges) -> None:
+    def __init__(self, core: Core, sender: QueueSender, closes: ClosedFiles, files: FileChanges) -> None:
         self._core = core
-        self._modes = modes
+        self._settings = core.settings
         self._queue = sender.queue
         self._times = sender.times
         self._commit = sender.commit
@@ -41,7 +40,7 @@ class Closing:
         file is in the queue (`fs/pending/closing/closed_files.py`). ``is_last``: the program has no other descriptor of
         it.
         """
-        if not (self._has_changes(file) or self._modes.durable_close):
+        if not (self._has_changes(file) or self._settings.durable_close):
             return
         if not is_last and self.is_only_truncated(file):
             return  # a shell closes a duplicate before it writes, so the truncation waits for the release
@@ -56,7 +55,7 @@ class Closing:
                 self._late.discard(file)
                 self._core.records.commit()  # a successor must know its place before later changes
             else:
-                await self._commit(file, durable=self._modes.durable_close)
+                await self._commit(file, durable=self._settings.durable_close)
         except ShoalError as error:
             if isinstance(error, PosixError):
                 file.mark_refusal_reported()
@@ -124,7 +123,7 @@ class Closing:
 
         Returns None if no commit is due any more, or if the commit keeps whatever times are shown.
         """
-        if file.ino in self._closes.inodes and (file.ino in self._queue.files or not self._modes.is_eager):
+        if file.ino in self._closes.inodes and (file.ino in self._queue.files or not self._settings.is_eager):
             file.refresh(self._queue.shown(file.committed_inode))  # it may have got a link while it had no FileData
             now = file.inode
             dated = replace(now, size_bytes=file.committed_inode.size_bytes, used_bytes=now.size_bytes)

@@ -24,7 +24,6 @@ from shoalfs.fs.meta.new_inodes import empty_file
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native.interface import Buffered
 from shoalfs.fs.pending.closing.closed_files import ClosedFiles
-from shoalfs.fs.pending.modes import Modes
 from shoalfs.fs.pending.ownership.entry_leases import EntryLeases
 from shoalfs.fs.pending.ownership.leased_view import LeasedView
 from shoalfs.fs.pending.queue import step_effects as effects
@@ -51,7 +50,6 @@ class FileChanges:
     def __init__(
         self,
         core: Core,
-        modes: Modes,
         sender: QueueSender,
         view: LeasedView,
         closes: ClosedFiles,
@@ -61,7 +59,7 @@ class FileChanges:
         self._session = core.session
         self._cache = core.cache
         self._handles = core.handles
-        self._modes = modes
+        self._settings = core.settings
         self._sender = sender
         self._queue = sender.queue
         self._view = view
@@ -164,15 +162,15 @@ class FileChanges:
         The rules on sizes are in :meth:`ClosedFiles.add` and :attr:`FileData.may_commit_later`. The changes have their
         reservations, because other writes have waited for their commits.
         """
-        ino, writes, modes, closes = file.ino, self._cache.writes, self._modes, self._closes
-        if modes.committed_close or modes.durable_close or not self._session.is_current:
-            return Close.WAITS  # the mount's options, or the cluster's version, demand it
+        ino, writes, settings, closes = file.ino, self._cache.writes, self._settings, self._closes
+        if not settings.has_kernel or settings.durable_close or not self._session.is_current:
+            return Close.WAITS  # a Python client, the mount's options, or the cluster's version, demand it
         if ino not in writes or file.is_lost or file.is_refused or closes.is_held_up():
             return Close.WAITS  # others could read the file first, or the program has to get an error
         if not self._core.files.reservation.can_store(file.committed_inode, file.size_bytes):
             return Close.WAITS  # its chunks might not be stored
         if (new := self._queue.files.get(ino)) is None:
-            if not (modes.is_eager and (file.may_commit_later or (not file.size_bytes and self.may_rewrite(file)))):
+            if not (settings.is_eager and (file.may_commit_later or (not file.size_bytes and self.may_rewrite(file)))):
                 return Close.WAITS  # the leader knows the file, and only a small change of it may be queued
         elif not (new.request.parent in writes or new.is_claimed):
             return Close.WAITS  # others could look its name up first
@@ -191,7 +189,7 @@ class FileChanges:
         creates it with all that was written.
         """
         new, files = self._queue.files.get(ino), self._core.files
-        if not self._modes.takes_steps or self._view.to_change(ino) is None:
+        if not self._settings.takes_steps or self._view.to_change(ino) is None:
             return False
         if (file := files.peek(ino)) is None:
             return ino in files.unopened
@@ -215,7 +213,7 @@ class FileChanges:
     def _complete(self, new: FileRecord, file: FileData) -> bool:
         """Replace the record of a closed, pending file by a step, if it can be one and no change has followed it."""
         content, queue = new.closed, self._queue
-        if not self._modes.is_eager or content.data is None or content.hole_end_bytes or new.was_sent:
+        if not self._settings.is_eager or content.data is None or content.hole_end_bytes or new.was_sent:
             return False
         if not (queue.may_amend(new) and new.state is CLOSED and new.ino in self._cache.writes):
             return False
@@ -237,7 +235,7 @@ class FileChanges:
         may be refused and repeated.
         """
         cache, session, given = self._cache, self._session, request.attributes
-        if not (self._modes.takes_steps and session.takes_steps and self._entries.has_room):
+        if not (self._settings.takes_steps and session.takes_steps and self._entries.has_room):
             return None
         if not self._queue.has_room_for_files:
             return None
@@ -275,7 +273,7 @@ class FileChanges:
     def _base_of(self, file: FileData) -> m.Inode | None:
         """Return the inode to which a step would apply the file's changes; None if they need a command of their own."""
         session, known = self._session, file.committed_inode
-        if not self._modes.is_eager or known.storage is not m.Storage.INLINE or file.ino in self._queue.files:
+        if not self._settings.is_eager or known.storage is not m.Storage.INLINE or file.ino in self._queue.files:
             return None
         if not (file.kept and self._queue.has_room_for_files) or file.ino in self._closes.inodes:
             return None

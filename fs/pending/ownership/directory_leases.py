@@ -24,7 +24,6 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LEASED_ENTRIES_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending.modes import Modes
 from shoalfs.fs.pending.queue.change_queue import ChangeQueue
 from shoalfs.fs.pending.queue.commits import Commits
 from shoalfs.mds import messages as m
@@ -67,10 +66,11 @@ class DirectoryLeases:
         commits: Commits,
         on_page: OnPage,
         on_leased: Callable[[InodeId, bool], None],
-        modes: Modes,
     ) -> None:
-        self.takes_steps = modes.takes_steps  # other changes of names than creates may return before their commit
-        self.is_eager = modes.is_eager
+        self.takes_steps = (
+            core.settings.takes_steps
+        )  # other changes of names than creates may return before their commit
+        self.is_eager = core.settings.is_eager
         self._records = core.records
         self.on_page = on_page
         self._session = core.session

@@ -21,6 +21,7 @@ from shoalfs.client.no_kernel import NoKernel
 from shoalfs.client.paths import Walker
 from shoalfs.client.session_watch import SessionWatch
 from shoalfs.fs.base import memory
+from shoalfs.fs.base.settings import MountSettings
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.upload_chunks import UploadChunks
 from shoalfs.fs.data.file_table import FileTable
@@ -33,11 +34,12 @@ from shoalfs.fs.vfs.file_locks import Locks
 from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.last_commit import STALLED, commit_until_stalled
 from shoalfs.fs.vfs.meters import Meter, Meters
-from shoalfs.fs.vfs.parts import PartOptions, Parts
+from shoalfs.fs.vfs.parts import Parts
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.host import mountinfo
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS
+from shoalfs.process.config import MountTable
 
 log = logging.getLogger("shoal.client")
 
@@ -106,10 +108,10 @@ async def share(
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         limits = memory.Budget(budget.dirty_bytes, budget.cache_bytes)
-        options = PartOptions(limits, committed_close=True, notes_reads=True, has_page_cache=False)
+        settings = MountSettings(MountTable(close="commit", names="durable"), limits, has_kernel=False)
         engine = ReadEngine(session, chunks, limits, has_page_cache=False)
         uploads = UploadChunks(chunks, engine.cache) if syncs_early else None
-        return Parts(session, uploads or chunks, handles, NoKernel(), options, engine=engine)
+        return Parts(session, uploads or chunks, handles, NoKernel(), settings, engine=engine)
 
     with own_file(places) if places else nullcontext() as place:
         start = SessionStart(start_ms, previous=place or NoPreviousSession())

@@ -30,7 +30,7 @@ class NoEngine:
 
     @classmethod
     def of_parts(cls, session, options) -> "NoEngine":
-        return cls(session, options.budget.cache_bytes, has_page_cache=options.has_page_cache)
+        return cls(session, options.budget.cache_bytes, has_page_cache=options.has_kernel)
 
     async def read(self, spans, *, is_ahead=False):
         return [None] * len(spans)

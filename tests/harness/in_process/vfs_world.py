@@ -11,6 +11,7 @@ import trio
 from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.no_engine import NoEngine
 from harness.in_process.node_options import node_options
+from harness.in_process.settings import settings_of
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import SESSION_TTL_MS
@@ -21,7 +22,7 @@ from shoalfs.client.no_kernel import NoKernel
 from shoalfs.fs.base.interfaces import Chunks, ThreadState
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Cluster, connect
-from shoalfs.fs.vfs.parts import PartOptions, Parts
+from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds.client.session import MdsClient, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS, ClusterMap, TargetState
 from shoalfs.mds.server import MdsOptions
@@ -170,7 +171,7 @@ class World:
             ordered_close = self.is_ordered
         compiled = CompiledPart()
         handles = OpenHandles(native=compiled)
-        options = PartOptions(
+        options = settings_of(
             durable_close=durable_close,
             ordered_names=bool(ordered_names or ordered_close),
             ordered_close=bool(ordered_close),

@@ -20,11 +20,12 @@ from harness.native.compiled_part import CompiledPart
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.client.no_kernel import NoKernel
+from shoalfs.fs.base.settings import MountSettings
 from shoalfs.fs.handover.requests import RESENT
 from shoalfs.fs.handover.succession import Inheritance, Memory, Mounted, Succession
 from shoalfs.fs.vfs.connection import Dispatcher
 from shoalfs.fs.vfs.mapped_pages import MappedPages
-from shoalfs.fs.vfs.parts import PartOptions, Parts
+from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds.client.session import NoPreviousSession, SessionStart
 from sim.broken import Broken
 from sim.leases.lease_group import ADDRESSES
@@ -142,7 +143,7 @@ class Process:
 class HeldMount:
     """``deadly``: the points at which processes are killed at present. ``activity``: what the program is doing."""
 
-    def __init__(self, world, options: PartOptions) -> None:
+    def __init__(self, world, options: MountSettings) -> None:
         self.fabric, self.servers, self.options = world.fabric, world.servers, options
         self.chance = random.Random(world.chance.random())
         self.counts: Counter[str] = world.counts

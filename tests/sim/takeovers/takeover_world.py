@@ -24,10 +24,10 @@ from unittest import mock
 import trio
 
 from harness.in_process.metadata import bounded
+from harness.in_process.settings import settings_of
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import SESSION_TTL_MS
-from shoalfs.fs.vfs.parts import PartOptions
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import BackgroundPlan
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -307,7 +307,7 @@ class TakeoverWorld(World):
 
     async def work(self, calls: int) -> None:
         ordered = {"ordered_names": self.is_ordered, "ordered_close": self.is_ordered}
-        self.held = HeldMount(self, PartOptions(clock=trio.current_time, **ordered))
+        self.held = HeldMount(self, settings_of(clock=trio.current_time, **ordered))
         self.other = MappingMount(self, 0)
         async with self.running():
             await self._run(program := Program(self), calls)

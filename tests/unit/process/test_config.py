@@ -227,7 +227,7 @@ def test_what_is_rendered_reads_back(tmp_path):
 def test_how_copies_are_sent_is_an_option_of_the_mount():
     assert load(None, {}).mount.replication == "fanout"
     chosen = load(None, parse_options("replication=chain"))
-    assert mount_options(chosen, "/mnt").of_parts.replication == "chain"
+    assert mount_options(chosen, "/mnt").settings.table.replication == "chain"
     with pytest.raises(UserError, match="replication"):
         load(None, parse_options("replication=ring"))
 

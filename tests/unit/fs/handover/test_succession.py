@@ -12,6 +12,7 @@ import trio
 import trio.testing
 
 from harness.in_process.no_engine import NoEngine
+from harness.in_process.settings import settings_of
 from harness.in_process.vfs_world import MDS, Inside, Kernel, world
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.errors import PosixError, SessionGone
@@ -25,7 +26,7 @@ from shoalfs.fs.pending.closing import closed_files
 from shoalfs.fs.pending.queue import queue_sender
 from shoalfs.fs.pending.queue.change_queue import ChangeQueue
 from shoalfs.fs.vfs.connection import Cluster, connect
-from shoalfs.fs.vfs.parts import PartOptions, Parts
+from shoalfs.fs.vfs.parts import Parts
 from shoalfs.host.mount_attributes import WRITTEN
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
@@ -33,7 +34,7 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.vfs.test_replies_in_part import NEW, OLD, RECORD, make_ragged, small_commands  # noqa: F401 - a fixture
 
-COMMIT, ORDERED = PartOptions(creates_locally=False), PartOptions(ordered_names=True, ordered_close=True)
+COMMIT, ORDERED = settings_of(is_held=True), settings_of(ordered_names=True, ordered_close=True)
 
 
 @pytest.fixture

@@ -284,7 +284,7 @@ async def test_a_close_beyond_the_bound_waits_for_room_and_not_for_its_own_commi
 
 async def test_with_durable_closes_each_waits(cluster, nothing_by_itself):
     async with alone(cluster) as (one, directory):
-        vars(one.pending._modes)["durable_close"] = True
+        vars(one.parts.core.settings)["durable_close"] = True
         ino = await one.write_file(b"f", b"data", directory)
         assert ino not in one.new_files
 
