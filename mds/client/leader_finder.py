@@ -151,6 +151,10 @@ class LeaderFinder:
                 await trio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - spreads retries, no secret
             asked_at = trio.current_time()
 
+    async def ask(self, method: Method[Q, A], request: Q) -> A:
+        """As :meth:`call`, for a reply without a payload."""
+        return (await self.call(method, request)).body
+
     async def reconnect_after_cuts(self) -> None:
         """Replace connections that a cut of the network has left hanging, until cancelled.
 

@@ -12,6 +12,7 @@ import shutil
 import stat
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -35,6 +36,7 @@ from shoalfs.client.write_many import write_many
 from shoalfs.fs.vfs.removals import Process, new_process
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
+from shoalfs.mds.client.tree_walk import TreeWalk
 
 _ACCESS: Final = {
     os.O_RDONLY: permission.READ,
@@ -119,34 +121,23 @@ class AsyncClient:
     ) -> AsyncGenerator[Sequence[tuple[bytes, Status]], None]:
         """As :meth:`scan`, many at a time. ``caches`` False: quicker, if few of the files will be used."""
         with os_errors(path):
-            directory = await self.shared.walker.inode(self.user, path)
-            request = m.ReadDir(self.user, directory.ino, 0, READDIR_ENTRIES_MAX, is_uncached=not caches)
-            while True:
-                page = await _page(self, request)
-                attributes, found = self._vfs.attributes, [(entry.name, entry.inode) for entry in page.entries]
-                changing = set(page.unleased)  # another client may have written to these
+            for page in (walk := await _walk_of(self, path, caches=caches)):
+                listing = await walk.read(page)
+                attributes, found = self._vfs.attributes, [(entry.name, entry.inode) for entry in listing.entries]
+                changing = set(listing.unleased)  # another client may have written to these
                 outdated = changing | attributes.changed_here([inode.ino for _, inode in found])
-                for at, entry in enumerate(page.entries if outdated else ()):
+                for at, entry in enumerate(listing.entries if outdated else ()):
                     if (inode := entry.inode).ino in outdated:
                         if inode.ino in changing and not entry.damaged:
                             inode = await attributes.getattr(inode.ino)
                         found[at] = entry.name, attributes.view(inode)
                 yield found
-                if page.eof or not page.entries:
-                    return
-                request = request.after(page)
 
     async def scan_names(self, path: Path = "/") -> AsyncGenerator[list[tuple[bytes, int]], None]:
         """As :meth:`scan`, but only names with their modes, many at a time: quicker for huge directories."""
         with os_errors(path):
-            directory = await self.shared.walker.inode(self.user, path)
-            request = m.ReadDir(self.user, directory.ino, 0, READDIR_ENTRIES_MAX)
-            while True:
-                page = await _page(self, request)
-                yield [(entry.name, entry.inode.mode) for entry in page.entries]
-                if page.eof or not page.entries:
-                    return
-                request = request.after(page)
+            for page in (walk := await _walk_of(self, path, caches=True)):
+                yield [(entry.name, entry.inode.mode) for entry in (await walk.read(page)).entries]
 
     async def walk(self, path: Path = "/") -> AsyncGenerator[tuple[bytes, list[Entry]], None]:
         """Every directory below ``path`` with its entries, from the top; symlinks are not followed. Directories that
@@ -485,6 +476,12 @@ def rooted(files: AsyncClient, ino: int) -> AsyncClient:
     walker = copy.copy(files.shared.walker)
     walker.root = InodeId(ino)
     return AsyncClient(dataclasses.replace(files.shared, walker=walker), files.user, files.umask)
+
+
+async def _walk_of(client: AsyncClient, path: Path, *, caches: bool) -> TreeWalk[Path]:
+    directory = await client.shared.walker.inode(client.user, path)
+    first = m.ReadDir(client.user, directory.ino, 0, READDIR_ENTRIES_MAX, is_uncached=not caches)
+    return TreeWalk(partial(_page, client), first, path)
 
 
 @metered()

@@ -29,6 +29,7 @@ from shoalfs.fs.vfs.removals import Process, new_process
 from shoalfs.host import mountinfo
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
+from shoalfs.mds.client.tree_walk import Page, TreeWalk, is_last
 
 _DIRECTORIES_AT_A_TIME: Final = 8
 _NAMES_AT_A_TIME: Final = 100_000  # of a listing through a mount
@@ -113,7 +114,6 @@ class _Directory:
     name: bytes
     path: bytes
     inode: m.Inode
-    next_page: m.ReadDir
     unfinished: int = 1  # its own listing, and its subdirectories
     stays: bool = False  # a name in it does
 
@@ -125,38 +125,31 @@ class _Removal:
         self._shared, self._who = client.shared, client.user
         self._report = report
         self._removals = client.shared.vfs.removals
-        self._to_list: list[_Directory] = []  # the deepest last, which bounds it by the tree's depth
 
     async def run(self, parent: m.Inode, name: bytes, inode: m.Inode) -> None:
-        above = self._found(None, b"", b"", parent)
+        above = _Directory(None, b"", b"", parent)
         if not inode.is_dir:
             await self._remove(above, name, b"", inode)
             return
-        self._to_list.append(self._found(above, name, b"", inode))
-        while some := self._to_list[-_DIRECTORIES_AT_A_TIME:]:
-            del self._to_list[-len(some) :]
-            await do_each(self._remove_page, some)
+        first = m.ReadDir(self._who, inode.ino, 0, READDIR_ENTRIES_MAX, is_uncached=True)
+        walk = TreeWalk(self._shared.metadata.readdir, first, _Directory(above, name, b"", inode))
+        for pages in walk.batches(_DIRECTORIES_AT_A_TIME):
+            await do_each(partial(self._remove_page, walk), pages)
 
-    def _found(self, above: _Directory | None, name: bytes, path: bytes, inode: m.Inode) -> _Directory:
-        listing = m.ReadDir(self._who, inode.ino, 0, READDIR_ENTRIES_MAX, is_uncached=True)
-        return _Directory(above, name, path, inode, listing)
-
-    async def _remove_page(self, directory: _Directory) -> None:
+    async def _remove_page(self, walk: TreeWalk[_Directory], page: Page[_Directory]) -> None:
+        directory = page.directory
         self._removals.listed(directory.inode.ino)
         try:
-            page = await self._shared.metadata.readdir(directory.next_page)
+            listing = await walk.read(page)
         except PosixError as error:
             await self._finish(directory, error)
             return
-        if page.entries and not page.eof:
-            directory.next_page = directory.next_page.after(page)
-            directory.unfinished += 1
-            self._to_list.append(directory)
+        directory.unfinished += not is_last(listing)
         files = []
-        for entry in page.entries:
+        for entry in listing.entries:
             if entry.inode.is_dir:
                 path = os.path.join(directory.path, entry.name)
-                self._to_list.append(self._found(directory, entry.name, path, entry.inode))
+                walk.add(entry.inode.ino, _Directory(directory, entry.name, path, entry.inode))
                 directory.unfinished += 1
             else:
                 files.append(entry)

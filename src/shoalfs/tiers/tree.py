@@ -16,6 +16,7 @@ from shoalfs.client.find_many import AT_A_TIME
 from shoalfs.client.paths import ResolvedPath
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.mds.client import permission
+from shoalfs.mds.client.tree_walk import TreeWalk
 from shoalfs.mds.messages import Inode, ReadDir
 
 FoundFile: TypeAlias = tuple[bytes, Inode, Inode]
@@ -45,30 +46,26 @@ async def files_below(
         top = await walker.inode(client.user, path)
         if top.is_file:
             yield path, top, await walker.inode(client.user, os.path.dirname(path))
-
-    def first_page(directory: Inode) -> ReadDir:
-        return ReadDir(client.user, directory.ino, 0, READDIR_ENTRIES_MAX)
-
-    left = [(path, top, first_page(top))] if top.is_dir else []
-    while left:
-        above, directory, request = left.pop()
-        if listed is not None and not request.cookie:
+    if not top.is_dir:
+        return
+    walk = TreeWalk(client.shared.metadata.readdir, ReadDir(client.user, top.ino, 0, READDIR_ENTRIES_MAX), (path, top))
+    for page in walk:
+        above, directory = page.directory
+        if listed is not None and not page.request.cookie:
             if directory.ino in listed:
                 continue
             listed.add(directory.ino)
         try:
             with os_errors(above):
                 permission.check(client.user, directory, permission.EXECUTE)
-                page = await client.shared.metadata.readdir(request)
+                listing = await walk.read(page)
         except OSError as error:
             if error.errno != errno.ESTALE:
                 raise
             continue
-        if not page.eof:
-            left.append((above, directory, request.after(page)))
-        for entry in page.entries:
+        for entry in listing.entries:
             if entry.inode.is_dir:
-                left.append((os.path.join(above, entry.name), entry.inode, first_page(entry.inode)))
+                walk.add(entry.inode.ino, (os.path.join(above, entry.name), entry.inode))
             elif entry.inode.is_file:
                 yield os.path.join(above, entry.name), entry.inode, directory
             elif entry.inode.is_symlink:

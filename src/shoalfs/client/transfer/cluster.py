@@ -38,6 +38,7 @@ from shoalfs.client.transfer.entries import (
 from shoalfs.client.transfer.rights import attribute_changes
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
+from shoalfs.mds.client.tree_walk import Page, TreeWalk
 
 
 class _Listing(NamedTuple):
@@ -45,8 +46,6 @@ class _Listing(NamedTuple):
 
     path: bytes
     inos: tuple[InodeId, ...]
-    cookie: int = 0
-    end_cookie: int = 0
 
 
 class ClusterTree(Filesystem):
@@ -82,10 +81,8 @@ class ClusterTree(Filesystem):
 
     async def listing(self, path: bytes) -> list[Entry]:
         with os_errors(path):
-            left, found = [_Listing(path, ((await self._find(path)).ino,))], []
-            while left:
-                found += await self._list(left, lambda _: False, left.pop())
-        return found
+            walk = await self._walk(path)
+            return [entry for page in walk for entry in await self._list(walk, lambda _: False, page)]
 
     @metered()
     async def get_xattr(self, path: bytes, name: bytes) -> bytes:
@@ -108,22 +105,23 @@ class ClusterTree(Filesystem):
 
     async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
         with os_errors(self._top):
-            left = [_Listing(b"", (*self._avoided, (await self._find(b"")).ino))]
-        while left:
-            places = [left.pop() for _ in range(min(len(left), 8))]
-            for (path, *_), page in zip(places, await try_each(partial(self._list, left, wanted), places), strict=True):
+            walk = await self._walk(b"", self._avoided)
+        for places in walk.batches(8):
+            pages = await try_each(partial(self._list, walk, wanted), places)
+            for ((path, _), _), page in zip(places, pages, strict=True):
                 if isinstance(page, OSError) and not path:
                     raise OSError(page.errno, page.strerror, self._top)
                 yield [Entry(path, stat.S_IFDIR, problem=str(page.strerror))] if isinstance(page, OSError) else page
 
+    async def _walk(self, path: bytes, avoided: tuple[InodeId, ...] = ()) -> TreeWalk[_Listing]:
+        ino = (await self._find(path)).ino
+        first = m.ReadDir(self._who, ino, 0, PAGE_ENTRIES)
+        return TreeWalk(self._client.shared.metadata.readdir, first, _Listing(path, (*avoided, ino)))
+
     @metered()
-    async def _list(self, left: list[_Listing], wanted: Wanted, place: _Listing) -> list[Entry]:
-        """One page of a directory. Its next page and its subdirectories are added to ``left``."""
-        path, inos, cookie, end_cookie = place
-        request = m.ReadDir(self._who, inos[-1], cookie, PAGE_ENTRIES, end_cookie=end_cookie)
-        listing = await self._client.shared.metadata.readdir(request)
-        if listing.entries and not listing.eof:
-            left.append(_Listing(path, inos, listing.entries[-1].cookie, listing.end_cookie))
+    async def _list(self, walk: TreeWalk[_Listing], wanted: Wanted, place: Page[_Listing]) -> list[Entry]:
+        """One page of a directory. Its wanted subdirectories are added to the walk."""
+        (path, inos), listing = place.directory, await walk.read(place)
         page, more, numbers = [], [], {}
         for found in listing.entries:
             page.append(entry := Entry(os.path.join(path, found.name), 0))
@@ -150,7 +148,7 @@ class ClusterTree(Filesystem):
                 if numbers[entry.path] in inos:
                     entry.problem = LOOP
                 else:
-                    left.append(_Listing(entry.path, (*inos, numbers[entry.path])))
+                    walk.add(numbers[entry.path], _Listing(entry.path, (*inos, numbers[entry.path])))
         return page
 
     @metered()

@@ -4,12 +4,14 @@ import os
 import stat
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.client.tree_walk import TreeWalk
 from shoalfs.mds.messages.insight import LIST_USAGE, ListUsage
 
 
@@ -108,15 +110,10 @@ class ClusterTree:
                 return
 
     async def entries(self, directory: Place) -> AsyncIterator[Entry]:
-        cookie = 0
-        while True:
-            request = m.ReadDir(m.ROOT_CREDENTIALS, InodeId(directory.ino), cookie, READDIR_ENTRIES_MAX)
-            page = (await self._leader.call(m.READDIR, request)).body
-            for entry in page.entries:
+        first = m.ReadDir(m.ROOT_CREDENTIALS, InodeId(directory.ino), 0, READDIR_ENTRIES_MAX)
+        for page in (walk := TreeWalk(partial(self._leader.ask, m.READDIR), first, directory)):
+            for entry in (await walk.read(page)).entries:
                 yield _of_inode(os.path.join(directory.path, os.fsdecode(entry.name)), entry.inode)
-            if page.eof or not page.entries:
-                return
-            cookie = page.entries[-1].cookie
 
 
 def _of_inode(path: str, inode: m.Inode) -> Entry:
