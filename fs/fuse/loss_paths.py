@@ -8,7 +8,6 @@ import errno
 import logging
 import os
 import stat
-from collections import defaultdict
 from collections.abc import Collection
 from typing import Final
 
@@ -22,7 +21,7 @@ from shoalfs.fs.base.loss_fence import ANY_USER
 from shoalfs.fs.base.loss_list import Loss, LossList, Place
 from shoalfs.fs.meta.core import Core
 from shoalfs.mds import messages as m
-from shoalfs.mds.client.inode_path import find_names
+from shoalfs.mds.client.inode_path import find_links, stored_inode, stored_names
 from shoalfs.process.shared_timer import next_period
 
 log = logging.getLogger("shoal.fs.losses")
@@ -102,7 +101,7 @@ def _closed_directory(ino: InodeId) -> m.Inode:
 
 
 class _Search:
-    """Goes up from some inodes, a level at a time. ``linked``: the files among them that have several names."""
+    """The paths of some inodes. ``linked``: the files among them that have several names."""
 
     def __init__(self, core: Core, top: InodeId, *, may_ask: bool) -> None:
         self._core = core
@@ -113,24 +112,25 @@ class _Search:
         self.linked: set[InodeId] = set()
 
     async def run(self, users: dict[InodeId, int]) -> None:
-        """Find the names of inodes and of the directories above them, a level at a time.
+        """Find the names of inodes and of the directories above them.
 
         ``users`` has each inode with a user who has changed something at or below it.
         """
-        seen = {self._top}
-        for _ in range(_DEPTH_MAX):
-            level, wanted = users.keys() - seen, defaultdict[InodeId, set[InodeId]](set)
-            seen |= level
-            for ino in sorted(level):
-                if (inode := await self._inode(ino)) is not None and inode.nlink and inode.parent not in (0, ino):
-                    wanted[inode.parent].add(ino)
-                    users.setdefault(inode.parent, users[ino])
-                    if inode.nlink > 1 and not inode.is_dir:
-                        self.linked.add(ino)
-            for directory, inos in wanted.items():
-                names = await self._names(directory, inos, users[directory])
-                above = await self._inode(directory) or _closed_directory(directory)
-                self._found |= {ino: Place.found_in(above, names.get(ino, b"#%d" % ino)) for ino in inos}
+        above: dict[InodeId, m.Inode] = {}
+
+        async def inode_of(ino: InodeId) -> m.Inode | None:
+            if (inode := await self._inode(ino)) is not None and inode.nlink > 1 and not inode.is_dir:
+                self.linked.add(ino)
+            return inode
+
+        async def names_in(directory: InodeId, inos: Collection[InodeId]) -> dict[InodeId, bytes]:
+            names = await self._names(directory, inos, users.setdefault(directory, users[min(inos)]))
+            above[directory] = await self._inode(directory) or _closed_directory(directory)
+            return names
+
+        links = await find_links(inode_of, names_in, users.keys(), self._top, _DEPTH_MAX)
+        self._found = {ino: Place.found_in(above[directory], name) for ino, (directory, name) in links.items()}
+        self.linked &= links.keys()
 
     def paths(self) -> dict[InodeId, Place]:
         """Return the paths of all inodes whose directory was found."""
@@ -150,7 +150,7 @@ class _Search:
         if not self._may_ask:
             return None if (file := self._core.files.peek(ino)) is None else file.committed_inode
         try:
-            self._asked[ino] = (await self._core.session.ask(m.GETATTR, m.GetAttr(ino, is_as_stored=True))).inode
+            self._asked[ino] = await stored_inode(self._core.session.ask, ino)
         except ShoalError as error:
             log.warning("inode %d, at or below which changes were lost: cannot find its path: %s", ino, error)
             return None
@@ -168,9 +168,9 @@ class _Search:
     async def _listed(self, directory: InodeId, inos: Collection[InodeId], uid: int) -> dict[InodeId, bytes]:
         ask = self._core.session.ask
         try:
-            return await find_names(ask, m.ROOT_CREDENTIALS, directory, inos, ENTRIES_MAX)
+            return await stored_names(ask, m.ROOT_CREDENTIALS, directory, inos, ENTRIES_MAX)
         except PosixError as error:
             if error.errno != errno.EACCES or uid == ANY_USER or (inode := await self._inode(directory)) is None:
                 raise
         # This machine's root has no rights there, but the user has worked there.
-        return await find_names(ask, m.Credentials(uid, inode.gid), directory, inos, ENTRIES_MAX)
+        return await stored_names(ask, m.Credentials(uid, inode.gid), directory, inos, ENTRIES_MAX)

@@ -17,7 +17,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.loss_list import Place
 from shoalfs.fs.base.profile import Contended
 from shoalfs.mds import messages as m
-from shoalfs.mds.client.inode_path import Ask, find_path
+from shoalfs.mds.client.inode_path import Ask, find_path, stored_inode
 from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
 
 log: Final = logging.getLogger("shoal.fs.profile")
@@ -41,7 +41,7 @@ async def ask_about(
             counts = {one.ino: one for one in (await ask(GET_CONTENTION, request)).items} if inos else {}
             for ino in (*counts, *(ino for ino in request.inos if ino in unnamed and ino not in counts)):
                 with _unless_out_of_reach():
-                    inode = (await ask(m.GETATTR, m.GetAttr(ino, is_as_stored=True))).inode
+                    inode = await stored_inode(ask, ino)
                     if (one := counts.get(ino)) is not None:
                         found[ino] = Contended(inode.is_dir, one.recalls, one.waits, one.waited_ms)
                     may_name = ino in unnamed and (is_owner or inode.is_dir or inode.nlink == 1)
@@ -65,7 +65,7 @@ async def paths_seen_by(
 
     async def inode_of(ino: InodeId) -> m.Inode:
         if ino not in asked:
-            asked[ino] = cached(ino) or (await ask(m.GETATTR, m.GetAttr(ino, is_as_stored=True))).inode
+            asked[ino] = cached(ino) or await stored_inode(ask, ino)
         return asked[ino]
 
     try:

@@ -12,6 +12,7 @@ from shoalfs.base.limits import LISTING_BYTES_MAX
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds.check import kept
 from shoalfs.mds.check.findings import TICK_ROWS, Findings
+from shoalfs.mds.client.inode_path import Links, path_in
 from shoalfs.mds.messages import FoundPaths, Inode
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
@@ -19,21 +20,18 @@ from shoalfs.mds.store.txn import ReadTxn
 _DEPTH_MAX: Final = 4096
 _ROW_BYTES: Final = 16  # of a path in a page, at most, besides its characters
 
-Names = dict[InodeId, tuple[InodeId, bytes]]
-"""The directory and the name; for a file with several names, the first."""
-
 
 def find(txn: ReadTxn, inos: Sequence[InodeId]) -> Iterator[FoundPaths | None]:
     """Paths of these inodes, page by page; None: there is no page yet. An inode without a name, or with names below
     damaged records only, has no path."""
-    names: Names = {}
+    names: Links = {}
     yield from _read_names(txn, set(inos), names)
     above = {directory for parent, _ in names.values() for directory in _way_up(txn, parent)}
     yield from _read_names(txn, above - names.keys(), names)
     page: list[tuple[InodeId, bytes]] = []
     size_bytes = 0
     for number, ino in enumerate(inos, 1):
-        path = (yield from kept.path_of(txn, ino)) if is_shown(ino) else _path(ino, names)
+        path = (yield from kept.path_of(txn, ino)) if is_shown(ino) else path_in(names, ino)
         if path is not None:
             size_bytes += len(path) + _ROW_BYTES
             if size_bytes > LISTING_BYTES_MAX and page:
@@ -45,7 +43,7 @@ def find(txn: ReadTxn, inos: Sequence[InodeId]) -> Iterator[FoundPaths | None]:
     yield FoundPaths(tuple(page), True)
 
 
-def _read_names(txn: ReadTxn, wanted: set[InodeId], names: Names) -> Generator[None, None, None]:
+def _read_names(txn: ReadTxn, wanted: set[InodeId], names: Links) -> Generator[None, None, None]:
     damage = Findings()
     for number, (key, value) in enumerate(damage.rows(txn, *keys.all_of(b"D")), 1):
         entry = damage.decoded(records.DENTRY, key, value, InodeId(0))
@@ -65,13 +63,3 @@ def _way_up(txn: ReadTxn, directory: InodeId) -> set[InodeId]:
             break
         directory = inode.parent
     return seen
-
-
-def _path(ino: InodeId, names: Names) -> bytes | None:
-    parts: list[bytes] = []
-    while ino != ROOT_INODE:
-        if ino not in names or len(parts) >= _DEPTH_MAX:
-            return None
-        ino, name = names[ino]
-        parts.append(name)
-    return b"/" + b"/".join(reversed(parts))

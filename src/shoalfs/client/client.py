@@ -10,7 +10,7 @@ import errno
 import os
 import shutil
 import stat
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
@@ -36,6 +36,7 @@ from shoalfs.client.write_many import write_many
 from shoalfs.fs.vfs.removals import Process, new_process
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
+from shoalfs.mds.client.inode_path import find_links, find_names, path_in
 from shoalfs.mds.client.tree_walk import TreeWalk
 
 _ACCESS: Final = {
@@ -154,16 +155,19 @@ class AsyncClient:
 
     async def path_of(self, ino: int) -> bytes:
         """The present path of a directory, from the client's root. Raises FileNotFoundError if it was removed."""
+
+        async def names_in(directory: InodeId, inos: Collection[InodeId]) -> dict[InodeId, bytes]:
+            request = m.ReadDir(self.user, directory, 0, READDIR_ENTRIES_MAX)
+            if not (names := await find_names(self.shared.metadata.readdir, request, inos)):
+                raise PosixError(errno.ENOENT)
+            return names
+
         with os_errors():
-            names: list[bytes] = []
-            inode = await self._vfs.attributes.getattr(InodeId(ino))
-            while inode.ino != self.shared.walker.root:
-                if inode.ino == inode.parent or not inode.nlink:
-                    raise PosixError(errno.ENOENT)
-                parent = await self._vfs.attributes.getattr(inode.parent)
-                names.append(await _name_in(self.shared, self.user, parent.ino, inode.ino))
-                inode = parent
-            return b"/" + b"/".join(reversed(names))
+            root = self.shared.walker.root
+            links = await find_links(self._vfs.attributes.getattr, names_in, (InodeId(ino),), root)
+            if (path := path_in(links, InodeId(ino), root)) is None:
+                raise PosixError(errno.ENOENT)
+            return path
 
     @metered()
     async def readlink(self, path: Path) -> bytes:
@@ -495,15 +499,3 @@ def _process_umask() -> int:
     """Read the umask from /proc. os.umask cannot read it without setting it, which would disturb other threads."""
     with open("/proc/self/status", "rb") as status:
         return next(int(line.split()[1], 8) for line in status if line.startswith(b"Umask:"))
-
-
-async def _name_in(shared: Shared, who: m.Credentials, directory: InodeId, ino: InodeId) -> bytes:
-    cookie = 0
-    while True:
-        page = await shared.metadata.readdir(m.ReadDir(who, directory, cookie, READDIR_ENTRIES_MAX))
-        for entry in page.entries:
-            if entry.inode.ino == ino:
-                return entry.name
-        if page.eof or not page.entries:
-            raise PosixError(errno.ENOENT)
-        cookie = page.entries[-1].cookie

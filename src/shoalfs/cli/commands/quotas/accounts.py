@@ -1,20 +1,34 @@
 """Which directory, user or group a command means, and what each is called."""
 
 import enum
+import errno
 import grp
 import os
 import pwd
 import re
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
-from shoalfs.base.errors import UserError
-from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.errors import PosixError, UserError
+from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.host import mountinfo
 from shoalfs.host.connection import Operator
 from shoalfs.host.typed_paths import read_path
-from shoalfs.mds.messages import DEFAULT_ID, GETATTR, READDIR, ROOT_CREDENTIALS, Account, AccountKind, GetAttr, ReadDir
+from shoalfs.mds.client.inode_path import find_links, find_names, path_in
+from shoalfs.mds.messages import (
+    DEFAULT_ID,
+    GETATTR,
+    READDIR,
+    ROOT_CREDENTIALS,
+    Account,
+    AccountKind,
+    GetAttr,
+    Inode,
+    ReadDir,
+)
 
 
 class Order(enum.StrEnum):
@@ -81,37 +95,31 @@ def owner_name(account: Account) -> str:
     return str(account.id)
 
 
-class Names:
-    """Names of accounts. A directory does not know its name, so the directories above it are listed, each once."""
+async def names_of(operator: Operator, accounts: Sequence[Account]) -> dict[Account, str]:
+    """The path of each directory, and :func:`owner_name` of the others. A part of a path that was moved meanwhile is
+    shown by its number, as in /a/#17. A directory that was removed meanwhile is left out. Raises ShoalError."""
 
-    def __init__(self, operator: Operator) -> None:
-        self._leader = operator.leader
-        self._subdirectories: dict[InodeId, dict[InodeId, bytes]] = {}
+    async def inode_of(ino: InodeId) -> Inode | None:
+        with _unless_removed():
+            return (await operator.leader.ask(GETATTR, GetAttr(ino))).inode
+        return None
 
-    async def of(self, account: Account) -> str:
-        """The path, or the name that this machine has for the user or group, or its number. Raises ShoalError."""
-        if account.kind is AccountKind.DIRECTORY:
-            return os.fsdecode(await self._path(InodeId(account.id)))
-        return owner_name(account)
+    async def names_in(directory: InodeId, inos: Collection[InodeId]) -> dict[InodeId, bytes]:
+        with _unless_removed():
+            request = ReadDir(ROOT_CREDENTIALS, directory, 0, READDIR_ENTRIES_MAX)
+            return await find_names(partial(operator.leader.ask, READDIR), request, inos)
+        return {}
 
-    async def _path(self, ino: InodeId) -> bytes:
-        """A part that was moved meanwhile is shown by its number, as in /a/#17."""
-        parts: dict[InodeId, bytes] = {}
-        while ino != ROOT_INODE and ino not in parts:
-            parent = (await self._leader.call(GETATTR, GetAttr(ino))).body.inode.parent
-            if parent not in self._subdirectories:
-                self._subdirectories[parent] = await self._listed(parent)
-            parts[ino] = self._subdirectories[parent].get(ino, b"#%d" % ino)
-            ino = parent
-        return b"/" + b"/".join(reversed(parts.values()))
+    directories = {InodeId(one.id): one for one in accounts if one.kind is AccountKind.DIRECTORY}
+    links = await find_links(inode_of, names_in, directories)
+    names = {one: owner_name(one) for one in accounts if one.kind is not AccountKind.DIRECTORY}
+    return names | {one: os.fsdecode(path) for ino, one in directories.items() if (path := path_in(links, ino))}
 
-    async def _listed(self, directory: InodeId) -> dict[InodeId, bytes]:
-        found: dict[InodeId, bytes] = {}
-        cookie = 0
-        while True:
-            request = ReadDir(ROOT_CREDENTIALS, directory, cookie, READDIR_ENTRIES_MAX)
-            page = (await self._leader.call(READDIR, request)).body
-            found |= {entry.inode.ino: entry.name for entry in page.entries if entry.inode.is_dir}
-            if page.eof or not page.entries:
-                return found
-            cookie = page.entries[-1].cookie
+
+@contextmanager
+def _unless_removed() -> Iterator[None]:
+    try:
+        yield
+    except PosixError as error:
+        if error.errno != errno.ESTALE:
+            raise

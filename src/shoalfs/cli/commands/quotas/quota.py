@@ -13,7 +13,7 @@ from shoalfs.base.errors import PosixError, UnknownMethod, UserError
 from shoalfs.base.versions import DEFAULT_QUOTAS
 from shoalfs.cli import readable
 from shoalfs.cli.commands.quotas import typed_limits
-from shoalfs.cli.commands.quotas.accounts import Names, Order, Subject, choose, owner_name
+from shoalfs.cli.commands.quotas.accounts import Order, Subject, choose, names_of, owner_name
 from shoalfs.cli.commands.quotas.owners import Ranking
 from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
@@ -266,14 +266,12 @@ def _ask_mount(subject: Subject, refusal: Exception) -> AccountStatus:
 
 async def fetch(operator: Operator) -> list[dict[str, Any]]:
     """All quotas, by kind and name."""
-    names, rows = Names(operator), []
-    async for status in QuotaClient(operator.leader).all():
-        try:
-            rows.append((status.account.kind, as_json(await names.of(status.account), status, time.time_ns())))
-        except PosixError as error:
-            if error.errno != errno.ESTALE:  # otherwise the directory was removed meanwhile, and its quota with it
-                raise
-    return [row for _, row in sorted(rows, key=lambda one: (one[0], one[1]["name"]))]
+    quotas = {status.account: status async for status in QuotaClient(operator.leader).all()}
+    names = await names_of(operator, [*quotas])
+    return [
+        as_json(names[one], quotas[one], time.time_ns())
+        for one in sorted(names, key=lambda one: (one.kind, names[one]))
+    ]
 
 
 def as_json(name: str, status: AccountStatus, now_ns: int) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from shoalfs.base.errors import NotAllowed, PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import MIB
 from shoalfs.cli import readable
-from shoalfs.cli.commands.quotas.accounts import Names, Subject, at_path
+from shoalfs.cli.commands.quotas.accounts import Subject, at_path, names_of
 from shoalfs.cli.options import ClusterOptions, YesOption, confirm, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.host import typed_paths
@@ -115,7 +115,7 @@ def _ask(
                 return as_json(None, await quotas.get(status.account))
             ino = inode.parent
         top = Account(AccountKind.DIRECTORY, ino)
-        return as_json(await Names(operator).of(top), await quotas.get(top))
+        return as_json((await names_of(operator, [top])).get(top), await quotas.get(top))
 
     return call(reach, asked)
 

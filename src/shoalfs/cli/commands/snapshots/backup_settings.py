@@ -1,6 +1,5 @@
 """What a backup has besides the files: quotas, and the attributes of its top directory, which restic leaves out."""
 
-import errno
 import os
 import stat
 from typing import Final
@@ -8,7 +7,7 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.errors import PosixError, ShoalError
-from shoalfs.cli.commands.quotas.accounts import Names
+from shoalfs.cli.commands.quotas.accounts import names_of
 from shoalfs.cli.commands.snapshots.backup_survey import Survey
 from shoalfs.client.transfer.entries import Entry, is_copied
 from shoalfs.client.transfer.local import LocalTree
@@ -58,20 +57,15 @@ async def quotas_below(operator: Operator, directory: bytes) -> list[SavedQuota]
 
     Raises ShoalError.
     """
-    names, found, prefix = Names(operator), [], directory.rstrip(b"/") + b"/"
-    async for status in QuotaClient(operator.leader).all():
+    found, prefix = [], directory.rstrip(b"/") + b"/"
+    quotas = [status async for status in QuotaClient(operator.leader).all()]
+    names = await names_of(operator, [one.account for one in quotas if one.account.kind is AccountKind.DIRECTORY])
+    for status in quotas:
         assert status.quota is not None
         account, limits = status.account, msgspec.structs.asdict(status.quota.limits)
         if account.kind is not AccountKind.DIRECTORY:
             found += [SavedQuota(account.kind, limits, id=account.id)] if directory == b"/" else []
-            continue
-        try:
-            path = os.fsencode(await names.of(account)).rstrip(b"/") + b"/"
-        except PosixError as error:
-            if error.errno != errno.ESTALE:  # otherwise it was removed meanwhile
-                raise
-            continue
-        if path.startswith(prefix):
+        elif account in names and (path := os.fsencode(names[account]).rstrip(b"/") + b"/").startswith(prefix):
             found.append(SavedQuota(account.kind, limits, path[len(prefix) :], 0, status.quota.evict_above_bytes))
     return found
 
