@@ -60,7 +60,7 @@ class MounterService(Protocol):
 class Mounter:
     def __init__(self, where: cluster.Cluster) -> None:
         self._cluster = where
-        self._state = StateDir(where.state)
+        self._state = StateDir(where.choice.state)
 
     def routes(self) -> list[server.Route]:
         pairs = ((m.FIND, self.find), (m.MOUNT, self.mount), (m.UNMOUNT, self.unmount))
@@ -118,7 +118,7 @@ class Mounter:
         return last_line or f"shoal mount exited with status {exit_code}"
 
     def _command(self, point: str, options: str) -> list[str]:
-        where = self._cluster
+        where = self._cluster.choice
         command = [sys.executable, "-P", "-m", "shoalfs", "mount", "-d", "--wait", str(_START_S), "-o", options]
         command += ["--config", os.path.abspath(where.config)] if where.config else []
         command += ["--state", self._state.path] if where.state else []

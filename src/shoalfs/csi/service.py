@@ -25,7 +25,7 @@ _POLL_S: Final = 0.5
 def node_of(node_id: str, where: Cluster, mounter: str | None) -> Node:
     """Build the Node service. ``mounter`` is the mounter's socket; without it this process starts the mounts."""
     mounting = Mounter(where) if mounter is None else RemoteMounter(mounter)
-    return Node(node_id, mounting, NodeRecords(StateDir(where.state).at("csi")))
+    return Node(node_id, mounting, NodeRecords(StateDir(where.choice.state).at("csi")))
 
 
 def _identity_routes(name: str) -> list[Route]:

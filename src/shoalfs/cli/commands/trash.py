@@ -176,7 +176,7 @@ def purge(
         raise UserError(
             f"trash purge: {path} is the whole filesystem, as an empty variable leaves it: use --all for that"
         )
-    way = _Way(cluster.locate()) if cluster.is_named else _way(None, None, None, typed)
+    way = _Way(cluster.locate()) if cluster.is_named else _way(cluster, typed)
     if way.mount is not None:
         if query.uid not in (None, os.geteuid()):
             raise UserError(f"trash purge: --user {user}: only operators can purge the files of others")
