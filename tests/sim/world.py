@@ -58,7 +58,7 @@ class Mount:
     async def serving(
         self, handles: OpenHandles, kernel: Kernel, native: CompiledPart | None = None, **chosen: bool
     ) -> AsyncIterator[tuple[Parts, trio.Nursery]]:
-        """Open a session, and run the parts until they are cancelled. ``chosen``: fields of MountSettings."""
+        """Open a session, and run the parts until they are cancelled. ``chosen``: for `settings_of`."""
         options, self.calls = settings_of(clock=trio.current_time, **chosen), self._dispatcher(handles)
 
         def make(session: MdsClient) -> Parts:
