@@ -27,4 +27,5 @@ class PureModules(ForbiddenContract):
         ]
         pure = {module for module in found if says_pure(module)}
         outermost = [module for module in pure if not any(module.startswith(f"{other}.") for other in pure)]
+        assert "shoalfs.mds.ops" in outermost, "the contract would hold for nothing"
         super().__init__(name, session_options, {**contract_options, "source_modules": outermost})
