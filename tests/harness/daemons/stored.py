@@ -2,6 +2,10 @@
 
 Each has a directory of its name with `state.tar.xz`, the state directory of a `shoal up` that was stopped in order, and
 `manifest.json`, what :func:`describe` said of the mount before that.
+
+Those named `killed-...` are as after a power cut: all processes were killed, and each store goes back to a checkpoint
+from before the files were made. Their `replayed.json` is what replayed.py gave with their own release, which was 0.2.0
+for log entry 9 and 0.7.0 for 16.
 """
 
 import hashlib
@@ -9,10 +13,15 @@ import json
 import os
 import stat
 import tarfile
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from harness.waits import until_leased
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.lmdb_store import LmdbStore
 
 COMPAT = Path(__file__).parents[2] / "compat"
 STATE = "state.tar.xz"
@@ -29,8 +38,24 @@ def unpack(release: str, parent: Path) -> dict[str, Any]:
     with tarfile.open(COMPAT / release / STATE) as archive:
         archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # from Python 3.11.4 on
         archive.extractall(parent)
+    if len(nodes := sorted(parent.glob("state/data/mds-*"))) > 1:
+        for node in nodes:
+            _move_members(node / "store", parent / "state")
     manifest: dict[str, Any] = json.loads((COMPAT / release / MANIFEST).read_text())
     return manifest
+
+
+def node_address(state: Path, node: int) -> str:
+    return f"unix:{state}/sock/mds-{node}.sock"
+
+
+def _move_members(path: Path, state: Path) -> None:
+    """The nodes of a group know each other by their sockets, in the directory where the state was made."""
+    with closing(LmdbStore.open(str(path))) as store, store.write() as txn:
+        group = records.MEMBERS.require(txn, keys.MEMBERS)
+        places = [(one, node_address(state, one.node)) for one in group.members]
+        moved = tuple(replace(one, peer_address=address, client_address=address) for one, address in places)
+        records.MEMBERS.store(txn, keys.MEMBERS, replace(group, members=moved))
 
 
 def describe(root: Path) -> dict[str, Any]:
