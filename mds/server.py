@@ -22,7 +22,7 @@ import trio
 from shoalfs.base.errors import DamagedRecord, ShoalError, StorageFailed, UserError
 from shoalfs.base.ids import NodeId, PoolId
 from shoalfs.base.metrics.registry import REGISTRY
-from shoalfs.base.versions import FEATURES, READER_NODES
+from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
 from shoalfs.mds import checkpoints, full_disk, metrics
 from shoalfs.mds.backup.dump_server import DumpServer
 from shoalfs.mds.backup.dump_survey import DumpSurvey
@@ -40,7 +40,7 @@ from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.history_service import HistoryService
 from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leader.state import LeaderState
-from shoalfs.mds.leader.upgrades import Upgrades
+from shoalfs.mds.leader.upgrades import Upgrades, absent_nodes
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import MDS, Command, Pool
 from shoalfs.mds.messages.membership import Member, Members
@@ -68,7 +68,7 @@ from shoalfs.mds.snapshot.join import joined_number
 from shoalfs.mds.snapshot.source import SnapshotSource
 from shoalfs.mds.space.service import SpaceService
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.bounds import bounds_in
+from shoalfs.mds.store.bounds import BOUNDS
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.process.config import Config, MdsTable
 from shoalfs.process.machine_files import MachineFiles
@@ -177,6 +177,7 @@ async def _open_and_serve(directory: Path, options: MdsOptions, carriers: Carrie
         finish(directory)
         store = LmdbStore.open(str(directory / STORE), bytes_max=int(options.table.store_bytes_max))
         files.push(partial(_close, store))
+        await _check_no_older_node(store, options, carriers)
         cluster_id = _prepare(store, options)
         journal = Journal(directory / LOG, cluster_id, _node(directory, options))
         files.callback(journal.close)
@@ -192,6 +193,19 @@ def _close(store: LmdbStore, kind: object, error: BaseException | None, trace: o
         if error is None:
             raise
         log.error("at the end: %s", failure)
+
+
+async def _check_no_older_node(store: LmdbStore, options: MdsOptions, carriers: Carriers) -> None:
+    """Raise UserError if the cluster is too old to be served, and an older release runs on another node.
+
+    This comes before any change, so that the older release can start again here.
+    """
+    with store.read() as txn:
+        made, members = records.FORMAT.load(txn, keys.FORMAT), records.MEMBERS.load(txn, keys.MEMBERS)
+    if made is not None and made.cluster_version < OLDEST_VERSION:
+        node = _node(Path(options.data_dir), options)
+        async with open_network(carriers, options.hello(_cluster_id(store, options), node)) as network:
+            await absent_nodes(network, members or founders_of(options), node, made.cluster_version)
 
 
 def _prepare(store: LmdbStore, options: MdsOptions) -> bytes:
@@ -233,7 +247,7 @@ def _founding(options: MdsOptions, cluster_id: bytes) -> Members:
     """The founders of a new filesystem, with the incarnation that follows from its settings. Founders with other
     features would begin at another version of the cluster, so they do not form a group."""
     content = [cluster_id, *(msgspec.msgpack.encode(part) for part in (options.pool, options.layout))]
-    content += [feature.name.encode() for feature in FEATURES]
+    content.append(b"%d" % NEWEST_VERSION)
     return founding(founders_of(options), content, secrets.token_bytes(16))
 
 
@@ -328,7 +342,7 @@ async def _serve(
         metadata.install(service)
         state.map_rows, state.history = map_rows, lambda: machine.history
         history = HistoryService(store, state, batcher, metadata, network, service)
-        GroupService(raft, cluster_id, lambda: machine.cluster_version).install(service)
+        GroupService(raft, cluster_id).install(service)
         dumps, backups = DumpServer(store, directory / DUMPING), Backups(store, options.table, directory / DUMPING)
         dumps.install(service, metadata.leading, batcher.submit)
         backups.install(service)
@@ -392,7 +406,7 @@ async def _serve_reads(
     def prepare_readers() -> tuple[str, ...]:
         if native is not None:
             native.refresh()
-        return ("", *raft.prepare_readers()) if READER_NODES.is_in(machine.cluster_version) else ("",)
+        return ("", *raft.prepare_readers())
 
     ReaderService(store.read, raft.contact_s).install(service)
     state.readers = prepare_readers
@@ -429,7 +443,7 @@ def _group_commit(store: LmdbStore, map_rows: MapCache, machine: Machine, raft: 
         lambda: store.room().is_full,
         lambda: machine.cluster_version,
         partial(_registers_quickly, map_rows),
-        lambda command: items_of(store.now, bounds_in(machine.cluster_version), command),
+        lambda command: items_of(store.now, BOUNDS, command),
     )
 
 

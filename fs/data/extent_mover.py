@@ -139,11 +139,6 @@ def packed(inode: Inode, extents: Iterable[Extent]) -> list[Run]:
     return sorted([*found, *_filled(inode, short)], key=lambda run: run.pieces[-1].offset_bytes)
 
 
-def _joined(inode: Inode, extents: Iterable[Extent]) -> list[Run]:
-    """Return runs of adjacent extents. This stands in for :func:`packed` until the cluster has that feature."""
-    return [run for run in runs(inode, extents, lambda chunk: False) if len(run.pieces) > 1]
-
-
 def _filled(inode: Inode, extents: Iterable[Extent]) -> Iterator[Run]:
     run, size_bytes, limit_bytes = list[Extent](), 0, min(inode.chunk_bytes, _PACKED_BATCH_BYTES)
     for extent in extents:
@@ -233,9 +228,7 @@ class ExtentMover:
             page = (await self._metadata.read(GET_EXTENTS, request)).body
             waiting += [one for one in page.extents if one.chunk in chunks and offset <= one.offset_bytes]
             offset = order.end_bytes if page.eof or not page.extents else page.extents[-1].end_bytes
-            ready = (packed if order.may_pack else _joined)(
-                msgspec.structs.replace(page.inode, pool=order.pool), waiting
-            )
+            ready = packed(msgspec.structs.replace(page.inode, pool=order.pool), waiting)
             waiting = list(ready.pop().pieces) if ready and offset < order.end_bytes else []
             for batch in batches(ready, _PACKED_BATCH_BYTES):
                 async with large_turn if batch[0].length_bytes > _PACKED_BATCH_BYTES else nullcontext():

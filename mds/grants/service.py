@@ -20,7 +20,6 @@ from shoalfs.base import certificate, ip_networks
 from shoalfs.base.errors import DamagedRecord, PosixError, ShoalError, from_wire
 from shoalfs.base.ids import SessionId
 from shoalfs.base.limits import LISTING_BYTES_MAX
-from shoalfs.base.versions import CLEARTEXT
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants.guard import Guard
 from shoalfs.mds.grants.pausing import Pausing
@@ -188,7 +187,7 @@ class GrantService:
 
     def _check(self, txn: ReadTxn, request: ChangeGrants) -> None:
         """Raise PosixError for a change that would not hold, or would lock a server or an operator out."""
-        _check_networks(txn, request.cleartext_networks or ())
+        _check_networks(request.cleartext_networks or ())
         connections = [one for one in self._service.accepted if certificate.is_proof(one.proved)]
         if request.enforce and (lacking := {certificate.name_of(one.proved) for one in connections if one.lacks_role}):
             raise PosixError(
@@ -269,13 +268,11 @@ class GrantService:
         return ChunkRulesReply(ChunkRules(policy, restricted, frozenset(rows.keys() - restricted.keys())))
 
 
-def _check_networks(txn: ReadTxn, networks: ip_networks.Networks) -> None:
-    """Raise PosixError unless the cluster can take these networks.
+def _check_networks(networks: ip_networks.Networks) -> None:
+    """Raise PosixError unless these networks are valid.
 
     The operation does not parse them, because releases of Python differ in what they accept.
     """
-    if networks and not CLEARTEXT.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version):
-        raise PosixError(errno.EOPNOTSUPP, "the cluster is too old for it: run `shoal cluster upgrade finish` first")
     try:
         ip_networks.checked(networks)
     except ValueError as error:

@@ -20,7 +20,6 @@ import msgspec
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import DELETION_DELAY_MS, ENTRY_ITEMS_MAX, STEP_ITEMS_MAX, TRASH_LIST_MAX
 from shoalfs.base.method import Message
-from shoalfs.base.versions import SILENT_SESSIONS
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store, new_groups
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -33,8 +32,7 @@ from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy import deletion_guard, map_planner, protected_garbage, trash_reclaim
 from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.mds.redundancy.target_table import Amount
-from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.bounds import Bounds, bounds_in
+from shoalfs.mds.store.bounds import BOUNDS
 from shoalfs.mds.store.keys import U64_MAX
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
@@ -89,10 +87,6 @@ def _with_pauses(planning: map_planner.Planning) -> Generator[Proposal, Sequence
         if steps >= _PLANNED_STEPS:
             steps = 0
             yield PAUSE
-
-
-def _bounds(txn: ReadTxn) -> Bounds:
-    return bounds_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 def _purges(step: trash_reclaim.Step, cause: m.PurgeCause) -> list[m.PurgeTrash]:
@@ -211,9 +205,6 @@ class BackgroundPlan:
         sessions = self._state.sessions
         if not (due := sorted(sessions.silent ^ sessions.marked)[:_MARKED_TOGETHER]):
             return
-        with self._store.read() as txn:
-            if not SILENT_SESSIONS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version):
-                return
         requests = [m.NoteSilence(session, session in sessions.silent) for session in due]
         sessions.marked.update(due)
         term = self._state.term
@@ -393,21 +384,20 @@ class BackgroundPlan:
         closed, items, reaping = list[InodeId](), 0, self._state.reaping
         due.extendleft(sorted(reaping))
         with self._store.read() as txn:
-            bounds = _bounds(txn)
             while due and items < STEP_ITEMS_MAX:
                 ino = due.popleft()
                 if not scans.is_orphan(txn, ino) or not self._is_closed(txn, ino):
                     reaping.discard(ino)
                 elif ino not in closed:
                     closed.append(ino)
-                    items += items_of(txn, bounds, m.command_of(m.Op.REAP, m.Reap(ino)))
+                    items += items_of(txn, BOUNDS, m.command_of(m.Op.REAP, m.Reap(ino)))
         return closed, items
 
     def trim_files(self) -> Steps:
         """Remove extents that a truncation cut off. Invalidate a file that is done, because it takes less space now."""
         with self._store.read() as txn:
             files = deque(scans.cut_off(txn, _TRIMMED_PER_ROUND))
-            commands_left = _ITEMS_PER_TASK // _bounds(txn).cut_max if files else 0
+        commands_left = _ITEMS_PER_TASK // BOUNDS.cut_max
         while files and commands_left:
             ino, commands_left = files.popleft(), commands_left - 1
             (outcome,) = yield Proposal(m.Op.TRIM, [m.Trim(ino)])

@@ -27,7 +27,7 @@ from shoalfs.base.limits import (
     ENTRY_ITEMS_MAX,
     PROPOSALS_QUEUED_MAX,
 )
-from shoalfs.base.versions import FIRST_VERSION
+from shoalfs.base.versions import OLDEST_VERSION
 from shoalfs.mds.leader.command_queue import CommandQueue, Waiting
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.ops.log_entry import encode_entry
@@ -86,7 +86,7 @@ class GroupCommit:
         log: ReplicatedLog,
         now_ns: Callable[[], int],
         is_full: Callable[[], bool] = lambda: False,
-        cluster_version: Callable[[], int] = lambda: FIRST_VERSION,
+        cluster_version: Callable[[], int] = lambda: OLDEST_VERSION,
         is_quick: Callable[[Command], bool] = lambda _: False,
         items_of: Callable[[Command], int] = lambda _: 1,
     ) -> None:

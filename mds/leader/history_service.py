@@ -26,7 +26,6 @@ import trio
 from shoalfs.base.errors import NotLeader, PosixError, ShoalError, from_wire
 from shoalfs.base.ids import SessionId, TargetId
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import SNAPSHOTS
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.background_plan import Readable
@@ -37,7 +36,7 @@ from shoalfs.mds.leases.commit_all import Writers
 from shoalfs.mds.model.history.coverage import all_snapshots
 from shoalfs.mds.query import history
 from shoalfs.mds.redundancy import used_chunks
-from shoalfs.mds.store import keys, records
+from shoalfs.mds.store import keys
 from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.service import Call, Service
@@ -106,11 +105,6 @@ class HistoryService:
 
     async def _take_one(self, call: Call, request: m.CreateSnapshot, payload: memoryview) -> m.TakenSnapshot:
         await self._metadata.leading()
-        with self._store.read() as txn:
-            if not SNAPSHOTS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version):
-                raise PosixError(
-                    errno.EOPNOTSUPP, "the cluster has no snapshots yet: run `shoal cluster upgrade finish`"
-                )
         (result,) = await self._take([msgspec.structs.replace(request, token=request.token or secrets.token_bytes(16))])
         if isinstance(result, PosixError):
             raise result

@@ -40,6 +40,7 @@ from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leader.tier_service import TierService
+from shoalfs.mds.leader.upgrades import check_serves
 from shoalfs.mds.leader.write_leases import WriteLeases
 from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating
@@ -389,11 +390,13 @@ class MdsService:
 
     async def leading(self) -> None:
         """Return once a request that came before this call may be answered, with the memory of this leadership.
-        Raises NotLeader."""
+        Raises NotLeader, and Overloaded while the cluster is too old."""
         if self._log.serves_reads_in(self._state.term):
             return
         if not self._log.may_serve_reads():
             await self._log.read_barrier()
+        if not self._state.term:
+            check_serves(self._txn)
         term = self._log.term_as_leader()
         if term and term != self._state.term:
 

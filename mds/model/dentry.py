@@ -10,7 +10,6 @@ import stat
 from shoalfs.base.errors import DamagedRecord, PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LINK_COUNT_MAX, NAME_BYTES_MAX
-from shoalfs.base.versions import FIRST_VERSION, LISTED_KINDS
 from shoalfs.mds.messages import Credentials, Inode
 from shoalfs.mds.model import permission
 from shoalfs.mds.model.inode import content_changed, load
@@ -73,12 +72,10 @@ def check_remove(who: Credentials, parent: Inode, child: Inode, *, directory: bo
         raise PosixError(errno.EISDIR)
 
 
-def insert(
-    txn: Txn, parent: Inode, name: bytes, child: Inode, now_ns: int, cluster_version: int = FIRST_VERSION
-) -> Inode:
+def insert(txn: Txn, parent: Inode, name: bytes, child: Inode, now_ns: int, *, with_kind: bool = False) -> Inode:
     """Write the rows of a new entry at the end of the listing. Returns ``parent`` changed; the caller stores it."""
     cookie = parent.next_cookie
-    put_rows(txn, parent, name, child, cookie, cluster_version)
+    put_rows(txn, parent, name, child, cookie, with_kind=with_kind)
     return content_changed(
         parent,
         now_ns,
@@ -104,13 +101,14 @@ def delete_rows(txn: Txn, parent: Inode, name: bytes, entry: Dentry) -> None:
     txn.write_many({keys.dentry(parent.ino, name): None, keys.listing(parent.ino, entry.cookie): None})
 
 
-def put_rows(
-    txn: Txn, parent: Inode, name: bytes, child: Inode, cookie: int, cluster_version: int = FIRST_VERSION
-) -> None:
-    """Write both rows of an entry, with this place in the listing. Does not change ``parent``."""
+def put_rows(txn: Txn, parent: Inode, name: bytes, child: Inode, cookie: int, *, with_kind: bool = False) -> None:
+    """Write both rows of an entry, with this place in the listing. Does not change ``parent``.
+
+    ``with_kind``: the row of the listing has the type, too. Repairs leave it out.
+    """
     entry = Dentry(child.ino, stat.S_IFMT(child.mode), cookie)
     txn.put_record(keys.dentry(parent.ino, name), entry, records.DENTRY.encode)
-    kind = entry.kind if LISTED_KINDS.is_in(cluster_version) else 0
+    kind = entry.kind if with_kind else 0
     txn.put_record(keys.listing(parent.ino, cookie), ListingRow(name, child.ino, kind), records.LISTING.encode)
 
 

@@ -25,13 +25,13 @@ import msgspec
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
-from shoalfs.base.versions import GARBAGE_SIZES
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode, Storage
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import Bounds
 from shoalfs.mds.store.records import ChunkUse, GarbageRow
+from shoalfs.mds.store.replay import rules_of
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn, Txn
 
 
@@ -64,7 +64,7 @@ class ChunkDelta:
 
 
 def _records_all_sizes(txn: ReadTxn) -> bool:
-    return GARBAGE_SIZES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+    return rules_of(records.FORMAT.require(txn, keys.FORMAT).cluster_version).garbage_sizes
 
 
 def _count_use(txn: Txn, extent: Extent, delta: int) -> int:

@@ -24,7 +24,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX, LARGE_CREDIT_BYTES_MAX, MIB
 from shoalfs.base.snapshot_numbers import is_shown
-from shoalfs.base.versions import LARGE_CREDITS, PROMISES, STRICT_QUOTAS
+from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.mds.messages import FREE_XATTR_BYTES, Account, AccountKind, Inode, Quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import trash, usage
@@ -35,7 +35,7 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 # The overdraft limits of one account, for each session, in log entries before cluster version 16.
 OVERDRAFT_BYTES: Final = 128 * MIB
 OVERDRAFT_FILES: Final = 8_192
-OVERDRAFT_WITH_CREDIT_BYTES: Final = 256 * MIB  # from cluster version 12 on; 14 adds a large credit
+OVERDRAFT_WITH_CREDIT_BYTES: Final = 256 * MIB  # with the rule ``credits``; ``large_credits`` adds one
 
 Pair = tuple[Inode | None, Inode | None]
 """An inode as it is, and as it is to be. None: it does not exist."""
@@ -80,9 +80,9 @@ def _is_within_bound(txn: ReadTxn, context: Context, quota: Quota) -> bool:
         return True
     counters = records.COUNTERS.require(txn, keys.COUNTERS)
     sessions, each_bytes = counters.sessions, OVERDRAFT_BYTES
-    if PROMISES.is_in(context.cluster_version):
+    if context.rules.credits:
         sessions, each_bytes = counters.next_session - 1 - quota.ended_sessions, OVERDRAFT_WITH_CREDIT_BYTES
-    if LARGE_CREDITS.is_in(context.cluster_version):
+    if context.rules.large_credits:
         each_bytes += LARGE_CREDIT_BYTES_MAX
     return quota.overdraft_bytes <= sessions * each_bytes and quota.overdraft_files <= sessions * OVERDRAFT_FILES
 
@@ -104,7 +104,7 @@ def _beyond(txn: ReadTxn, changes: usage.Shifts, context: Context) -> list[tuple
                 overdraft_files=_overdraft(quota.overdraft_files, files + directories, room_files),
             )
             is_within = all(left is None or left >= 0 for left in (room_bytes, room_files))
-            if PROMISES.is_in(context.cluster_version) and (is_within or not _has_overdraft(quota)):
+            if context.rules.credits and (is_within or not _has_overdraft(quota)):
                 counters = records.COUNTERS.require(txn, keys.COUNTERS)
                 overdrawn = replace(overdrawn, ended_sessions=counters.next_session - 1 - counters.sessions)
             found.append((key, overdrawn, "size" if is_large else "files"))

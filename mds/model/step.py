@@ -8,15 +8,9 @@ import msgspec
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
-from shoalfs.base.versions import COMMIT_TIMES, LINK_STEPS, NEWEST_VERSION, PROMISES
 from shoalfs.mds import messages as m
+from shoalfs.mds.store.replay import RULES, Rules
 
-_FEATURES: Final = {
-    int(m.Op.LINK): LINK_STEPS,
-    int(m.Op.SETXATTR): COMMIT_TIMES,
-    int(m.Op.COMMIT_INLINE): COMMIT_TIMES,
-    int(m.Op.COMMIT_EXTENTS): PROMISES,
-}
 _DECODERS: Final = {
     int(op): msgspec.msgpack.Decoder(footprint.request) for op, footprint in m.FOOTPRINTS.items() if footprint.is_step
 }
@@ -48,11 +42,10 @@ def names_in(step: m.Step) -> Sequence[tuple[InodeId, bytes]]:
     return ((named.parent, named.name),)
 
 
-def request_of(step: m.Step, cluster_version: int = NEWEST_VERSION) -> Any:
+def request_of(step: m.Step, rules: Rules = RULES) -> Any:
     """Decode the request in a step. Raises BadMessage."""
     decoder = _DECODERS.get(step.op)
-    is_too_new = step.op in _FEATURES and not _FEATURES[step.op].is_in(cluster_version)
-    if decoder is None or step.ino <= 0 or is_too_new:
+    if decoder is None or step.ino <= 0 or step.op in rules.unknown_steps:
         raise BadMessage("a step is of another operation, or names no inode")
     try:
         return decoder.decode(step.body)

@@ -20,7 +20,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
-from shoalfs.base.versions import OWN_TRASH, REMOVALS
+from shoalfs.base.versions import REMOVALS
 from shoalfs.mds.messages import PROGRAM_BYTES_MAX, Inode, TrashKind, TrashPosition
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -83,7 +83,7 @@ def keep(txn: Txn, context: Context, inode: Inode, row: TrashRow) -> bool:
             removal = replace(removal, program=removal.program[:PROGRAM_BYTES_MAX])
         row = replace(row, deleted_ns=deleted_ns, removal=removal)
     else:
-        row = replace(row, remover=row.remover if OWN_TRASH.is_in(context.cluster_version) else None, removal=None)
+        row = replace(row, remover=row.remover if context.rules.removers else None, removal=None)
     if inode.nlink:
         note(txn, TrashKind.LINK, row, inode)
         return True

@@ -29,7 +29,7 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import ERROR_TEXT_BYTES_MAX, OUTCOME_BYTES_MAX, SLOTS_PER_SESSION
-from shoalfs.base.versions import ENTRY_ROWS, PROMISES, SHOWN_TIMES
+from shoalfs.base.versions import SHOWN_TIMES
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.messages.change_log import Phase
 from shoalfs.mds.messages.membership import Members
@@ -39,12 +39,12 @@ from shoalfs.mds.model.history import recorder
 from shoalfs.mds.model.history.coverage import History, all_snapshots
 from shoalfs.mds.model.store_format import check_format, load_applied
 from shoalfs.mds.ops.history import refusals
-from shoalfs.mds.ops.log_entry import decode_entry, rules_of
+from shoalfs.mds.ops.log_entry import cluster_version_of, decode_entry
 from shoalfs.mds.ops.table import ALWAYS, NEVER, OPERATIONS
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.bounds import BOUNDS, UNBOUNDED, WIDE_BOUNDS
 from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.records import Applied, Recorded
+from shoalfs.mds.store.replay import bounds_of, rules_of
 from shoalfs.mds.store.txn import Store
 from shoalfs.mds.store.write_batch import KnownMap, WriteBatch
 
@@ -139,12 +139,12 @@ class Machine:
                 now_ns, entry_outcomes = applied.now_ns, []
                 if data:
                     entry = decode_entry(data)
-                    version, is_bounded, v6_rules, large_pools, grants = rules_of(data[0])
+                    version = cluster_version_of(data)
                     if version > made.cluster_version:
                         made = msgspec.structs.replace(made, cluster_version=version)
                         records.FORMAT.store(batch, keys.FORMAT, made)
                     now_ns = _time_of(entry.now_ns, now_ns, version)
-                    bounds = BOUNDS if version >= ENTRY_ROWS.version else WIDE_BOUNDS if is_bounded else UNBOUNDED
+                    bounds, rules = bounds_of(data[0]), rules_of(made.cluster_version, data[0])
                     for position, (session, command) in enumerate(entry.commands):
                         place = (index, position)
                         if place in refused:
@@ -153,7 +153,7 @@ class Machine:
                         try:
                             batch.between_commands()
                             context = Context(
-                                now_ns, session, bounds, entry.is_full, v6_rules, large_pools, grants,
+                                now_ns, session, bounds, entry.is_full, rules,
                                 cluster_version=made.cluster_version,
                                 changes=ChangeWriter(batch, now_ns, session, places) if logs_changes else None,
                             )  # fmt: skip
@@ -183,7 +183,7 @@ def _run(txn: WriteBatch, context: Context, command: Command) -> Outcome:
     Raises DamagedRecord.
     """
     session = context.session
-    op = _OPS.get(command.op)
+    op = None if command.op in context.rules.unknown_operations else _OPS.get(command.op)
     if command.op in _FEATURES and not _FEATURES[command.op].is_in(context.cluster_version):
         op = None
     if session == 0:
@@ -204,7 +204,9 @@ def _run(txn: WriteBatch, context: Context, command: Command) -> Outcome:
         outcome = _execute(txn, context, op, command.body)
     if op is Op.END_SESSION and outcome.code == 0 and txn.get(keys.session(session)) is None:
         return outcome  # the session has no slots any more
-    record = records.RECORDED.encode(Recorded(command.seq, outcome, op if op and context.has_grants else 0))
+    record = records.RECORDED.encode(
+        Recorded(command.seq, outcome, op if op and context.rules.recorded_operations else 0)
+    )
     assert len(record) <= OUTCOME_BYTES_MAX, (command.op, len(record))
     txn.put(slot, record)
     return outcome
@@ -235,7 +237,7 @@ def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw
     except msgspec.DecodeError as error:
         return _outcome_of(BadMessage(f"{op.name} does not decode: {error}"))
     writes = txn.writes
-    if op in _COMMITS and request.is_promised and PROMISES.is_in(context.cluster_version):
+    if op in _COMMITS and request.is_promised and context.rules.promised_commits:
         context = msgspec.structs.replace(context, quotas=Quotas.PROMISED, is_full=False)
     try:
         if context.is_full and txn.watcher is not None:

@@ -5,14 +5,12 @@ node joins as a learner, which cannot harm, and becomes a voter once it has caug
 """
 
 import logging
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from shoalfs.base.errors import BadMessage, NotAllowed
 from shoalfs.base.ids import NodeId
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import READER_NODES
 from shoalfs.mds.messages.membership import (
     GET_GROUP,
     JOIN,
@@ -46,8 +44,7 @@ LOG_ID_BYTES: Final = 16
 class GroupService:
     """Answers JOIN, LEAVE and TRANSFER_LEADER while this node leads, the others always."""
 
-    def __init__(self, raft: RaftNode, cluster_id: bytes, cluster_version: Callable[[], int]) -> None:
-        self._cluster_version = cluster_version
+    def __init__(self, raft: RaftNode, cluster_id: bytes) -> None:
         self._raft = raft
         self._cluster_id = cluster_id
 
@@ -70,8 +67,6 @@ class GroupService:
             return with_learner(members, *addresses, request.log_id, is_reader=is_reader)[0]
 
         await self._raft.read_barrier()
-        if is_reader and not READER_NODES.is_in(self._cluster_version()):
-            raise NotAllowed("the cluster takes no reader before `shoal cluster upgrade finish`")
         members = self._raft.members
         if added(members) is members:
             members = await self._raft.settled_members()

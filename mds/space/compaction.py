@@ -25,7 +25,6 @@ from shoalfs.base.limits import (
     TRASH_YIELDED_PERCENT,
     reserve_bytes,
 )
-from shoalfs.base.versions import PACKED_MERGES
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.background_plan import Clock
@@ -58,10 +57,6 @@ _PAGE_REST_S: Final = 0.02  # reading a page takes a tenth of that
 _PLANNING_REST_FACTOR: Final = 9  # likewise for planning that ends without an order
 _SAMPLED_EXTENTS: Final = 8
 _FAILURES_MAX: Final = 3  # clients that try one order
-
-
-def _may_pack(txn: ReadTxn) -> bool:
-    return PACKED_MERGES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 class Compaction:
@@ -153,7 +148,7 @@ class Compaction:
 
     def _is_limited(self, txn: ReadTxn) -> bool:
         """Whether compaction can free no space now. It still keeps down the extents of files that are being written."""
-        is_limited = not (_may_pack(txn) and self._reclaim.may_delete(txn)) or self._keeps_old_chunks(txn)
+        is_limited = not self._reclaim.may_delete(txn) or self._keeps_old_chunks(txn)
         self._was_limited |= is_limited
         return is_limited
 
@@ -268,7 +263,7 @@ class Compaction:
         Of a file that is being written only the dense windows are rewritten; its writer merges inline extents.
         """
         with self._store.read() as txn:
-            is_resting, may_pack = file.was_resting and not self._is_limited(txn), _may_pack(txn)
+            is_resting = file.was_resting and not self._is_limited(txn)
         is_crowded = inode.extents >= CROWDED_EXTENTS and file.traffic.written_bytes > 0
         windows = (layout.ragged_windows() if is_resting or is_crowded else layout.dense_windows())[::-1]
         while windows and (is_crowded or not is_resting or file.rests(self._now_ms())):
@@ -284,7 +279,7 @@ class Compaction:
             if not (is_crowded or file.traffic.may_order(size_bytes, layout, is_resting=is_resting)):
                 return
             windows += [] if rest is None else [rest]
-            yield [msgspec.structs.replace(one, may_pack=may_pack) for one in orders]
+            yield orders
 
     def _wasteful(self, index: MapIndex, layout: FileLayout, need: Need) -> list[ChunkPart]:
         """The last resort exceeds the bound on traffic, so it is only for the pools in which a write would fail."""

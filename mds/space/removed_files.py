@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from shoalfs.base.ids import InodeId, PoolId, SessionId
-from shoalfs.base.versions import ABANDONED_FILES
 from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.query import scans
@@ -41,7 +40,7 @@ def survey(txn: BulkTxn, state: LeaderState, pools: set[PoolId], now_ms: int) ->
     if not (orphans := scans.orphans(txn, _ORPHANS_MAX)):
         return found
     freed = FreedSpace(_END_ROWS)
-    late = _late_sessions(txn, state, now_ms)
+    late = _late_sessions(state, now_ms)
     holders = sessions.holders_among(set(orphans))
     for ino in orphans:
         if not late.issuperset(held_by := holders.get(ino, ())):
@@ -67,14 +66,8 @@ def survey(txn: BulkTxn, state: LeaderState, pools: set[PoolId], now_ms: int) ->
     return found
 
 
-def _late_sessions(txn: BulkTxn, state: LeaderState, now_ms: int) -> set[SessionId]:
-    """Return the sessions that are silent, or have missed a renewal.
-
-    There are none before the upgrade is finished: until then a client that returns to a file that is partly removed
-    would read zeros.
-    """
-    if not ABANDONED_FILES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version):
-        return set()
+def _late_sessions(state: LeaderState, now_ms: int) -> set[SessionId]:
+    """Return the sessions that are silent, or have missed a renewal."""
     sessions = state.sessions
     due_ms = 7 * peer_pace.renewal_period_ms(sessions.count, sessions.ttl_ms) // 5
     return {session for session, _, _, ago_ms in sessions.describe(now_ms) if ago_ms > due_ms}

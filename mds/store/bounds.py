@@ -1,14 +1,13 @@
 """Limits on what one command may do, and on what a file may have. Pure.
 
 A node does nothing else while it applies a command, so that work is bounded. All nodes must reach the same state from a
-log entry, so the limits change only with the version of entries (:mod:`shoalfs.mds.ops.log_entry`).
+log entry, so the limits change only with the format of entries (:mod:`shoalfs.mds.store.replay`).
 """
 
 from dataclasses import dataclass
 from typing import Final
 
 from shoalfs.base.limits import CHUNK_LIST_MAX, COMMAND_ITEMS_MAX, EXTENTS_PER_FILE_MAX, REPAIR_ROWS_MAX, STEP_ITEMS_MAX
-from shoalfs.base.versions import ENTRY_ROWS
 
 _ANY: Final = 1 << 60
 
@@ -45,12 +44,4 @@ BOUNDS: Final = Bounds(
     discarded_max=2 * COMMAND_ITEMS_MAX,
     repaired_max=2 * COMMAND_ITEMS_MAX,
 )
-WIDE_BOUNDS: Final = Bounds(4_096, EXTENTS_PER_FILE_MAX, 4_096)
-"""For entries of the versions 2 to 16."""
 UNBOUNDED: Final = Bounds(_ANY, _ANY, _ANY)
-"""For entries of version 1."""
-
-
-def bounds_in(cluster_version: int) -> Bounds:
-    """Return the bounds of the entries that a leader writes at this cluster version."""
-    return BOUNDS if cluster_version >= ENTRY_ROWS.version else WIDE_BOUNDS

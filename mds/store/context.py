@@ -10,10 +10,11 @@ import msgspec
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import SessionId
 from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
-from shoalfs.base.versions import COMMIT_TIMES, NEWEST_VERSION, SHOWN_TIMES
+from shoalfs.base.versions import NEWEST_VERSION, SHOWN_TIMES
 from shoalfs.mds.messages import Create, Inode
 from shoalfs.mds.messages.change_log import Unfinished
 from shoalfs.mds.store.bounds import BOUNDS, Bounds
+from shoalfs.mds.store.replay import RULES, Rules
 
 
 class Quotas(enum.Enum):
@@ -29,7 +30,7 @@ class ChangeLog(Protocol):
     `mds/model/changes/writer.py`.
     """
 
-    def changing(self, inode: Inode, cluster_version: int) -> None: ...
+    def changing(self, inode: Inode, rules: Rules) -> None: ...
 
     def applied(self, request: object, inodes: Sequence[Inode]) -> None: ...
 
@@ -43,9 +44,7 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     session: SessionId  # a live one; 0 for commands of the leader, a chunkserver or an operator
     bounds: Bounds = BOUNDS
     is_full: bool = False
-    has_v6_rules: bool = True  # False for entries of programs that do not know whiteouts and times of writes
-    has_large_pools: bool = True  # False for entries of programs that make the groups of all pools by one rule
-    has_grants: bool = True  # False for entries of programs that know no grants
+    rules: Rules = RULES  # others only for entries of older releases
     quotas: Quotas = Quotas.STRICT
     cluster_version: int = NEWEST_VERSION  # says which features are switched on
     changes: ChangeLog | None = None  # None: the change log is off
@@ -53,7 +52,7 @@ class Context(msgspec.Struct, frozen=True, gc=False):
 
     def written_ns(self, asked_ns: int | None) -> int | None:
         """Return when a program wrote what is committed, as the request says; None: now. Raises BadMessage."""
-        if asked_ns is None or not self.has_v6_rules:
+        if asked_ns is None or not self.rules.write_times:
             return None
         if not TIME_NS_MIN <= asked_ns <= TIME_NS_MAX:
             raise BadMessage(f"a file cannot be written at {asked_ns}")
@@ -62,7 +61,7 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     def changed_ns(self, asked_ns: int | None, before_ns: int) -> int:
         """The ctime that a commit gives a file which had ``before_ns``. One that the request names is neither from the
         future nor the old one, because programs that look for changes compare it."""
-        if asked_ns is None or not COMMIT_TIMES.is_in(self.cluster_version):  # older nodes do not see the field
+        if asked_ns is None or not self.rules.commit_ctimes:
             return self.now_ns
         return min(max(asked_ns, before_ns + 1), self.now_ns)
 

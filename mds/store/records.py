@@ -13,7 +13,6 @@ import msgspec
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
-from shoalfs.base.versions import FIRST_VERSION
 from shoalfs.mds.messages import Extent, Inode, Outcome, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
 from shoalfs.mds.messages.change_log import ChangeRow, LogState, Unfinished
 from shoalfs.mds.messages.grants import GrantPolicy, Grants
@@ -21,6 +20,7 @@ from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot
 from shoalfs.mds.messages.jobs import Limits
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.messages.trash import Removal, TrashKind
+from shoalfs.mds.store.replay import FIRST_VERSION
 from shoalfs.mds.store.row_checksum import readable
 from shoalfs.mds.store.txn import ReadTxn, Txn
 

@@ -15,7 +15,7 @@ from harness.posix import libc
 from harness.refusals import failing
 from harness.users import run_as
 from harness.waits import wait_until
-from shoalfs.mds.store.bounds import WIDE_BOUNDS
+from shoalfs.mds.store.replay import WIDE_BOUNDS
 
 KEEP, PUNCH, ZERO = libc.FALLOC_FL_KEEP_SIZE, libc.FALLOC_FL_PUNCH_HOLE, libc.FALLOC_FL_ZERO_RANGE
 MIB = 1 << 20

@@ -11,11 +11,11 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
-from shoalfs.base.versions import NEW_READERS
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import ChangeRow, Kind, Phase, StoredChange, Unfinished
 from shoalfs.mds.model.changes.names import Place, load_state, names_of, place_of, size_of
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.replay import Rules
 from shoalfs.mds.store.txn import Txn
 
 LINKS_LISTED_MAX: Final = 16  # names under which one write or change of permissions is recorded
@@ -69,9 +69,9 @@ class ChangeWriter:
         elif hasattr(reply, "inode") and getattr(reply, "created", True):
             self.applied(request, (reply.inode,))
 
-    def changing(self, inode: m.Inode, cluster_version: int) -> None:
+    def changing(self, inode: m.Inode, rules: Rules) -> None:
         """The next request may set the permissions of this inode."""
-        self._before = inode if NEW_READERS.is_in(cluster_version) else None
+        self._before = inode if rules.new_readers else None
 
     def applied(self, request: Any, inodes: Sequence[m.Inode]) -> None:
         """Log the change that a request has made.

@@ -14,7 +14,6 @@ from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import KIB
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import CLEARTEXT
 from shoalfs.mds.messages.grants import (
     GRANTS_PER_NAME_MAX,
     ID_MAX,
@@ -43,7 +42,7 @@ def change_grants(txn: Txn, context: Context, request: ChangeGrants) -> Nothing:
         raise BadMessage("a change of grants has a key, and gives or withdraws")
     policy = grants.load_policy(txn)
     changed = policy if request.enforce is None else replace(policy, is_enforced=request.enforce)
-    if request.cleartext_networks is not None and CLEARTEXT.is_in(context.cluster_version):
+    if request.cleartext_networks is not None and context.rules.cleartext:
         changed = replace(changed, cleartext_networks=request.cleartext_networks)
     has_changed = _change_name(txn, request, policy.changes + 1)
     if has_changed or changed != policy:

@@ -34,13 +34,13 @@ def create_pool(txn: Txn, context: Context, request: CreatePool) -> PoolChanged:
         raise PosixError(errno.ENOSPC, f"there are {POOLS_MAX} pools already, which is the most")
     placement.check_targets(map_, pool)
     grown = msgspec.structs.replace(map_, pools=(*map_.pools, pool))
-    if context.has_large_pools:
+    if context.rules.large_pools:
         groups = new_groups.due(index.changed(index.epoch, {pool.id: pool}, {}, {}))
     else:
         groups = placement.missing_groups(grown)
     if not any(group.pool == pool.id for group in groups):
         raise PosixError(errno.ENOSPC, "all numbers of placement groups are used")
-    if not context.has_large_pools:
+    if not context.rules.large_pools:
         map_store.check_size(msgspec.structs.replace(grown, groups=(*map_.groups, *groups)))
 
     map_store.store_pool(txn, pool)

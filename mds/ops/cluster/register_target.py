@@ -52,7 +52,7 @@ def register_target(txn: Txn, context: Context, request: RegisterTarget) -> Targ
         inodes.store_counters(txn, msgspec.structs.replace(counters, next_target=target.id + 1))
     map_store.store_epoch(txn, epoch)
     index = index_in(txn)
-    groups = new_groups.due(index) if context.has_large_pools else placement.missing_groups(index.map)
+    groups = new_groups.due(index) if context.rules.large_pools else placement.missing_groups(index.map)
     map_store.store_new_groups(txn, groups, epoch)
     return TargetRegistered(target, epoch)
 

@@ -5,7 +5,6 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.errors import BadMessage
-from shoalfs.base.versions import NOTED_DUMPS
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import NOW, Upkeep
 from shoalfs.mds.model import inode as inodes
@@ -37,7 +36,7 @@ def set_upkeep(txn: Txn, context: Context, request: Upkeep) -> Upkeep:
         )
     if request.deletions_due_ns is not None:
         upkeep = msgspec.structs.replace(upkeep, deletions_due_ns=context.now_ns)
-    if request.dumped_ns is not None and NOTED_DUMPS.is_in(context.cluster_version):
+    if request.dumped_ns is not None and context.rules.dump_times:
         upkeep = msgspec.structs.replace(upkeep, dumped_ns=context.now_ns if request.dumped_ns else None)
     if request.deletions_held is not None:
         reason = (request.held_reason or "")[:_REASON_CHARACTERS_MAX] if request.deletions_held else ""

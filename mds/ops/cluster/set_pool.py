@@ -37,7 +37,7 @@ def set_pool(txn: Txn, context: Context, request: SetPool) -> PoolChanged:
     """
     pool = named(txn, request.name)
     epoch = map_store.load_epoch(txn)
-    if request.adds_groups and context.has_large_pools:
+    if request.adds_groups and context.rules.large_pools:
         return PoolChanged(pool, _add_groups(txn, epoch))
     replicas = pool.replicas if request.replicas is None else request.replicas
     if replicas != pool.replicas and pool.data > 1:
@@ -62,7 +62,7 @@ def set_pool(txn: Txn, context: Context, request: SetPool) -> PoolChanged:
     pools.check([other for other in map_.pools if other.id != pool.id], changed)
     if changed.media != pool.media:
         placement.check_targets(map_, changed)
-    is_large = context.has_large_pools and len(index.targets) > new_groups.SMALL_POOL_TARGETS_MAX
+    is_large = context.rules.large_pools and len(index.targets) > new_groups.SMALL_POOL_TARGETS_MAX
     if changed.replicas != pool.replicas and not is_large:
         _resize(txn, map_, changed, epoch + 1)
     elif changed.replicas != pool.replicas:

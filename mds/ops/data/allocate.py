@@ -50,7 +50,7 @@ def allocate(txn: Txn, context: Context, request: Allocate) -> Progress:
         try:
             inode = check_quotas(txn, context, inode, [(first, end)])
         except PosixError:
-            if not may_fit_after_trim(context, inode):
+            if not (context.rules.ranges_trim and may_fit_after_trim(inode)):
                 raise
             return Progress(trim_some(txn, context, inode), first, inode.data_version, 1, first)
     written = inodes.content_changed(

@@ -26,7 +26,6 @@ from shoalfs.base.limits import (
     INLINE_BYTES_MAX,
     TIME_NS_MIN,
 )
-from shoalfs.base.versions import ENTRY_ROWS, INLINE_EXTENTS, LATE_TIMES, TRIM_FIRST, Feature
 from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Extent, Inode, Progress, Receipt, Storage
 from shoalfs.mds.model import extents, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
@@ -34,6 +33,7 @@ from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
 from shoalfs.mds.ops.data.commit_inline import load_writable
 from shoalfs.mds.store.bounds import Bounds
 from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.replay import Rules
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
 Range = tuple[int, int]
@@ -61,7 +61,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progre
         try:
             inode = check_quotas(txn, context, inode, ranges)
         except PosixError:
-            if not (must_trim := may_fit_after_trim(context, inode, since=ENTRY_ROWS)):
+            if not (must_trim := context.rules.commits_trim and may_fit_after_trim(inode)):
                 raise
 
     edit = extents.Edit(txn, inode, context.bounds.rows_max)
@@ -72,11 +72,11 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progre
     if must_trim:
         edit.uncover(FILE_SIZE_BYTES_MAX)
     if placed and not must_trim and _has_room(txn, inode, edit, ranges, context.bounds, append=request.append):
-        left, left_from_bytes = _link(edit, placed, context.cluster_version)
+        left, left_from_bytes = _link(edit, placed, context.rules)
     elif placed:
         left, left_from_bytes = len(placed), placed[0].offset_bytes
     written_ns = context.written_ns(request.written_ns)
-    if left and written_ns is not None and LATE_TIMES.is_in(context.cluster_version):
+    if left and written_ns is not None and context.rules.partial_mtimes:
         written_ns = max(written_ns - 1, TIME_NS_MIN)  # a backup of this state must not pass for the last one
     if left:
         ends = [extent.end_bytes for extent in placed[: len(placed) - left]]
@@ -97,10 +97,10 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progre
     return Progress(written, first_bytes, inode.data_version, left, left_from_bytes)
 
 
-def may_fit_after_trim(context: Context, inode: Inode, since: Feature = TRIM_FIRST) -> bool:
+def may_fit_after_trim(inode: Inode) -> bool:
     """Whether a change that a quota has refused should remove extents that a truncation cut off, and have its client
-    ask again. They count towards the quota until then. ``since``: the feature that has brought this to the caller."""
-    return inode.cut_off_bytes != NOT_CUT_OFF and since.is_in(context.cluster_version)
+    ask again. They count towards the quota until then."""
+    return inode.cut_off_bytes != NOT_CUT_OFF
 
 
 def check_quotas(
@@ -190,13 +190,12 @@ def _has_room(txn: Txn, inode: Inode, edit: extents.Edit, ranges: list[Range], b
     return True
 
 
-def _link(edit: extents.Edit, placed: list[Extent], cluster_version: int) -> tuple[int, int]:
+def _link(edit: extents.Edit, placed: list[Extent], rules: Rules) -> tuple[int, int]:
     """Link extents until the command has changed as many rows as it may.
 
     Returns how many of the last extents are left, and the offset at which the first of these continues.
     """
-    # Older nodes search in any case, and so treat rows behind the end of a damaged file in another way.
-    if ENTRY_ROWS.is_in(cluster_version) and edit.append(placed):
+    if rules.appended_extents and edit.append(placed):
         return 0, 0
     for number, extent in enumerate(placed):
         done_bytes = edit.link(extent)
@@ -250,7 +249,7 @@ def _in_chunks(context: Context, inode: Inode, placed: list[Extent]) -> list[Ext
     inlined = [extent for extent in placed if not extent.chunk]
     if not inlined:
         return placed
-    if not INLINE_EXTENTS.is_in(context.cluster_version):
+    if not context.rules.inline_extents:
         raise BadMessage("the cluster takes no inline extents before `shoal cluster upgrade finish`")
     bytes_max = min(inode.inline_bytes_max, INLINE_BYTES_MAX)
     if inode.storage is Storage.INLINE or any(one.fragments or one.chunk_bytes > bytes_max for one in inlined):

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, INLINE_BYTES_MAX
-from shoalfs.base.versions import SHARED_WRITES
 from shoalfs.mds.messages import CommitInline, Committed, Inode, Storage
 from shoalfs.mds.model import inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
@@ -24,7 +23,7 @@ def commit_inline(txn: Txn, context: Context, request: CommitInline) -> Committe
     if inode.storage is not Storage.INLINE:
         raise LayoutConflict("the file has moved to chunks")
     before = inline.load(txn, inode.ino)
-    if request.replaces and SHARED_WRITES.is_in(context.cluster_version):  # older nodes do not see the field
+    if request.replaces and context.rules.inline_replacement:
         after, size_bytes, first_bytes = _patched(request, replace(inode, size_bytes=0), b"")
     else:
         after, size_bytes, first_bytes = _patched(request, inode, before)

@@ -15,7 +15,6 @@ import msgspec
 from shoalfs.base.errors import BadMessage, LayoutConflict
 from shoalfs.base.ids import PoolId, chunk_pg
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, MERGED_EXTENTS_MAX
-from shoalfs.base.versions import PACKED_MERGES
 from shoalfs.mds.messages import NOT_CUT_OFF, Committed, Extent, Inode, MergeExtents, Storage
 from shoalfs.mds.model import extents
 from shoalfs.mds.model import inode as inodes
@@ -33,7 +32,7 @@ def merge_extents(txn: Txn, context: Context, request: MergeExtents) -> Committe
         raise BadMessage(f"1 to {MERGED_EXTENTS_MAX} extents are merged at a time")
     if any(piece.length_bytes <= 0 for piece in pieces):
         raise BadMessage("an extent that is merged has no bytes")
-    if request.is_packed and PACKED_MERGES.is_in(context.cluster_version):
+    if request.is_packed and context.rules.packed_merges:
         return _link(txn, context, inode, _packed(txn, context, inode, request))
     if any(one.end_bytes != other.offset_bytes for one, other in pairwise(pieces)):
         raise BadMessage("extents that are merged lie one behind the other")

@@ -14,7 +14,7 @@ from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import LOST_FOUND
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import REMOVALS, REMOVED_BYTES, SNAPSHOTS
+from shoalfs.base.versions import REMOVALS
 from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, ApplyRepair, Inode, SnapshotState, Usage
 from shoalfs.mds.model import dentry, usage
 from shoalfs.mds.model import inode as inodes
@@ -71,7 +71,7 @@ def apply_repair(txn: Txn, context: Context, request: ApplyRepair) -> Nothing:
     """
     _check_form(request, context.bounds.repaired_max)
     _check_snapshot_rows(request, context)
-    if "removed_bytes" in dict(request.counters) and not REMOVED_BYTES.is_in(context.cluster_version):
+    if "removed_bytes" in dict(request.counters) and not context.rules.removed_bytes:
         raise BadMessage("a repair changes a counter that no repair changes")
     if any(key[:1] == b"h" for key in (*dict(request.put), *request.delete)) and not usage.is_strict(txn):
         raise BadMessage("a repair changes a row that this cluster does not have")
@@ -148,11 +148,9 @@ def _check_form(request: ApplyRepair, rows_max: int) -> None:
 
 
 def _check_snapshot_rows(request: ApplyRepair, context: Context) -> None:
-    """Older releases refuse them. No repair changes a snapshot that exists."""
+    """No repair changes a snapshot that exists."""
     tables = {key[:1] for key in (*dict(request.put), *request.delete)}
-    if (tables & {b"B", b"Y"} or "held_bytes" in dict(request.counters)) and not SNAPSHOTS.is_in(
-        context.cluster_version
-    ):
+    if (tables & {b"B", b"Y"} or "held_bytes" in dict(request.counters)) and not context.rules.snapshot_repairs:
         raise BadMessage("a repair of snapshots, which this cluster does not have")
     seen = dict(request.seen)
     for key, value in request.put:

@@ -12,7 +12,7 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, INLINE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
-from shoalfs.base.versions import CHANGE_TIMES, CREATE_SIZES, DIRECTORY_TIMES, LASTING_CLAIMS, SHOWN_TIMES
+from shoalfs.base.versions import SHOWN_TIMES
 from shoalfs.mds.messages import CommitInline, Create, Created, Inode, NewAttributes, Patch, SetAttr
 from shoalfs.mds.messages.inheritance import group_in
 from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, is_plain_mode, may_own
@@ -24,6 +24,7 @@ from shoalfs.mds.ops.data.commit_inline import commit_inline
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.ops.namespace.setattr import setattr_
 from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.replay import Rules
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
 
@@ -57,38 +58,37 @@ def create(txn: Txn, context: Context, request: Create) -> Created:
     mode = stat.S_IFREG | request.mode & make_entry.PERMISSION_BITS
     child = make_entry.make(txn, context, who, parent, request.name, mode, umask=request.umask, ino=request.ino)
     before = parent.mtime_ns, parent.ctime_ns
-    mtime_ns, ctime_ns = directory_times(request, before, context.now_ns, context.cluster_version)
+    mtime_ns, ctime_ns = directory_times(request, before, context.now_ns, context)
     if not mtime_ns == ctime_ns == context.now_ns:
         inodes.store(txn, msgspec.structs.replace(inodes.load(txn, parent.ino), mtime_ns=mtime_ns, ctime_ns=ctime_ns))
     return Created(_complete(txn, context, request, child), created=True)
 
 
-def directory_times(request: Create, before: tuple[int, int], now_ns: int, cluster_version: int) -> tuple[int, int]:
+def directory_times(request: Create, before: tuple[int, int], now_ns: int, context: Context) -> tuple[int, int]:
     """Return the mtime and ctime that a new name gives a directory whose times were ``before``.
 
-    A later change may have been committed first. A field of the request counts only once its feature is on, since older
-    nodes do not see it.
+    A later change may have been committed first.
     """
-    given = request.attributes or NO_ATTRIBUTES
-    if given.directory_ns is not None and DIRECTORY_TIMES.is_in(cluster_version):
+    given, rules = request.attributes or NO_ATTRIBUTES, context.rules
+    if given.directory_ns is not None and rules.directory_times:
         seen_ns = min(given.directory_ns, now_ns)
         return (seen_ns, seen_ns) if given.directory_ns > before[1] else before
-    if given.claimed_ns is not None and CHANGE_TIMES.is_in(cluster_version):
+    if given.claimed_ns is not None and rules.claim_times:
         at_ns = min(max(given.claimed_ns, 0), now_ns)
-        if SHOWN_TIMES.is_in(cluster_version):
-            return (at_ns, at_ns) if at_ns > before[1] else times_after_late_step(before, at_ns, cluster_version)
-        ctime_ns = max(now_ns, before[1]) if LASTING_CLAIMS.is_in(cluster_version) else now_ns
+        if SHOWN_TIMES.is_in(context.cluster_version):
+            return (at_ns, at_ns) if at_ns > before[1] else times_after_late_step(before, at_ns, rules)
+        ctime_ns = max(now_ns, before[1]) if rules.late_mtimes else now_ns
         return inodes.mtime_after(*before, at_ns), ctime_ns
     return now_ns, now_ns
 
 
-def times_after_late_step(before: tuple[int, int], at_ns: int, cluster_version: int) -> tuple[int, int]:
+def times_after_late_step(before: tuple[int, int], at_ns: int, rules: Rules) -> tuple[int, int]:
     """Return the mtime and ctime of a directory after a step that is older than its ctime.
 
     That ctime may be of a change that was only committed later, or of the end of its sharing. So the step can still be
     the last change.
     """
-    return (inodes.mtime_after(*before, at_ns), before[1]) if LASTING_CLAIMS.is_in(cluster_version) else before
+    return (inodes.mtime_after(*before, at_ns), before[1]) if rules.late_mtimes else before
 
 
 def check_request(request: Create) -> None:
@@ -156,11 +156,7 @@ def _complete(txn: Txn, context: Context, request: Create, child: Inode) -> Inod
     given = request.attributes
     if given is None:
         return child
-    if (
-        is_first
-        and child.size_bytes < (given.size_bytes or 0) <= FILE_SIZE_BYTES_MAX
-        and CREATE_SIZES.is_in(context.cluster_version)
-    ):
+    if is_first and child.size_bytes < (given.size_bytes or 0) <= FILE_SIZE_BYTES_MAX and context.rules.create_sizes:
         child = inodes.content_changed(child, context.now_ns, size_bytes=given.size_bytes)
         inodes.store(txn, child)
     if given.mtime_ns is not None and _are_times(given) and request.who.uid in (0, child.uid):

@@ -1,8 +1,8 @@
 """DATE_DIRECTORY: store the times that a shared directory has shown (`mds/leases/claim_times.py`), unless it has later
-ones. Before cluster version 16 the ctime becomes the present instead, and before version 13 the mtime, too."""
+ones. Before cluster version 16 the ctime becomes the present instead."""
 
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import CHANGE_TIMES, SHOWN_TIMES
+from shoalfs.base.versions import SHOWN_TIMES
 from shoalfs.mds.messages import DateDirectory
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store.context import Context
@@ -16,7 +16,7 @@ def date_directory(txn: Txn, context: Context, request: DateDirectory) -> Nothin
         return Nothing()
     mtime_ns, ctime_ns = request.times_ns
     if not SHOWN_TIMES.is_in(context.cluster_version):
-        mtime_ns = inode.mtime_ns if CHANGE_TIMES.is_in(context.cluster_version) else context.now_ns
+        mtime_ns = inode.mtime_ns if context.rules.claim_times else context.now_ns
         inodes.store_changed(txn, inode, context.now_ns, mtime_ns=mtime_ns)
     elif ctime_ns > inode.ctime_ns:
         inodes.store_changed(txn, inode, ctime_ns, mtime_ns=mtime_ns)

@@ -108,9 +108,11 @@ class FileRun:
             self._inline_files += 1
             self._inline_bytes += file.used_bytes
         records.INODE.store(txn, keys.inode(ino), file)
-        dentry.put_rows(txn, parent, name, file, parent.next_cookie + directory.created, self._context.cluster_version)
+        dentry.put_rows(
+            txn, parent, name, file, parent.next_cookie + directory.created, with_kind=self._context.rules.listed_kinds
+        )
         directory.created += 1
-        directory.times_ns = directory_times(request, directory.times_ns, now_ns, self._context.cluster_version)
+        directory.times_ns = directory_times(request, directory.times_ns, now_ns, self._context)
         self._count(file, 1)
         return file
 
@@ -154,7 +156,7 @@ class FileRun:
         dentry.delete_rows(txn, parent, request.name, entry)
         directory.removed += 1
         if now_ns < directory.times_ns[1] <= now_ns + late_ns:  # another client has changed it since
-            directory.times_ns = times_after_late_step(directory.times_ns, now_ns, self._context.cluster_version)
+            directory.times_ns = times_after_late_step(directory.times_ns, now_ns, self._context.rules)
         else:
             directory.times_ns = now_ns, now_ns
         self._count(file, -1)

@@ -38,5 +38,7 @@ def link(txn: Txn, context: Context, request: Link) -> Entry:
         inodes.adopt_orphan(txn, inode)
     links.move(txn, inode, gained=parent.ino)
     inodes.store(txn, linked)
-    inodes.store(txn, dentry.insert(txn, parent, request.new_name, linked, context.now_ns, context.cluster_version))
+    inodes.store(
+        txn, dentry.insert(txn, parent, request.new_name, linked, context.now_ns, with_kind=context.rules.listed_kinds)
+    )
     return Entry(linked)

@@ -66,7 +66,7 @@ def make(
 ) -> Inode:
     """As :func:`make_inode`, and link the inode under a name that was checked to be free."""
     child = make_inode(txn, context, who, parent, mode, umask=umask, rdev=rdev, size_bytes=size_bytes, ino=ino)
-    inodes.store(txn, dentry.insert(txn, parent, name, child, context.now_ns, context.cluster_version))
+    inodes.store(txn, dentry.insert(txn, parent, name, child, context.now_ns, with_kind=context.rules.listed_kinds))
     return child
 
 

@@ -48,11 +48,11 @@ def put_file(txn: Txn, context: Context, request: PutFile) -> Renamed:
     for key, value in xattrs.items():
         txn.put(keys.xattr(file.ino, key), value)
     if entry is None or old is None:
-        inodes.store(txn, dentry.insert(txn, parent, name, file, now_ns, context.cluster_version))
+        inodes.store(txn, dentry.insert(txn, parent, name, file, now_ns, with_kind=context.rules.listed_kinds))
         return Renamed(file, None)
     # Only now, or a usage above a soft limit would dip below it, and begin a new grace period.
     replaced = inodes.unlinked(txn, context, who, old, parent.ino, name)
-    dentry.put_rows(txn, parent, name, file, entry.cookie, context.cluster_version)
+    dentry.put_rows(txn, parent, name, file, entry.cookie, with_kind=context.rules.listed_kinds)
     inodes.store(txn, inodes.content_changed(parent, now_ns))
     return Renamed(file, replaced)
 

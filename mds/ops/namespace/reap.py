@@ -11,7 +11,6 @@ import msgspec
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.versions import ABANDONED_FILES, REMOVED_BYTES
 from shoalfs.mds.messages import Inode, Reap, Reaped
 from shoalfs.mds.model import extents, inline, trash, usage
 from shoalfs.mds.model import inode as inodes
@@ -27,12 +26,12 @@ def reap(txn: Txn, context: Context, request: Reap) -> Reaped:
         return Reaped(done=True)
     edit = extents.Edit(txn, inode, context.bounds.reaped_max)
     is_empty = edit.remove_some()
-    fields = edit.settle(context.now_ns, removed=True, with_sizes=REMOVED_BYTES.is_in(context.cluster_version))
+    fields = edit.settle(context.now_ns, removed=True, with_sizes=context.rules.removed_bytes)
     if is_empty:
         is_empty, fields["xattr_bytes"] = _remove_xattrs(txn, inode, context.bounds.xattrs_max)
     if not is_empty:
         inodes.store(txn, inodes.changed(inode, context.now_ns, **fields))
-        if inode.is_file and ABANDONED_FILES.is_in(context.cluster_version):
+        if inode.is_file and context.rules.partly_reaped:
             txn.put(keys.orphan(inode.ino), inodes.PARTLY_REAPED)
         return Reaped(done=False)
     if inode.is_file:

@@ -15,7 +15,7 @@ def removexattr(txn: Txn, context: Context, request: RemoveXattr) -> Entry:
     xattr.check_name(request.name)
     inode = inodes.load(txn, request.ino)
     if context.changes is not None:
-        context.changes.changing(inode, context.cluster_version)
+        context.changes.changing(inode, context.rules)
     if request.name in ACL_NAMES:
         fields = acl_xattr.change(request.who, inode, request.name, None)
         return Entry(inodes.store_if_changed(txn, inode, context.now_ns, **fields))

@@ -53,7 +53,7 @@ def rename(txn: Txn, context: Context, request: Rename) -> Renamed:
     """
     flags = _check_flags(request.flags)
     if flags & RenameFlags.WHITEOUT:
-        if not context.has_v6_rules:
+        if not context.rules.whiteouts:
             raise PosixError(errno.EINVAL)
         inodes.check_credentials(request.who)
     old = _side(txn, request.who, request.parent, request.name)
@@ -165,15 +165,15 @@ def _move(txn: Txn, context: Context, who: Credentials, old: _Side, new: _Side, 
     if whiteout is None:
         source = dentry.remove(txn, old.parent, old.name, old.entry, now_ns)
     else:
-        dentry.put_rows(txn, old.parent, old.name, whiteout, old.entry.cookie, context.cluster_version)
+        dentry.put_rows(txn, old.parent, old.name, whiteout, old.entry.cookie, with_kind=context.rules.listed_kinds)
         source = inodes.content_changed(old.parent, now_ns, nlink=old.parent.nlink - old.inode.is_dir)
     target = source if new.parent.ino == source.ino else new.parent
     if new.entry is None or new.inode is None:
         replaced = None
-        target = dentry.insert(txn, target, new.name, moved, now_ns, context.cluster_version)
+        target = dentry.insert(txn, target, new.name, moved, now_ns, with_kind=context.rules.listed_kinds)
     else:
         replaced = inodes.unlinked(txn, context, who, new.inode, new.parent.ino, new.name)
-        dentry.put_rows(txn, target, new.name, moved, new.entry.cookie, context.cluster_version)
+        dentry.put_rows(txn, target, new.name, moved, new.entry.cookie, with_kind=context.rules.listed_kinds)
         nlink = target.nlink + moved.is_dir - replaced.is_dir
         target = inodes.content_changed(target, now_ns, nlink=nlink)
     inodes.store(txn, target)
@@ -190,8 +190,8 @@ def _exchange(txn: Txn, context: Context, old: _Side, new: _Side) -> Renamed:
     now_ns = context.now_ns
     moved = _with_parent(txn, old, new, now_ns)
     other = _with_parent(txn, new, old, now_ns)
-    dentry.put_rows(txn, old.parent, old.name, other, old.entry.cookie, context.cluster_version)
-    dentry.put_rows(txn, new.parent, new.name, moved, new.entry.cookie, context.cluster_version)
+    dentry.put_rows(txn, old.parent, old.name, other, old.entry.cookie, with_kind=context.rules.listed_kinds)
+    dentry.put_rows(txn, new.parent, new.name, moved, new.entry.cookie, with_kind=context.rules.listed_kinds)
     if old.parent.ino == new.parent.ino:
         inodes.store(txn, inodes.content_changed(old.parent, now_ns))
     else:

@@ -117,5 +117,5 @@ def _named(txn: Txn, context: Context, last: TrashEntry, parent: Inode, name: by
     quota.check(txn, context, (inode, restored))
     trash.take_out(txn, last)
     inodes.store(txn, restored)
-    inodes.store(txn, dentry.insert(txn, parent, name, restored, context.now_ns, context.cluster_version))
+    inodes.store(txn, dentry.insert(txn, parent, name, restored, context.now_ns, with_kind=context.rules.listed_kinds))
     return restored

@@ -11,7 +11,6 @@ import msgspec
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
-from shoalfs.base.versions import LATE_TIMES
 from shoalfs.mds.messages import NOW, Entry, Inode, SetAttr, Storage
 from shoalfs.mds.messages.inheritance import acl_after_chmod
 from shoalfs.mds.model import extents, inline, killpriv, permission, quota
@@ -28,7 +27,7 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
     work to remove them is bounded (:class:`shoalfs.mds.model.extents.Edit`)."""
     inode = inodes.load(txn, request.ino)
     if context.changes is not None:
-        context.changes.changing(inode, context.cluster_version)
+        context.changes.changing(inode, context.rules)
     _check_owners(request, inode)
     _check_mode(request, inode)
     if has_times := request.atime_ns is not None or request.mtime_ns is not None:
@@ -48,7 +47,7 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
         fields |= {"data_version": inode.data_version + 1, "mtime_ns": context.now_ns}
     if has_times:
         fields |= _times_after(request, context.now_ns)
-    changed_ns = request.changed_ns if LATE_TIMES.is_in(context.cluster_version) else None
+    changed_ns = request.changed_ns if context.rules.late_ctimes else None
     inode = inodes.changed(inode, context.changed_ns(changed_ns, inode.ctime_ns), **fields)
     inodes.store(txn, inode)
     return Entry(inode)

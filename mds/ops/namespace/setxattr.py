@@ -6,7 +6,6 @@ from typing import Final
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import KIB, XATTR_VALUE_BYTES_MAX
-from shoalfs.base.versions import SEALED_FILES
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import ACL_NAMES, SEAL_XATTR, Entry, Inode, SetXattr, XattrFlags
 from shoalfs.mds.model import acl_xattr, layout, permission, quota, xattr
@@ -23,14 +22,14 @@ def setxattr(txn: Txn, context: Context, request: SetXattr) -> Entry:
     own_flags = XattrFlags.KEEP_CTIME if layout.is_layout(request.name) else XattrFlags.ANY
     if request.flags & ~int(XattrFlags.CREATE | XattrFlags.REPLACE | own_flags):
         raise PosixError(errno.EINVAL)
-    if request.name == SEAL_XATTR and SEALED_FILES.is_in(context.cluster_version):
+    if request.name == SEAL_XATTR and context.rules.seals:
         return _seal(txn, context, request)
     xattr.check_name(request.name)
     if len(request.value) > XATTR_VALUE_BYTES_MAX:
         raise PosixError(errno.E2BIG)
     inode = inodes.load(txn, request.ino)
     if context.changes is not None:
-        context.changes.changing(inode, context.cluster_version)
+        context.changes.changing(inode, context.rules)
     if request.name in ACL_NAMES:
         fields = acl_xattr.change(request.who, inode, request.name, request.value)
         return Entry(inodes.store_if_changed(txn, inode, context.now_ns, **fields))
@@ -70,7 +69,7 @@ def _seal(txn: Txn, context: Context, request: SetXattr) -> Entry:
 
 def _fits_apart(txn: Txn, context: Context, inode: Inode, name: bytes, xattr_bytes: int) -> bool:
     """The roster has room of its own beside the root's other attributes, which any client's root can set."""
-    if inode.ino != ROOT_INODE or not context.has_grants:
+    if inode.ino != ROOT_INODE or not context.rules.roster_room:
         return False
     roster_bytes, room_bytes = roster.size_bytes(txn), roster.room_bytes(name)
     if room_bytes is None:

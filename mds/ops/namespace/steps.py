@@ -6,8 +6,7 @@ decide the outcome, so a step is refused only if they were lost, or if the chunk
 
 * A step names the inodes that it means. One that comes late never removes a newer file of the same name.
 * What follows a refused step is not tried, because a program may have removed the original of a copy that was refused,
-  or marked it as done. Nor is what follows a commit that is done only in part. Before cluster version 12 a run of new
-  files is tried to its end.
+  or marked it as done. Nor is what follows a commit that is done only in part.
 * Nor are the steps tried that follow once many extents were linked or replaced (`mds/store/bounds.py`).
 """
 
@@ -20,7 +19,6 @@ import msgspec
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import STEP_COMMANDS_MAX, STEP_LINKS_MAX, STEP_OUTCOMES_BYTES_MAX
-from shoalfs.base.versions import CHAINED_STEPS, CHANGE_TIMES, PROMISES, TREE_STEPS
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load, store
@@ -45,7 +43,7 @@ from shoalfs.mds.store.write_batch import WriteBatch
 
 EARLIER_NS_MAX: Final = 86_400_000_000_000  # a step keeps its time through an outage this long; clocks may be wrong
 
-_OLD_EARLIER_NS_MAX: Final = 60_000_000_000  # before cluster version 13, when the trash counted from the step's time
+_OLD_EARLIER_NS_MAX: Final = 60_000_000_000  # without ``late_steps``, when the trash counted from the step's time
 _TEXT_MAX: Final = 100  # characters of a refusal
 _MAKES_DIRECTORY: Final[dict[int, bool]] = {m.Op.CREATE: False, m.Op.MKDIR: True, m.Op.SYMLINK: False}
 _CREATE: Final = int(m.Op.CREATE)
@@ -68,17 +66,13 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     """
     if len(request.steps) > m.STEPS_TOGETHER_MAX:
         raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps travel together")
-    if (
-        request.after
-        and CHAINED_STEPS.is_in(context.cluster_version)
-        and not _are_applied(txn, context, *request.after)
-    ):
+    if request.after and context.rules.chained_steps and not _are_applied(txn, context, *request.after):
         return m.Stepped((), (), (), ())
     context = msgspec.structs.replace(context, quotas=Quotas.PROMISED)
     outcomes: list[m.Outcome] = []
     has_name: dict[InodeId, bool] = {}
     made: dict[InodeId, bool] = {}  # whether each is a directory
-    size_bytes, was_refused, files_go_on = 0, False, not PROMISES.is_in(context.cluster_version)
+    size_bytes, was_refused, files_go_on = 0, False, not context.rules.refusal_ends_steps
     run, progress = FileRun(txn, context), _Progress(has_name)
     for step in request.steps:
         if size_bytes > STEP_OUTCOMES_BYTES_MAX or (was_refused and step.op != _CREATE):
@@ -119,13 +113,13 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, progress: _Prog
     assert isinstance(txn, WriteBatch)  # the state machine applies all commands in one
     has_name, writes, at_ns, late_ns = progress.has_name, txn.writes, context.now_ns, 0
     if step.at_ns is not None and step.at_ns < at_ns:
-        if CHANGE_TIMES.is_in(context.cluster_version):
+        if context.rules.late_steps:
             at_ns = max(step.at_ns, at_ns - EARLIER_NS_MAX, 0)
             late_ns = context.now_ns - at_ns
         else:
             at_ns = max(step.at_ns, at_ns - _OLD_EARLIER_NS_MAX, 0)
     try:
-        request = request_of(step, context.cluster_version)
+        request = request_of(step, context.rules)
         progress.extents += len(request.extents) if step.op in _LINKING else 0
         if type(request) is m.Create and request.ino == step.ino and (file := run.create(request, at_ns)):
             has_name[request.parent] = has_name[step.ino] = True
@@ -156,7 +150,7 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, progress: _Prog
         assert txn.writes == writes, f"a step of operation {step.op} wrote before it was refused"
         return m.Outcome(wire_code(error), str(error)[:_TEXT_MAX])
     for one in newer:
-        mtime_ns, ctime_ns = times_after_late_step((one.mtime_ns, one.ctime_ns), at_ns, context.cluster_version)
+        mtime_ns, ctime_ns = times_after_late_step((one.mtime_ns, one.ctime_ns), at_ns, context.rules)
         store(txn, msgspec.structs.replace(load(txn, one.ino), mtime_ns=mtime_ns, ctime_ns=ctime_ns))
     if context.changes is not None:
         context.changes.applied(request, inodes)
@@ -172,7 +166,7 @@ def _newer_directories(txn: ReadTxn, context: Context, request: Any, at_ns: int)
 
     Their times do not go back. A CREATE has that rule itself.
     """
-    if type(request) is m.Create or not CHANGE_TIMES.is_in(context.cluster_version):
+    if type(request) is m.Create or not context.rules.late_steps:
         return []
     return [one for ino, _ in m.names_of(request) if at_ns < (one := load(txn, ino)).ctime_ns <= context.now_ns]
 
@@ -213,9 +207,8 @@ def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.In
 
 
 def _link(txn: Txn, context: Context, request: m.Link) -> m.Inode:
-    """A reserved inode number pays for two names, so a full store takes the second, too, and still grows by a bounded
-    amount. Since cluster version 14 it takes a bounded number for any file."""
-    if context.is_full and TREE_STEPS.is_in(context.cluster_version):
+    """A mount learns of a full store only with its next renewal, so that takes a bounded number of names for a file."""
+    if context.is_full and context.rules.step_links:
         context = msgspec.structs.replace(context, is_full=load(txn, request.ino).nlink >= STEP_LINKS_MAX)
     elif context.is_full and is_reserved(txn, context, request.ino) and load(txn, request.ino).nlink == 1:
         context = msgspec.structs.replace(context, is_full=False)

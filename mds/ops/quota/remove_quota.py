@@ -1,7 +1,6 @@
 """REMOVE_QUOTA: remove the quota of a directory, a user or a group, or a default."""
 
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import DEFAULT_QUOTAS
 from shoalfs.mds.messages import RemoveQuota
 from shoalfs.mds.model import quota, usage
 from shoalfs.mds.store.context import Context
@@ -10,7 +9,7 @@ from shoalfs.mds.store.txn import Txn
 
 def remove_quota(txn: Txn, context: Context, request: RemoveQuota) -> Nothing:
     """Remove an account's quota; its default applies again. Raises EINVAL, ESTALE, ENOTDIR, ENOENT."""
-    has_defaults = DEFAULT_QUOTAS.is_in(context.cluster_version)
+    has_defaults = context.rules.default_quotas
     key = quota.key_of(txn, request.account, takes_default=has_defaults)
     if has_defaults:
         usage.fall_back(txn, key, context.now_ns)

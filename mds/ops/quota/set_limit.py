@@ -3,7 +3,6 @@
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.job_names import ALL_OF_USER, NAME
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import USER_LIMITS
 from shoalfs.mds.messages.jobs import BYTES_PER_S_MIN, LIMITS_MAX, RATE_MAX, Limit, Limits
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -16,8 +15,8 @@ def load_limits(txn: ReadTxn) -> tuple[Limit, ...]:
 
 def set_limit(txn: Txn, context: Context, request: Limit) -> Nothing:
     if ALL_OF_USER.fullmatch(request.name):
-        if not USER_LIMITS.is_in(context.cluster_version):
-            raise BadMessage(f"{request.name} needs cluster version {USER_LIMITS.version}: finish the upgrade first")
+        if not context.rules.user_limits:
+            raise BadMessage(f"{request.name} needs cluster version 14: finish the upgrade first")
     elif not NAME.fullmatch(request.name):
         raise BadMessage("a limit is for slurm:JOB, pod:UID, user:USER, s3:KEY or client:HOST: see `shoal top --jobs`")
     limits = {one.name: one for one in load_limits(txn)}

@@ -6,7 +6,6 @@ import msgspec
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import DEFAULT_QUOTAS
 from shoalfs.mds.messages import LIMIT_MAX, AccountKind, Limits, Quota, SetQuota
 from shoalfs.mds.model import quota as quotas
 from shoalfs.mds.model import usage
@@ -17,7 +16,7 @@ from shoalfs.mds.store.txn import Txn
 def set_quota(txn: Txn, context: Context, request: SetQuota) -> Nothing:
     """A grace period that has begun goes on, but those under a default begin again if that changes. Raises EINVAL,
     ESTALE, ENOTDIR, ENOENT."""
-    account, has_defaults = request.account, DEFAULT_QUOTAS.is_in(context.cluster_version)
+    account, has_defaults = request.account, context.rules.default_quotas
     may_exempt = has_defaults and account.kind is not AccountKind.DIRECTORY and not account.is_default
     if request.limits.is_unlimited and not may_exempt:
         raise PosixError(errno.EINVAL, "a quota has at least one limit")

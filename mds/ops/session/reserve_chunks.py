@@ -12,7 +12,6 @@ import msgspec
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import CHUNK_SEQUENCE_MAX
 from shoalfs.base.limits import CHUNK_RANGE_MAX, STEP_ITEMS_MAX
-from shoalfs.base.versions import ENTRY_ROWS
 from shoalfs.mds.messages import ChunksReserved, ReserveChunks
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.chunk_ranges import drop_ranges
@@ -31,7 +30,7 @@ def reserve_chunks(txn: Txn, context: Context, request: ReserveChunks) -> Chunks
     row = records.RangeRow(context.session, request.count)
     records.RANGE.store(txn, keys.chunk_range(first), row)
     txn.put(keys.chunk_range_of(context.session, first), b"")
-    if ENTRY_ROWS.is_in(context.cluster_version):
+    if context.rules.dropped_ranges:
         rows, kept = txn.range(*keys.under(b"n", context.session)), context.bounds.ranges_max
         drop_ranges(txn, [key for key, _ in islice(rows, kept + STEP_ITEMS_MAX)][:-kept])
     inodes.store_counters(txn, msgspec.structs.replace(counters, next_sequence=first + request.count))

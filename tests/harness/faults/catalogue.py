@@ -91,10 +91,10 @@ FAULTS = {
         ("fs/vfs/attributes.py", "elif inode.ino in self._pending.stepped:", "elif False:"),
     ),
     "a_clone_counts_what_a_truncation_has_cut_off": _fault(
-        21, "'copy'.*quota exceeded", ("mds/ops/data/clone_range.py", "if not may_fit_after_trim(", "if True or (")
+        21, "'copy'.*quota exceeded", ("mds/ops/data/clone_range.py", "context.rules.ranges_trim", "False")
     ),
     "fallocate_counts_what_a_truncation_has_cut_off": _fault(
-        21, "'allocate'.*quota exceeded", ("mds/ops/data/allocate.py", "if not may_fit_after_trim(", "if True or (")
+        21, "'allocate'.*quota exceeded", ("mds/ops/data/allocate.py", "context.rules.ranges_trim", "False")
     ),
     # Fixed in 0.8.0
     "the_extension_uses_inode_numbers_that_have_ended": _fault(

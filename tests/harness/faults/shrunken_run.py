@@ -55,7 +55,7 @@ class Setup:
         def has(name: str, share: float) -> bool:
             return draw(name, {True: share, False: 1 - share})
 
-        age = draw("age", {0: 17, 1: 1, 2: 1, 3: 1})
+        age = draw("age", {0: 17, 1: 3})
         return cls(
             version=NEWEST_VERSION - age,
             writers=draw("writers", {1: 4, 2: 3, 3: 3}),

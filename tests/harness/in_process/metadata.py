@@ -11,14 +11,15 @@ import msgspec
 from harness.in_process.memory_store import MemoryStore
 from shoalfs.base.errors import from_wire
 from shoalfs.base.ids import ROOT_INODE, PoolId, chunk_id
+from shoalfs.base.versions import OLDEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.check.namespace import check
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model.store_format import Layout, format_store
-from shoalfs.mds.ops import state_machine
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.ops.table import OPERATIONS
+from shoalfs.mds.store import replay
 from shoalfs.mds.store.bounds import EXTENTS_PER_FILE_MAX, Bounds
 
 CLUSTER = b"cluster-of-tests"
@@ -41,7 +42,7 @@ def command(request, *, op=None, slot=0, seq=1):
 def bounded(rows_max, extents_max=EXTENTS_PER_FILE_MAX):
     """As if commands were bounded so."""
     bounds = Bounds(rows_max, extents_max, rows_max, swept_max=rows_max)
-    with patch.multiple(state_machine, BOUNDS=bounds, WIDE_BOUNDS=bounds):
+    with patch.multiple(replay, BOUNDS=bounds, WIDE_BOUNDS=bounds):
         yield
 
 
@@ -58,7 +59,8 @@ class Metadata:
 
     def entry(self, commands):
         self.now_ns += SECOND_NS
-        return self.apply(encode_entry(self.now_ns, commands))
+        version = min(self.machine.cluster_version, OLDEST_VERSION)  # an older store stays so, as during a replay
+        return self.apply(encode_entry(self.now_ns, commands, cluster_version=version))
 
     def apply(self, data):
         index = self.machine.applied_index + 1

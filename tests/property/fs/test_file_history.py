@@ -432,7 +432,7 @@ class History:
     async def compact(self, at: int, length: int) -> None:
         """As on the leader's order, whose notice reaches no client. An odd ``at``: as before an upgrade is finished."""
         chunks = tuple(extent.chunk for extent in self.cluster.extents(self.ino)[0].extents)
-        order = Compact(self.ino, PoolId(1), at // 2, at + length, chunks, may_pack=at % 2 == 0)
+        order = Compact(self.ino, PoolId(1), at // 2, at + length, chunks)
         with suppress(ShoalError):
             await self.a.mover().compact(order, trio.Lock())
 

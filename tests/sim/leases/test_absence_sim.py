@@ -1,12 +1,15 @@
 """Open files, locks and the times of directories outlast mounts that are away, and changes of the leader."""
 
+import dataclasses
+
 import pytest
 
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.mds.client import report_parts
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.locks.client import LockClient
-from shoalfs.mds.ops.namespace import date_directory
+from shoalfs.mds.messages import DateDirectory, Op
+from shoalfs.mds.ops.table import OPERATIONS
 from sim.broken import Broken
 from sim.hunt import searches_for
 from sim.leases.absence_world import simulate
@@ -42,7 +45,12 @@ def a_mount_decides_about_locks_after_its_lease(patch):
 
 
 def a_directory_keeps_the_time_at_which_sharing_ended(patch):
-    patch.setattr(date_directory, "CHANGE_TIMES", type(date_directory.CHANGE_TIMES)("never", 1_000))
+    row = OPERATIONS[Op.DATE_DIRECTORY]
+
+    def with_the_present(txn, context, request):
+        return row.function(txn, context, DateDirectory(request.ino, (context.now_ns, context.now_ns)))
+
+    patch.setitem(OPERATIONS, Op.DATE_DIRECTORY, dataclasses.replace(row, function=with_the_present))
 
 
 MISTAKES = {

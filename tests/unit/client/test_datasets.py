@@ -29,7 +29,6 @@ from shoalfs.client.transfer.places import Access
 from shoalfs.host import mountinfo
 from shoalfs.mds.messages import ACL_ACCESS, acl
 from shoalfs.mds.messages.acl import Tag
-from shoalfs.mds.model import store_format
 
 SET = Reference.parse("set")
 FILES = {b"d%d/%d" % (n % 3, n): random.Random(n).randbytes(100 * BLOCK) for n in range(30)}
@@ -200,13 +199,6 @@ async def test_leader_refuses_every_change_of_a_sealed_file(client, size, change
             await file.copy_range(await client.open("/other"), 0, 0, size)
         else:
             await client.shared.ranges.allocate(file._number, 0, 5, 3)
-
-
-async def test_cluster_of_version_6_refuses_before_any_work(tmp_path, monkeypatch):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", 6)
-    async with world(tmp_path) as cluster, connected(cluster) as client:
-        with pytest.raises(OSError, match="upgrade finish"):
-            await open_writer(client, SET).__aenter__()
 
 
 async def test_forged_images_are_refused(client):

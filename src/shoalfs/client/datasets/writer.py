@@ -17,7 +17,6 @@ from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.versions import SEALED_FILES
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.datasets import catalog
 from shoalfs.client.datasets.catalog import Reference
@@ -60,7 +59,6 @@ async def open_writer(
             remedy += f", or have root allow short names: `install -d -m 1777 MOUNT{catalog.HOME}`"
         raise PermissionError(error.errno, f"{dataset.directory}: cannot write there: {remedy}") from None
     async with probe:
-        await seal(probe)  # a cluster that cannot do it says so before the work
         owner = (await probe.status()).uid
     if base is None and not full:
         base = await catalog.newest_of(client, dataset, owner)  # not another user's: the hashes of a base are believed
@@ -109,13 +107,7 @@ def _used_blocks(manifest: Manifest, count: int) -> memoryview:
 
 
 async def seal(file: AsyncFile) -> None:
-    try:
-        await file.set_xattr(SEAL_XATTR.decode(), b"")
-    except OSError as error:
-        if error.errno != errno.EOPNOTSUPP:
-            raise
-        remedy = "upgrade all machines, and run `shoal cluster upgrade finish`"
-        raise OSError(error.errno, f"data sets need cluster version {SEALED_FILES.version}: {remedy}") from None
+    await file.set_xattr(SEAL_XATTR.decode(), b"")
 
 
 class Writer:

@@ -11,7 +11,6 @@ import pytest
 from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.versions import CLEARTEXT
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import grants as calls
 from shoalfs.mds.messages import grants as g
@@ -163,11 +162,11 @@ async def test_serial_changes_with_the_terms_only_and_a_name_has_a_limit():
     assert len(set(serials())) == g.GRANTS_PER_NAME_MAX
 
 
-def test_networks_for_cleartext_are_stored_only_once_the_upgrade_is_finished():
+def test_networks_for_cleartext_are_not_stored_by_older_entries():
     fs, networks = Metadata(), ("10.1.0.0/16",)
     with fs.store.write() as txn:
         made = records.FORMAT.require(txn, keys.FORMAT)
-        records.FORMAT.store(txn, keys.FORMAT, msgspec.structs.replace(made, cluster_version=CLEARTEXT.version - 1))
+        records.FORMAT.store(txn, keys.FORMAT, msgspec.structs.replace(made, cluster_version=14))
     fs.machine = Machine(fs.store, OnDamage.REFUSE)
 
     def stored_after(version, **changes):
@@ -175,7 +174,7 @@ def test_networks_for_cleartext_are_stored_only_once_the_upgrade_is_finished():
         fs.apply(encode_entry(fs.now_ns, [(0, command)], cluster_version=version))
         return msgspec.msgpack.decode(fs.read(lambda txn, key: txn.get(key), keys.GRANT_POLICY))
 
-    assert stored_after(CLEARTEXT.version - 1, enforce=True, cleartext_networks=networks) == [KEY, 1, True]
-    assert stored_after(CLEARTEXT.version, cleartext_networks=networks) == [KEY, 2, True, [*networks]]
-    assert stored_after(CLEARTEXT.version, enforce=False) == [KEY, 3, False, [*networks]]
-    assert stored_after(CLEARTEXT.version, cleartext_networks=()) == [KEY, 4, False]
+    assert stored_after(14, enforce=True, cleartext_networks=networks) == [KEY, 1, True]
+    assert stored_after(15, cleartext_networks=networks) == [KEY, 2, True, [*networks]]
+    assert stored_after(15, enforce=False) == [KEY, 3, False, [*networks]]
+    assert stored_after(15, cleartext_networks=()) == [KEY, 4, False]

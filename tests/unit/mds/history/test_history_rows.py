@@ -10,7 +10,6 @@ from harness.in_process.metadata import ROOT, SECOND_NS, Metadata, command, cont
 from shoalfs.base import snapshot_numbers as numbers
 from shoalfs.base.errors import NotAllowed, Overloaded, PosixError
 from shoalfs.base.ids import ROOT_INODE, NodeId
-from shoalfs.base.versions import SNAPSHOTS
 from shoalfs.fs.meta.snapshot_views import SnapshotViews
 from shoalfs.mds import messages as m
 from shoalfs.mds.backup import dump_format, restore
@@ -60,13 +59,13 @@ def fails(number):
     return pytest.raises(PosixError, check=lambda error: error.errno == number)
 
 
-def test_snapshot_is_refused_until_upgrade_is_finished(md):
+def test_snapshot_is_refused_in_older_entries(md):
     with md.store.write() as txn:
-        records.FORMAT.store(txn, keys.FORMAT, records.Format(b"c" * 16, 4, SNAPSHOTS.version - 1))
+        records.FORMAT.store(txn, keys.FORMAT, records.Format(b"c" * 16, 4, 9))
     md.machine = Machine(md.store, OnDamage.REFUSE)
     with pytest.raises(NotAllowed):
         md.take()
-    md.apply(encode_entry(0, [], cluster_version=SNAPSHOTS.version))
+    md.apply(encode_entry(0, [], cluster_version=10))
     md.take()
 
 

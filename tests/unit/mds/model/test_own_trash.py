@@ -11,7 +11,7 @@ from harness.in_process.mending import Desk
 from harness.in_process.metadata import ALICE, BOB, ROOT, Metadata, command
 from shoalfs.base.errors import NotAllowed, PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.versions import OWN_TRASH, REMOVALS
+from shoalfs.base.versions import REMOVALS
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, replies, requests
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
@@ -281,10 +281,10 @@ def test_quota_of_the_owner_holds_whoever_restores(md):
     assert restore(md, ALICE, ino, md.team, b"f") == restore(md, BOB, ino, md.team, b"f") == errno.EDQUOT
 
 
-def test_before_the_upgrade_is_finished_rows_are_those_of_the_previous_release(md):
+def test_entries_of_version_14_store_no_remover(md):
     with md.store.write() as txn:
         made = records.FORMAT.require(txn, keys.FORMAT)
-        records.FORMAT.store(txn, keys.FORMAT, replace(made, cluster_version=OWN_TRASH.version - 1))
+        records.FORMAT.store(txn, keys.FORMAT, replace(made, cluster_version=14))
     md.machine = Machine(md.store, OnDamage.REFUSE)
     ino = removed(md, md.team, b"f", by=BOB)
     stored = md.read(lambda txn, key: txn.get(key), keys.trash(ino))

@@ -6,7 +6,7 @@ import pytest
 from harness.in_process.metadata import ROOT, Metadata, command, contents
 from shoalfs.base.errors import StorageFailed
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.versions import FIRST_VERSION, NEWEST_VERSION, Feature
+from shoalfs.base.versions import NEWEST_VERSION, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.upgrades import Process, Versions
 from shoalfs.mds.model import store_format
@@ -14,6 +14,7 @@ from shoalfs.mds.ops import log_entry, state_machine
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.store import records
+from shoalfs.mds.store.replay import FIRST_VERSION
 
 NEXT = NEWEST_VERSION + 1
 RAISING = encode_entry(1, [], cluster_version=NEXT)

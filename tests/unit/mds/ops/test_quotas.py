@@ -20,6 +20,7 @@ from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import usage as reads
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context, Quotas
+from shoalfs.mds.store.replay import rules_of
 
 OF_ALICE = m.Account(m.AccountKind.USER, ALICE.uid)
 USERS = m.Account(m.AccountKind.USER, m.DEFAULT_ID)
@@ -315,7 +316,8 @@ def test_the_overdraft_covers_large_credits_only_in_new_entries(md, monkeypatch,
     monkeypatch.setattr(quota, "OVERDRAFT_WITH_CREDIT_BYTES", 1)
     file = md.create(b"f", parent=md.d)
     md.limit(md.d, size_bytes=1)
-    context = Context(md.now_ns, md.session, quotas=Quotas.PROMISED, cluster_version=cluster_version)
+    rules = rules_of(cluster_version)
+    context = Context(md.now_ns, md.session, rules=rules, quotas=Quotas.PROMISED, cluster_version=cluster_version)
     with md.store.write() as txn, refused() if code else nullcontext():
         quota.check_bytes(txn, context, file, quota.LARGE_CREDIT_BYTES_MAX, lambda: 0)
 

@@ -16,7 +16,7 @@ from shoalfs.base.limits import (
     EXTENTS_PER_COMMIT_MAX,
     STEP_ITEMS_MAX,
 )
-from shoalfs.base.versions import ENTRY_ROWS, NEWEST_VERSION
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.fs.base.interfaces import Stored
 from shoalfs.fs.data.pending_writes import Unit, commits_of, receipts_of
 from shoalfs.mds import messages as m
@@ -215,7 +215,7 @@ def test_every_operation_touches_few_rows_for_each_item(touched, is_coded):
 @pytest.mark.parametrize(("is_on", "steps", "cut", "reaped"), [(False, 5, 500, 1_000), (True, 3, 128, 128)])
 def test_entry_keeps_the_bounds_of_its_version(touched, is_on, steps, cut, reaped):
     md = Counted(touched)
-    md.version, ino = ENTRY_ROWS.version - (not is_on), md.large(b"f", 4)
+    md.version, ino = 14 - (not is_on), md.large(b"f", 4)
     commits = tuple(step(m.CommitExtents(ino, *md.stored(1, at * 200, 200)), ino) for at in range(5))
     assert len(md.do(m.Steps(commits)).outcomes) == steps
     before = md.extents(ino)
@@ -227,7 +227,7 @@ def test_entry_keeps_the_bounds_of_its_version(touched, is_on, steps, cut, reape
 
 def test_longer_lists_are_taken_only_in_old_entries(touched):
     md = Counted(touched)
-    md.version = ENTRY_ROWS.version - 1
+    md.version = 13
     discard = m.DiscardChunks(md.chunks(BOUNDS.discarded_max + 1))
     repair = m.ApplyRepair(0, tuple((b"O%08d" % at, None) for at in range(BOUNDS.repaired_max + 1)))
     md.do(discard, op=m.Op.DISCARD_CHUNKS)

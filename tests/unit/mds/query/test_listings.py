@@ -12,7 +12,6 @@ import pytest
 from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.versions import LISTED_KINDS
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import listings, reads
@@ -28,14 +27,14 @@ def md(tmp_path):
         Metadata(store)
         with store.write() as txn:
             made = records.FORMAT.require(txn, keys.FORMAT)
-            older = msgspec.structs.replace(made, cluster_version=LISTED_KINDS.version - 1)
+            older = msgspec.structs.replace(made, cluster_version=8)
             records.FORMAT.store(txn, keys.FORMAT, older)
         yield Metadata(store)
 
 
 def upgrade(md):
     """Names that are created from now on have their type in the listing."""
-    md.apply(encode_entry(0, [], cluster_version=LISTED_KINDS.version))
+    md.apply(encode_entry(0, [], cluster_version=9))
 
 
 def overwrite(md, key, stored):

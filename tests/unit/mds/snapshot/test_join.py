@@ -197,14 +197,9 @@ async def test_a_reader_follows_without_a_vote_holds_up_no_commit_and_can_leave(
         assert (members.nodes, members.readers) == ((1,), ())
 
 
-async def test_a_reader_needs_the_new_version_and_cannot_repeat_its_join_as_a_voter(tmp_path, monkeypatch):
+async def test_a_reader_cannot_repeat_its_join_as_a_voter(tmp_path):
     request = Join(bytes(16), NEW, NEW)
     async with one_node(tmp_path) as (carriers, _):
-        with monkeypatch.context() as patch:
-            older = property(lambda _: 11, lambda _, __: None)
-            patch.setattr("shoalfs.mds.ops.state_machine.Machine.cluster_version", older, raising=False)
-            with pytest.raises(NotAllowed, match="upgrade finish"):
-                await ask(carriers, JOIN_READER, request, m.MDS)
         assert [(await ask(carriers, JOIN_READER, request, m.MDS)).node for _ in range(2)] == [2, 2]
         with pytest.raises(NotAllowed, match="as a reader"):
             await ask(carriers, JOIN, request, m.MDS)

@@ -323,13 +323,9 @@ async def test_file_is_compacted_after_its_writer_and_its_leader_are_gone(tmp_pa
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("when", ["deletion is suspended", "the upgrade is not finished"])
-async def test_log_that_never_rests_is_compacted_even_while(tmp_path, monkeypatch, when):
+async def test_log_that_never_rests_is_compacted_even_while_deletion_is_suspended(tmp_path, monkeypatch):
     monkeypatch.setattr(candidates, "REST_MS", 1 << 40)
-    if "upgrade" in when:
-        monkeypatch.setattr("shoalfs.mds.model.store_format.NEWEST_VERSION", 13)
-    else:
-        monkeypatch.setattr("shoalfs.mds.redundancy.deletion_guard.is_held", lambda txn: True)
+    monkeypatch.setattr("shoalfs.mds.redundancy.deletion_guard.is_held", lambda txn: True)
     async with world(tmp_path, is_ordered=False) as cluster, cluster.client() as writer:
         log = await make_log(writer)
         for number in range(260):

@@ -10,7 +10,6 @@ import typer
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, UnknownMethod, UserError
-from shoalfs.base.versions import DEFAULT_QUOTAS
 from shoalfs.cli import readable
 from shoalfs.cli.commands.quotas import typed_limits
 from shoalfs.cli.commands.quotas.accounts import Order, Subject, choose, names_of, owner_name
@@ -20,7 +19,7 @@ from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
 from shoalfs.host import mount_attributes, usable_mounts
 from shoalfs.host.connection import Operator, Reach, call
 from shoalfs.mds.client.quotas import QuotaClient
-from shoalfs.mds.messages import DEFAULT_ID, Account, AccountKind, AccountStatus, Limits
+from shoalfs.mds.messages import AccountKind, AccountStatus, Limits
 from shoalfs.process.progress import say
 
 T = TypeVar("T")
@@ -238,9 +237,6 @@ def _ask(command: str, reach: Reach, subject: Subject, work: Callable[[QuotaClie
         try:
             return await work(QuotaClient(operator.leader))
         except PosixError as error:
-            if isinstance(subject.which, Account) and subject.which.is_default and str(DEFAULT_ID) in str(error):
-                version = f"cluster version {DEFAULT_QUOTAS.version}"  # older ones take it for an invalid id
-                raise UserError(f"quota {command}: a default needs {version}: see `shoal cluster upgrade`") from error
             remedy = "see `shoal quota --help`" if error.errno == errno.EINVAL else "name a directory in shoalfs"
             raise UserError(f"quota {command}: {subject.name}: {error}: {remedy}") from error
 

@@ -107,8 +107,7 @@ def _ask(
         except NotAllowed as error:
             if isinstance(error.__cause__, PermissionError):
                 raise
-            remedy = "it takes an operator, and `shoal cluster upgrade finish`"
-            raise UserError(f"scratch: {subject.name}: the cluster refuses ({error}): {remedy}") from error
+            raise UserError(f"scratch: {subject.name}: the cluster refuses ({error}): it takes an operator") from error
         ino = InodeId(status.account.id)
         while not (inode := (await operator.leader.call(GETATTR, GetAttr(ino))).body.inode).is_scratch:
             if ino == ROOT_INODE:

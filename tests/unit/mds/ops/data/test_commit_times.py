@@ -4,10 +4,10 @@ import pytest
 
 from harness.in_process.metadata import ROOT, SECOND_NS, Metadata
 from shoalfs.base.ids import SessionId
-from shoalfs.base.versions import LATE_TIMES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import store_format
 from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.replay import rules_of
 
 
 @pytest.mark.parametrize(
@@ -15,12 +15,12 @@ from shoalfs.mds.store.context import Context
     [(15, 11, 15), (10, 11, 11), (-1, 11, 11), (99, 11, 20), (None, 11, 20), (15, 10, 20)],
 )
 def test_it_is_after_the_old_one_and_not_from_the_future(asked_ns, version, ctime_ns):
-    assert Context(20, SessionId(1), cluster_version=version).changed_ns(asked_ns, before_ns=10) == ctime_ns
+    assert Context(20, SessionId(1), rules=rules_of(version)).changed_ns(asked_ns, before_ns=10) == ctime_ns
 
 
 @pytest.mark.parametrize("is_on", [False, True])
 def test_a_late_truncation_keeps_its_ctime_once_all_nodes_can_read_it(monkeypatch, is_on):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", LATE_TIMES.version - (not is_on))
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", 15 - (not is_on))
     md = Metadata()
     made = md.create(b"f")
     shown_ns = made.ctime_ns + 5

@@ -12,7 +12,7 @@ from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads, scans
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.bounds import WIDE_BOUNDS
+from shoalfs.mds.store.bounds import BOUNDS
 
 E = errno
 HASH = b"h" * 16
@@ -386,7 +386,7 @@ def test_a_chunk_whose_count_is_lost_stops_nobody(md, ino):
 
 
 def test_reaping_is_bounded(md, ino):
-    count = WIDE_BOUNDS.reaped_max + 10
+    count = BOUNDS.reaped_max + 10
     sequence = md.do(m.ReserveChunks(count)).first_sequence
     chunks = [chunk_id(1, sequence + i) for i in range(count)]
     for start in range(0, count, 500):

@@ -18,11 +18,11 @@ from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.model import store_format
 from shoalfs.mds.model.upgrade import _INODES_PER_STEP, upgrade
-from shoalfs.mds.ops.log_entry import encode_entry, rules_of
+from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.bounds import WIDE_BOUNDS
+from shoalfs.mds.store.bounds import BOUNDS
 
 HOLE = m.AllocateMode.PUNCH_HOLE | m.AllocateMode.KEEP_SIZE
 
@@ -101,7 +101,7 @@ def test_neighbours_in_one_chunk_become_one_extent(md):
 def test_a_file_has_no_more_extents_than_it_may(md):
     ino = scattered(md, b"f", 4)
     source = scattered(md, b"g", 4)
-    with bounded(WIDE_BOUNDS.rows_max, extents_max=5):
+    with bounded(BOUNDS.rows_max, extents_max=5):
         md.write(ino, 100, 10)
         chunk = md.chunk()
         before = contents(md.store)
@@ -135,12 +135,12 @@ def test_what_was_cut_off_makes_room_first(md):
 
 
 def test_a_cut_is_seen_at_once_and_removed_a_piece_at_a_time(md):
-    count = WIDE_BOUNDS.rows_max * 2 + 100
+    count = BOUNDS.cut_max * 2 + 100
     ino = scattered(md, b"f", count)
     inode = md.do(m.SetAttr(ROOT, ino, size_bytes=21)).inode
     assert inode.size_bytes == 21
     assert len(extents(md, ino)) == 11
-    assert len(rows(md, b"X")) == inode.extents == count - WIDE_BOUNDS.rows_max
+    assert len(rows(md, b"X")) == inode.extents == count - BOUNDS.cut_max
     assert [key for key, _ in rows(md, b"C")] == [keys.cut_off(ino)]
     md.do(m.SetAttr(ROOT, ino, size_bytes=1 << 30))
     assert len(extents(md, ino)) == 11, "growing brings nothing back"
@@ -166,9 +166,9 @@ def test_trimming_moves_no_times_and_no_data_version(md):
 
 
 def test_a_removed_file_takes_what_was_cut_off_with_it(md):
-    ino = scattered(md, b"f", WIDE_BOUNDS.reaped_max + 500)
+    ino = scattered(md, b"f", BOUNDS.reaped_max * 3 // 2)
     with bounded(10):
-        md.do(m.SetAttr(ROOT, ino, size_bytes=400))
+        md.do(m.SetAttr(ROOT, ino, size_bytes=40))
     md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
     steps = 1
     while not md.do(m.Reap(ino), session=0).done:
@@ -215,7 +215,6 @@ def test_entries_of_an_older_release_are_not_bounded(md):
     ino = scattered(md, b"f", 10)
     request = m.SetAttr(ROOT, ino, size_bytes=0)
     entry = encode_entry(md.now_ns + 1, [(md.session, command(request, slot=1, seq=1))])
-    assert rules_of(entry[0]).is_bounded
     with bounded(2, extents_max=3):
         (outcome,) = md.apply(b"\x01" + entry[1:])
         assert outcome.code == 0

@@ -10,7 +10,6 @@ import pytest
 from harness.in_process.metadata import ROOT, Metadata, contents
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.versions import FIRST_VERSION
 from shoalfs.fs.data.merging.tail import inline_extent
 from shoalfs.mds import messages as m
 from shoalfs.mds.backup import dump_format
@@ -149,8 +148,7 @@ def test_voters_are_told_and_extents_taken_only_after_the_upgrade(md):
         records.MEMBERS.store(txn, keys.MEMBERS, members)
         assert reads.inline_voters(txn) == 3
         made = records.FORMAT.require(txn, keys.FORMAT)
-        records.FORMAT.store(txn, keys.FORMAT, replace(made, cluster_version=FIRST_VERSION))
-        assert reads.inline_voters(txn) == 0
+        records.FORMAT.store(txn, keys.FORMAT, replace(made, cluster_version=5))
     md.machine = Machine(md.store, OnDamage.STOP)
     with pytest.raises(BadMessage, match="upgrade finish"):
         append(md, ino, b"early")

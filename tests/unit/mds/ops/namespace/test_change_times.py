@@ -3,7 +3,6 @@
 import pytest
 
 from shoalfs.base.ids import ROOT_INODE as TOP
-from shoalfs.base.versions import CHANGE_TIMES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import store_format, trash
@@ -14,7 +13,7 @@ pytestmark = pytest.mark.parametrize("is_on", [False, True])
 
 @pytest.fixture
 def md(monkeypatch, is_on):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", CHANGE_TIMES.version - (not is_on))
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", 13 - (not is_on))
     return Metadata()
 
 

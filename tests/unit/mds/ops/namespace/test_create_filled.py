@@ -17,12 +17,14 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, TargetId, chunk_id
 from shoalfs.base.limits import CREATE_EXTENTS_MAX, TIME_NS_MAX
-from shoalfs.base.versions import CHANGE_TIMES, DIRECTORY_TIMES, SHOWN_TIMES
+from shoalfs.base.versions import SHOWN_TIMES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
 from shoalfs.mds.ops.namespace.create import directory_times
+from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.replay import rules_of
 from unit.mds.ops.data.test_contents import HASH, classes, content, layout, refused
 
 
@@ -222,9 +224,13 @@ def test_the_directory_gets_the_time_that_its_mount_has_shown(md, ino):
     assert times_after(3, None) == (md.now_ns, md.now_ns)
 
 
-def test_before_the_upgrade_the_directory_gets_the_time_of_the_commit():
+def in_version(version):
+    return Context(0, 0, rules=rules_of(version), cluster_version=version)
+
+
+def test_in_older_entries_the_directory_gets_the_time_of_the_commit():
     request = m.Create(ROOT, ROOT_INODE, b"f", 0o644, True, attributes=m.NewAttributes(directory_ns=2))
-    assert directory_times(request, (1, 1), 3, DIRECTORY_TIMES.version - 1) == (3, 3)
+    assert directory_times(request, (1, 1), 3, in_version(9)) == (3, 3)
 
 
 @pytest.mark.parametrize(
@@ -234,14 +240,14 @@ def test_before_the_upgrade_the_directory_gets_the_time_of_the_commit():
 )
 def test_a_claim_gives_the_directory_its_mtime_alone(before, claimed_ns, mtime_ns):
     request = m.Create(ROOT, ROOT_INODE, b"f", 0o644, True, attributes=m.NewAttributes(claimed_ns=claimed_ns))
-    assert directory_times(request, before, 9, CHANGE_TIMES.version) == (mtime_ns, 9)
-    assert directory_times(request, before, 9, CHANGE_TIMES.version - 1) == (9, 9)
+    assert directory_times(request, before, 9, in_version(13)) == (mtime_ns, 9)
+    assert directory_times(request, before, 9, in_version(12)) == (9, 9)
 
 
 @pytest.mark.parametrize(("before", "after"), [((1, 2), (5, 5)), ((7, 7), (7, 7)), ((1, 7), (5, 7))])
 def test_a_claimed_file_gives_the_directory_the_time_of_its_call(before, after):
     request = m.Create(ROOT, ROOT_INODE, b"f", 0o644, True, attributes=m.NewAttributes(claimed_ns=5))
-    assert directory_times(request, before, 9, SHOWN_TIMES.version) == after
+    assert directory_times(request, before, 9, in_version(SHOWN_TIMES.version)) == after
 
 
 def test_an_empty_file_has_them_too(md, ino):

@@ -39,6 +39,6 @@ def test_times_rise_while_the_leaders_clock_is_behind(md, is_on, monkeypatch):
     first = md.mkdir(b"first")
     monkeypatch.setattr(
         "harness.in_process.metadata.encode_entry",
-        lambda _, commands: encode_entry(1, commands, cluster_version=version),
+        lambda _, commands, **__: encode_entry(1, commands, cluster_version=version),
     )
     assert md.mkdir(b"second").ctime_ns - first.ctime_ns == (1_000 if is_on else 0)

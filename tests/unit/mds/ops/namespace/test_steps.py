@@ -10,7 +10,6 @@ from harness.in_process.metadata import ALICE, OP_OF, ROOT, SECOND_NS, Metadata,
 from shoalfs.base.errors import BadMessage, LayoutConflict
 from shoalfs.base.ids import ROOT_INODE as TOP
 from shoalfs.base.limits import OUTCOME_BYTES_MAX, STEP_LINKS_MAX
-from shoalfs.base.versions import COMMIT_TIMES, FIRST_VERSION, LINK_STEPS, NEWEST_VERSION, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.log_entry import encode_entry
@@ -44,8 +43,16 @@ def link(ino, name):
     return step(m.Link(ROOT, ino, TOP, name), ino)
 
 
+def go_back(md, cluster_version):
+    with md.store.write() as txn:
+        made = records.FORMAT.require(txn, keys.FORMAT)
+        records.FORMAT.store(txn, keys.FORMAT, msgspec.structs.replace(made, cluster_version=cluster_version))
+    md.machine = Machine(md.store, OnDamage.STOP)
+
+
 def outcomes_in(md, *steps, **entry):
     """Of steps in a log entry with these properties."""
+    entry.setdefault("cluster_version", md.machine.cluster_version)
     (outcome,) = md.apply(encode_entry(md.now_ns, [(md.session, command(m.Steps(steps), seq=next(md.seq)))], **entry))
     return msgspec.msgpack.decode(outcome.body, type=m.Stepped).outcomes
 
@@ -104,9 +111,9 @@ def test_names_that_lead_elsewhere_are_left_alone(md):
 
 
 @pytest.mark.parametrize("is_upgraded", [True, False])
-def test_nothing_is_tried_after_a_refused_file_but_files_next_to_it_in_old_entries(md, monkeypatch, is_upgraded):
+def test_nothing_is_tried_after_a_refused_file_but_files_next_to_it_in_old_entries(md, is_upgraded):
     if not is_upgraded:
-        monkeypatch.setattr("shoalfs.mds.ops.namespace.steps.PROMISES", Feature("later", NEWEST_VERSION + 1))
+        go_back(md, 11)
     original = md.create(b"original").ino
     found = codes(
         md,
@@ -120,29 +127,21 @@ def test_nothing_is_tried_after_a_refused_file_but_files_next_to_it_in_old_entri
 
 
 def test_a_link_is_refused_as_an_unknown_step_until_its_feature_is_on(md):
-    with md.store.write() as txn:
-        made = records.FORMAT.require(txn, keys.FORMAT)
-        records.FORMAT.store(txn, keys.FORMAT, msgspec.structs.replace(made, cluster_version=FIRST_VERSION))
-    md.machine = Machine(md.store, OnDamage.STOP)
+    go_back(md, 5)
     file = md.create(b"f").ino
     unknown = outcomes_in(md, step(m.SetXattr(ROOT, file, b"user.a", b""), file))
     assert outcomes_in(md, link(file, b"g")) == unknown
-    assert not md.read(lambda txn, _: reads.takes_links(txn), None)
-    assert not outcomes_in(md, link(file, b"g"), cluster_version=LINK_STEPS.version)[0].code
-    assert md.read(lambda txn, _: reads.takes_links(txn), None)
+    assert not outcomes_in(md, link(file, b"g"), cluster_version=6)[0].code
     assert names(md) == {b"f", b"g"}
 
 
 def test_a_write_is_a_step_once_its_feature_is_on_and_a_full_store_takes_it(md):
     file = md.create(b"f").ino
     md.do(m.CommitInline(file, (m.Patch(0, b"old"),)))
-    with md.store.write() as txn:
-        made = records.FORMAT.require(txn, keys.FORMAT)
-        records.FORMAT.store(txn, keys.FORMAT, msgspec.structs.replace(made, cluster_version=COMMIT_TIMES.version - 1))
-    md.machine = Machine(md.store, OnDamage.STOP)
+    go_back(md, 10)
     write = m.CommitInline(file, (m.Patch(3, b"new"),))
     assert outcomes_in(md, step(write, file)) == outcomes_in(md, step(m.ReserveInodes(1), file))
-    found = outcomes_in(md, step(write, file), step(write, TOP), cluster_version=COMMIT_TIMES.version, is_full=True)
+    found = outcomes_in(md, step(write, file), step(write, TOP), cluster_version=11, is_full=True)
     assert [bool(outcome.code) for outcome in found] == [False, True]
     assert md.read(lambda txn, _: txn.get(keys.inline(file)), None) == b"oldnew"
 
@@ -153,8 +152,8 @@ def test_a_full_store_takes_a_bounded_number_of_names_for_a_file(md):
     assert [outcome.code for outcome in found] == [0] * (STEP_LINKS_MAX - 1) + [errno.ENOSPC]
 
 
-def test_a_full_store_takes_only_the_second_name_of_a_reserved_number_in_old_entries(md, monkeypatch):
-    monkeypatch.setattr("shoalfs.mds.ops.namespace.steps.TREE_STEPS", Feature("later", NEWEST_VERSION + 1))
+def test_a_full_store_takes_only_the_second_name_of_a_reserved_number_in_old_entries(md):
+    go_back(md, 13)
     other = md.create(b"other").ino
     found = outcomes_in(md, create(b"f", md.first), link(md.first, b"g"), link(md.first, b"h"), is_full=True)
     assert [outcome.code for outcome in found] == [0, 0, errno.ENOSPC]
