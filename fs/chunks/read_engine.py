@@ -45,7 +45,7 @@ log = logging.getLogger("shoal.fs.read_engine")
 
 # The limit for a dial, and for a read without progress; then the next copy is tried, and after the last one Python.
 TIMEOUT_MS: Final = 2_000
-IDLE_MS: Final = 30_000  # the time until an unused connection is closed
+IDLE_MS: Final = 30_000  # the time until an unused connection is closed, and an unused buffer freed
 REDIAL_MS: Final = 5_000  # the pause after a dial has failed
 UNFIT_MS: Final = 600_000  # the pause after a connection could not be handed over
 _SPENT_BYTES: Final = 8 * MIB  # bytes that stay cached for readers that follow each other closely, past the page cache
@@ -324,6 +324,7 @@ class ReadEngine:
             if self.native.wants_extra():
                 self._limit_extra()
             self._close_links()
+            self.native.free_idle(IDLE_MS)
             if self.native.give_up(DISK_SHED_MS):
                 log.warning("a local disk has not answered for %d ms: asking its chunkserver", DISK_SHED_MS)
 

@@ -1,19 +1,31 @@
 #include "buffers.h"
 
-#include <stdint.h>
 #include <stdlib.h>
 #include <sys/mman.h>
+#include <sys/param.h>
 
 #include "transport/native/constants.h"
+#include "transport/native/stream.h"
 
 #define MAPPED_BYTES_MIN (64u << 10) /* malloc(3) would keep them in the heaps of many threads */
 #define HUGE_PAGE_BYTES (2u << 20)
+#define SPARE_SHARE 8 /* of the cache's size: spares that are kept beside a full cache */
+#define FREED_BYTES_MAX (32u << 20) /* idle spares at a time, because Python waits meanwhile */
 
 /* The first bytes of a buffer that is not in use. */
 struct spare {
-    struct spare *next;
+    LIST_ENTRY(spare) in_class;
+    TAILQ_ENTRY(spare) in_all;
     size_t capacity;
+    int64_t since_ms;
 };
+
+void buffers_init(struct buffers *buffers, const struct mutex *engine_lock, size_t cache_bytes)
+{
+    *buffers = (struct buffers){.engine_lock = engine_lock, .cache_bytes = cache_bytes};
+    mutex_init(&buffers->lock);
+    TAILQ_INIT(&buffers->spares);
+}
 
 /* 1 to 8 pages, and then four steps for each doubling. */
 static size_t class_bytes(size_t class)
@@ -36,11 +48,13 @@ size_t buffer_capacity(size_t size)
     return class_bytes(class_of(size));
 }
 
-/* A disk fills a huge page with one entry of its scatter list. Without huge pages it is ordinary memory. */
+/* A disk fills a huge page with one entry of its scatter list. Without huge pages it is ordinary memory. The pages of
+ * a smaller buffer come with the one system call, and not with a fault each. */
 static char *map(size_t capacity)
 {
     size_t slack = capacity >= HUGE_PAGE_BYTES ? HUGE_PAGE_BYTES : 0, before;
-    char *mapped = mmap(NULL, capacity + slack, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    int flags = MAP_PRIVATE | MAP_ANONYMOUS | (slack ? 0 : MAP_POPULATE);
+    char *mapped = mmap(NULL, capacity + slack, PROT_READ | PROT_WRITE, flags, -1, 0);
 
     if (mapped == MAP_FAILED)
         return NULL;
@@ -68,70 +82,95 @@ static void lock(struct buffers *buffers)
     mutex_lock(&buffers->lock);
 }
 
-static struct spare *pop(struct buffers *buffers, size_t class)
+static void unlist(struct buffers *buffers, struct spare *spare)
 {
-    struct spare *spare = buffers->spares[class];
-
     assert_held(&buffers->lock);
-    if (spare) {
-        buffers->spares[class] = spare->next;
-        buffers->spare_bytes -= spare->capacity;
-    }
-    return spare;
+    LIST_REMOVE(spare, in_class);
+    TAILQ_REMOVE(&buffers->spares, spare, in_all);
+    buffers->spare_bytes -= spare->capacity;
+}
+
+/* Releases the lock meanwhile. */
+static void free_oldest(struct buffers *buffers)
+{
+    struct spare *spare = TAILQ_FIRST(&buffers->spares);
+
+    unlist(buffers, spare);
+    mutex_unlock(&buffers->lock);
+    release(spare, spare->capacity);
+    lock(buffers);
+}
+
+static size_t spare_bytes_max(const struct buffers *buffers)
+{
+    return buffers->cache_bytes / SPARE_SHARE + buffers->cache_bytes - MIN(buffers->taken_bytes, buffers->cache_bytes);
+}
+
+static void free_excess_and_unlock(struct buffers *buffers)
+{
+    while (buffers->spare_bytes > spare_bytes_max(buffers))
+        free_oldest(buffers);
+    mutex_unlock(&buffers->lock);
 }
 
 char *buffer_take(struct buffers *buffers, size_t size)
 {
     size_t class = class_of(size), capacity = class_bytes(class);
     struct spare *spare;
+    char *buffer;
 
     lock(buffers);
-    spare = pop(buffers, class);
-    mutex_unlock(&buffers->lock);
+    if ((spare = LIST_FIRST(&buffers->classes[class])))
+        unlist(buffers, spare);
+    buffers->taken_bytes += capacity;
+    free_excess_and_unlock(buffers);
     if (spare)
         return (char *)spare;
-    return capacity >= MAPPED_BYTES_MIN ? map(capacity) : aligned_alloc(PAGE_BYTES, capacity);
-}
-
-/* Frees spare buffers down to this size, the largest first. It releases the lock while it frees one. */
-static void keep_at_most(struct buffers *buffers, size_t bytes)
-{
-    for (size_t class = SIZE_CLASSES; class-- && buffers->spare_bytes > bytes;) {
-        for (struct spare *spare; buffers->spare_bytes > bytes && (spare = pop(buffers, class));) {
-            mutex_unlock(&buffers->lock);
-            release(spare, spare->capacity);
-            lock(buffers);
-        }
+    if (!(buffer = capacity >= MAPPED_BYTES_MIN ? map(capacity) : aligned_alloc(PAGE_BYTES, capacity))) {
+        lock(buffers);
+        buffers->taken_bytes -= capacity;
+        mutex_unlock(&buffers->lock);
     }
+    return buffer;
 }
 
 void buffer_return(struct buffers *buffers, char *buffer, size_t size)
 {
-    size_t class = class_of(size), capacity = class_bytes(class);
+    size_t class = class_of(size);
     struct spare *spare = (struct spare *)buffer;
-    bool is_kept;
 
     if (!buffer)
         return;
+    *spare = (struct spare){.capacity = class_bytes(class), .since_ms = stream_now_ms()};
     lock(buffers);
-    if (capacity <= buffers->spare_bytes_max)
-        keep_at_most(buffers, buffers->spare_bytes_max - capacity);
-    is_kept = buffers->spare_bytes + capacity <= buffers->spare_bytes_max;
-    if (is_kept) {
-        *spare = (struct spare){buffers->spares[class], capacity};
-        buffers->spares[class] = spare;
-        buffers->spare_bytes += capacity;
-    }
+    assert(buffers->taken_bytes >= spare->capacity);
+    buffers->taken_bytes -= spare->capacity;
+    buffers->spare_bytes += spare->capacity;
+    LIST_INSERT_HEAD(&buffers->classes[class], spare, in_class);
+    TAILQ_INSERT_TAIL(&buffers->spares, spare, in_all);
+    free_excess_and_unlock(buffers);
+}
+
+size_t buffers_free_idle(struct buffers *buffers, int64_t idle_ms)
+{
+    int64_t until_ms = stream_now_ms() - idle_ms;
+    size_t left_bytes;
+
+    lock(buffers);
+    left_bytes = buffers->spare_bytes - MIN(buffers->spare_bytes, FREED_BYTES_MAX);
+    while (buffers->spare_bytes > left_bytes && TAILQ_FIRST(&buffers->spares)->since_ms <= until_ms)
+        free_oldest(buffers);
+    left_bytes = buffers->spare_bytes;
     mutex_unlock(&buffers->lock);
-    if (!is_kept)
-        release(buffer, capacity);
+    return left_bytes;
 }
 
 void buffers_clear(struct buffers *buffers, bool for_good)
 {
     lock(buffers);
     if (for_good)
-        buffers->spare_bytes_max = 0;
-    keep_at_most(buffers, 0);
+        buffers->cache_bytes = 0;
+    while (buffers->spare_bytes)
+        free_oldest(buffers);
     mutex_unlock(&buffers->lock);
 }

@@ -5,7 +5,6 @@
 #include <unistd.h>
 
 #define WRITTEN_SHARE 4 /* a share of the cache: however much is written, the rest keeps what was fetched */
-#define SPARE_SHARE 8 /* a share of the cache's size, for buffers that are not in use */
 #define FIRST_US_PER_BYTE 0.02 /* 50 MB/s, until a server was measured */
 #define SHRINK_STEP_BYTES (1u << 20) /* at most 256 runs */
 
@@ -149,7 +148,7 @@ static void in_child(void)
         engine->is_closed = true;
         engine->users++;
         workers_close_descriptors(&engine->workers);
-        engine->buffers.spare_bytes_max = 0;
+        engine->buffers.cache_bytes = 0;
         LIST_FOREACH (link, &engine->links, in_engine)
             close(stream_fd(link->stream));
         LIST_INIT(&engine->links);
@@ -198,10 +197,8 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
     engine->workers.allowed = threads;
     engine->workers.cores = cores;
     engine->workers.main = work;
-    engine->buffers.engine_lock = &engine->lock;
-    engine->buffers.spare_bytes_max = cache_bytes / SPARE_SHARE;
+    buffers_init(&engine->buffers, &engine->lock, cache_bytes);
     mutex_init(&engine->lock);
-    mutex_init(&engine->buffers.lock);
     mutex_init(&engine->wake.lock);
     pthread_cond_init(&engine->none_idle, NULL);
     for (int shelf = 0; shelf < SHELVES; shelf++)

@@ -166,6 +166,9 @@ class Engine(Windows, NodeCaching, Protocol):
     def keep_neighbours(self, size_bytes: int, /) -> None:
         """A read fetches the 2 MiB around it, and the cache holds at least so much. 0: as in a new engine."""
 
+    def free_idle(self, idle_ms: int, /) -> int:
+        """Free some of the buffers that were unused for so long. Returns the bytes of the unused ones that are left."""
+
     def give_up(self, waited_ms: int, /) -> int:
         """Request from the servers what has waited so long for a local disk. Returns the number of such reads."""
 

@@ -126,6 +126,15 @@ static PyObject *method_keep_neighbours(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
+static PyObject *method_free_idle(PyObject *self, PyObject *args)
+{
+    unsigned idle_ms;
+
+    if (!PyArg_ParseTuple(args, "I", &idle_ms))
+        return NULL;
+    return PyLong_FromSize_t(buffers_free_idle(&engine_of(self)->buffers, idle_ms));
+}
+
 static PyObject *method_give_up(PyObject *self, PyObject *args)
 {
     unsigned waited_ms, count;
@@ -258,6 +267,7 @@ static PyTypeObject engine_type = {
             METHOD(take_misses, METH_NOARGS),
             METHOD(end_miss, METH_VARARGS),
             METHOD(keep_neighbours, METH_VARARGS),
+            METHOD(free_idle, METH_VARARGS),
             METHOD(limit_threads, METH_VARARGS),
             METHOD(take_counts, METH_NOARGS),
             METHOD(capsule, METH_NOARGS),
