@@ -98,7 +98,7 @@ class ChunkRead(Message, frozen=True):
     """The payload has the blocks from ``offset_bytes`` on. ``block_hashes``: 8 bytes for each block of the whole chunk.
     Their hash must be the chunk's, so the reader trusts no server. Empty: the chunk has the ``known_hash``.
 
-    With a ``range_hash`` the payload is exactly the requested range. The server has hashed it as it would a block, and
+    With a ``range_hash`` the payload is exactly the requested range. The server has hashed it as it would blocks, and
     has then verified the blocks around it, in the same memory."""
 
     offset_bytes: int

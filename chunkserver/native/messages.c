@@ -35,7 +35,7 @@ static size_t decode_get(struct request *request, struct unpacker *from, size_t 
         return 4 + (fields > 4);
     unpack_skip(from, EXACT_FIELDS - 6);
     may_be_exact = unpack_is_true(from);
-    request->reads->is_exact = may_be_exact && range->length <= BLOCK_BYTES;
+    request->reads->is_exact = may_be_exact && range->length <= EXACT_BYTES_MAX;
     if (fields == EXACT_FIELDS || may_be_exact != request->reads->is_exact)
         return EXACT_FIELDS;
     request->known_hash = unpack_sized(from, CHUNK_HASH_BYTES);
@@ -84,7 +84,7 @@ static void pack_chunk_read(struct packer *to, const struct blocks *read, const 
     pack_uint(to, read->ino);
     pack_uint(to, read->file_offset);
     if (read->is_exact)
-        pack_bytes(to, read->range_hash, sizeof read->range_hash);
+        pack_bytes(to, read->range_hash, checksum_hashes_bytes(read->range.length));
 }
 
 static void pack_chunks_read(struct packer *to, const struct blocks *reads, size_t count)

@@ -133,13 +133,11 @@ static enum code read_fully(struct visit *visit, struct iovec *parts, int count,
     return OK;
 }
 
-/* The block of a small random read goes into the page cache, because others will follow in it. */
 static bool should_be_direct(const struct visit *visit, const struct blocks *read)
 {
     uint64_t range[] = {read->range.chunk, read->start};
 
-    return !read->is_exact &&
-           !page_cache_has(visit->fd, read->row.position + head_bytes(&read->row) + read->start, read->size) &&
+    return !page_cache_has(visit->fd, read->row.position + head_bytes(&read->row) + read->start, read->size) &&
            caching_bypasses(&visit->disk->caching, checksum_of(range, sizeof range),
                             read->row.chunk_bytes >= DIRECT_BYTES_MIN, now_ns() / (1000 * NS_PER_MS));
 }
@@ -187,8 +185,8 @@ static enum code verify(struct visit *visit, struct blocks *read, const unsigned
     size_t hashes_bytes = checksum_hashes_bytes(read->row.chunk_bytes);
     struct header header;
 
-    if (read->is_exact) /* first: damage until now fails the block's hash, and later damage this one */
-        checksum_block_hash(blocks_range(read), read->range.length, read->range_hash);
+    if (read->is_exact) /* first: damage until now fails the blocks' hashes, and later damage these */
+        checksum_block_hashes(blocks_range(read), read->range.length, read->range_hash);
     memcpy(&header, head, sizeof header);
     memcpy(read->hashes, head + sizeof header, hashes_bytes);
     if (!is_header_of(&header, read, visit->disk))

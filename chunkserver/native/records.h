@@ -10,6 +10,7 @@
 
 #define HUGE_PAGE_BYTES (2u << 20)
 #define GET_BYTES_MAX (8u << 20) /* a larger GET is declined */
+#define EXACT_BYTES_MAX FUSE_IO_BYTES_MAX /* a longer range is sent in whole blocks */
 
 /* The wire codes of base/errors.py. */
 enum code {
@@ -31,7 +32,7 @@ struct blocks {
     bool is_filled; /* of one of many: its record was read directly */
     uint64_t start, size; /* of the blocks around the range */
     uint64_t ino, file_offset;
-    unsigned char range_hash[BLOCK_HASH_BYTES]; /* if ``is_exact`` */
+    unsigned char range_hash[EXACT_BYTES_MAX / BLOCK_BYTES * BLOCK_HASH_BYTES]; /* if ``is_exact`` */
     unsigned char *data, *hashes; /* in the buffers; the hashes are those of the whole chunk */
 };
 

@@ -62,7 +62,8 @@ struct run *cache_add(struct engine *engine, const struct range *of, size_t offs
             start = (run->at.offset + run->at.length) / BLOCK_BYTES * BLOCK_BYTES;
     if (!(run = malloc(sizeof *run)))
         return NULL;
-    *run = (struct run){.at = *of, .users = 1, .is_indexed = true, .unread_bytes = end - start};
+    *run = (struct run){.at = *of, .users = 1, .is_indexed = true};
+    run->unread_bytes = end - (unit > BLOCK_BYTES ? start : offset); /* no stream goes back in its block */
     run->at.offset = (uint32_t)start;
     run->at.length = (uint32_t)(end - start);
     LIST_INSERT_HEAD(bucket, run, in_bucket);
@@ -70,18 +71,22 @@ struct run *cache_add(struct engine *engine, const struct range *of, size_t offs
     return run;
 }
 
-struct run *cache_add_exact(struct engine *engine, const struct range *of)
+static void unindex(struct run *run)
 {
-    uint64_t block[] = {of->chunk, of->fragment, of->offset / BLOCK_BYTES}, hash = checksum_of(block, sizeof block);
-    uint32_t *missed = &engine->missed[hash % MISSED_BLOCKS];
-    struct run *run;
+    LIST_REMOVE(run, in_bucket);
+    run->is_indexed = false;
+}
 
-    assert_held(&engine->lock);
-    if (*missed == hash >> 32 || !(run = malloc(sizeof *run)))
-        return NULL;
-    *missed = hash >> 32;
-    *run = (struct run){.at = *of, .is_exact = true, .users = 1, .is_past_node_cache = true, .local = NOT_LOCAL};
-    engine->pending_bytes += run->at.length;
+struct run *cache_add_exact(struct engine *engine, const struct range *of, size_t offset)
+{
+    struct run *run = cache_add(engine, of, offset, 1);
+    size_t end = run ? run->at.offset + run->at.length : 0;
+
+    if (run && (run->at.offset % BLOCK_BYTES || (end % BLOCK_BYTES && end < of->chunk_bytes))) {
+        unindex(run);
+        run->is_exact = run->is_past_node_cache = true;
+        run->local = NOT_LOCAL;
+    }
     return run;
 }
 
@@ -92,8 +97,7 @@ struct run *cache_add_in_place(struct engine *engine, const struct range *of, st
     if (!run)
         return NULL;
     assert(run->at.offset == of->offset && run->at.length <= of->length);
-    LIST_REMOVE(run, in_bucket);
-    run->is_indexed = false;
+    unindex(run);
     run->sink = sink_retain(sink);
     run->place = place;
     return run;
@@ -128,8 +132,7 @@ static void evict(struct engine *engine, struct run *run)
     assert(run && run->is_indexed);
     if (run->state == READY)
         unshelve(engine, run);
-    LIST_REMOVE(run, in_bucket);
-    run->is_indexed = false;
+    unindex(run);
     run_release(engine, run);
 }
 

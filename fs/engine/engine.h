@@ -21,9 +21,8 @@ struct run *cache_find(struct engine *engine, const struct range *of, size_t off
 /* A pending run from ``offset`` to the range's end, in whole units as far as other runs allow. NULL: there is no
  * memory. */
 struct run *cache_add(struct engine *engine, const struct range *of, size_t offset, size_t unit);
-/* A pending run of exactly this range. NULL: its block was missed a short time ago, and so is worth fetching whole; or
- * there is no memory. */
-struct run *cache_add_exact(struct engine *engine, const struct range *of);
+/* As cache_add(), but with no byte outside of the range. Unless those are whole blocks, it stays out of the index. */
+struct run *cache_add_exact(struct engine *engine, const struct range *of, size_t offset);
 /* As cache_add() for whole blocks, but the run belongs at ``place`` in the sink, and stays out of the index. */
 struct run *cache_add_in_place(struct engine *engine, const struct range *of, struct sink *sink, char *place);
 /* Ends a pending run that is in no queue: with its verified bytes, or with NULL. */
@@ -59,6 +58,15 @@ void given_note(struct engine *engine, const struct range *range);
 /* Whether the kernel probably has the block with this byte of the chunk. */
 bool given_has(struct engine *engine, const struct range *of, size_t offset);
 
+/* --- misses.c --- */
+
+/* Counts a miss at this byte of the chunk. True: the RUN_BYTES_MAX around it are due. */
+bool misses_pay(struct engine *engine, const struct range *of, size_t offset, size_t cost_bytes);
+/* Records what a miss has fetched. */
+void misses_note_end(struct engine *engine, const struct range *fetched);
+/* Whether the last miss has fetched up to this byte. */
+bool misses_ended_at(struct engine *engine, const struct range *of, size_t offset);
+
 /* --- pace.c --- */
 
 /* Brings the server's measurements up to date. */
@@ -69,6 +77,8 @@ void pace_end(struct server *server, size_t bytes, int64_t now_us);
 /* A reply of so many bytes had begun after this time. ``was_idle``: the server owed no other. */
 void pace_note_wait(struct target *target, size_t bytes, int64_t wait_us, bool was_idle, int64_t now_us);
 double pace_us_per_byte(const struct engine *engine, const struct server *server);
+/* The bytes that cost as much as a request to this server. They are few if its link is slow. */
+size_t pace_request_bytes(const struct server *server);
 /* How much later the target's replies begin than those of its server's other targets; 0 unless that is much. */
 int64_t pace_disk_lag_us(const struct target *target, int64_t now_us);
 /* A server that owes this much is asked for no further readahead. */
@@ -135,6 +145,8 @@ void locations_set(struct engine *engine, const struct location *location);
 bool routes_reach(struct engine *engine, const struct range *range);
 /* Whether it would be fetched from a server that can send a part of a block. */
 bool routes_allow_exact(struct engine *engine, const struct range *range);
+/* pace_request_bytes() of the server that it would be fetched from; 0 if there is none. */
+size_t routes_request_bytes(struct engine *engine, const struct range *range);
 /* The best copy on another server than this, or NULL. */
 struct target *routes_other_copy(struct engine *engine, const struct run *run, const struct server *server,
                                  uint32_t except_id, int64_t now_us);
@@ -205,7 +217,8 @@ void request_free(struct engine *engine, struct request *request);
 /* Takes the lock. False: only Python can read the range. Otherwise a request with ``context`` will be ``finished``. */
 bool engine_fill(struct engine *engine, const struct range *range, struct sink *sink, void *context);
 /* These implement ``read`` and ``prefetch`` of api.h. They take the lock. */
-bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, engine_answer answer, void *context);
+bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, const struct range *ahead,
+                 engine_answer answer, void *context);
 void engine_make_room(struct engine_api *api, size_t bytes);
 void engine_prefetch(struct engine_api *api, const struct range *ranges, size_t count);
 

@@ -189,9 +189,10 @@ static bool gather(const struct request *request, struct iovec *pieces)
 /* Without the lock. Each piece begins with a block. */
 static void hash_blocks(const struct iovec *pieces, size_t count, unsigned char *hashes)
 {
-    for (const struct iovec *piece = pieces; piece < pieces + count; piece++)
-        for (size_t at = 0; at < piece->iov_len; at += BLOCK_BYTES, hashes += BLOCK_HASH_BYTES)
-            checksum_block_hash((char *)piece->iov_base + at, smaller(BLOCK_BYTES, piece->iov_len - at), hashes);
+    for (const struct iovec *piece = pieces; piece < pieces + count; piece++) {
+        checksum_block_hashes(piece->iov_base, piece->iov_len, hashes);
+        hashes += checksum_hashes_bytes(piece->iov_len);
+    }
 }
 
 /* Unlocks meanwhile. False: the file's bytes are not at hand. */

@@ -13,12 +13,23 @@
 #define STALE_US 5000000 /* a server that was not asked for so long counts as typical, and so is tried again */
 /* Bytes assumed at the typical speed, so that the first few replies do not decide alone. */
 #define PRIOR_BYTES (256u << 10)
+#define BULK_BYTES (512u << 10) /* with less to send, a server shows its delay and not its link */
 #define QUEUED_US 50000 /* what a server is asked for beyond its delay */
 #define SERVER_WINDOW_BYTES_MIN (3u << 20) /* two steps of readahead: one is sent while the next is read from disk */
 #define WIRE_US_PER_BYTE 0.01 /* 100 MB/s: a core decrypts several times as much */
 #define SAMPLED_MAX 64 /* servers whose median is the typical speed */
 #define SLOW_DISK_FACTOR 3
 #define SLOW_DISK_US 2000
+
+static void add_recent(double *sum_us, double *sum_bytes, int64_t us, uint64_t bytes)
+{
+    *sum_us += (double)us;
+    *sum_bytes += (double)bytes;
+    if (*sum_us > MEMORY_US) {
+        *sum_bytes *= MEMORY_US / *sum_us;
+        *sum_us = MEMORY_US;
+    }
+}
 
 void pace_update(struct server *server, int64_t now_us)
 {
@@ -30,16 +41,13 @@ void pace_update(struct server *server, int64_t now_us)
             pace->busy_us = pace->bytes = 0;
         return;
     }
-    pace->busy_us += (double)(now_us - pace->at_us);
+    add_recent(&pace->busy_us, &pace->bytes, now_us - pace->at_us, received_bytes - pace->counted_bytes);
+    if (server->owed_bytes >= BULK_BYTES)
+        add_recent(&pace->bulk_us, &pace->bulk_bytes, now_us - pace->at_us, received_bytes - pace->counted_bytes);
     pace->total_us += now_us - pace->at_us;
     pace->untaken_us += now_us - pace->at_us;
-    pace->bytes += (double)(received_bytes - pace->counted_bytes);
     pace->at_us = now_us;
     pace->counted_bytes = received_bytes;
-    if (pace->busy_us > MEMORY_US) {
-        pace->bytes *= MEMORY_US / pace->busy_us;
-        pace->busy_us = MEMORY_US;
-    }
 }
 
 void pace_begin(struct server *server, size_t bytes, int64_t now_us)
@@ -83,6 +91,16 @@ double pace_us_per_byte(const struct engine *engine, const struct server *server
 {
     assert_held(&engine->lock);
     return (server->pace.busy_us + PRIOR_BYTES * engine->typical_us_per_byte) / (server->pace.bytes + PRIOR_BYTES);
+}
+
+/* What the link would carry in twice the server's delay: the client takes about as long again. */
+size_t pace_request_bytes(const struct server *server)
+{
+    const struct pace *pace = &server->pace;
+
+    if (!pace->bulk_bytes || !pace->delay_us)
+        return REQUEST_BYTES_MAX;
+    return smaller((size_t)(2 * (double)pace->delay_us * pace->bulk_bytes / (pace->bulk_us + 1)), REQUEST_BYTES_MAX);
 }
 
 int64_t pace_disk_lag_us(const struct target *target, int64_t now_us)

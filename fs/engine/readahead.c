@@ -6,6 +6,9 @@
  * Doubling takes long where a window has to span many servers. So a stream that will probably go on to its end, because
  * it began with its file or its range is known, gets at once what the others leave of the shared window.
  *
+ * Whether a file will be read to its end shows only after some reads, and by then a small one is over. So if most of
+ * the last files were, a new one starts with the window that they have earned, within the same bound.
+ *
  * A program that loads a mapped model jumps from tensor to tensor, and reads each to its end. So where the last streams
  * of a file were all much longer than the read that begins a new one, as much as the shortest of them is fetched at
  * once, and no more until that is used up.
@@ -27,6 +30,10 @@
 #define LARGE_BYTES (128u << 10) /* the kernel's own readahead; its READs may skip pages that it has */
 #define PROVEN_BYTES (4 * LARGE_BYTES) /* less may be a header, or one small file of an image or archive */
 #define LEARNT_FROM 3 /* streams */
+#define TRUST_BEGUN 2u /* what a file takes at its first read, and gives back at its last: two in three must end */
+#define TRUST_ENDED 3u
+#define TRUST_MIN 4u /* after two files */
+#define TRUST_MAX 16u /* several readers may each begin a file before any ends one */
 #define SWEEP_REACH_BYTES (128u << 20) /* reads that are further from its front are not its own */
 #define SWEEP_PROVEN_BYTES (8u << 20)
 #define SWEEP_GROWTH 16 /* the growth of a sweep of large chunks that began with its file */
@@ -111,20 +118,45 @@ static uint64_t earned(const struct stream_of_reads *stream, const struct readin
     return stream->first && before < PROVEN_BYTES ? 0 : GROWTH * before;
 }
 
-/* A stream that was given up counts until the cache has turned over, which bounds what wrong guesses waste. */
-static uint64_t head_start(const struct streams *streams, const struct stream_of_reads *stream,
-                           const struct reading *read)
+/* Records the beginning or end of a file that takes several reads. Returns the window that the stream inherits. */
+static uint64_t inherited(struct streams *streams, const struct stream_of_reads *stream, const struct reading *read)
+{
+    bool begins = !read->offset, ends = read->limit && read->end >= read->limit;
+    uint64_t window = streams->trust >= TRUST_MIN ? streams->earned_bytes : 0;
+
+    if (stream->first || read->is_certain || read->cold_bytes || (begins && ends))
+        return 0;
+    if (begins)
+        streams->trust -= least(streams->trust, TRUST_BEGUN);
+    if (ends) {
+        streams->trust = least(streams->trust + TRUST_ENDED, TRUST_MAX);
+        streams->earned_bytes = most(GROWTH * read->limit, streams->earned_bytes / 2);
+    }
+    return window;
+}
+
+/* What the other streams leave of the shared window. One that was given up counts until the cache has turned over,
+ * which bounds what wrong guesses waste. */
+static uint64_t window_left(const struct streams *streams, const struct stream_of_reads *stream,
+                            const struct reading *read)
 {
     uint64_t taken = 0;
 
-    if (read->cold_bytes || GROWTH * (read->offset - stream->first) >= read->shared_bytes ||
-        !(read->is_certain || (!stream->first && read->offset >= PROVEN_BYTES)))
-        return 0;
     for (size_t i = 0; i < STREAM_BUCKETS; i++)
         for (const struct stream_of_reads *other = streams->buckets[i]; other < streams->buckets[i] + STREAMS; other++)
             if (other != stream && streams->read_bytes - other->marked_total < read->cache_bytes)
                 taken += other->asked - other->next;
     return read->shared_bytes - least(taken, read->shared_bytes);
+}
+
+/* The window that the stream may have before it has earned it, if the others leave that. */
+static uint64_t head_start(struct streams *streams, const struct stream_of_reads *stream, const struct reading *read)
+{
+    uint64_t window = inherited(streams, stream, read);
+
+    if (read->cold_bytes || GROWTH * (read->offset - stream->first) >= read->shared_bytes)
+        return 0;
+    return read->is_certain || (!stream->first && read->offset >= PROVEN_BYTES) ? UINT64_MAX : window;
 }
 
 /* Records the read in the sweep that it is near, or in a new one in place of the oldest. */
@@ -178,15 +210,16 @@ struct advice readahead_advise(struct streams *streams, const struct reading *re
     struct stream_of_reads *stream = stream_of(streams, read);
     struct advice advice = {&stream->asked, 0,
                             read->cold_bytes || read->is_certain ? CHUNK_BYTES_DEFAULT : READAHEAD_STEP_BYTES};
-    uint64_t unit = advice.step, window, bytes_max;
+    uint64_t unit = advice.step, window, bytes_max, start;
 
     streams->read_bytes += read->end - read->offset;
     stream->next = read->end;
     stream->asked = most(stream->asked, read->end);
     bytes_max = window_max(streams, stream, read);
     window = least(earned(stream, read), bytes_max);
-    if (window < read->limit - least(read->end, read->limit))
-        window = most(window, head_start(streams, stream, read));
+    start = head_start(streams, stream, read);
+    if (window < least(start, read->limit - least(read->end, read->limit)))
+        window = most(window, least(start, window_left(streams, stream, read)));
     while (unit > BLOCK_BYTES && unit > window / 2)
         unit /= 2;
     advice.until = window ? (read->end + window) / unit * unit : 0;

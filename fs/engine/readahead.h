@@ -30,6 +30,8 @@ struct sweep {
 
 struct streams {
     uint64_t read_bytes;
+    unsigned trust; /* that a file which is begun will be read to its end */
+    uint64_t earned_bytes; /* the window of the last files that were */
     struct stream_of_reads buckets[STREAM_BUCKETS][STREAMS]; /* the most recent first */
     struct sweep sweeps[STREAM_BUCKETS][STREAMS]; /* likewise */
 };

@@ -173,7 +173,7 @@ static size_t begin_batch(struct engine *engine, struct link *link, struct run *
     batch->link = link;
     batch->request_id = ++link->last_request;
     batch->count = batch->bytes = 0;
-    batch->got_block = false;
+    batch->got_blocks = false;
     take_batch(engine, batch, first);
     batch->has_hashes = batch->count == 1 && !first->is_exact && hash_lists_get(engine, &first->at, batch->hashes);
     batch->sent_us = now_in_us();
@@ -268,7 +268,7 @@ static void count_reply(struct engine *engine, const struct link *link)
 
     if (target)
         pace_note_wait(target, batch->bytes, link->reply.wait_us, batch->owed_bytes == batch->bytes, now_in_us());
-    if (batch->got_block)
+    if (batch->got_blocks && batch->items->run->at.length <= BLOCK_BYTES) /* one of 0.9.0 sends only those exactly */
         link->server->no_exact_until_ms = stream_now_ms() + NO_EXACT_MS;
     engine->counters[COUNTER_NATIVE_GETS]++;
     engine->counters[COUNTER_CHUNKS_FETCHED_TOGETHER] += batch->count > 1 ? batch->count : 0;

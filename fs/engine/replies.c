@@ -1,7 +1,7 @@
 /*
  * Receives the replies to GET and GET_MANY (chunkserver/client/messages.py), in as many turns as their bytes take to
  * come. Nothing of a reply is trusted: sizes come from the metadata, and bytes count only if they have its hash. For a
- * part of a block the server compares, and the part has a hash of its own.
+ * range that begins or ends inside a block the server compares, and the range has hashes of its own.
  *
  * The functions return 0 or an errno.
  */
@@ -50,7 +50,7 @@ static const unsigned char *hashes_from(const struct range *at, size_t offset, c
     return fit ? hashes + checksum_hashes_bytes(offset) : NULL;
 }
 
-/* A ChunkRead. An older server sends the hashes in any case, and for an exact range perhaps the block around it. */
+/* A ChunkRead. An older server sends the hashes in any case, and for an exact range perhaps the blocks around it. */
 static int parse_one(struct reply *reply, struct unpacker *from, size_t payload_bytes)
 {
     struct batch *batch = reply->batch;
@@ -58,6 +58,7 @@ static int parse_one(struct reply *reply, struct unpacker *from, size_t payload_
     const struct range *at = &item->run->at;
     size_t fields = unpack_array(from), offset = unpack_uint(from), hashes_bytes = 0, range_hash_bytes = 0;
     size_t start = at->offset / BLOCK_BYTES * BLOCK_BYTES;
+    size_t end = smaller(round_up(at->offset + at->length, BLOCK_BYTES), at->chunk_bytes);
     const unsigned char *hashes, *range_hash = NULL;
 
     unpack_skip(from, 1);
@@ -68,10 +69,10 @@ static int parse_one(struct reply *reply, struct unpacker *from, size_t payload_
     }
     if (from->failed || fields < 3)
         return EBADMSG;
-    if (range_hash_bytes && (range_hash_bytes != BLOCK_HASH_BYTES || offset != at->offset))
+    if (range_hash_bytes && (range_hash_bytes != checksum_hashes_bytes(at->length) || offset != at->offset))
         return EBADMSG;
-    batch->got_block = item->run->is_exact && !range_hash_bytes;
-    item->sent_bytes = batch->got_block ? smaller(BLOCK_BYTES, at->chunk_bytes - start) : at->length;
+    batch->got_blocks = item->run->is_exact && !range_hash_bytes;
+    item->sent_bytes = batch->got_blocks ? end - start : at->length;
     item->hashes = hashes_from(at, start, hashes, hashes_bytes);
     reply->hash_list = item->hashes ? hashes : NULL;
     if (!hashes_bytes && batch->has_hashes)
@@ -149,7 +150,7 @@ static void end_item(struct engine *engine, struct reply *reply)
     struct item *item = reply->item;
     const struct range *at = &item->run->at;
 
-    if (reply->batch->got_block) {
+    if (reply->batch->got_blocks) {
         if (item->hashes && (item->buffer = buffer_take(&engine->buffers, at->length)))
             memcpy(item->buffer, reply->buffer + at->offset % BLOCK_BYTES, at->length);
         buffer_return(&engine->buffers, reply->buffer, item->sent_bytes);

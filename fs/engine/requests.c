@@ -5,8 +5,7 @@
 #include <string.h>
 
 #define ANSWERED_AT_ONCE_BYTES (64u << 10) /* a worker copies more than this, so that the caller can go on */
-#define EXACT_BYTES_MAX (16u << 10)
-#define WHOLE_FACTOR 4 /* bounds what a look at a header wastes */
+#define JOINED_BYTES_MAX FUSE_IO_BYTES_MAX /* a READ waits for no more than a long one would */
 
 bool range_is_valid(const struct range *range)
 {
@@ -43,37 +42,97 @@ static struct run *add_run_in_place(struct engine *engine, struct sink *sink, co
                     : cache_add(engine, &next, at, BLOCK_BYTES);
 }
 
-/* A program that begins to read a small chunk will probably read all of it, and one request costs less than two. */
-static bool is_worth_fetching_whole(const struct range *range)
+static void prefetch(struct engine *engine, const struct range *range)
 {
-    return !range->offset && !range->fragment &&
-           range->chunk_bytes <= smaller(WHOLE_FACTOR * round_up(range->length, BLOCK_BYTES), GET_MANY_CHUNK_BYTES_MAX);
+    size_t at = range->offset, end = at + range->length;
+
+    cache_widen_for(engine, range);
+    while (at < end && engine->pending_bytes < engine->api.cache_bytes / 2 + engine->extra_bytes) {
+        struct run *found = cache_find(engine, range, at);
+        struct run *run = found ? found : cache_add(engine, range, at, BLOCK_BYTES);
+
+        if (!run)
+            return;
+        at = run->at.offset + run->at.length;
+        if (found)
+            cache_use(engine, run, 0);
+        else
+            route(engine, run);
+    }
 }
 
-/* A small read inside a large chunk is probably a random one, and the kernel will cache it. So it fetches only its own
- * bytes, until its block is missed again. */
+static void prefetch_gaps(struct engine *engine, const struct range *range)
+{
+    size_t end = range->offset + range->length;
+    struct range gap = *range;
+
+    for (size_t at = gap.offset, next; at < end; at = next) {
+        bool is_given = given_has(engine, range, at);
+
+        next = smaller(round_up(at + 1, BLOCK_BYTES), end);
+        gap.length = (uint32_t)((is_given ? at : next) - gap.offset);
+        if (is_given || next == end) {
+            prefetch(engine, &gap);
+            gap.offset = (uint32_t)next;
+        }
+    }
+}
+
+/* Fetches the part of the chunk around ``at`` that misses are counted for. */
+static void prefetch_rest(struct engine *engine, const struct range *of, size_t at)
+{
+    size_t end = smaller(round_up(at + 1, RUN_BYTES_MAX), of->chunk_bytes);
+    struct range step = *of;
+
+    for (step.offset = at / RUN_BYTES_MAX * RUN_BYTES_MAX; step.offset < end; step.offset += step.length) {
+        step.length = (uint32_t)smaller(READAHEAD_STEP_BYTES, end - step.offset);
+        prefetch_gaps(engine, &step);
+    }
+}
+
+static bool bypasses_cache(const struct engine *engine, const struct request *request)
+{
+    /* The node's cache is written from the engine's buffers, because the program may change its own at once. */
+    return request->sink && request->sink->bypasses_cache && !node_cache_takes(&engine->node_cache);
+}
+
+/* The run with this byte, after a miss has been counted (misses.c); NULL if there is none. */
+static struct run *find_run(struct engine *engine, const struct request *request, const struct range *range, size_t at)
+{
+    struct run *run = cache_find(engine, range, at);
+    bool is_awaited = request->purpose == FOR_KERNEL || request->purpose == FOR_PYTHON;
+
+    if (run || !is_awaited || range->length == range->chunk_bytes || bypasses_cache(engine, request) ||
+        !misses_pay(engine, range, at, routes_request_bytes(engine, range)))
+        return run;
+    prefetch_rest(engine, range, at);
+    return cache_find(engine, range, at);
+}
+
+/* The kernel caches what it gets, so a random READ fetches only its own bytes. One that goes on where the last miss has
+ * ended, as the page faults in a record do, gets whole blocks. */
 static struct run *add_run(struct engine *engine, const struct request *request, const struct range *range, size_t at)
 {
-    bool is_small = range->length <= EXACT_BYTES_MAX && range->offset % BLOCK_BYTES + range->length <= BLOCK_BYTES;
-    bool is_inside = range->offset && range->chunk_bytes > GET_MANY_CHUNK_BYTES_MAX;
     size_t unit = engine->unit_bytes;
-    struct run *run = NULL;
+    struct run *run;
 
-    /* The node's cache is written from the engine's buffers, because the program may change its own at once. */
-    if (request->sink && request->sink->bypasses_cache && !node_cache_takes(&engine->node_cache))
+    if (bypasses_cache(engine, request))
         return add_run_in_place(engine, request->sink, range, at);
-    if (request->purpose == FOR_KERNEL && is_small && is_inside && unit == BLOCK_BYTES &&
-        routes_allow_exact(engine, range))
-        run = cache_add_exact(engine, range);
-    if (is_worth_fetching_whole(range))
-        unit = larger(unit, GET_MANY_CHUNK_BYTES_MAX);
-    return run ? run : cache_add(engine, range, at, unit);
+    if (request->purpose != FOR_KERNEL || range->length == range->chunk_bytes)
+        return cache_add(engine, range, at, unit);
+    if (unit == BLOCK_BYTES && !misses_ended_at(engine, range, at) && routes_allow_exact(engine, range))
+        run = cache_add_exact(engine, range, at);
+    else
+        run = cache_add(engine, range, at, unit);
+    if (run)
+        misses_note_end(engine, &run->at);
+    return run;
 }
 
 static void add_parts(struct engine *engine, struct request *request, const struct range *range, uint32_t which)
 {
     for (uint32_t at = range->offset, end = at + range->length; at < end;) {
-        struct run *found = cache_find(engine, range, at);
+        struct run *found = find_run(engine, request, range, at);
         struct run *run = found ? found : add_run(engine, request, range, at);
         struct part *part = &request->parts[request->count];
 
@@ -225,8 +284,22 @@ static void request_now(struct engine *engine)
         remote_request(engine, server);
 }
 
+/* A READ that begins a stream shares one request with its readahead, so that a small file takes only one. */
+static void join(struct engine *engine, const struct range *last, const struct range *ahead)
+{
+    size_t end = last->offset + last->length;
+    struct range both = *last;
+
+    if (ahead->chunk != last->chunk || ahead->fragment != last->fragment || ahead->offset != end)
+        return;
+    both.length = (uint32_t)smaller((size_t)last->length + ahead->length, JOINED_BYTES_MAX);
+    if (both.length > last->length && range_is_valid(&both) && !cache_find(engine, last, end - 1))
+        prefetch(engine, &both);
+}
+
 /* It declines also cached bytes of chunks that Python fetches: Python's readahead has to see all reads of those. */
-bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, engine_answer answer, void *context)
+bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, const struct range *ahead,
+                 engine_answer answer, void *context)
 {
     struct engine *engine = (struct engine *)api;
     struct request *request = NULL;
@@ -235,6 +308,8 @@ bool engine_read(struct engine_api *api, const struct range *ranges, size_t coun
     engine_lock(engine);
     for (size_t i = 0; is_taken && i < count; i++)
         is_taken = routes_reach(engine, &ranges[i]);
+    if (is_taken && count && ahead)
+        join(engine, &ranges[count - 1], ahead);
     is_taken =
         is_taken && engine_has_worker(engine) && (request = request_begin(engine, ranges, count, FOR_KERNEL, NULL));
     if (is_taken) {
@@ -249,42 +324,6 @@ bool engine_read(struct engine_api *api, const struct range *ranges, size_t coun
     }
     engine_unlock(engine);
     return is_taken;
-}
-
-static void prefetch(struct engine *engine, const struct range *range)
-{
-    size_t at = range->offset, end = at + range->length;
-
-    cache_widen_for(engine, range);
-    while (at < end && engine->pending_bytes < engine->api.cache_bytes / 2 + engine->extra_bytes) {
-        struct run *found = cache_find(engine, range, at);
-        struct run *run = found ? found : cache_add(engine, range, at, BLOCK_BYTES);
-
-        if (!run)
-            return;
-        at = run->at.offset + run->at.length;
-        if (found)
-            cache_use(engine, run, 0);
-        else
-            route(engine, run);
-    }
-}
-
-static void prefetch_gaps(struct engine *engine, const struct range *range)
-{
-    size_t end = range->offset + range->length;
-    struct range gap = *range;
-
-    for (size_t at = gap.offset, next; at < end; at = next) {
-        bool is_given = given_has(engine, range, at);
-
-        next = smaller(round_up(at + 1, BLOCK_BYTES), end);
-        gap.length = (uint32_t)((is_given ? at : next) - gap.offset);
-        if (is_given || next == end) {
-            prefetch(engine, &gap);
-            gap.offset = (uint32_t)next;
-        }
-    }
 }
 
 void engine_make_room(struct engine_api *api, size_t bytes)

@@ -93,6 +93,13 @@ bool routes_allow_exact(struct engine *engine, const struct range *range)
     return target && !may_be_local(engine, target, range, now_ms) && now_ms >= target->server->no_exact_until_ms;
 }
 
+size_t routes_request_bytes(struct engine *engine, const struct range *range)
+{
+    const struct target *target = choose(engine, range, true, NULL, 0, now_in_us());
+
+    return target ? pace_request_bytes(target->server) : 0;
+}
+
 struct target *routes_other_copy(struct engine *engine, const struct run *run, const struct server *server,
                                  uint32_t except_id, int64_t now_us)
 {

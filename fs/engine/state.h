@@ -22,6 +22,7 @@
 
 #define RUN_BYTES_MAX (4u << 20) /* no run crosses a multiple of this */
 #define RUN_HASHES_BYTES_MAX (RUN_BYTES_MAX / BLOCK_BYTES * BLOCK_HASH_BYTES)
+#define REQUEST_BYTES_MAX (96u << 10) /* as many bytes take as much processor time as a request, on both sides */
 #define BATCH_RUNS_MAX 64
 #define BATCH_BYTES_MAX (1u << 20)
 #define PIPELINE_MAX 4
@@ -37,7 +38,7 @@
 #define SEGMENTS_MAX 128
 #define LOCATIONS 16384
 #define HASH_BUCKETS 8192
-#define MISSED_BLOCKS 1024
+#define MISSED 4096 /* entries of misses.c */
 #define GIVEN 4096 /* entries of given.c, each for RUN_BYTES_MAX of a chunk */
 #define TROUBLES 1024
 #define HEDGE_SHARE 20 /* the hedges' share of the fetched bytes */
@@ -62,7 +63,7 @@ enum shelf {
 
 struct run {
     struct range at; /* whole blocks, unless ``is_exact`` */
-    bool is_exact; /* a part of one block, for one request; it is never indexed */
+    bool is_exact; /* it begins or ends inside a block, and is for one request; it is never indexed */
     enum {
         PENDING,
         READY,
@@ -128,7 +129,7 @@ struct batch {
     uint64_t request_id;
     uint32_t target;
     bool is_pipelined; /* behind another on its link */
-    bool got_block; /* the server has sent a whole block instead of an exact range */
+    bool got_blocks; /* the server has sent whole blocks instead of an exact range */
     bool has_hashes; /* the hashes of its only run are known, so the reply needs none */
     unsigned char hashes[RUN_HASHES_BYTES_MAX];
     size_t count, bytes; /* by run_weight() */
@@ -194,6 +195,7 @@ struct link {
 
 struct pace {
     double busy_us, bytes; /* recent sums */
+    double bulk_us, bulk_bytes; /* the same, of the time in which it owed much */
     int64_t at_us; /* they are up to date until then, */
     uint64_t counted_bytes; /* and until this value of ``received_bytes`` */
     int64_t untaken_us, total_us; /* parts of ``busy_us``, unfaded: since Python last asked, and ever */
@@ -360,7 +362,11 @@ struct engine {
     size_t extra_bytes; /* room beyond the bound of FETCHED, while large chunks are read ahead */
     int64_t extra_until_ms;
     int64_t degraded_until_ms; /* Python has computed a fragment a short time before */
-    uint32_t missed[MISSED_BLOCKS]; /* hashes of the last blocks of which only a part was fetched */
+    struct missed {
+        uint64_t key, since_bytes; /* ``missed_bytes`` before its first miss */
+        uint32_t cost_bytes, end; /* of its misses; where the last has ended in the chunk */
+    } missed[MISSED];
+    uint64_t missed_bytes; /* what all misses have cost */
     struct given {
         uint64_t key, blocks;
     } given[GIVEN];

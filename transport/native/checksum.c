@@ -2,6 +2,7 @@
 
 #include <endian.h>
 #include <string.h>
+#include <sys/param.h>
 #include <xxhash.h>
 
 /* Uses the widest vectors that the processor has. Only builds of the library for x86 have it, and not all of them. */
@@ -20,11 +21,13 @@ __attribute__((constructor)) static void choose_vectors(void)
     (void)checksum_of(long_input, sizeof long_input);
 }
 
-void checksum_block_hash(const void *bytes, size_t size, unsigned char hash[BLOCK_HASH_BYTES])
+void checksum_block_hashes(const void *bytes, size_t size, unsigned char *hashes)
 {
-    uint64_t canonical = htobe64(checksum_of(bytes, size));
+    for (size_t at = 0; at < size; at += BLOCK_BYTES, hashes += BLOCK_HASH_BYTES) {
+        uint64_t canonical = htobe64(checksum_of((const char *)bytes + at, MIN(size - at, BLOCK_BYTES)));
 
-    memcpy(hash, &canonical, BLOCK_HASH_BYTES);
+        memcpy(hashes, &canonical, BLOCK_HASH_BYTES);
+    }
 }
 
 bool checksum_hashes_fit(const void *hashes, size_t size, const unsigned char chunk_hash[CHUNK_HASH_BYTES])
@@ -40,7 +43,7 @@ bool checksum_blocks_fit(const void *blocks, size_t size, const unsigned char *h
     for (size_t at = 0; at < size; at += BLOCK_BYTES, hashes += BLOCK_HASH_BYTES) {
         unsigned char hash[BLOCK_HASH_BYTES];
 
-        checksum_block_hash((const char *)blocks + at, size - at < BLOCK_BYTES ? size - at : BLOCK_BYTES, hash);
+        checksum_block_hashes((const char *)blocks + at, MIN(size - at, BLOCK_BYTES), hash);
         if (memcmp(hash, hashes, BLOCK_HASH_BYTES))
             return false;
     }

@@ -20,8 +20,8 @@ static inline size_t checksum_hashes_bytes(size_t chunk_bytes)
 /* XXH3 with 64 bits. */
 uint64_t checksum_of(const void *bytes, size_t size);
 
-/* As that of a block. */
-void checksum_block_hash(const void *bytes, size_t size, unsigned char hash[BLOCK_HASH_BYTES]);
+/* Writes the hash of each block; the last may be short. */
+void checksum_block_hashes(const void *bytes, size_t size, unsigned char *hashes);
 
 /* Whether these are the hashes of all blocks of the chunk with that hash. */
 bool checksum_hashes_fit(const void *hashes, size_t size, const unsigned char chunk_hash[CHUNK_HASH_BYTES]);

@@ -64,6 +64,7 @@ static void answer(void *context, const struct iovec *parts, size_t count)
 
 bool in_flight_add(struct in_flight *reads, const struct request *request)
 {
+    const struct range *ahead = request->ahead.count ? request->ahead.at : NULL;
     struct read *read = malloc(sizeof *read);
 
     if (!read)
@@ -76,7 +77,7 @@ bool in_flight_add(struct in_flight *reads, const struct request *request)
     mutex_lock(&reads->lock);
     TAILQ_INSERT_TAIL(&reads->all, read, in_list);
     mutex_unlock(&reads->lock);
-    if (request->engine->read(request->engine, request->wanted.at, request->wanted.count, answer, read))
+    if (request->engine->read(request->engine, request->wanted.at, request->wanted.count, ahead, answer, read))
         return true;
     mutex_lock(&reads->lock);
     unlist(read);

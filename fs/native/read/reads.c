@@ -22,7 +22,7 @@ static enum coverage choose_ranges(struct reads *reads, struct request *request,
     coverage = contents_ranges(file, asked->offset, end, &request->wanted);
     if (coverage != IN_CHUNKS)
         request->wanted.count = 0;
-    else if (end < file->size)
+    else if (asked->offset || end < file->size)
         contents_read_ahead(&reads->streams, &reads->gaps, request->engine, request->header.nodeid, file, asked->offset,
                             end, &request->ahead);
     return coverage;

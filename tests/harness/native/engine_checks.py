@@ -68,6 +68,32 @@ def check_neighbours(module) -> None:
         assert sum(request.length_bytes for request in rig.requests) == len(CHUNKS[1])
 
 
+def check_misses_are_forgotten(module) -> None:
+    """Random reads earn the rest of their chunks only if these fit into the cache."""
+    chunks = dict.fromkeys(range(1, 21), CHUNKS[5])
+    for cache_bytes, sizes in ((64 * MIB, {64 * KIB, 108 * KIB}), (MIB, {64 * KIB})):
+        with Rig(module, chunks, cache_bytes=cache_bytes) as rig:
+            for block in range(4):
+                for chunk in chunks:
+                    assert rig.read((chunk, block * 64 * KIB, 1)) == [CHUNKS[5][block * 64 * KIB :][:1]]
+            assert {request.length_bytes for request in rig.requests} == sizes
+
+
+def check_spare_buffers(module) -> None:
+    """They fill what the cache does not use, until they have been idle."""
+
+    def put(first: int, count: int, size: int, is_written: bool) -> int:
+        for chunk in range(first, first + count):
+            rig.engine.put(chunk, 0, 0, memoryview(CHUNKS[1])[:size], is_written)
+        return rig.engine.free_idle(3_600_000)
+
+    with Rig(module, {}, cache_bytes=8 * MIB) as rig:
+        assert put(1, 5, 4 * MIB, True) == 4 * MIB, "too large to stay cached, and one buffer serves all"
+        assert put(10, 80, 64 * KIB, False) == 4 * MIB
+        assert put(100, 80, 64 * KIB, False) == 64 * KIB, "the cache is full"
+        assert rig.engine.free_idle(0) == 0
+
+
 def check_next_copy(module) -> None:
     for sent, timeout_ms, failure in ((None, 60_000, errno.ECONNRESET), (b"\x89S", 1_000, errno.ETIMEDOUT)):
         with Rig(module, SMALL, timeout_ms=timeout_ms) as rig:

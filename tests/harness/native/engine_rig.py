@@ -13,7 +13,7 @@ import msgspec
 import xxhash
 
 from shoalfs.base.checksum import block_hashes, chunk_hash
-from shoalfs.base.limits import BLOCK_BYTES
+from shoalfs.base.limits import BLOCK_BYTES, FUSE_IO_BYTES_MAX
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, ChunkRead, ChunksRead, FoundChunk
 from shoalfs.fs.engine.interface import RANGE
 
@@ -33,7 +33,7 @@ class Rig:
     ``locations``: of chunks on a local disk."""
 
     remote_ms = 0
-    sends_exact = True  # False: as a chunkserver of 0.3.0
+    exact_bytes_max = FUSE_IO_BYTES_MAX  # a block: as a chunkserver of 0.9.0; 0: as one whose Python answers
     omits_hashes = True  # False: as one of 0.7.0
 
     def __init__(self, module, chunks: dict[int, bytes], cache_bytes=64 << 20, timeout_ms=60_000, threads=4) -> None:
@@ -117,9 +117,10 @@ class Rig:
         assert request.permit == PERMIT
         data, start, end = self.chunks[request.chunk], request.offset_bytes, request.offset_bytes + request.length_bytes
         hashes = self.hashes[request.chunk]
-        if self.omits_hashes and self.sends_exact and request.known_hash == chunk_hash(hashes):
+        is_exact = request.may_be_exact and request.length_bytes <= self.exact_bytes_max
+        if self.omits_hashes and is_exact == request.may_be_exact and request.known_hash == chunk_hash(hashes):
             hashes = b""
-        if request.may_be_exact and self.sends_exact:
+        if is_exact:
             return ChunkRead(start, len(data), hashes, range_hash=block_hashes([data[start:end]])), data[start:end]
         start -= start % BLOCK_BYTES
         return ChunkRead(start, len(data), hashes), data[start : end + -end % BLOCK_BYTES]

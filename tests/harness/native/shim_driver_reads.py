@@ -119,7 +119,7 @@ class Mount(Rig):
 
 
 def check_bytes(rig: Mount) -> None:
-    rng = random.Random(1)
+    rng, (answered, _, returned) = random.Random(1), rig.shim.read_counts()
     assert rig.pread(0) is None
     for extent in rng.sample(rig.extents * 2, 14):
         assert rig.offer(extent)
@@ -129,7 +129,7 @@ def check_bytes(rig: Mount) -> None:
         assert rig.pread(offset, size) == rig.content[offset : offset + size], (offset, size)
     for offset, size in ((rig.ends[-1], 1), (0, 0), (0, MIB + 1), ((1 << 64) - 1, 4096)):
         assert rig.pread(offset, size) is None, (offset, size)
-    assert rig.shim.read_counts()[::2] == (300, 0)
+    assert rig.shim.read_counts()[::2] == (answered + 300, returned)
 
 
 def check_readahead(rig: Mount) -> None:
@@ -190,12 +190,32 @@ def add_file(rig: Mount, node: int, chunks: range, size: int) -> None:
     assert rig.shim.offer_pieces(node, len(chunks) * size, b"".join(extents))
 
 
-def check_small_chunks(rig: Mount) -> None:
-    """A first READ fetches all of one, unless that is several times as much."""
-    for chunk, size, fetched in ((200, 200_000, 200_000), (201, 400_000, 64 * KIB)):
+def gets_of(rig: Mount, chunk: int) -> list[int]:
+    return [one.length_bytes for one in rig.requests if getattr(one, "chunk", 0) == chunk]
+
+
+def check_file_after_file(rig: Mount) -> None:
+    """After files that were read whole, the first READ of another fetches all of it; after headers it does not."""
+    for chunk in range(200, 220):
+        add_file(rig, chunk, range(chunk, chunk + 1), 400_000)
+        for offset in range(0, 400_000 if chunk < 210 else 1, 16 * KIB):
+            assert rig.pread(offset, 16 * KIB, chunk) == rig.chunks[chunk][offset : offset + 16 * KIB]
+    assert [gets_of(rig, chunk) for chunk in (209, 219)] == [[400_000], [16 * KIB]]
+
+
+def check_misses(rig: Mount) -> None:
+    """Of a fresh engine, for which a request costs 96 KiB until it has seen a server's link at work."""
+
+    def read(chunk: int, offset: int) -> None:
+        assert rig.pread(offset, node=chunk) == rig.chunks[chunk][offset : offset + 4096]
+
+    for chunk, size in ((220, 90_000), (221, 400_000), (222, 400_000)):
         add_file(rig, chunk, range(chunk, chunk + 1), size)
-        assert rig.pread(0, 16 * KIB, chunk) == CHUNKS[1][: 16 * KIB]
-        assert [one.length_bytes for one in rig.requests if getattr(one, "chunk", 0) == chunk] == [fetched]
+        for page in range(1, 21, 2) if chunk < 222 else range(10, 40):
+            read(chunk, page * 4096)
+    assert gets_of(rig, 220) == [90_000], "it costs less than a request"
+    assert gets_of(rig, 221) == [*[4096] * 4, 400_000], "five requests would have cost more than the chunk"
+    assert gets_of(rig, 222) == [4096, *[64 * KIB] * 3], "pages that follow each other are not random"
 
 
 def check_gaps(rig: Mount) -> None:
@@ -217,16 +237,16 @@ def check_gaps(rig: Mount) -> None:
 
 
 def check_exact(rig: Mount, rounds: int) -> None:
-    """Small random reads from other machines fetch only their bytes, which count only with both hashes."""
+    """Random reads from other machines fetch only their bytes, which count only with both hashes."""
     rng, skipped = random.Random(4), len(CHUNKS[1]) // 7
-    blocks = iter(rng.sample(range(12, 80), 68))
+    blocks = iter(rng.sample(range(24, 80), 56))
 
-    def read(block: int, within: int = 8192) -> list[tuple[int, bool]] | None:
+    def read(block: int, within: int = 8192, size: int = 4096) -> list[tuple[int, bool]] | None:
         rig.requests.clear()
         rig.offer()
         at = block * 64 * KIB + within - skipped
-        found = rig.pread(at)
-        assert found in (None, rig.content[at : at + 4096])
+        found = rig.pread(at, size)
+        assert found in (None, rig.content[at : at + size])
         return found and [(one.length_bytes, one.may_be_exact) for one in rig.requests]
 
     def spoiled(_, kind, request_id, control, payload):
@@ -238,24 +258,19 @@ def check_exact(rig: Mount, rounds: int) -> None:
         return frame(kind, request_id, msgspec.msgpack.encode(fields[:6]), fields[6])
 
     rig.engine.clear()
-    for target in (1, 2):
-        rig.engine.located(target, 600_000)
-    block = next(blocks)
-    assert [read(block), read(block, 20_000), read(block, 40_000)] == [[(4096, True)], [(64 * KIB, False)], []]
-    assert read(next(blocks), 63_000)[0][1] is False, "it is in two blocks"
-    rig.engine.clear()
+    assert read(next(blocks)) == read(next(blocks), 63_000) == [(4096, True)]
+    for rig.exact_bytes_max in (MIB, 64 * KIB):
+        assert [read(block, size=100_000) for block in (20, 15)] == [[(100_000, True)]] * 2
     right, rig.answer = rig.answer, spoiled
     for _ in range(rounds // 100 + 5):
         assert read(next(blocks)) is None
         rig.supply()
         time.sleep(1.01 * bool(rig.failures))  # a server is avoided after a malformed reply
         rig.failures.clear()
-    rig.answer, rig.sends_exact = right, False
+    rig.answer, rig.exact_bytes_max = right, 0
     asked = [read(next(blocks)) for _ in range(12)]
     assert asked[0] == [(4096, True)]
     assert asked.count([(64 * KIB, False)]) >= 10, "each server is asked in vain only once"
-    for target in (1, 2):
-        rig.engine.located(target, 0)
 
 
 def check_conditions(rig: Mount) -> None:
@@ -280,8 +295,9 @@ def check_damage(rig: Mount) -> None:
     """Bytes of the block that the READ does not ask for count, too."""
     rig.engine.clear()
     right, rig.answer = rig.answer, lambda target, *parts: frame(*parts[:3], parts[3][:-4] + b"four")
+    returned = rig.shim.read_counts()[2]
     assert rig.pread(0) is None
-    assert rig.shim.read_counts()[2] == 1
+    assert rig.shim.read_counts()[2] == returned + 1
     rig.answer = right
     assert rig.pread(0) is None, "the chunk may have been replaced: Python has to offer the extents again"
     assert rig.pread(len(rig.content) - 10, 10) == rig.content[-10:], "those of other chunks stay"
@@ -503,6 +519,8 @@ def main(path: str, directory: Path, rounds: int) -> None:
     engine_checks.check_concurrent_ranges(module, rounds)
     engine_checks.check_requests(module)
     engine_checks.check_neighbours(module)
+    engine_checks.check_misses_are_forgotten(module)
+    engine_checks.check_spare_buffers(module)
     engine_checks.check_next_copy(module)
     engine_checks.check_spoiled_replies(module, rounds)
     engine_checks.check_local(module, gate, directory / "segment")
@@ -514,13 +532,19 @@ def main(path: str, directory: Path, rounds: int) -> None:
     for check in engine_load_checks.CHECKS:
         check(module)
     with Mount(module, path) as rig:
+        rig.remote_ms = 600_000
+        for target in (1, 2):
+            rig.engine.located(target, rig.remote_ms)
+        check_misses(rig)
+        check_file_after_file(rig)
+        check_exact(rig, rounds)
+        rig.shim.invalidate(None, (), Part.EXTENTS)
+    with Mount(module, path) as rig:
         for check in (check_bytes, check_readahead, check_conditions, check_damage, check_loaded, check_scan):
             check(rig)
         check_stream_that_python_began(rig)
         check_pages_that_the_kernel_has(rig)
-        check_small_chunks(rig)
         check_gaps(rig)
-        check_exact(rig, rounds)
         check_packed_replies(rig, rounds)
         check_listings(rig)
         check_receivers(rig)

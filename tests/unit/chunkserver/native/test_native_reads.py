@@ -168,12 +168,13 @@ async def test_native_tls_needs_no_ssl_module_and_updates_keys(tmp_path, monkeyp
 async def test_exact_range_is_sent_only_from_intact_blocks(tmp_path):
     async with gated_server(tmp_path) as server:
         data, sock = server.put(7, 200_000), await server.socket()
-        for offset, length in [(70_000, 4096), (0, 1), (199_999, 1), (65_000, 65_536)]:
+        for offset, length in [(70_000, 4096), (0, 1), (199_999, 1), (65_000, 65_536), (1, 150_000)]:
             _, control, payload = exchange(sock, GetChunk(1, 7, offset, length, may_be_exact=True))
             read = msgspec.msgpack.decode(control, type=GET.reply)
             assert (read.offset_bytes, payload) == (offset, data[offset : offset + length])
             assert (read.range_hash, read.block_hashes) == (block_hashes([payload]), block_hashes([data]))
-        assert exchange(sock, GetChunk(1, 7, 1, 65_537, may_be_exact=True))[2] == data[: 128 * KIB]
+        large = server.put(8, 2 * MIB)
+        assert exchange(sock, GetChunk(1, 8, 1, MIB + 1, may_be_exact=True))[2] == large[: MIB + 64 * KIB]
         assert exchange(sock, GetChunks(1, (7,)), GET_MANY)[2] == data
         flip(tmp_path / "1/segments/00000001.open", 100_000)
         assert exchange(sock, GetChunk(1, 7, 70_000, 4096, may_be_exact=True))[0].status == ChunkCorrupt.code
@@ -186,7 +187,7 @@ async def test_block_hashes_are_left_out_only_for_a_reader_that_names_the_chunks
             (chunk_hash(hashes), False, 9, b""),
             (b"", False, 9, hashes),
             (chunk_hash(hashes), True, 9, b""),
-            (chunk_hash(hashes), True, 70_000, hashes),
+            (chunk_hash(hashes), True, 70_000, b""),
             (bytes(16), True, 9, hashes),
             (chunk_hash(hashes)[:-1], False, 9, hashes),
         ]:

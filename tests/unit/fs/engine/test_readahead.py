@@ -73,6 +73,38 @@ def test_files_that_are_given_up_waste_one_window_until_the_cache_has_turned_ove
     assert reader.windows([6], 2) == {6: 96}
 
 
+def first_windows(reader: Reader, nodes: range, size: int, read_bytes: int, step: int = 128 * KIB) -> list[int]:
+    """Reads the beginning of each file. Returns how far the first read of each has fetched ahead."""
+    asked = [[reader.read(at, step, node=node, limit=size) for at in range(0, read_bytes, step)] for node in nodes]
+    return [first[1] - first[0] if first else 0 for first, *_ in asked]
+
+
+def test_a_new_file_starts_with_the_window_that_the_last_files_earned():
+    reader = Reader(48 * MIB)
+    assert first_windows(reader, range(1, 5), 5 * MIB, 5 * MIB) == [0, 0, *[5 * MIB - 128 * KIB] * 2]
+    assert first_windows(reader, range(5, 6), SIZE, 1) == [10 * MIB - 128 * KIB]
+
+
+def test_files_of_one_read_neither_earn_nor_spend_a_window():
+    reader = Reader(48 * MIB)
+    for node, expected in ((1, [0, 0]), (3, [MIB - 128 * KIB] * 2)):
+        first_windows(reader, range(100, 150), 128 * KIB, 1)
+        assert first_windows(reader, range(node, node + 2), MIB, MIB) == expected
+
+
+def test_headers_after_whole_files_waste_one_window_at_most():
+    for size in (MIB, 200 * MIB):
+        reader = Reader(48 * MIB)
+        first_windows(reader, range(1, 20), size, size, min(size // 2, MIB))
+        wasted = first_windows(reader, range(20, 200), size, 1)
+        assert 0 < sum(wasted[:7]) == sum(wasted) <= 48 * MIB
+
+
+def test_every_other_file_read_whole_earns_no_window():
+    reader = Reader(48 * MIB)
+    assert not any(first_windows(reader, range(node, node + 1), MIB, node % 2 * MIB or 1)[0] for node in range(1, 99))
+
+
 @given(st.permutations(range(8)))
 def test_reordered_reads_of_the_kernel_are_a_scan(order):
     reader = Reader()
