@@ -277,7 +277,7 @@ class FileTable:
             nursery.start_soon(self.engine.run)
 
     async def flush_all(self, *, durable: bool) -> list[ShoalError]:
-        """Commit all dirty bytes, once (syncfs, unmount); ``durable``: as in :meth:`FileData.flush`. Returns the
+        """Commit all dirty bytes, once (syncfs, unmount); ``durable``: as in :meth:`FileFlushes.flush`. Returns the
         errors of the files that failed."""
         return await _flush_each([file for file in self._all() if file.is_dirty], durable=durable)
 

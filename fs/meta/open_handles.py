@@ -40,7 +40,7 @@ class FileHandle(Struct):
     append: bool  # O_APPEND: its writes pass the page cache, also after fcntl(2) has cleared the flag
     sync: bool  # O_SYNC, O_DSYNC or `-o sync`: each write is durable
     lost: bool = False  # fenced: a lock that may have protected its reads or writes was lost while it was open
-    losses_seen: int = 0  # see `fs/pending/queue/lost_steps.py`
+    losses_seen: int = 0  # see `fs/pending/queue/losses.py`
     is_direct: bool = False  # the native extension has expected a small file, and lets writes pass the page cache
     has_pages: bool = True  # False: the kernel drops its pages of the file at this open
     was_closed: bool = False  # close(2) was called; a mapping or a duplicate may keep the handle

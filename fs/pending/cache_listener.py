@@ -1,56 +1,54 @@
 """CacheListener: keeps the requests of the metadata cache in order with the changes that are not committed yet."""
 
 import errno
-from typing import TypeVar, cast
+from typing import Final, TypeVar, cast
 
 from shoalfs.base.errors import PosixError, ShoalError, StaleReceipt
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
+from shoalfs.base.tally import Counting
 from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Unknown
-from shoalfs.fs.pending.calls.local_names import LocalNames
+from shoalfs.fs.meta.op_effects import doubtful
 from shoalfs.fs.pending.calls.native_creates import NativeCreates
 from shoalfs.fs.pending.closing.closed_files import ClosedFiles
-from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
-from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.ownership.leased_view import LeasedView
-from shoalfs.fs.pending.queue.change_queue import ChangeQueue
+from shoalfs.fs.pending.ownership.ownership import Ownership
 from shoalfs.fs.pending.queue.commits import Commits
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 
 M = TypeVar("M", bound=Message)
 
+_MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
+
 
 class CacheListener:
-    """See :class:`~shoalfs.fs.meta.metadata_cache.Listener`. ``directories`` None: no directory is ever leased for
-    writing."""
+    """See :class:`~shoalfs.fs.meta.metadata_cache.Listener`."""
 
     def __init__(
         self,
         core: Core,
-        queue: ChangeQueue,
-        view: LeasedView,
-        native: NativeCreates,
+        sender: QueueSender,
         commits: Commits,
+        own: Ownership,
         closes: ClosedFiles,
-        directories: DirectoryLeases | None,
-        names: LocalNames,
-        claims: ClaimedNames,
+        native: NativeCreates,
     ) -> None:
+        self._creates_locally = core.settings.creates_locally
         self._cache = core.cache
         self._metadata = core.metadata
         self._files = core.files
         self._releases = core.releases
-        self._queue = queue
+        self._sender = sender
+        self._queue = sender.queue
         self._commits = commits
         self._closes = closes
-        self._directories = directories
-        self._times = commits.times
-        self._names = names
-        self._view = view
+        self._directories = own.directories
+        self._times = sender.times
+        self._view = own.view
         self._native = native
-        self._claims = claims
+        self._claims = own.claims
 
     def view(self, inode: m.Inode) -> m.Inode:
         return self._native.view(inode)
@@ -91,14 +89,14 @@ class CacheListener:
         await self._commits.settle(request)
 
     async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
-        with self._names.at_leader(request):
+        with self._at_leader(request):
             if isinstance(request, m.CommitInline | m.CommitExtents):
                 request = self._times.with_kept_time(request)
             try:
                 if (committed := await self._commit_earlier(request)) is not None:
                     return cast("M", committed)
             except ShoalError as error:
-                if self._commits.is_holding_up(error) and _would_drop_writes(request, error):
+                if self._sender.is_holding_up(error) and _would_drop_writes(request, error):
                     raise HeldUp(error.errno, f"an earlier change cannot be committed: {error}") from error
                 raise
             if isinstance(request, m.Allocate | m.CloneRange | m.SetAttr) and _reshapes(request):
@@ -108,13 +106,28 @@ class CacheListener:
             elif self._files.fence.is_up and not session:  # a request with a session cannot follow a loss
                 self._files.fence.check_call()
             answer = await self._send(op, request, reply, session)
-            if self._directories is not None:
+            if self._creates_locally:
                 if isinstance(request, m.Create) and isinstance(answer, m.Created) and answer.created:
                     self._directories.made(request.parent)
                 elif isinstance(request, m.Mkdir) and isinstance(answer, m.Entry):
                     self._directories.made_directory(answer.inode.ino)
-            self._names.done_at_leader(request)
+            self._done_at_leader(request)
             return answer
+
+    def _at_leader(self, request: Message) -> Counting:
+        """Return a context for a request to the leader: within it, no step builds on the inodes that may change."""
+        names, inodes = doubtful(request)
+        for name in names:
+            if isinstance(ino := self._view.name(name), int):
+                inodes.add(InodeId(ino))
+        self._cache.shared.claims.end(names)
+        return self._view.at_leader.during(inodes)
+
+    def _done_at_leader(self, request: Message) -> None:
+        """The request has succeeded. If a step could have done that, it counts towards a lease."""
+        if self._directories.takes_steps and type(request) in _MAY_BE_STEPS:
+            for directory in dict(m.names_of(request)):
+                self._directories.made(directory)
 
     async def _send(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         """A removed file counts in quotas until the leader hears of its close. So a change that a quota refuses is sent
@@ -143,13 +156,13 @@ class CacheListener:
                 return committed
         is_pending = isinstance(request, m.CommitExtents) and request.ino in self._queue.files
         made = self._cache.inode(request.ino) if isinstance(request, m.CommitExtents) and is_pending else None
-        losses, footprint = self._commits.losses.count, m.FOOTPRINT_OF.get(type(request))
+        losses, footprint = self._sender.losses.count, m.FOOTPRINT_OF.get(type(request))
         effect = m.Effect.NONE if footprint is None else footprint.effect
         await self._commits.settle(request)
         if effect is not m.Effect.NONE:
             await self._commits.commit_queue()
         if effect not in (m.Effect.NONE, m.Effect.CONTENTS):
-            self._commits.losses.check_since(losses)
+            self._sender.losses.check_since(losses)
         if made is not None and (cached := self._cache.inode(made.ino)) is not None and cached.pool != made.pool:
             raise StaleReceipt("the file was made in another pool than its directory's, which is being removed")
         return None

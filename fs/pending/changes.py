@@ -43,16 +43,12 @@ from shoalfs.fs.pending.closing.closed_files import ClosedFiles
 from shoalfs.fs.pending.closing.closing import Closing
 from shoalfs.fs.pending.closing.file_changes import FileChanges
 from shoalfs.fs.pending.closing.late_closes import LateCloses
-from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
-from shoalfs.fs.pending.ownership.credits import Credits
-from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases, OnPage
-from shoalfs.fs.pending.ownership.entry_leases import EntryLeases
-from shoalfs.fs.pending.ownership.leased_view import LeasedView
-from shoalfs.fs.pending.ownership.range_leases import RangeLeases
+from shoalfs.fs.pending.ownership.directory_leases import OnPage
+from shoalfs.fs.pending.ownership.ownership import Ownership
 from shoalfs.fs.pending.queue.change_queue import claimed_by
 from shoalfs.fs.pending.queue.commits import Commits
 from shoalfs.fs.pending.queue.file_record import FileRecord, Result
-from shoalfs.fs.pending.queue.lost_steps import Handle
+from shoalfs.fs.pending.queue.losses import Handle
 from shoalfs.fs.pending.queue.queue_sender import QueueSender, SenderCalls
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
@@ -114,30 +110,25 @@ class PendingChanges:
         self.late = LateCloses(core, sender, released, self.hold_back_native_creates)
         self._closes = closes = ClosedFiles(core, sender, self.late)
         self._commits = commits = Commits(core, sender, self._retire_numbers)
-        self._view = view = LeasedView(core, queue)
-        self._directories = leases = DirectoryLeases(core, queue, commits, on_page, self._grant_natively)
-        self._entries = entries = EntryLeases(core, queue, leases)
-        self._files = files = FileChanges(core, sender, view, closes, entries)
+        self._own = own = Ownership(core, queue, commits, on_page, self._grant_natively, takes_ranges=takes_ranges)
+        self.claims, self.credits, self.ranges = own.claims, own.credits, own.ranges
+        self._files = files = FileChanges(core, sender, own, closes)
+        self.closing = Closing(core, sender, closes, files)
         if not settings.returns_early:
             extension = extension._replace(creates=None)
-        self._native = native = NativeCreates(extension, core, closes, sender, view, commits, leases, files)
-        self.claims = claims = ClaimedNames(core, queue)
-        self._creates = LocalCreates(core, queue, view, native, commits, leases, entries, claims, files)
-        self.credits = Credits(core, queue)
-        self._names = LocalNames(core, queue, view, native, commits, leases, entries, claims, self.credits)
-        self.closing = Closing(core, sender, closes, files)
-        self.sizes = LocalSizes(core, queue, self.credits, view, sender.times, is_enabled=settings.returns_early)
-        self.ranges = RangeLeases(core, is_enabled=takes_ranges)
-        self._recalls = WriteRecalls(core, queue, view, native, commits, closes, leases, entries, claims, self.ranges)
-        directories = leases if settings.creates_locally else None
-        self.listener = CacheListener(core, queue, view, native, commits, closes, directories, self._names, self.claims)
+        self._native = native = NativeCreates(extension, core, sender, commits, own, closes, files)
+        self._creates = LocalCreates(core, sender, commits, own, native, files)
+        self._names = LocalNames(core, sender, commits, own, native)
+        self.sizes = LocalSizes(core, sender, own)
+        self._recalls = WriteRecalls(core, sender, commits, own, closes, native)
+        self.listener = CacheListener(core, sender, commits, own, closes, native)
 
     async def run(self) -> None:
         """Commit in the background until cancelled."""
         async with trio.open_nursery() as nursery:
             for part in (self._sender, self._closes, self.late, self._native):
                 nursery.start_soon(part.run)
-            for leases in (self._directories, self._entries, self.claims, self._recalls):
+            for leases in (self._own.directories, self._own.entries, self.claims, self._recalls):
                 nursery.start_soon(leases.run)
 
     def __contains__(self, ino: InodeId) -> bool:
@@ -178,7 +169,7 @@ class PendingChanges:
 
     def listed(self, directory: m.Inode) -> None:
         """Note that a program lists the directory, which may be the beginning of a walk that changes a tree."""
-        self._entries.listed(directory)
+        self._own.entries.listed(directory)
 
     async def make_room(self, directory: InodeId) -> bool:
         """Wait until the native extension can buffer another file in the directory. Returns whether this waited."""
@@ -234,7 +225,7 @@ class PendingChanges:
         await self._names.before_rename(request)
         if (pending := self._creates.rename(request)) is not None:
             return pending
-        renamed, source = None, self._view.name((request.parent, request.name))
+        renamed, source = None, self._own.view.name((request.parent, request.name))
         is_whole = isinstance(source, int) and self._files.place(source)
         if source in self._queue.files:
             renamed = await self._names.rename(request, is_synced=False, is_whole=is_whole)
@@ -256,7 +247,7 @@ class PendingChanges:
 
     def lacks_xattr(self, inode: m.Inode, name: bytes) -> bool:
         """Whether the file is known not to have this extended attribute."""
-        return self._view.xattrs.lacks(inode, name)
+        return self._own.view.xattrs.lacks(inode, name)
 
     async def set_xattr(self, request: m.SetXattr) -> m.Inode | None:
         return await self._names.set_xattr(request, is_whole=request.is_plain and self._files.place(request.ino))
@@ -286,7 +277,7 @@ class PendingChanges:
         """Request the write lease of a small file that is being truncated."""
         if not self._settings.creates_locally:
             return
-        if self._directories.is_eager:
+        if self.is_eager:
             # Its old content is committed whole first, or the truncation could not wait for the new one.
             await self._closes.wait_for(file.ino)
             await self._commits.commit_these(self._queue.files.keys() & {file.ino})
@@ -322,7 +313,7 @@ class PendingChanges:
             self.late.discard(file)
         self._times.forget(ino)
         self._core.files.reservation.end_credits(ino)
-        return self._entries.closed(ino)
+        return self._own.entries.closed(ino)
 
     # --- committing --------------------------------------------------------------------------------------------------
 
@@ -332,12 +323,12 @@ class PendingChanges:
 
     async def sync(self, handle: Handle, ino: InodeId) -> None:
         """Commit all earlier steps and closed files, as fsync(2) has to. Raises if some were lost."""
-        await self._names.sync(handle, ino)
+        await self._commits.sync(handle, ino)
 
     async def sync_directory(self, handle: Handle, directory: InodeId) -> None:
         """As :meth:`sync`, with the pending files of the directory."""
         await self._commits.commit_these(self._queue.files.made_in(directory))
-        await self._names.sync(handle, directory)
+        await self._commits.sync(handle, directory)
 
     async def commit_closed(self) -> None:
         """Commit all changes of names and all closed files."""
@@ -453,7 +444,7 @@ class PendingChanges:
             self._recalls.inherit(ino)
             if self._core.handles.mappings.is_mappable(ino) and (file := self._core.files.find(ino)) is not None:
                 self.late.add(file)  # no record says whether its bytes are of unmapped pages
-        self._entries.born(*left.leased)
+        self._own.entries.born(*left.leased)
 
     def meet_new_leader(self) -> None:
         self._recalls.meet_new_leader()

@@ -28,15 +28,10 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Name, Unknown
 from shoalfs.fs.pending.calls.native_creates import NativeCreates
 from shoalfs.fs.pending.closing.closed_files import ClosedFiles
-from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
-from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.ownership.entry_leases import EntryLeases
-from shoalfs.fs.pending.ownership.leased_view import LeasedView
-from shoalfs.fs.pending.ownership.range_leases import RangeLeases
-from shoalfs.fs.pending.queue.change_queue import ChangeQueue
+from shoalfs.fs.pending.ownership.ownership import Ownership
 from shoalfs.fs.pending.queue.commits import Commits
 from shoalfs.fs.pending.queue.file_record import Creation
-from shoalfs.fs.pending.queue.queue_sender import AGAIN_S
+from shoalfs.fs.pending.queue.queue_sender import AGAIN_S, QueueSender
 from shoalfs.mds import messages as m
 from shoalfs.transport.waiting import wait_for
 
@@ -61,21 +56,17 @@ class WriteRecalls:
     def __init__(
         self,
         core: Core,
-        queue: ChangeQueue,
-        view: LeasedView,
-        native: NativeCreates,
+        sender: QueueSender,
         commits: Commits,
+        own: Ownership,
         closes: ClosedFiles,
-        directories: DirectoryLeases,
-        entries: EntryLeases,
-        claims: ClaimedNames,
-        ranges: RangeLeases,
+        native: NativeCreates,
     ) -> None:
-        self._claims = claims
-        self._entries = entries
+        self._claims = own.claims
+        self._entries = own.entries
         self._releases = core.releases
-        self._view = view
-        self._directories = directories
+        self._view = own.view
+        self._directories = own.directories
         self._session = core.session
         self._cache = core.cache
         self._files = core.files
@@ -83,11 +74,12 @@ class WriteRecalls:
         self._handles = core.handles
         self._changing = core.changing
         self._kernel_names = core.changing.replies.names
-        self._queue = queue
+        self._sender = sender
+        self._queue = sender.queue
         self._native = native
         self._commits = commits
         self._closing = closes.inodes
-        self._ranges = ranges
+        self._ranges = own.ranges
         # Files whose write lease was recalled while they had uncommitted bytes. The leader grants the lease to no other
         # client before this mount has replied, so a new leader must know of these files as well.
         self._owed: set[InodeId] = set()
@@ -173,7 +165,7 @@ class WriteRecalls:
         if not self._was_stuck:
             return
         if not was_stuck:
-            self._commits.wake()  # reads may pass the queue now
+            self._sender.wake()  # reads may pass the queue now
         self._native.revoke(None)
         self._cache.shared.claims.end_all()
         for ino in [*self._cache.writes, *self._ranges.files]:
@@ -217,8 +209,8 @@ class WriteRecalls:
         """The leader fences a mount at which this stands still. One that waits for servers, or for room, is not at
         fault."""
         is_waiting = self._files.is_storing() or bool(self._session.outages.lasting())
-        self._waits += is_waiting or _is_of_the_cluster(self._commits.failure)
-        return self._waits + self._files.progress() + self._commits.batches
+        self._waits += is_waiting or _is_of_the_cluster(self._sender.failure)
+        return self._waits + self._files.progress() + self._sender.batches
 
     def _end_leases(self, ino: InodeId) -> None:
         if ino in self._cache.writes:

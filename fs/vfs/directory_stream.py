@@ -67,7 +67,7 @@ class Listing:
 
     def __init__(self, listings: "DirectoryStreams", who: m.Credentials, ino: InodeId, losses_seen: int) -> None:
         self.ino = ino
-        self.losses_seen = losses_seen  # see `fs/pending/queue/lost_steps.py`
+        self.losses_seen = losses_seen  # see `fs/pending/queue/losses.py`
         self._listings = listings
         self.who = who
         # The kernel has requested them beyond the start. One that caches no names does so only for every other part.

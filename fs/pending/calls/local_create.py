@@ -11,12 +11,9 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.new_inodes import empty_file, with_attributes
 from shoalfs.fs.pending.calls.native_creates import NativeCreates
 from shoalfs.fs.pending.closing.file_changes import FileChanges
-from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
-from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.ownership.entry_leases import EntryLeases
-from shoalfs.fs.pending.ownership.leased_view import LeasedView
-from shoalfs.fs.pending.queue.change_queue import ChangeQueue
+from shoalfs.fs.pending.ownership.ownership import Ownership
 from shoalfs.fs.pending.queue.commits import Commits
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.inheritance import group_in
 
@@ -25,26 +22,24 @@ class LocalCreates:
     def __init__(
         self,
         core: Core,
-        queue: ChangeQueue,
-        view: LeasedView,
-        native: NativeCreates,
+        sender: QueueSender,
         commits: Commits,
-        directories: DirectoryLeases,
-        entries: EntryLeases,
-        claims: ClaimedNames,
+        own: Ownership,
+        native: NativeCreates,
         files: FileChanges,
     ) -> None:
         self._metadata = core.metadata
         self._owners = core.session.owners
-        self._claims = claims
+        self._claims = own.claims
         self._cache = core.cache
         self._files = files
-        self._queue = queue
-        self._view = view
+        self._sender = sender
+        self._queue = sender.queue
+        self._view = own.view
         self._native = native
         self._commits = commits
-        self._directories = directories
-        self._entries = entries
+        self._directories = own.directories
+        self._entries = own.entries
         self._records = core.records
 
     async def make(self, request: m.Create) -> m.Inode | None:
@@ -96,7 +91,7 @@ class LocalCreates:
             return None
         self._queue.record(file)
         changed = with_attributes(inode, asked, now_ns)
-        self._commits.times.relearn(changed)
+        self._sender.times.relearn(changed)
         return changed
 
     def rename(self, request: m.Rename) -> InodeId | None:

@@ -18,28 +18,20 @@ from typing import Final
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LINK_COUNT_MAX, STEP_LINKS_MAX
-from shoalfs.base.method import Message
 from shoalfs.base.snapshot_numbers import is_shown
-from shoalfs.base.tally import Counting
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
-from shoalfs.fs.meta.op_effects import doubtful
 from shoalfs.fs.pending.calls.native_creates import NativeCreates
 from shoalfs.fs.pending.calls.unlink_run import UnlinkRun
-from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
-from shoalfs.fs.pending.ownership.credits import Credits
-from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.ownership.entry_leases import EntryLeases
-from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.ownership.ownership import Ownership
 from shoalfs.fs.pending.queue import step_effects as effects
-from shoalfs.fs.pending.queue.change_queue import ChangeQueue, claimed_by, step_of
+from shoalfs.fs.pending.queue.change_queue import claimed_by, step_of
 from shoalfs.fs.pending.queue.commits import Commits
 from shoalfs.fs.pending.queue.file_record import OPEN, can_be_made
-from shoalfs.fs.pending.queue.lost_steps import Handle
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.inheritance import group_in
 
-_MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
 _ctime_of: Final[Callable[[m.Inode], int]] = attrgetter("ctime_ns")
 
 
@@ -47,33 +39,25 @@ class LocalNames:
     """Changes names and attributes without a request. All methods that wait raise ShoalError."""
 
     def __init__(
-        self,
-        core: Core,
-        queue: ChangeQueue,
-        view: LeasedView,
-        native: NativeCreates,
-        commits: Commits,
-        directories: DirectoryLeases,
-        entries: EntryLeases,
-        claims: ClaimedNames,
-        credits_: Credits,
+        self, core: Core, sender: QueueSender, commits: Commits, own: Ownership, native: NativeCreates
     ) -> None:
-        self._claims = claims
+        self._claims = own.claims
         self._core = core
         self._session = core.session
         self._cache = core.cache
         self._handles = core.handles
         self._files = core.files
-        self._queue = queue
-        self._losses = commits.losses
-        self._view = view
+        self._sender = sender
+        self._queue = sender.queue
+        self._losses = sender.losses
+        self._view = own.view
         self._native = native
         self._commits = commits
-        self._directories = directories
-        self._entries = entries
-        self._credits = credits_
-        self._xattrs = view.xattrs
-        self._at_leader = view.at_leader
+        self._directories = own.directories
+        self._entries = own.entries
+        self._credits = own.credits
+        self._xattrs = own.view.xattrs
+        self._at_leader = own.view.at_leader
 
     def _takes(self, who: m.Credentials) -> bool:
         return self._directories.takes_steps and self._session.takes_steps and effects.is_allowed(who)
@@ -213,7 +197,7 @@ class LocalNames:
         if not self._credits.may_remove(ino):
             return False
         self._queue.place(file)
-        self._commits.offer_empty(file)
+        self._sender.offer_empty(file)
         return True
 
     def _may_lose_name(self, inode: m.Inode) -> bool:
@@ -439,28 +423,6 @@ class LocalNames:
                 self._handles.invalidator.invalidate((inode.ino,))
         for directory in {directory for directory, _ in names} - shared:
             self._directories.stepped_in(directory)
-
-    # --- calls that go to the leader ---------------------------------------------------------------------------------
-
-    def at_leader(self, request: Message) -> Counting:
-        """Return a context for a request to the leader: within it, no step builds on the inodes that may change."""
-        names, inodes = doubtful(request)
-        for name in names:
-            if isinstance(ino := self._view.name(name), int):
-                inodes.add(InodeId(ino))
-        self._cache.shared.claims.end(names)
-        return self._at_leader.during(inodes)
-
-    def done_at_leader(self, request: Message) -> None:
-        """The request has succeeded. If a step could have done that, it counts towards a lease."""
-        if self._directories.takes_steps and type(request) in _MAY_BE_STEPS:
-            for directory in dict(m.names_of(request)):
-                self._directories.made(directory)
-
-    async def sync(self, handle: Handle, ino: InodeId) -> None:
-        """The part of fsync(2) that concerns names: all earlier steps and closed files are on disk, or it fails."""
-        await self._commits.commit_queue()
-        self._losses.report(handle, ino)
 
     def _now_ns(self, *changed: m.Inode) -> int:
         """The time of a step. Each ctime rises, whatever the clock says."""

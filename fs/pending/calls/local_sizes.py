@@ -6,31 +6,20 @@ from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
-from shoalfs.fs.pending.ownership.credits import Credits
-from shoalfs.fs.pending.ownership.leased_view import LeasedView
-from shoalfs.fs.pending.queue.change_queue import ChangeQueue
-from shoalfs.fs.pending.queue.kept_times import KeptTimes
+from shoalfs.fs.pending.ownership.ownership import Ownership
+from shoalfs.fs.pending.queue.queue_sender import QueueSender
 
 
 class LocalSizes:
     """Changes the size of an open file in memory. Each method returns False if the leader has to make the change."""
 
-    def __init__(
-        self,
-        core: Core,
-        queue: ChangeQueue,
-        room: Credits,
-        view: LeasedView,
-        times: KeptTimes,
-        *,
-        is_enabled: bool,
-    ) -> None:
+    def __init__(self, core: Core, sender: QueueSender, own: Ownership) -> None:
         self._core = core
-        self._room = room
-        self._view = view
-        self._times = times
-        self._queue = queue
-        self._is_enabled = is_enabled
+        self._room = own.credits
+        self._view = own.view
+        self._times = sender.times
+        self._queue = sender.queue
+        self._is_enabled = core.settings.returns_early
 
     def truncate(self, handle: FileHandle, size_bytes: int) -> bool:
         """As ftruncate(2)."""

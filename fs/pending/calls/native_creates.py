@@ -33,12 +33,10 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.native.interface import NOT_INHERITED, Buffered, Creates, Part
-from shoalfs.fs.pending.calls.mapped_creators import MappedCreators
+from shoalfs.fs.native.interface import NO_USER, NOT_INHERITED, Buffered, Creates, Part
 from shoalfs.fs.pending.closing.closed_files import ClosedFiles
 from shoalfs.fs.pending.closing.file_changes import FileChanges
-from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.ownership.ownership import Ownership
 from shoalfs.fs.pending.queue.commits import Commits
 from shoalfs.fs.pending.queue.file_record import OPEN, can_be_made
 from shoalfs.fs.pending.queue.queue_sender import QueueSender
@@ -83,6 +81,51 @@ def _rights(directory: m.Inode) -> object:
     return _kind(directory), directory.mode, directory.uid, directory.gid, directory.acl
 
 
+class MappedCreators:
+    """Where ids are mapped, the kernel's permission check is not the leader's. So in each of the ``granted``
+    directories the native extension creates files for one user only, whom Python has checked. ``take`` takes over the
+    files of a directory."""
+
+    def __init__(
+        self, native: Creates, core: Core, granted: dict[int, m.Inode], take: Callable[[InodeId], None]
+    ) -> None:
+        self._native = native
+        self._ids = core.session.ids
+        self._handles = core.handles
+        self._records = core.records.buffered
+        self._granted = granted
+        self._take = take
+        self._last: m.Credentials | None = None  # the user for whom Python has last created a file
+        self._admitted: dict[int, m.Credentials] = {}  # the checked user of each node
+        self.mapped: dict[int, m.Credentials] = {}  # the credentials that each node's files are committed with
+
+    def admit(self, directory: InodeId, who: m.Credentials) -> None:
+        """Let the extension create this user's files in the directory, where the user is creating one now."""
+        if self._ids.maps_ids:
+            self._last, node = who, self._handles.node_of(directory)
+            if node in self._granted and self._admitted.get(node) != who:
+                self._take(directory)
+                self.restrict(node)
+
+    def restrict(self, node: int) -> None:
+        """Let the extension create files in the directory only for the last creator. It must have no files there."""
+        if not self._ids.maps_ids:
+            return
+        who = self._last
+        mapped = None if who is None else self._ids.creator(who, self._granted[node])
+        if who is not None and mapped is not None:
+            self._admitted[node], self.mapped[node] = who, mapped
+            self._records.creator(node, mapped)
+            self._native.create_only_for(node, who.uid, who.gid, mapped.uid, mapped.gid)
+        else:
+            self._admitted.pop(node, None)
+            self._native.create_only_for(node, NO_USER, 0, 0, 0)
+
+    def forget(self, node: int) -> None:
+        self._admitted.pop(node, None)
+        self.mapped.pop(node, None)
+
+
 class NativeCreates:
     """Lets the native extension create files, and takes them over.
 
@@ -93,11 +136,10 @@ class NativeCreates:
         self,
         extension: Extension,
         core: Core,
-        closes: ClosedFiles,
         sender: QueueSender,
-        view: LeasedView,
         commits: Commits,
-        directories: DirectoryLeases,
+        own: Ownership,
+        closes: ClosedFiles,
         changes: FileChanges,
     ) -> None:
         native, self._take_gathered = extension
@@ -113,11 +155,11 @@ class NativeCreates:
         self._sender = sender
         self._queue = sender.queue
         self._reservation = core.files.reservation
-        self._view = view
+        self._view = own.view
         self._records = core.records.buffered
         self._commit_records = core.records.commit  # never within a call, whose own records may be incomplete
         self._prepare = commits.prepare
-        self._directories = directories
+        self._directories = own.directories
         self._changes = changes
         self._is_taking = False
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all

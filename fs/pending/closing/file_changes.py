@@ -24,8 +24,7 @@ from shoalfs.fs.meta.new_inodes import empty_file
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native.interface import Buffered
 from shoalfs.fs.pending.closing.closed_files import ClosedFiles
-from shoalfs.fs.pending.ownership.entry_leases import EntryLeases
-from shoalfs.fs.pending.ownership.leased_view import LeasedView
+from shoalfs.fs.pending.ownership.ownership import Ownership
 from shoalfs.fs.pending.queue import step_effects as effects
 from shoalfs.fs.pending.queue.change_queue import step_of
 from shoalfs.fs.pending.queue.file_record import CLOSED, FileRecord
@@ -47,14 +46,7 @@ class Close(enum.Enum):
 class FileChanges:
     """Applies creates, closes and other calls to the records of files in the queue. No method waits."""
 
-    def __init__(
-        self,
-        core: Core,
-        sender: QueueSender,
-        view: LeasedView,
-        closes: ClosedFiles,
-        entries: EntryLeases,
-    ) -> None:
+    def __init__(self, core: Core, sender: QueueSender, own: Ownership, closes: ClosedFiles) -> None:
         self._core = core
         self._session = core.session
         self._cache = core.cache
@@ -62,10 +54,10 @@ class FileChanges:
         self._settings = core.settings
         self._sender = sender
         self._queue = sender.queue
-        self._view = view
+        self._view = own.view
         self._closes = closes
         self._late = closes.late
-        self._entries = entries
+        self._entries = own.entries
 
     # --- new files ---------------------------------------------------------------------------------------------------
 
@@ -159,8 +151,8 @@ class FileChanges:
     def close(self, file: FileData) -> Close:
         """Decide whether a close may return before its commit, and if so give the file's changes a place in the queue.
 
-        The rules on sizes are in :meth:`ClosedFiles.add` and :attr:`FileData.may_commit_later`. The changes have their
-        reservations, because other writes have waited for their commits.
+        The rules on sizes are in :meth:`ClosedFiles.add` and :attr:`FileCloses.may_commit_later`. The changes have
+        their reservations, because other writes have waited for their commits.
         """
         ino, writes, settings, closes = file.ino, self._cache.writes, self._settings, self._closes
         if not settings.has_kernel or settings.durable_close or not self._session.is_current:

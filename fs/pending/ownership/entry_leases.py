@@ -3,7 +3,7 @@
 A step changes the inode behind a name, too, and other mounts may have cached it. So a mount that is busy changing names
 or attributes requests the write leases that one call needs, together with those of as many other entries of the
 directory as it is likely to use. It gets those that no other mount caches; an eager mount first has the small ones
-among them recalled, all at once, if it has the directory. In a sweep (`fs/pending/ownership/sweeps.py`) it has all
+among them recalled, all at once, if it has the directory. In a sweep (`fs/pending/ownership/predictions.py`) it has all
 recalled. While `rm -r` runs, those of the directories that are listed ahead of it are requested in the background. Each
 lease is released _HELD_S later, or as soon as it is out of use then.
 
@@ -24,8 +24,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
-from shoalfs.fs.pending.ownership.removed_trees import RemovedTrees
-from shoalfs.fs.pending.ownership.sweeps import UNUSED_MAX, Sweeps
+from shoalfs.fs.pending.ownership.predictions import UNUSED_MAX, RemovedTrees, Sweeps
 from shoalfs.fs.pending.queue.change_queue import ChangeQueue
 from shoalfs.mds import messages as m
 

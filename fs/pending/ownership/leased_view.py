@@ -14,10 +14,9 @@ from shoalfs.base.method import Message
 from shoalfs.base.tally import Tally
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name, Unknown
-from shoalfs.fs.pending.ownership.known_xattrs import KnownXattrs
 from shoalfs.fs.pending.queue.change_queue import ChangeQueue
 from shoalfs.fs.pending.queue.file_record import can_be_made
-from shoalfs.fs.pending.queue.step_effects import is_small
+from shoalfs.fs.pending.queue.step_effects import KnownXattrs, is_small
 from shoalfs.mds import messages as m
 
 R = TypeVar("R", bound=Message)

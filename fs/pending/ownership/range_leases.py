@@ -1,7 +1,7 @@
 """RangeLeases: the write leases of this mount on byte ranges of files that other clients write to as well.
 
 A write that lies in such a range stays in memory, as under the lease of the whole file. One that does not, requests its
-range first, with those that the next writes will probably need (`fs/pending/ownership/write_pattern.py`).
+range first, with those that the next writes will probably need (`fs/pending/ownership/predictions.py`).
 
 **No commit under a lease may wait for another mount**, or two recalls could wait for each other. A write without a
 lease, and a truncation, wait for the other holders. So the mount first commits what it has under its ranges, and
@@ -19,7 +19,7 @@ from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, RANGES_PER_SESSION_MAX
 from shoalfs.base.range_map import RangeMap
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.pending.ownership.write_pattern import WritePattern
+from shoalfs.fs.pending.ownership.predictions import WritePattern
 from shoalfs.mds import messages as m
 
 _END: Final = 1 << 63

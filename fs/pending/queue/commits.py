@@ -18,6 +18,7 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Name
 from shoalfs.fs.meta.op_effects import names_of
 from shoalfs.fs.pending.queue.file_record import content_of
+from shoalfs.fs.pending.queue.losses import Handle
 from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 
@@ -44,11 +45,6 @@ class Commits:
     """
 
     def __init__(self, core: Core, sender: QueueSender, retire_numbers: Callable[[int], None]) -> None:
-        self.losses = sender.losses
-        self.times = sender.times
-        self.is_holding_up = sender.is_holding_up
-        self.wake = sender.wake
-        self.offer_empty = sender.offer_empty
         self._session = core.session
         self._cache = core.cache
         self._metadata = core.metadata
@@ -132,13 +128,10 @@ class Commits:
         if last := self._queue.last_step_on(self._queue.inodes):
             await self._sender.until(lambda: not self._queue.has_up_to(last), last)
 
-    @property
-    def failure(self) -> ShoalError | None:
-        return self._sender.failure
-
-    @property
-    def batches(self) -> int:
-        return self._sender.batches
+    async def sync(self, handle: Handle, ino: InodeId) -> None:
+        """The part of fsync(2) that concerns names: all earlier steps and closed files are on disk, or it fails."""
+        await self.commit_queue()
+        self._sender.losses.report(handle, ino)
 
     async def wait_room(self) -> None:
         """Wait until the queue takes another step. Raises ShoalError."""

@@ -30,7 +30,7 @@ from shoalfs.fs.pending.queue.batches import Batches
 from shoalfs.fs.pending.queue.change_queue import Batch, ChangeQueue
 from shoalfs.fs.pending.queue.file_record import OPEN, REQUESTED, STORING, Entry, FileRecord, Result, is_final
 from shoalfs.fs.pending.queue.kept_times import KeptTimes
-from shoalfs.fs.pending.queue.lost_steps import LostSteps
+from shoalfs.fs.pending.queue.losses import Losses
 from shoalfs.fs.pending.queue.plain_commits import PlainCommits
 from shoalfs.mds import messages as m
 from shoalfs.transport.waiting import wait_for
@@ -65,12 +65,12 @@ class QueueSender:
 
     def __init__(self, core: Core, above: SenderCalls) -> None:
         self.queue = ChangeQueue(core.records, self._added, above.take_closed)
-        self.losses = LostSteps(core.records)
+        self.losses = Losses(core)
         self.times = KeptTimes(core, self.queue)
         self.batches = 0
         self.has_ended = False
         self.progressed_s = 0.0  # when an entry last left the queue
-        self._batches = Batches(core, self.queue, self.losses)
+        self._batches = Batches(core, self.queue)
         self._plain = PlainCommits(core)
         self._records = core.records
         self._files = core.files
@@ -403,14 +403,14 @@ class QueueSender:
             entry.due_s = trio.current_time() + AGAIN_S
             if is_for_good:
                 self.queue.remove_file(entry)
-                self._batches.refused(entry.request, error)
+                self.losses.refused(entry.request, error)
             else:
                 log.warning("inode %d: cannot commit its create yet: %s", entry.ino, error)
         self._report(entry, error)
 
     def list_all(self) -> None:
         """Put all entries and pending files on the list of losses."""
-        self._batches.list_lost(self.queue.entries, self.queue.files.values())
+        self.losses.list_lost(self.queue.entries, self.queue.files.values())
 
     def lose_all(self, error: ShoalError) -> None:
         """Empty the queue, and report its entries as lost. A batch without a reply may have been applied all the same.
@@ -421,7 +421,7 @@ class QueueSender:
         queue, self._batch, self._rejected = self.queue, None, None
         self._above.take_all()  # the last files must not outlive earlier ones
         entries, is_all = list(queue.entries), isinstance(error, SessionGone)
-        users = self._batches.users_of(entries)
+        users = self.losses.users_of(entries)
 
         def is_lost(file: FileRecord) -> bool:
             is_later = bool(users & {file.request.who.uid, ANY_USER}) and file.number > entries[0].number
@@ -430,7 +430,7 @@ class QueueSender:
 
         files = [*filter(is_lost, queue.files.values())]
         if entries or files:
-            self._batches.lost(entries, files, error)
+            self.losses.lost(entries, files, error)
         for file in files:
             queue.remove_file(file)
         for entry in entries:

@@ -5,7 +5,9 @@ stays as it is, too: only quotas need it.
 """
 
 import stat
-from typing import Any, Final
+from collections import OrderedDict
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,6 +20,7 @@ from shoalfs.mds.messages.inheritance import acl_after_chmod
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 _ID_MAX: Final = (1 << 32) - 2
 _FIRST_COOKIE: Final = 3
+_XATTR_FILES_MAX: Final = 16_384
 _LISTS_BYTES_MAX: Final = 512  # so that the inodes of a whole batch fit into one reply
 
 
@@ -118,3 +121,59 @@ def written(inode: m.Inode, request: m.CommitInline, at_ns: int) -> m.Inode:
         ctime_ns=max(at_ns, inode.ctime_ns + 1),
         data_version=inode.data_version + 1,
     )
+
+
+class _Value(NamedTuple):
+    size_bytes: int
+    hashed: int
+
+
+class _File(NamedTuple):
+    state: tuple[int, int]  # the ctime and the room that the attributes take: any other change moves the first
+    values: Mapping[bytes, _Value]
+
+
+class KnownXattrs:
+    """Remembers the extended attributes that steps have set, for the _XATTR_FILES_MAX files that were changed last.
+
+    The mount caches no values. But a step has to predict its outcome: how much room the attributes take afterwards, and
+    whether the value changes at all, because otherwise the ctime stays. That is known for a file without attributes,
+    and from then on for as long as nothing but such steps changes the file.
+    """
+
+    def __init__(self) -> None:
+        self._files = OrderedDict[InodeId, _File]()
+
+    def can_predict(self, inode: m.Inode, request: m.SetXattr) -> bool:
+        """Whether the request certainly succeeds, and changes a value."""
+        values = self._values(inode)
+        is_small = inode.is_file and not inode.is_sealed and request.fits_step(inode)
+        return is_small and values is not None and values.get(request.name) != _value(request)
+
+    def set(self, inode: m.Inode, request: m.SetXattr, at_ns: int) -> m.Inode:
+        """The file after a request for which :meth:`can_predict` holds."""
+        values = {**(self._values(inode) or {}), request.name: _value(request)}
+        size_bytes = sum(len(name) + value.size_bytes for name, value in values.items())
+        self._files[inode.ino] = _File((at_ns, size_bytes), values)
+        self._files.move_to_end(inode.ino)
+        if len(self._files) > _XATTR_FILES_MAX:
+            self._files.popitem(last=False)
+        return replace(inode, xattr_bytes=size_bytes, ctime_ns=at_ns)
+
+    def has_all(self, inode: m.Inode) -> bool:
+        """Whether the file has no attributes but those of steps, which no write removes."""
+        return self._values(inode) is not None
+
+    def lacks(self, inode: m.Inode, name: bytes) -> bool:
+        """Whether the file is known not to have it. The kernel asks for `security.capability` before a write."""
+        return not inode.xattr_bytes or name not in (self._values(inode) or (name,))
+
+    def _values(self, inode: m.Inode) -> Mapping[bytes, _Value] | None:
+        if not inode.xattr_bytes:
+            return {}
+        file = self._files.get(inode.ino)
+        return file.values if file is not None and file.state == (inode.ctime_ns, inode.xattr_bytes) else None
+
+
+def _value(request: m.SetXattr) -> _Value:
+    return _Value(len(request.value), hash(request.value))

@@ -62,7 +62,7 @@ PYTHON_LIMITS = {
         "_LOOK_S": (0.02,),
     },
     "fs/pending/ownership/entry_leases.py": {"_HELD_S": (0.02, 0.2), "_LOOK_S": (0.02,)},
-    "fs/pending/ownership/known_xattrs.py": {"_FILES_MAX": (1, 3)},
+    "fs/pending/queue/step_effects.py": {"_XATTR_FILES_MAX": (1, 3)},
     "fs/pending/calls/native_creates.py": {"_NUMBERS": (2, 6), "_NUMBERS_LEFT": (1,), "_ENTRIES_MAX": (4, 16)},
     "fs/pending/queue/queue_sender.py": {"STEPS_MS": (2, 300)},
     "fs/vfs/access_times.py": {"ASK_S": (0.05,), "SEND_S": (0.02,)},

@@ -75,7 +75,7 @@ class Inside:
         self.session, self.cache, self.metadata, self.data_path = core.session, core.cache, core.metadata, core.files
         self.handles, self.releases, self.kernel = core.handles, core.releases, core.kernel
         self.queue, self.closes, self.commits = pending._queue, pending._closes, pending._commits
-        self.directories, self.entries, self.recalls = pending._directories, pending._entries, pending._recalls
+        self.directories, self.entries, self.recalls = pending._own.directories, pending._own.entries, pending._recalls
         self.new_files, self.sender = self.queue.files, pending._sender
 
 

@@ -8,13 +8,12 @@ from typing import Any
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.fs.pending.cache_listener import CacheListener
-from shoalfs.fs.pending.calls.local_names import LocalNames
 from shoalfs.fs.pending.calls.unlink_run import UnlinkRun
 from shoalfs.fs.pending.ownership.leased_view import LeasedView
 from shoalfs.fs.pending.queue.batches import Batches
 from shoalfs.fs.pending.queue.change_queue import ChangeQueue
 from shoalfs.fs.pending.queue.commits import Commits
-from shoalfs.fs.pending.queue.lost_steps import LostSteps
+from shoalfs.fs.pending.queue.losses import Losses
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.coherence import Coherence
@@ -167,7 +166,7 @@ def calls_at_the_leader_overtake_steps(patch: Patch) -> None:
 
 @found_by(histories.a_sync_of_another_directory)
 def fsync_does_not_wait_for_steps(patch: Patch) -> None:
-    patch.setattr(LocalNames, "sync", _nothing)
+    patch.setattr(Commits, "sync", _nothing)
 
 
 @found_by(histories.the_reply_to_a_batch_is_lost)
@@ -190,18 +189,18 @@ def a_new_leader_is_told_only_of_leases_that_the_mount_still_uses(patch: Patch) 
 @found_by(histories.a_step_is_refused)
 def what_was_refused_stays_cached(patch: Patch) -> None:
     def lost(self: Any, entries: Any, *_: Any) -> None:
-        self._losses.add({ino for entry in entries for ino in entry.inodes}, len(entries))
+        self.add({ino for entry in entries for ino in entry.inodes}, len(entries))
 
-    patch.setattr(Batches, "lost", lost)
+    patch.setattr(Losses, "lost", lost)
     patch.setattr(MetadataCache, "drop_everything", lambda self: None)  # the attempt by plain commands calls it, too
 
 
 @found_by(histories.a_step_is_refused)
 def only_handles_that_were_open_hear_of_a_loss(patch: Patch) -> None:
-    real = LostSteps.add
-    patch.setattr(LostSteps, "add", lambda self, inodes, changes: real(self, (), changes))
+    real = Losses.add
+    patch.setattr(Losses, "add", lambda self, inodes, changes: real(self, (), changes))
 
 
 @found_by(histories.the_session_is_lost_amid_steps)
 def only_what_was_concerned_hears_of_a_loss(patch: Patch) -> None:
-    patch.setattr(LostSteps, "check_since", lambda self, count: None)
+    patch.setattr(Losses, "check_since", lambda self, count: None)

@@ -180,7 +180,7 @@ async def test_a_rename_replaces_a_claimed_file(cluster, monkeypatch, holder, is
 async def test_a_claim_that_no_file_uses_is_not_counted(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, two, directory):
         size = (await two.vfs.attributes.getattr(directory)).size_bytes
-        monkeypatch.setattr(one.pending._view, "may_make", lambda _: False)
+        monkeypatch.setattr(one.pending._own.view, "may_make", lambda _: False)
         await one.make(b"next", directory)
         assert (await two.vfs.attributes.getattr(directory)).size_bytes == size + 1
         assert len(await listed(two, directory)) == size + 1

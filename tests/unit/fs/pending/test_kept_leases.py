@@ -114,7 +114,7 @@ async def test_another_mount_meets_a_lock_that_took_no_request(tmp_path, maker, 
         if event == "read":
             await two.read_file(b"db")
         elif event == "release":
-            one.pending._entries.release_own()
+            one.pending._own.entries.release_own()
             await one.releases.send_all()
         elif event == "new leader":
             await cluster.stop_mds()

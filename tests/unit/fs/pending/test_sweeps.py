@@ -6,7 +6,7 @@ import pytest
 
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending.ownership import directory_leases, entry_leases
-from shoalfs.fs.pending.ownership.sweeps import PAUSE_S, REFUSALS_MIN, UNUSED_MAX, Sweeps
+from shoalfs.fs.pending.ownership.predictions import PAUSE_S, REFUSALS_MIN, UNUSED_MAX, Sweeps
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import write_leases
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -87,7 +87,7 @@ async def test_leases_that_were_refused_ahead_are_recalled_together(mounts, monk
             inos += [entry.inode.ino for entry in await entries(two, top)]
             await entries(one, top)
             await one.vfs.attributes.getattr(top)
-        leases = one.pending._entries
+        leases = one.pending._own.entries
         await leases._request((), tuple(inos))
         sent = counted(one)
         await leases.ask((tops[0],), tops[0])

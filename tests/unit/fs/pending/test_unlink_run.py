@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from shoalfs.fs.pending.ownership.removed_trees import RemovedTrees
+from shoalfs.fs.pending.ownership.predictions import RemovedTrees
 from shoalfs.fs.pending.queue import change_queue
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT

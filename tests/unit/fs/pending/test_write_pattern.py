@@ -3,7 +3,7 @@
 import pytest
 
 from shoalfs.base.limits import RANGE_AHEAD_BYTES_MAX, RANGE_REPEATS_MAX
-from shoalfs.fs.pending.ownership.write_pattern import Expected, WritePattern
+from shoalfs.fs.pending.ownership.predictions import Expected, WritePattern
 
 
 def after(*writes):
