@@ -48,18 +48,25 @@ class Fate(enum.Enum):
 
 
 class Call(enum.Enum):
-    """What a system call does with the last name of its path."""
+    """What a system call does with the last name of its path, or with its file."""
 
     RENAMES = enum.auto()
     ADDS = enum.auto()  # mkdir, mknod, link, symlink and bind
+    TRUNCATES = enum.auto()  # ftruncate
+    WRITES = enum.auto()  # write, its variants, and io_submit
     OTHER = enum.auto()
 
 
 # The numbers of system calls. The renames include those of programs with 32 bits.
 _CALLS: Final = {
     "x86_64": dict.fromkeys((82, 264, 316, 38, 302, 353), Call.RENAMES)
-    | dict.fromkeys((83, 258, 133, 259, 86, 265, 88, 266, 49), Call.ADDS),
-    "aarch64": dict.fromkeys((38, 276, 329, 382), Call.RENAMES) | dict.fromkeys((34, 33, 37, 36, 200), Call.ADDS),
+    | dict.fromkeys((83, 258, 133, 259, 86, 265, 88, 266, 49), Call.ADDS)
+    | dict.fromkeys((1, 18, 20, 296, 328, 209), Call.WRITES)
+    | {77: Call.TRUNCATES},
+    "aarch64": dict.fromkeys((38, 276, 329, 382), Call.RENAMES)
+    | dict.fromkeys((34, 33, 37, 36, 200), Call.ADDS)
+    | dict.fromkeys((64, 66, 68, 70, 287, 2), Call.WRITES)
+    | {46: Call.TRUNCATES},
 }.get(os.uname().machine)
 
 

@@ -29,7 +29,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.given_pages import GivenPages
-from shoalfs.fs.meta.open_handles import FileHandle
+from shoalfs.fs.meta.open_handles import FileHandle, Unrepeated
 from shoalfs.fs.vfs.page_stores import changes, merged
 
 log = logging.getLogger("shoal.fs.cleared_tails")
@@ -103,12 +103,19 @@ class ClearedTails:
             raise PosixError(errno.EIO, "a write has failed with EINTR, and was not repeated")
 
     async def write(
-        self, number: int, offset_bytes: int, data: Buffer, accept: Callable[[], Awaitable[int]], *, appends: bool
+        self,
+        number: int,
+        offset_bytes: int,
+        data: Buffer,
+        accept: Callable[[], Awaitable[int]],
+        thread: int,
+        *,
+        appends: bool,
     ) -> int:
         """Carry out the WRITE of a write(2) by ``accept``. Raises PosixError(EINTR) if it may have lost bytes."""
         handle = self._handles.file(number)
         if handle.unrepeated:
-            _note_repeated(handle, offset_bytes, data, appends=appends)
+            _note_repeated(handle, offset_bytes, data, thread, appends=appends)
         if (given := self._given.get(handle.file.ino)) is None:
             return await accept()
         tail, end_bytes = self._tail(given), offset_bytes + len(data)
@@ -119,7 +126,7 @@ class ClearedTails:
                 await self._wait_for_write_back(handle.file.ino, _SOME_ZEROS_S if any(part) else _ONLY_ZEROS_S)
             if tail.has_cleared(offset_bytes, data):
                 log.info("inode %d: a write fails with EINTR: a write-back may have cleared it", handle.file.ino)
-                handle.unrepeated = (*handle.unrepeated, (offset_bytes, data))
+                handle.unrepeated = (*handle.unrepeated, Unrepeated(offset_bytes, data, thread))
                 raise PosixError(errno.EINTR, "the kernel may have cleared bytes of this write: repeat it")
             count = await accept()
             if start < min(end_bytes, self._changing.exposed(handle.file).stop):
@@ -200,11 +207,25 @@ class ClearedTails:
         await self._kernel.running_call(given.file.ino, ended)
 
 
-def _note_repeated(handle: FileHandle, offset_bytes: int, data: Buffer, *, appends: bool) -> None:
-    """A repetition has the same bytes wherever the refused WRITE had no zeros. The kernel may split it otherwise."""
-    for at, (start, refused) in enumerate(handle.unrepeated):
-        count = min(len(refused), len(data))
-        if (appends or start == offset_bytes) and _without_zeros(refused[:count], data[:count]) == data[:count]:
-            rest = [(start + count, refused[count:])] * (count < len(refused))
-            handle.unrepeated = (*handle.unrepeated[:at], *rest, *handle.unrepeated[at + 1 :])
+def _note_repeated(handle: FileHandle, offset_bytes: int, data: Buffer, thread: int, *, appends: bool) -> None:
+    """Any thread may repeat a write, until the refused one has gone on to another."""
+    for at, refused in enumerate(handle.unrepeated):
+        if refused.thread is not None and _repeats(refused, offset_bytes, data, appends=appends):
+            rest = Unrepeated(refused.offset_bytes + len(data), refused.data[len(data) :], thread)
+            handle.unrepeated = (*handle.unrepeated[:at], *[rest] * bool(rest.data), *handle.unrepeated[at + 1 :])
             return
+    if thread:  # 0 stands for all threads in other PID namespaces
+        handle.unrepeated = tuple(
+            one._replace(thread=None) if one.thread == thread else one for one in handle.unrepeated
+        )
+
+
+def _repeats(refused: Unrepeated, offset_bytes: int, data: Buffer, *, appends: bool) -> bool:
+    """A repetition has the same bytes wherever the refused WRITE had no zeros. It has the same length too, unless the
+    kernel has ended the shorter one with a page, and sends the rest afterwards."""
+    if not appends and offset_bytes != refused.offset_bytes:
+        return False
+    count = min(len(refused.data), len(data))
+    end_bytes = count + (offset_bytes if count == len(data) else refused.offset_bytes)
+    is_as_long = len(refused.data) == len(data) or not end_bytes % PAGESIZE
+    return is_as_long and _without_zeros(refused.data[:count], data[:count]) == data[:count]

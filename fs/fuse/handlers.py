@@ -131,7 +131,6 @@ class Operations(pyfuse3.Operations):
         self._ino, self._node = root.to_inode, root.node
         self._mapped = mapped
         self._written = written
-        self._mappable = vfs.files.writes.core.handles.mappings.given
         self._tails = ClearedTails(vfs.files.writes.core, kernel)
         self.refused = RefusedWrites(vfs.files.writes.core, kernel, vfs.attributes)
         self._vfs = vfs
@@ -288,7 +287,7 @@ class Operations(pyfuse3.Operations):
             mtime_ns=_time(attr.st_mtime_ns, now=mtime_now) if fields.update_mtime else None,
             by_handle=fh is not None,
         )
-        changed = await self._set_attributes(request, fh)
+        changed = await self._set_attributes(request, fh, ctx.pid)
         if fh is None or not fields.update_size:  # ftruncate(2) counts as a write
             await self._bursts.changed(ctx.pid, changed.ino)
         if not fields.update_size:  # during a truncation the kernel writes no dirty page back, so it cannot drop one
@@ -297,10 +296,10 @@ class Operations(pyfuse3.Operations):
         is_tracked = self._vfs.replies.sent(ctx.pid, (changed.ino,), is_unconditional=True, size_bytes=seen.size_bytes)
         return self._packed(ctx, seen, 0.0, left_s if is_tracked else 0.0)
 
-    async def _set_attributes(self, request: SetAttr, fh: int | None) -> Inode:
+    async def _set_attributes(self, request: SetAttr, fh: int | None, thread: int) -> Inode:
         if request.size_bytes is None:
             return await self._vfs.attributes.setattr(request)
-        kept = None if fh is None else await self.refused.ignore_rollback(request.ino, fh, request.size_bytes)
+        kept = None if fh is None else await self.refused.ignore_rollback(request.ino, fh, request.size_bytes, thread)
         changed = kept or await self._vfs.attributes.setattr(request, fh)
         self._tails.truncated(request.ino, changed.size_bytes)
         return changed
@@ -427,21 +426,21 @@ class Operations(pyfuse3.Operations):
                 await reading.wait_turn()
             if reader is not None and len(data) < size:
                 self._kernel.last_pages.sent(reader)
-            if not fills_pages and self._mappable:
+            if not fills_pages:
                 await self._kernel.answer_direct_read(current[1], data)
             return data
 
     @_handler
     async def write(self, fh: int, off: int, buf: bytes) -> int:
         """Accept bytes of write(2), or pages of a mapping that the kernel writes back."""
-        _, _, node, body, _ = _current()
+        _, _, node, body, thread = _current()
         if (flags := wire.write_flags(body)) is None:
             return await self._tails.write_pages(fh, off, buf, functools.partial(self._mapped.write, fh, off))
         accept = functools.partial(self._vfs.files.writes.write, fh, off, buf, flags)
         if wire.is_direct_write(body):
             count = await accept()
         else:
-            count = await self._tails.write(fh, off, buf, accept, appends=bool(flags & os.O_APPEND))
+            count = await self._tails.write(fh, off, buf, accept, thread, appends=bool(flags & os.O_APPEND))
         if self._vfs.files.writes.are_committed(self._ino(node)):
             loader.shim.count_commit(node)
         if len(buf) >= _LONG_WRITE_BYTES:

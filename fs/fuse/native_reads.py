@@ -53,6 +53,9 @@ class NativeReads:
         """Have the extension serve READs while the block runs. It may use the part ``share`` of PIECES_MAX."""
         returned, seen = (os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC) for _ in range(2))
         self._native.begin_reads(self._engine.native, int(PIECES_MAX * share), returned, seen)
+        mappings = self._core.handles.mappings
+        mappings.on_mappable = self._native.expect_mappings
+        mappings.on_mappable(mappings.has_mappable)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_seen, seen, nursery)

@@ -8,9 +8,14 @@ truncates the file to that size (fuse_do_truncate() in Linux's fs/fuse/file.c). 
 have written meanwhile, and the request looks like ftruncate(2). But it comes through the same handle, before the call
 has released the file's lock, and has a size that the kernel was given. Such a request is never carried out. If it would
 change the file, it fails with EINTR: the kernel ignores that, and a program that really meant it can repeat its call.
+
+A write that cannot get its buffer fails **without a WRITE**: with EFAULT, or because its program is killed. Only the
+thread's system call tells that rollback from a truncation. If /proc does not show it, the rule above holds for handles
+with O_DIRECT.
 """
 
 import errno
+import os
 import threading
 from dataclasses import dataclass
 from mmap import PAGESIZE
@@ -21,12 +26,15 @@ import trio
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.thread_state import Call, call_of
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.mds.messages import Inode
 
 _PAGES_S: Final = 1.0  # how long the error waits for pages that other requests hold
+_PROC_S: Final = 1.0
+_REPEAT: Final = "the truncation may be the kernel's, after a failed write: repeat it"
 
 
 @dataclass(slots=True)
@@ -87,14 +95,37 @@ class RefusedWrites:
             if not rollback.is_over:
                 rollback.call_ended = None
 
-    async def ignore_rollback(self, ino: InodeId, number: int, size_bytes: int) -> Inode | None:
+    async def ignore_rollback(self, ino: InodeId, number: int, size_bytes: int, thread: int) -> Inode | None:
         """Return the file as it is, if this truncation may be a rollback; else None. Raises ShoalError."""
         rollback = self._rollbacks.pop(number, None)
-        if rollback is None or rollback.is_over or size_bytes < rollback.size_bytes_min:
+        if rollback is None or rollback.is_over:
+            return await self._ignore_unannounced(ino, number, size_bytes, thread)
+        if size_bytes < rollback.size_bytes_min:
             return None
         inode = await self._attributes.getattr(ino)
         if size_bytes == inode.size_bytes:
             return inode
         if size_bytes > max(inode.size_bytes, rollback.size_bytes_max):
             return None
-        raise PosixError(errno.EINTR, "the truncation may be the kernel's, after a failed write: repeat it")
+        self._handles.file(number).refused_size_bytes = size_bytes
+        raise PosixError(errno.EINTR, _REPEAT)
+
+    async def _ignore_unannounced(self, ino: InodeId, number: int, size_bytes: int, thread: int) -> Inode | None:
+        """As :meth:`ignore_rollback`, if no WRITE has failed."""
+        if not self._handles.has(number):
+            return None
+        handle, call = self._handles.file(number), None
+        refused_bytes, handle.refused_size_bytes = handle.refused_size_bytes, None
+        if not self._changing.may_have_size(handle.file, size_bytes):
+            return None
+        with trio.move_on_after(_PROC_S):
+            call = await call_of(thread)
+        is_doubtful = bool((handle.flags or 0) & os.O_DIRECT) and size_bytes != refused_bytes
+        if call is Call.TRUNCATES or not (call is Call.WRITES or is_doubtful):
+            return None
+        inode = await self._attributes.getattr(ino)
+        if size_bytes == inode.size_bytes:
+            return inode
+        await self._changing.raise_size(ino)  # so the rollback of a next write does not pass for the repetition
+        handle.refused_size_bytes = size_bytes
+        raise PosixError(errno.EINTR, _REPEAT)

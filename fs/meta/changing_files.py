@@ -192,6 +192,11 @@ class ChangingFiles:
         """The largest size that the kernel may have."""
         return max(file.size_bytes, self._files[file.ino].size_bytes_max if file.ino in self._files else 0)
 
+    def may_have_size(self, file: FileData, size_bytes: int) -> bool:
+        """Whether the kernel may have this size."""
+        least = self._files[file.ino].size_bytes_min if file.ino in self._files else file.size_bytes
+        return least <= size_bytes <= self.size_bytes_max(file)
+
     async def raise_size(self, ino: InodeId) -> int:
         """Give the kernel the size that the open file has here. Returns one that it has reached, maybe 0."""
         self.watch(ino)

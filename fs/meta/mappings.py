@@ -2,11 +2,16 @@
 
 FUSE reports neither mmap(2) nor a store. But a writable shared mapping needs a handle for reading and writing, which
 the kernel releases only after it has written all pages back.
+
+**A direct read into a mapping loses its bytes if the pages are dropped meanwhile.** The kernel takes hold of them
+before it sends the READ, which does not name them, and a drop ignores that hold (invalidate_complete_folio2() in
+Linux's mm/truncate.c). A change elsewhere needs that drop. But the kernel also makes one when a reply shows it a new
+mtime, as after each write-back. :meth:`Mappings.must_keep_pages` prevents that one.
 """
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from weakref import WeakSet
@@ -16,6 +21,21 @@ import trio
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.given_pages import GivenPages
+from shoalfs.mds.messages import Inode
+
+
+@dataclass(slots=True)
+class _Unchanged:
+    """A file of which the kernel lacks only the times."""
+
+    file: FileData
+    marks: tuple[int, ...]
+    size_bytes: int  # in the last reply
+    has_stores: bool = False
+
+
+def _marks(file: FileData, inode: Inode) -> tuple[int, ...]:
+    return file.foreign_changes, inode.mode, inode.uid, inode.gid, inode.nlink
 
 
 @dataclass(slots=True)
@@ -29,10 +49,13 @@ class Mappings:
     is_recording: bool = False
     given: dict[InodeId, GivenPages] = field(default_factory=dict)  # the pages of the files in ``_handles``
     fenced: dict[int, InodeId] = field(default_factory=dict)  # those handles that a lost lock has fenced, by number
+    direct_readers: set[int] = field(default_factory=set)  # the handles, of any file, whose reads bypass the page cache
+    on_mappable: Callable[[bool], None] = lambda has_any: None  # is told whether any file may be mapped
     # Handles for reading and writing. Invariant: no zero entries.
     _handles: Counter[InodeId] = field(default_factory=Counter)
     # The files in ``_handles`` of which the kernel may have read holes.
     _cached: set[InodeId] = field(default_factory=set)
+    _unchanged: dict[InodeId, _Unchanged] = field(default_factory=dict)  # of those, since their first open
     # Writes of pages in progress, in the order of their numbers.
     _writes: dict[int, InodeId] = field(default_factory=dict)
     _writes_begun: int = 0
@@ -52,12 +75,16 @@ class Mappings:
         if self._bytes_to_work <= 0:
             self._work.set()
 
-    def add_handle(self, file: FileData, *, has_pages: bool) -> None:
+    def add_handle(self, file: FileData, *, has_pages: bool, is_opening: bool = False) -> None:
         """Count a handle through which the file can be mapped for writing.
 
-        ``has_pages``: the kernel may have current pages of the file.
+        ``has_pages``: the kernel may have current pages of the file. ``is_opening``: it has just checked the
+        permissions, so it has those, too.
         """
+        if is_opening and file.ino not in self._handles:
+            self._unchanged[file.ino] = _Unchanged(file, _marks(file, file.inode), file.size_bytes)
         self._handles[file.ino] += 1
+        self.on_mappable(True)
         if self.is_recording and file.ino not in self.given:
             self.given[file.ino] = given = GivenPages(file, self._recorded)
             if has_pages:
@@ -69,6 +96,22 @@ class Mappings:
             del self._handles[ino]
             self._cached.discard(ino)
             self.given.pop(ino, None)
+            self._unchanged.pop(ino, None)
+            self.on_mappable(self.has_mappable)
+
+    @property
+    def has_mappable(self) -> bool:
+        return bool(self._handles)
+
+    def must_keep_pages(self, inode: Inode) -> bool:
+        """Whether the kernel is to discard a reply with these attributes. It must be asked about each reply."""
+        if (known := self._unchanged.get(inode.ino)) is None:
+            return False
+        if known.marks != _marks(known.file, inode):
+            del self._unchanged[inode.ino]  # for good, since nothing shows which replies the kernel takes
+            return False
+        before_bytes, known.size_bytes = known.size_bytes, inode.size_bytes
+        return known.has_stores and bool(self.direct_readers) and before_bytes == inode.size_bytes
 
     def needed_among(self, garbage: Collection[ChunkId]) -> set[ChunkId]:
         """The chunks without which stores to mapped pages might be lost. Their records are replaced soon."""
@@ -109,6 +152,8 @@ class Mappings:
         """Encloses a WRITE of pages."""
         number, self._writes_begun = self._writes_begun, self._writes_begun + 1
         self._writes[number] = ino
+        if ino in self._unchanged:
+            self._unchanged[ino].has_stores = True
         try:
             yield
         finally:

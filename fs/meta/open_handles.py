@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 from msgspec import Struct
@@ -31,6 +31,14 @@ from shoalfs.transport.waiting import Lock
 OPENED_NATIVELY: Final = 1 << 63  # the first number of handles that the native extension opens
 
 
+class Unrepeated(NamedTuple):
+    """A WRITE that `fs/fuse/cleared_tails.py` has refused. ``thread`` None: that has gone on without it."""
+
+    offset_bytes: int
+    data: Buffer
+    thread: int | None
+
+
 class FileHandle(Struct):
     """One open(2). ``append`` and ``sync`` are as at the open: a WRITE brings its own flags."""
 
@@ -45,14 +53,17 @@ class FileHandle(Struct):
     has_pages: bool = True  # False: the kernel drops its pages of the file at this open
     was_closed: bool = False  # close(2) was called; a mapping or a duplicate may keep the handle
     appending: Lock | None = None  # made by the first append
-    unrepeated: tuple[tuple[int, Buffer], ...] = ()  # writes that `fs/fuse/cleared_tails.py` has refused
+    unrepeated: tuple[Unrepeated, ...] = ()
+    refused_size_bytes: int | None = None  # of the last truncation, if `fs/fuse/refused_writes.py` has refused it
+    flags: int | None = None  # of open(2); None if an earlier process of the mount has answered that
 
     @classmethod
     def opened(cls, file: FileData, flags: int, losses_seen: int) -> "FileHandle":
         """Make a handle for a file that was opened with these flags of open(2)."""
         access = flags & os.O_ACCMODE
         is_append, is_sync = bool(flags & os.O_APPEND), bool(flags & (os.O_SYNC | os.O_DSYNC))
-        return cls(file, access != os.O_WRONLY, access != os.O_RDONLY, is_append, is_sync, losses_seen=losses_seen)
+        read, write = access != os.O_WRONLY, access != os.O_RDONLY
+        return cls(file, read, write, is_append, is_sync, losses_seen=losses_seen, flags=flags)
 
     def check_locks(self) -> None:
         """Raise PosixError(EIO) if a lost lock has fenced this handle.
@@ -220,6 +231,7 @@ class OpenHandles:
 
     def pop_file(self, number: int) -> FileHandle:
         handle = self._files.pop(number)
+        self.mappings.direct_readers.discard(number)
         if handle.read and handle.write:
             self.mappings.remove_handle(handle.file.ino)
             self.mappings.fenced.pop(number, None)
@@ -229,7 +241,9 @@ class OpenHandles:
         if handle.write:
             self.invalidator.contents(handle.file.ino)
             if handle.read:
-                self.mappings.add_handle(handle.file, has_pages=handle.has_pages)
+                self.mappings.add_handle(handle.file, has_pages=handle.has_pages, is_opening=handle.flags is not None)
         if number in self._files:
             self.pop_file(number)
         self._files[number] = handle
+        if handle.read and (handle.flags or 0) & (os.O_APPEND | os.O_DIRECT):
+            self.mappings.direct_readers.add(number)

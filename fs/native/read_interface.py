@@ -20,6 +20,9 @@ class Reads(Protocol):
         """Set the file's size, and some of its extents, which are packed as struct extent. False if the table is
         full."""
 
+    def expect_mappings(self, has_mappable: bool, /) -> None:
+        """Whether a file may be mapped for writing. If so, no thread of the engine replies to a direct READ."""
+
     def is_reading(self, node: int, /) -> bool:
         """Whether a READ of the file is in progress here. The kernel has its pages locked."""
 

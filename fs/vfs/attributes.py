@@ -170,9 +170,13 @@ class Attributes:
         """The attributes for a reply that is written in this step, and how long the kernel may cache them.
         ``thread``: see :meth:`ChangingFiles.before_attributes`."""
         seen = self.view(inode)
+        must_keep_pages = self._handles.mappings.must_keep_pages(seen)
         if not self._changing.before_attributes(inode.ino, thread):
             # stat(2) still returns the reply, and a program may map as many bytes as that says.
             return seen if seen.size_bytes == inode.size_bytes else inode, 0.0
+        if must_keep_pages:
+            self._kernel.forget_attributes(inode.ino)
+            return seen, 0.0
         return seen, self.attributes_left_s(seen.ino, seen.version)
 
     def watch_unless_leased(self, inode: m.Inode) -> None:

@@ -337,7 +337,7 @@ class Vfs:
             if ino in kept and (file := find(ino)) is not None:
                 inode = self.attributes.of_file(file, inode)
                 keeps = keeps and not file.is_dirty and not is_forgetting(ino)
-                keeps = keeps and not self._handles.mappings.may_fill_holes(ino)  # `view` corrects st_blocks
+                keeps = keeps and not self._handles.mappings.is_mappable(ino)  # left to `view` and `for_kernel`
             shown.append((entry.name, inode, entry.cookie, names.get(entry.name) == ino, keeps and ino not in changing))
         return shown
 

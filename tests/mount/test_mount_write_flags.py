@@ -272,8 +272,8 @@ def test_records_across_pages_stay_whole_beside_another_mount(mnt: Path, there: 
 
 
 @pytest.mark.parametrize("flags", [0, os.O_APPEND, os.O_DIRECT])
-def test_read_into_a_mapping_whose_pages_are_dropped(mnt: Path, there: Path, opened, flags: int):
-    """The kernel drops them when a stat shows it a new mtime. A direct read then loses bytes, but must stop nothing."""
+def test_read_into_a_mapping_that_is_written_back_keeps_its_bytes(mnt: Path, there: Path, opened, flags: int):
+    """The kernel drops pages when a stat shows it a new mtime, and a direct read would lose its bytes then."""
     block, count, is_reading = b"d" * (64 << 10), 60, [True]
     (there / "source").write_bytes(block * count)
     source, target = opened(mnt / "source", os.O_RDWR | flags), opened(mnt / "target", os.O_RDWR)
@@ -292,4 +292,69 @@ def test_read_into_a_mapping_whose_pages_are_dropped(mnt: Path, there: Path, ope
         finally:
             is_reading.clear()
         neighbour.result()
-    assert (there / "target").read_bytes().count(b"d") == len(block) * count or flags
+    assert (there / "target").read_bytes().count(b"d") == len(block) * count
+
+
+@pytest.mark.parametrize("flags", [os.O_APPEND, os.O_DIRECT])
+def test_stat_after_a_write_back_drops_no_page_that_a_direct_read_may_fill(mnt: Path, there: Path, opened, flags: int):
+    target, libc, is_cached = opened(mnt / "target", os.O_RDWR), ctypes.CDLL(None), ctypes.c_ubyte()
+    opened(mnt / "source", os.O_RDWR | flags)
+    os.ftruncate(target, 4096)
+    with mmap.mmap(target, 0) as mapped:
+        address = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(mapped)))
+        for turn in range(1, 4):
+            before_ns, mapped[0] = os.fstat(target).st_mtime_ns, turn
+            mapped.flush()
+            assert (mnt / "target").stat().st_mtime_ns > before_ns
+            assert all(entry.stat() for entry in os.scandir(mnt))
+            assert (libc.mincore(address, ctypes.c_size_t(1), ctypes.byref(is_cached)), is_cached.value & 1) == (0, 1)
+        for mode, is_allowed in (0o700, True), (0o600, False), (0o700, True):
+            (there / "target").chmod(mode)
+            assert os.access(mnt / "target", os.X_OK) == is_allowed
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("size", [4096, 1 << 20], ids=["inline", "in chunks"])
+def test_direct_reads_that_the_extension_takes_stop_nothing_while_their_target_is_dropped(
+    mnt: Path, there: Path, opened, size: int
+):
+    """Who replies waits for the target's pages, these for their WRITE, and that for a read of what they had before."""
+    (there / "source").write_bytes(b"d" * size)
+    (there / "target").write_bytes(b"t" * (64 << 10))
+    target, other, is_reading = opened(mnt / "target", os.O_RDWR), opened(there / "target", os.O_WRONLY), [True]
+    (mnt / "source").read_bytes()
+    fcntl.fcntl(source := os.open(mnt / "source", os.O_RDONLY), fcntl.F_SETFL, os.O_DIRECT)
+
+    def change_elsewhere() -> None:
+        while is_reading:
+            os.pwrite(other, b"o", 8192)
+            os.fsync(other)
+
+    with mmap.mmap(target, 4096) as mapped, ThreadPoolExecutor() as pool:
+        neighbour = pool.submit(change_elsewhere)
+        try:
+            for turn in range(200):
+                mapped[0] = turn
+                assert os.preadv(source, [mapped], turn * 4096 % size) == 4096
+        finally:
+            is_reading.clear()
+            os.close(source)
+        neighbour.result()
+
+
+@pytest.mark.parametrize("is_set_later", [False, True])
+@pytest.mark.parametrize("size_elsewhere", [100, 1 << 20])
+def test_direct_write_from_a_bad_address_leaves_the_size_that_another_mount_has_set(
+    mnt: Path, there: Path, opened, is_set_later: bool, size_elsewhere: int
+):
+    """The mount gets no WRITE, only the truncation that follows it."""
+    (mnt / "f").write_bytes(b"x" * 4096)
+    fd = opened(mnt / "f", os.O_WRONLY | os.O_DIRECT * (not is_set_later), os.O_DIRECT)
+    os.fstat(fd)
+    os.truncate(there / "f", size_elsewhere)
+    with mmap.mmap(-1, 4096, prot=0) as unreadable:
+        for _ in range(2):
+            assert failing(os.pwrite, fd, unreadable, 2 << 20) == errno.EFAULT
+            assert (there / "f").stat().st_size == size_elsewhere
+    assert ctypes.CDLL(None).ftruncate(fd, ctypes.c_long(4096)) == 0
+    assert (there / "f").stat().st_size == 4096

@@ -112,7 +112,7 @@ bool answer_read(struct session *session, struct request *request)
         return false;
     if (file && (use_handle(session, file, asked.fh) || file->loaded_as)) {
         if (file->data)
-            return read_inline(&session->records, request, file, &asked);
+            return !reads_directly(&asked) && read_inline(&session->records, request, file, &asked);
         if (file->loaded_as && !file->attr.size)
             return reply_with(request, NULL, 0);
     }

@@ -104,6 +104,14 @@ static inline bool write_is_plain(const struct fuse_write_in *asked)
     return !(asked->write_flags & FUSE_WRITE_CACHE) && !(asked->flags & (O_APPEND | O_DSYNC));
 }
 
+/* Whether a READ bypasses the page cache. Its target may be a mapping of this mount, whose pages the thread that
+ * replies may have to lock (fuse_aio_complete_req() in Linux's fs/fuse/file.c). A drop holds them until their WRITE is
+ * answered. */
+static inline bool reads_directly(const struct fuse_read_in *asked)
+{
+    return asked->read_flags & FUSE_READ_LOCKOWNER;
+}
+
 /* Whether it is a WRITE of mapped pages. */
 static inline bool request_writes_back(const struct request *request)
 {

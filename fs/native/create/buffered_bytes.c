@@ -14,7 +14,7 @@ bool read_buffered(struct session *session, struct request *request)
 
     if (!file || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
-    if (asked.fh != file->handle || file->closed || file->flags & O_APPEND)
+    if (asked.fh != file->handle || file->closed || file->flags & O_APPEND || reads_directly(&asked))
         return false;
     file->was_read = true;
     if (asked.offset >= file->size)

@@ -4,9 +4,12 @@
 #include <pthread.h>
 #include <stdatomic.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/eventfd.h>
 
 #include "core/reply.h"
+
+#define REPLIER_STACK_BYTES (256 << 10)
 
 _Static_assert(ENGINE_PARTS_MAX <= REPLY_PARTS_MAX, "every answer is one reply");
 
@@ -19,6 +22,7 @@ struct read {
         RETURNED,
         REFUSED
     } state; /* REFUSED: in no list, and the engine's thread frees it */
+    struct iovec copy; /* of the answer, for a thread that replies instead of the engine's */
     TAILQ_ENTRY(read) in_list;
 };
 
@@ -34,32 +38,91 @@ static void unlist(struct read *read)
     TAILQ_REMOVE(&reads->all, read, in_list);
 }
 
+static void reply_and_free(struct read *read, const struct iovec *parts, size_t count)
+{
+    struct in_flight *reads = read->owner;
+
+    send_parts(reads->device, read->request.header.unique, 0, parts, count);
+    mutex_lock(&reads->lock);
+    unlist(read);
+    pthread_cond_signal(&reads->replied);
+    mutex_unlock(&reads->lock);
+    free(read->copy.iov_base);
+    free(read);
+}
+
+static void *reply_with_copy(void *context)
+{
+    struct read *read = context;
+
+    reply_and_free(read, &read->copy, 1);
+    return NULL;
+}
+
+/* Who answers a direct READ may wait for a WRITE of its target's pages (reads_directly()), and that WRITE for the
+ * engine. False: there is no memory or no thread. */
+static bool reply_in_thread(struct read *read, const struct iovec *parts, size_t count, size_t bytes)
+{
+    char *copy = malloc(Py_MAX(bytes, 1));
+    pthread_t thread;
+
+    if (!copy)
+        return false;
+    for (size_t i = 0, at = 0; i < count; at += parts[i++].iov_len)
+        memcpy(copy + at, parts[i].iov_base, parts[i].iov_len);
+    read->copy = (struct iovec){copy, bytes};
+    if (thread_start(&thread, REPLIER_STACK_BYTES, reply_with_copy, read)) {
+        free(copy);
+        return false;
+    }
+    pthread_detach(thread);
+    return true;
+}
+
+/* Python's thread frees it. */
+static void give_back(struct read *read)
+{
+    struct in_flight *reads = read->owner;
+
+    assert_held(&reads->lock);
+    read->state = RETURNED;
+    reads->returned++;
+    reads->counts.returned++;
+    eventfd_write(reads->wake, 1); /* under the lock, because it is closed after in_flight_end() */
+}
+
 static void answer(void *context, const struct iovec *parts, size_t count)
 {
     struct read *read = context;
     struct in_flight *reads = read->owner;
+    size_t bytes = 0;
 
+    for (size_t i = 0; i < count; i++)
+        bytes += parts[i].iov_len;
     mutex_lock(&reads->lock);
     assert(read->state == FETCHING || read->state == REFUSED);
-    if (read->state == FETCHING && !count) {
-        read->state = RETURNED;
-        reads->returned++;
-        reads->counts.returned++;
-        eventfd_write(reads->wake, 1); /* under the lock, because it is closed after in_flight_end() */
-        read = NULL; /* Python's thread frees it */
-    } else if (read->state == FETCHING) {
-        read->state = REPLYING;
-        reads->counts.answered++;
-        for (size_t i = 0; i < count; i++)
-            reads->counts.answered_bytes += parts[i].iov_len;
+    if (read->state == REFUSED) {
         mutex_unlock(&reads->lock);
-        send_parts(reads->device, read->request.header.unique, 0, parts, count);
-        mutex_lock(&reads->lock);
-        unlist(read);
-        pthread_cond_signal(&reads->replied);
+        free(read);
+        return;
     }
+    if (!count) {
+        give_back(read);
+        mutex_unlock(&reads->lock);
+        return;
+    }
+    read->state = REPLYING;
+    reads->counts.answered++;
+    reads->counts.answered_bytes += bytes;
     mutex_unlock(&reads->lock);
-    free(read);
+    if (!reads->has_mappable || !reads_directly(&read->request.body)) {
+        reply_and_free(read, parts, count);
+    } else if (!reply_in_thread(read, parts, count, bytes)) {
+        mutex_lock(&reads->lock);
+        give_back(read);
+        pthread_cond_signal(&reads->replied);
+        mutex_unlock(&reads->lock);
+    }
 }
 
 bool in_flight_add(struct in_flight *reads, const struct request *request)

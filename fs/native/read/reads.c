@@ -170,6 +170,12 @@ static PyObject *offer_pieces(PyObject *module, PyObject *args)
     return PyBool_FromLong(replace_extents(session, node, first, last, &added));
 }
 
+static PyObject *expect_mappings(PyObject *module, PyObject *has_mappable)
+{
+    session_of(module)->reads.in_flight.has_mappable = has_mappable == Py_True;
+    Py_RETURN_NONE;
+}
+
 static PyObject *is_reading(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
@@ -216,8 +222,13 @@ static PyObject *read_counts(PyObject *module, PyObject *Py_UNUSED(args))
 }
 
 PyMethodDef reads_methods[] = {
-    {"begin_reads", begin_reads, METH_VARARGS, NULL},       {"end_reads", end_reads, METH_NOARGS, NULL},
-    {"offer_pieces", offer_pieces, METH_VARARGS, NULL},     {"is_reading", is_reading, METH_VARARGS, NULL},
-    {"read_ahead_end", read_ahead_end, METH_VARARGS, NULL}, {"seen_reads", seen_reads, METH_NOARGS, NULL},
-    {"read_counts", read_counts, METH_NOARGS, NULL},        {0},
+    {"begin_reads", begin_reads, METH_VARARGS, NULL},
+    {"end_reads", end_reads, METH_NOARGS, NULL},
+    {"offer_pieces", offer_pieces, METH_VARARGS, NULL},
+    {"is_reading", is_reading, METH_VARARGS, NULL},
+    {"read_ahead_end", read_ahead_end, METH_VARARGS, NULL},
+    {"seen_reads", seen_reads, METH_NOARGS, NULL},
+    {"read_counts", read_counts, METH_NOARGS, NULL},
+    {"expect_mappings", expect_mappings, METH_O, NULL},
+    {0},
 };

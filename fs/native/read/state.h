@@ -24,6 +24,7 @@ struct in_flight {
     pthread_cond_t replied;
     TAILQ_HEAD(, read) all;
     atomic_uint returned; /* also read without the lock, before every request */
+    atomic_bool has_mappable; /* a file may be mapped for writing; needs no lock */
     struct read_counts counts;
 };
 

@@ -5,6 +5,7 @@ The tests play a kernel that has the fault, over real services.
 
 import errno
 import os
+from contextlib import nullcontext
 from functools import partial
 from mmap import PAGESIZE
 
@@ -59,9 +60,9 @@ class Linux(NoKernel):
         accept = partial(MappedPages(self.client.handles, self, self.client.vfs.files).write, self.number, PAGESIZE)
         await self.tails.write_pages(self.number, PAGESIZE, OLD[PAGESIZE:] + behind_size, accept)
 
-    async def write(self, offset_bytes, data):
+    async def write(self, offset_bytes, data, thread=1, *, appends=False):
         accept = partial(self.client.vfs.files.write, self.number, offset_bytes, data)
-        await self.tails.write(self.number, offset_bytes, data, accept, appends=False)
+        await self.tails.write(self.number, offset_bytes, data, accept, thread, appends=appends)
 
     async def behind_size(self):
         return bytes(await self.file.read(SIZE, 2 * PAGESIZE))
@@ -119,11 +120,22 @@ async def test_overlapped_zeros_are_refused_and_close_fails_until_the_write_is_r
     assert await failure(linux.write, SIZE, bytes(rest_bytes) + b"next page") == errno.EINTR
     assert await linux.behind_size() == b""
     for offset_bytes, data in [(0, b"elsewhere"), (SIZE, b"r" * rest_bytes), (2 * PAGESIZE, b"other bytes")]:
-        await linux.write(offset_bytes, data)
+        await linux.write(offset_bytes, data, thread=1 if offset_bytes == SIZE else 2)
         with pytest.raises(PosixError, match="not repeated"):
             linux.tails.check_repeated(linux.number)
     await linux.write(2 * PAGESIZE, b"next page")
     linux.tails.check_repeated(linux.number)
+
+
+@pytest.mark.parametrize("appends", [False, True])
+@pytest.mark.parametrize("lengths", [(10,), (11,), (4, 6), (4, 10)], ids=str)
+async def test_next_record_of_another_length_is_no_repetition_of_zeros(linux, lengths, appends):
+    await linux.write_back(during_call=True)
+    assert await failure(linux.write, SIZE, ZEROS) == errno.EINTR
+    for length in lengths:
+        await linux.write(linux.file.size_bytes, b"r" * length, appends=appends)
+    with nullcontext() if lengths == (len(ZEROS),) else pytest.raises(PosixError, match="not repeated"):
+        linux.tails.check_repeated(linux.number)
 
 
 async def test_zeros_are_refused_if_their_write_back_arrives_just_after_them(linux, monkeypatch):
