@@ -23,6 +23,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, nargs="+", help="run only these")
     parser.add_argument("--cast", choices=CASTS, help="the programs of all rounds")
     parser.add_argument("--fault", choices=FAULTS, help="of all rounds")
+    parser.add_argument("--share", type=float, default=1.0, help="of their usual acts that the programs do")
     parser.add_argument("--plant", choices=PLANTS, metavar="FAULT", help="of tests/harness/faults/catalogue.py")
     arguments = parser.parse_args()
     end_s, passed, failed = time.monotonic() + 60 * arguments.minutes, 0, []
@@ -32,7 +33,7 @@ def main() -> int:
             (arguments.cast or cast, arguments.fault or fault) for cast, fault in rounds_of(seed, arguments.rounds)
         ]
         try:
-            print(f"seed {seed} has passed: {dict(run(seed, rounds, plant))}", flush=True)
+            print(f"seed {seed} has passed: {dict(run(seed, rounds, plant, arguments.share))}", flush=True)
             passed += 1
         except Exception:
             failed.append(seed)

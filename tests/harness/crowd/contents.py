@@ -159,7 +159,10 @@ class Refused(Contents):
 
     acts = 80
     kinds = (*HANDLES, *("plain", "direct") * 3)
-    odds = (("write", 10), ("resize", 3), ("read", 2), ("sync", 0.5), ("reopen", 0.3), ("change_mount", 1))
+    odds = (
+        *(("write", 10), ("insist", 1), ("resize", 3), ("read", 2)),
+        *(("sync", 0.5), ("reopen", 0.3), ("change_mount", 1)),
+    )
 
     def begin(self) -> None:
         super().begin()
@@ -171,6 +174,12 @@ class Refused(Contents):
             self.change_mount()
         super().write()
 
+    def insist(self) -> None:
+        """Repeat a write that begins in the file, and cannot fit."""
+        offset = max(0, len(self.content) - self.chance.randrange(1, 20_000))
+        for _ in range(4):
+            self.write_at("plain", offset, self.noise(QUOTA_BYTES))
+
     def path(self, mount: int):
         return self.part.roots[mount] / f"quota-{self.part.number}/file"
 
@@ -179,14 +188,17 @@ class Refused(Contents):
         if is_mapped := kind == "plain":
             self.refresh()
             expect(bytes(self.view()[:size]), bytes(self.content))
+        covered = self.view()[offset : min(size, offset + 8)] if is_mapped else b""
         self.note("write", kind, offset, len(data))
         try:
             self.apply(offset, data[: os.pwrite(fd, data, offset)])
         except OSError as error:
+            at_once = bytes(covered)  # a drop that comes too late is only just too late
             if error.errno != errno.EDQUOT:
                 raise
             self.counts["refusals"] += 1
             self.note("was refused")
+            expect(at_once, bytes(self.content[offset : offset + len(at_once)]))
             if is_mapped:
                 expect(bytes(self.view()[:size]), bytes(self.content))
             expect(os.fstat(fd).st_size, size)

@@ -59,10 +59,18 @@ class Names(Program):
             self._check_changed(self.watcher)
 
     def before_fault(self) -> None:
-        """The first close of a thread is in no burst. So it waits for its commit, which follows all earlier ones."""
         if self.part.fault == "lost machine":
+            # The first close of a thread is in no burst. So it waits for its commit, which follows all earlier ones.
             with ThreadPoolExecutor(1) as thread:
                 thread.submit(self.create).result()
+        elif self.part.fault == "takeover in an outage":
+            # Changes stay uncommitted only behind a file that needs the chunkservers. A look at that would wait.
+            self._enter(["all", str(self.age)])
+            self.recent.clear()
+            self.save(self.free(), os.O_EXCL, (SIZES[0][-1],))
+            self.changed = []
+            for _ in range(2):
+                self.make_symlink()
 
     def end(self) -> None:
         self._check_first_names()
@@ -206,8 +214,8 @@ class Names(Program):
 
     # --- acts ---------------------------------------------------------------------------------------------------------
 
-    def save(self, path: str, flags: int) -> None:
-        parts = [self.noise(size) for size in self.chance.choices(*SIZES, k=self.chance.choice((1, 1, 2)))]
+    def save(self, path: str, flags: int, sizes: tuple[int, ...] = ()) -> None:
+        parts = [self.noise(size) for size in sizes or self.chance.choices(*SIZES, k=self.chance.choice((1, 1, 2)))]
         self.did("save", oct(flags), [*map(len, parts)], paths=(path,))
         fd = os.open(self.at(path), os.O_CREAT | flags | self.chance.choice((os.O_WRONLY, os.O_RDWR)), 0o644)
         for part in parts:

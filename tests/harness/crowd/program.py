@@ -1,5 +1,6 @@
 """What all programs of a crowd have: their random choices, their last calls, and a line to who breaks the cluster."""
 
+import math
 import os
 import random
 import signal
@@ -25,7 +26,8 @@ NOISE = bytes(byte or 1 for byte in random.Random(0).randbytes(1 << 18))
 @dataclass(frozen=True)
 class Part:
     """What a program is told. ``roots``: the round's directory on each mount. ``mounts``: those that it may use, its
-    own first. It asks for ``fault`` so many ``times``, on one of ``victims`` if the fault needs a mount."""
+    own first. It asks for ``fault`` so many ``times``, on one of ``victims`` if the fault needs a mount. It does the
+    ``share`` of its usual acts."""
 
     seed: str
     number: int
@@ -34,6 +36,7 @@ class Part:
     fault: str = ""
     times: int = 0
     victims: tuple[int, ...] = ()
+    share: float = 1.0
 
     @property
     def has_takeovers(self) -> bool:
@@ -64,7 +67,9 @@ class Program:
         self.chance = random.Random(f"{part.seed} {part.number}")
         self.counts = Counter()
         self._story = deque(maxlen=60)
-        self._faults = sorted(self.chance.sample(range(self.acts // 5, self.acts * 4 // 5), part.times))
+        self.acts = math.ceil(self.acts * part.share)
+        middle = range(self.acts // 5, self.acts * 4 // 5)
+        self._faults = sorted(self.chance.sample(middle, min(len(middle), math.ceil(part.times * part.share))))
         self.done = 0
 
     def main(self, line: Connection) -> None:

@@ -1,16 +1,21 @@
 """Programs that want the same names and bytes at the same time, each on a mount of its own."""
 
+import errno
 import fcntl
 import multiprocessing
 import os
 import random
+import time
 from contextlib import suppress
 from pathlib import Path
 
 from harness.crowd.program import Part, Program, expect
+from harness.waits import sync
+from shoalfs.mds.leases.late_sessions import KEPT_MS
 from sim.broken import Broken
 
 TASKS = 8
+PAUSES_S = (0, 0.3, 1.2, 1.2)  # the leader deletes a replaced file after 0.4 s
 RECORD_BYTES = 700  # so records cross pages
 TAKES = {
     "rename": lambda old, new, _: os.rename(old, new),
@@ -125,3 +130,46 @@ class Rival(Program):
             os.close(fd)
         self.table.meet()
         expect(int(path.read_bytes()), TASKS * self.table.seats)
+
+
+class Latecomer(Program):
+    """Opens a name that another mount keeps replacing, as a thread that loses its processor after the lookup.
+
+    O_PATH stops it there. Linux repeats an open that gets ESTALE, but only once.
+    """
+
+    acts = 4
+
+    def begin(self) -> None:
+        self.publish(self.mount)
+
+    def publish(self, mount: int) -> None:
+        self.note("publish", mount=mount)
+        self.content, path = self.noise(100), self.part.roots[mount] / f"replaced-{self.part.number}"
+        path.with_suffix(".new").write_bytes(self.content)
+        sync(path.with_suffix(".new").rename(path))
+
+    def step(self) -> None:
+        self.mount, other = self.chance.sample(self.part.mounts, 2)
+        pause_s, began_s = self.chance.choice(PAUSES_S), time.monotonic()
+        if self.opens(other, pause_s) or self.opens(other, pause_s):
+            return
+        # The leader remembers a late mount only for a while, and its successor does not.
+        if time.monotonic() < began_s + KEPT_MS / 1000 and self.part.fault != "failover":
+            raise Broken("a name that always exists gives ESTALE twice")
+
+    def opens(self, other: int, pause_s: float) -> bool:
+        wanted, fd = self.content, os.open(self.part.roots[self.mount] / f"replaced-{self.part.number}", os.O_PATH)
+        try:
+            self.publish(other)
+            time.sleep(pause_s)
+            self.note("open what it has looked up")
+            expect(Path(f"/proc/self/fd/{fd}").read_bytes(), wanted)
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+            self.counts["late opens"] += 1
+            return False
+        finally:
+            os.close(fd)
+        return True

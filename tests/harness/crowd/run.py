@@ -27,7 +27,7 @@ from harness.cluster import COMMAND_S, PATIENT, Cluster
 from harness.crowd.contents import QUOTA_BYTES, Contents, Mapped, Refused
 from harness.crowd.names import Names
 from harness.crowd.program import DEATHS, Part, Program, Result
-from harness.crowd.rivals import Rival, Table
+from harness.crowd.rivals import Latecomer, Rival, Table
 from harness.faults.held import CAN_RESEND
 from harness.faults.shrunken_run import CRASH, LOSS, check_logs
 from harness.mount_processes import kill_both, server_of
@@ -42,7 +42,7 @@ HUNG_S = 300
 CASTS = {
     "names": (Names, Names, Names, Names),
     "contents": (Mapped, Mapped, Refused, Refused),
-    "rivals": (Names, Rival, Rival, Rival),
+    "rivals": (Names, Rival, Rival, Rival, Latecomer),
     "all": (Names, Names, Mapped, Contents),
 }
 FAULTS = {
@@ -149,26 +149,27 @@ def _frozen(pids: list[int]) -> Iterator[None]:
                 os.kill(pid, signal.SIGCONT)
 
 
-def _programs(stage: Stage, seed: str, directory: str, cast: str, fault: str) -> list[Program]:
+def _programs(stage: Stage, seed: str, directory: str, cast: str, fault: str, share: float) -> list[Program]:
     chance, kinds = random.Random(seed), CASTS[cast]
     roots = tuple(point / directory for point in stage.points)
     roots[0].mkdir()
     is_death = fault in DEATHS
     victims = (chance.randrange(1, MOUNTS),) if is_death else (0,) if fault.startswith("takeover") else ()
     usable = [mount for mount in range(MOUNTS) if not (is_death and mount in victims)]
-    shares = [4 if kind is Mapped else 1 if kind is Refused else 2 for kind in kinds]
-    askers = Counter(chance.sample(range(len(kinds)), 0 if is_death else FAULTS[fault], counts=shares))
+    odds = [{Mapped: 4, Refused: 1, Latecomer: 0}.get(kind, 2) for kind in kinds]
+    askers = Counter(chance.sample(range(len(kinds)), 0 if is_death else FAULTS[fault], counts=odds))
     rivals = [number for number, kind in enumerate(kinds) if kind is Rival]
     programs, table = [], Table(len(rivals) or 1)
     for number, kind in enumerate(kinds):
         own = number % len(usable)
-        part = Part(seed, number, roots, (*usable[own:], *usable[:own]), fault, askers[number], victims)
+        part = Part(seed, number, roots, (*usable[own:], *usable[:own]), fault, askers[number], victims, share)
         if kind is Refused:
             (limited := roots[0] / f"quota-{number}").mkdir()
             stage.cluster.run("quota", "set", limited, "--size", QUOTA_BYTES, "--state", stage.cluster.state)
         programs.append(Rival(part, table, rivals.index(number)) if kind is Rival else kind(part))
     if is_death:
-        programs.append(Names(Part(seed, len(kinds), roots, (*victims, *usable), fault, FAULTS[fault], victims)))
+        part = Part(seed, len(kinds), roots, (*victims, *usable), fault, FAULTS[fault], victims, share)
+        programs.append(Names(part))
     return programs
 
 
@@ -229,10 +230,12 @@ def rounds_of(seed: int, count: int) -> list[tuple[str, str]]:
     return [(next(casts), next(faults)) for _ in range(count)]
 
 
-def run(seed: int, rounds: list[tuple[str, str]], plant: Callable[[Path], None] | None = None) -> Counter:
+def run(
+    seed: int, rounds: list[tuple[str, str]], plant: Callable[[Path], None] | None = None, share: float = 1.0
+) -> Counter:
     """Returns how often what was done. Raises Broken if a program finds a promise broken, a mount has logged a loss,
     or fsck finds anything. A process that crashes gives an AssertionError instead. ``plant`` changes a copy of the
-    package."""
+    package. ``share``: of the programs' usual acts."""
     setup, counts, release = Setup.of(seed), Counter(), ""
     print(f"seed {seed}: {setup}", flush=True)
     with ExitStack() as stack:
@@ -245,10 +248,11 @@ def run(seed: int, rounds: list[tuple[str, str]], plant: Callable[[Path], None] 
         cluster.up()
         stack.callback(check_logs, cluster, CRASH, AssertionError)
         stage = Stage(cluster, setup)
+        print("the mounts answer", flush=True)
         for number, (cast, drawn) in enumerate(rounds):
             fault, began = setup.instead_of(drawn), time.monotonic()
             with cluster.unhung():
-                counts += _play(stage, _programs(stage, f"{seed} {number}", str(number), cast, fault))
+                counts += _play(stage, _programs(stage, f"{seed} {number}", str(number), cast, fault, share))
             print(f"round {number}: {cast}, {fault}: {time.monotonic() - began:.1f} s", flush=True)
             check_logs(cluster, _LOSS, Broken)
         for number in range(MOUNTS):

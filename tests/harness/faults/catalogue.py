@@ -236,6 +236,11 @@ CROWD_FAULTS = {
     "a_failed_direct_write_truncates_the_file": _fault(
         396, "Refused: ", ("fs/fuse/handlers.py", "kept = None if fh is None else", "kept = None if True else")
     ),
+    "a_refused_write_shows_in_a_mapping": _fault(
+        396,
+        "Refused: .*was refused: wrong bytes",
+        (_ABANDONED, "await self._refused.drop_bytes(number, offset_bytes, data)", "pass"),
+    ),
     "closed_files_die_with_the_process_of_their_mount": _fault(
         203, _OTHER_NAMES, ("fs/fuse/mount.py", "return self.is_held or not (", "return self.is_held or False and (")
     ),
@@ -260,6 +265,15 @@ CROWD_FAULTS = {
         396,
         "Names: .*removed directory.*Stale file handle",
         ("fs/fuse/removed_directories.py", "if is_shown(node) or (last", "if True or (last"),
+    ),
+    "a_replaced_file_gives_estale": _fault(
+        396,
+        "Latecomer: .*ESTALE twice",
+        (
+            "mds/leases/session_table.py",
+            "if session in self._live and session not in self.silent:\n            self.late",
+            "if False:\n            self.late",
+        ),
     ),
     # In no release: mistakes in the protocol of claims, which the other random tests miss
     "the_recall_of_a_directory_skips_steps_under_claims": _fault(
