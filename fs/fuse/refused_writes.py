@@ -50,6 +50,12 @@ class _Rollback:
         return self.call_ended is not None and self.call_ended.is_set()
 
 
+async def _call_of(thread: int) -> Call | None:
+    with trio.move_on_after(_PROC_S):
+        return await call_of(thread)
+    return None
+
+
 class RefusedWrites:
     """Bound: one record for each open handle."""
 
@@ -100,7 +106,7 @@ class RefusedWrites:
         rollback = self._rollbacks.pop(number, None)
         if rollback is None or rollback.is_over:
             return await self._ignore_unannounced(ino, number, size_bytes, thread)
-        if size_bytes < rollback.size_bytes_min:
+        if size_bytes < rollback.size_bytes_min or await _call_of(thread) is Call.TRUNCATES:
             return None
         inode = await self._attributes.getattr(ino)
         if size_bytes == inode.size_bytes:
@@ -114,12 +120,11 @@ class RefusedWrites:
         """As :meth:`ignore_rollback`, if no WRITE has failed."""
         if not self._handles.has(number):
             return None
-        handle, call = self._handles.file(number), None
+        handle = self._handles.file(number)
         refused_bytes, handle.refused_size_bytes = handle.refused_size_bytes, None
         if not self._changing.may_have_size(handle.file, size_bytes):
             return None
-        with trio.move_on_after(_PROC_S):
-            call = await call_of(thread)
+        call = await _call_of(thread)
         is_doubtful = bool((handle.flags or 0) & os.O_DIRECT) and size_bytes != refused_bytes
         if call is Call.TRUNCATES or not (call is Call.WRITES or is_doubtful):
             return None
