@@ -18,7 +18,7 @@ GUEST = Path(__file__).parents[1] / "rdma/run"
 NO_GUEST = 75
 SEARCHES = 6
 GUEST_ROUNDS = 3
-GUEST_SHARE = 0.15  # of the programs' acts: QEMU takes minutes for each round even so
+GUEST_SHARE = 0.15  # of the programs' acts: QEMU takes five to ten minutes even so
 
 
 @pytest.mark.timeout(1800)
@@ -50,7 +50,7 @@ def test_crowd_finds_a_planted_fault(name):
 def in_guest(kernel: str, place: Path, *options: str) -> subprocess.CompletedProcess:
     """Python takes the compiled modules of the checkout there, also for the copy that gets a fault."""
     command = ["env", "-u", "PYTHONPYCACHEPREFIX", "python", "-m", "tests.long_runs", "crowd", *options]
-    command += ["--seeds", str(GUEST_SEED)]
+    command += ["--seeds", str(GUEST_SEED), "--rounds", str(GUEST_ROUNDS), "--share", str(GUEST_SHARE)]
     guest = [GUEST, "--steady", "--kernel", kernel, place, "--", *command]
     done = subprocess.run(guest, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     if done.returncode == NO_GUEST:
@@ -62,7 +62,7 @@ def in_guest(kernel: str, place: Path, *options: str) -> subprocess.CompletedPro
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("kernel", ["old", "new"])
 def test_crowd_on_a_kernel_of_debian(kernel, tmp_path):
-    done = in_guest(kernel, tmp_path, "--rounds", str(GUEST_ROUNDS), "--share", str(GUEST_SHARE))
+    done = in_guest(kernel, tmp_path)
     assert done.returncode == 0, done.stdout
 
 
@@ -71,5 +71,5 @@ def test_crowd_on_a_kernel_of_debian(kernel, tmp_path):
 @pytest.mark.parametrize("name", KERNEL_FAULTS)
 def test_crowd_finds_a_fault_that_takes_a_new_kernel(name, tmp_path):
     """If Linux is mended one day, name its last release with the fault here."""
-    done = in_guest("new", tmp_path, "--rounds", "1", "--plant", name)
+    done = in_guest("new", tmp_path, "--plant", name)
     assert re.search(f"Broken: {KERNEL_FAULTS[name].verdict}", done.stdout), done.stdout
