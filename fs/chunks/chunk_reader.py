@@ -13,11 +13,9 @@ read is rebuilt from the others at once (`fs/chunks/degraded_read.py`), without 
 
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from itertools import repeat, takewhile
 from typing import Final, TypeAlias
-from weakref import WeakValueDictionary
 
 import trio
 
@@ -53,7 +51,6 @@ from shoalfs.fs.chunks.read_engine import ReadEngine, spans_of
 from shoalfs.mds.messages import OBJECT_STORE, Extent, Target
 
 GET_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT  # a request costs as much as moving a MiB; a mount reads less at a time
-_GETS_OF_COPY_MAX: Final = 4  # concurrent requests to one copy of a large chunk
 # Batches to one target: its disk reads one while it sends another, and a third is verified here.
 _BATCHES_IN_FLIGHT: Final = 3
 
@@ -92,7 +89,6 @@ class ChunkReader:
         self._counters = counters
         self._slots = trio.CapacityLimiter(GETS_IN_FLIGHT_MAX)
         self._flights: dict[_Block, _Flight] = {}
-        self._shares: WeakValueDictionary[tuple[TargetId, ChunkId], trio.Semaphore] = WeakValueDictionary()
         self._failed = FailedTargets()
         self._current = engine.placement
         self._rebuilder = DegradedReads(metadata, self.cache, self._failed, self._current, self._ask_source)
@@ -437,7 +433,7 @@ class ChunkReader:
 
     async def _ask(self, target: Target, piece: Piece, offset: int, length: int) -> memoryview:
         """Fetch a range of a piece from one target. Raises its error, which is recorded."""
-        async with self._share_of(target, piece), self._slots_of(target):
+        async with self._slots_of(target):
             if self.node_cache is not None:
                 wanted, is_fragment = Wanted(piece.chunk, *piece[2:]), piece.place is not None
                 cached = await self.node_cache.get(target.id, wanted, offset, offset + length, is_fragment=is_fragment)
@@ -485,12 +481,6 @@ class ChunkReader:
 
     def _slots_of(self, target: Target) -> trio.CapacityLimiter:
         return self.cold.slots if target.media == OBJECT_STORE else self._slots
-
-    def _share_of(self, target: Target, piece: Piece) -> AbstractAsyncContextManager[None]:
-        """Limit the requests for one copy of a large chunk, to leave slots for the next chunks on other servers."""
-        if piece.piece_bytes <= GET_BYTES_MAX or target.media == OBJECT_STORE:
-            return nullcontext()
-        return self._shares.setdefault((target.id, piece.chunk), trio.Semaphore(_GETS_OF_COPY_MAX))
 
 
 def _batches(pieces: Iterable[Piece]) -> Iterator[list[Piece]]:
