@@ -6,10 +6,10 @@ import grp
 import os
 import pwd
 import re
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from shoalfs.base.errors import PosixError, UserError
 from shoalfs.base.ids import InodeId
@@ -29,6 +29,8 @@ from shoalfs.mds.messages import (
     Inode,
     ReadDir,
 )
+
+T = TypeVar("T")
 
 
 class Order(enum.StrEnum):
@@ -100,15 +102,12 @@ async def names_of(operator: Operator, accounts: Sequence[Account]) -> dict[Acco
     shown by its number, as in /a/#17. A directory that was removed meanwhile is left out. Raises ShoalError."""
 
     async def inode_of(ino: InodeId) -> Inode | None:
-        with _unless_removed():
-            return (await operator.leader.ask(GETATTR, GetAttr(ino))).inode
-        return None
+        found = await _unless_removed(operator.leader.ask(GETATTR, GetAttr(ino)))
+        return None if found is None else found.inode
 
     async def names_in(directory: InodeId, inos: Collection[InodeId]) -> dict[InodeId, bytes]:
-        with _unless_removed():
-            request = ReadDir(ROOT_CREDENTIALS, directory, 0, READDIR_ENTRIES_MAX)
-            return await find_names(partial(operator.leader.ask, READDIR), request, inos)
-        return {}
+        request = ReadDir(ROOT_CREDENTIALS, directory, 0, READDIR_ENTRIES_MAX)
+        return await _unless_removed(find_names(partial(operator.leader.ask, READDIR), request, inos)) or {}
 
     directories = {InodeId(one.id): one for one in accounts if one.kind is AccountKind.DIRECTORY}
     links = await find_links(inode_of, names_in, directories)
@@ -116,10 +115,10 @@ async def names_of(operator: Operator, accounts: Sequence[Account]) -> dict[Acco
     return names | {one: os.fsdecode(path) for ino, one in directories.items() if (path := path_in(links, ino))}
 
 
-@contextmanager
-def _unless_removed() -> Iterator[None]:
+async def _unless_removed(asking: Awaitable[T]) -> T | None:
     try:
-        yield
+        return await asking
     except PosixError as error:
         if error.errno != errno.ESTALE:
             raise
+        return None
