@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 import msgspec
 import trio
 
-from shoalfs.base.errors import SessionGone, ShoalError, UnknownMethod
+from shoalfs.base.errors import SessionGone, ShoalError
 from shoalfs.base.ids import PoolId
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.mds.messages.space import GET_ROOM, MAKE_ROOM, GetRoom, MakeRoom, RoomOutlook
@@ -63,10 +63,7 @@ class RoomWaits:
         """Whether writes of so many bytes would get room. This frees none. A file that was just removed takes a moment
         to count."""
         for _ in range(round(SETTLE_S / _ASK_AGAIN_S)):
-            try:
-                room = (await self._metadata.read(GET_ROOM, GetRoom(self._metadata.session, pool))).body
-            except UnknownMethod:  # the leader is of the release before
-                return False
+            room = (await self._metadata.read(GET_ROOM, GetRoom(self._metadata.session, pool))).body
             if size_bytes <= room.size_bytes:
                 return True
             await trio.sleep(_ASK_AGAIN_S)
@@ -85,7 +82,7 @@ class RoomWaits:
 
         The reported room is a sum, which may fit on no group. A failed attempt leaves copies on the targets that had
         room, and the leader frees nothing else while there is such garbage. So the same room is tried only once."""
-        if refusal.errno != errno.ENOSPC or not self._metadata.room.makes_room:
+        if refusal.errno != errno.ENOSPC:
             raise refusal
         shortage, request = self._shortages[pool], MakeRoom(self._metadata.session, pool, size_bytes)
         tried_s, tried_bytes = trio.current_time(), -1
@@ -128,10 +125,7 @@ class RoomWaits:
                 is_recent = trio.current_time() <= shortage.asked_s + _FORGOTTEN_S
                 if is_recent and shortage.starved * _POLL_S >= URGENT_S:
                     request = msgspec.structs.replace(request, is_starved=True)
-                try:
-                    shortage.outlook = (await self._metadata.read(MAKE_ROOM, request)).body
-                except UnknownMethod:  # a node of the release before has become the leader
-                    return False
+                shortage.outlook = (await self._metadata.read(MAKE_ROOM, request)).body
                 before_s, shortage.asked_s = shortage.asked_s, trio.current_time()
                 if shortage.asked_s > before_s + _FORGOTTEN_S:
                     shortage.idle = shortage.starved = 0

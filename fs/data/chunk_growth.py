@@ -50,7 +50,7 @@ class ChunkGrowth:
         ``inode``: as committed. ``room_bytes``: all files are committed when they have so much.
         """
         budget, map_ = self._budget, self._metadata.map
-        if not (self._metadata.room.grows_chunks and _may_grow(inode, stream)) or budget.rate < FAST_BYTES_PER_S:
+        if not _may_grow(inode, stream) or budget.rate < FAST_BYTES_PER_S:
             return 0
         if self._epoch != map_.epoch:
             self._epoch, self._pools = map_.epoch, dict(_described(map_, one) for one in map_.pools)

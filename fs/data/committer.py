@@ -186,7 +186,7 @@ class Committer:
         def done(result: "Stored | Exception | None") -> None:
             del self._in_flight[unit]
             landed.set()
-            if isinstance(result, ShoalError) and result.errno == errno.ENOSPC and self._metadata.room.makes_room:
+            if isinstance(result, ShoalError) and result.errno == errno.ENOSPC:
                 self._reservation.refused(self._contents.inode.pool)  # the commit waits for room
             elif isinstance(result, Exception):
                 ended(result)
@@ -234,8 +234,6 @@ class Committer:
         inode, units = self._contents.inode, closed.units
         if self._contents.inline != b"" or inode.data_version != 1 or inode.size_bytes:
             return closed
-        if closed.hole_end_bytes and not self._metadata.room.takes_sizes:
-            return closed  # the mount's previous process has accepted this close in a cluster of an old version
         if not self._fits_inline(self._backlog.end_bytes):
             fits = all(unit.parts for unit in units) and fit_in_create([part for unit in units for part in unit.parts])
             return msgspec.structs.replace(closed, is_whole=fits)

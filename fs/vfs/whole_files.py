@@ -72,10 +72,6 @@ class WholeFiles:
             self._coming_bytes -= size_bytes
             self._coming_files -= len(files)
 
-    @property
-    def can_put(self) -> bool:
-        return self._core.session.takes_whole_files
-
     async def put(self, directory: m.Inode, request: m.Create) -> m.Renamed | None:
         """Apply a PutFile that has all its bytes in ``data``. None: the leader has refused it, and nothing is changed.
         Raises ShoalError."""

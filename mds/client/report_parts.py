@@ -11,16 +11,12 @@ from msgspec.structs import replace
 from shoalfs.mds.messages import Renew
 
 PART_INODES_MAX: Final = 8_192  # of each kind; the leader takes them in one step
-WHOLE_OPENS_MAX: Final = 65_536  # inodes of nine bytes each; base.limits.CONTROL_BYTES_MAX holds them
 
 
-def parts_of(report: Renew, *, takes_parts: bool) -> Iterator[Renew]:
-    """Yield a report as renewals of bounded size.
-
-    A leader that does not take parts (see Renewed) gets one renewal, with only the first of the open inodes.
-    """
+def parts_of(report: Renew) -> Iterator[Renew]:
+    """Yield a report as renewals of bounded size."""
     opens, writes, at = report.opens or (), report.writes, 0
-    while takes_parts and (end := at + PART_INODES_MAX) < max(len(opens), len(writes)):
+    while (end := at + PART_INODES_MAX) < max(len(opens), len(writes)):
         yield Renew(report.session, opens[at:end], writes[at:end], is_partial=True)
         at = end
-    yield replace(report, opens=opens[at : at + WHOLE_OPENS_MAX], writes=writes[at:])
+    yield replace(report, opens=opens[at:], writes=writes[at:])

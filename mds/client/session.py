@@ -228,11 +228,7 @@ class MdsClient:
         self.leased_until = 0.0  # see the module's description; on boot_time()
         self.is_fenced = False  # the leader is known to end this session, whatever the lease clock says
         self._awaiting_lease.unpark_all()
-        # Whether the cluster has the version of the previous release, or a later one. If not, each create, close and
-        # change of a name waits for the leader.
-        self.is_current = False
-        self.takes_steps = False  # the cluster is current, and its leader accepts STEPS of this client
-        self.takes_whole_files = False
+        self.takes_steps = False  # as in Renewed
         self.steps_max = 0  # as in Mutated
         self.voters, self.room = 0, Room()  # as in Renewed
         self.map = opened.map  # the newest that was seen
@@ -556,11 +552,11 @@ class MdsClient:
             if reply.want_opens:
                 if not (renew.is_partial and renew.reported_term == term):
                     await self._owner.on_new_leader()
-                    parts = parts_of(self._owner.report(), takes_parts=reply.takes_parts)
+                    parts = parts_of(self._owner.report())
                 report = next(parts)
                 continue
             report = nothing
-            self._learn_features(reply)
+            self._learn_terms(reply)
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             self._awaiting_lease.unpark_all()
             if reply.map_update is not None:
@@ -573,11 +569,10 @@ class MdsClient:
             with self._pause, trio.move_on_after(max(0, sent + pause_ms / 1000 - boot_time())):
                 await self._leader.wait_doubtful()
 
-    def _learn_features(self, reply: Renewed) -> None:
+    def _learn_terms(self, reply: Renewed) -> None:
         self.ttl_ms, self.voters, self.room = reply.ttl_ms, reply.voters, reply.room
         self.owners.limit(reply.room.limits_owners)
-        self.is_current, self.takes_whole_files = reply.room.takes_sizes, reply.takes_whole_files
-        self.takes_steps = reply.takes_steps and self.is_current
+        self.takes_steps = reply.takes_steps
 
     def _learn_access(self, reply: Renewed) -> None:
         self.ids.learn(reply.grants)

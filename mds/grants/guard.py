@@ -28,7 +28,6 @@ from shoalfs.mds.leader.background_plan import Readable
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.model.access import grants
 from shoalfs.mds.ops.session.open_session import SESSIONS_MAX
-from shoalfs.mds.query import reads
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.rpc.service import Call, Handler, Service
 
@@ -154,9 +153,7 @@ class Guard:
             session = SessionId(getattr(request, "session", 0))
             if session:
                 self._sessions.check(session, call.connection.proved)
-            applied = self._applied.get(session)
-            if method is m.RENEW and self._state.setting(txn, reads.takes_commit_times):
-                applied = request.grants  # in an older cluster the next leader might refuse the session's steps
+            applied = request.grants if method is m.RENEW else self._applied.get(session)
             reach_in = partial(Reach, restricted=restricted, applied=applied)
             reach = reach_in(txn)
             if method is m.MUTATE:

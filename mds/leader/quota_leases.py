@@ -33,7 +33,6 @@ from shoalfs.base.errors import DamagedRecord, PosixError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LARGE_CREDIT_BYTES_MAX, MIB, QUOTA_CREDIT_BYTES
 from shoalfs.base.method import Message
-from shoalfs.base.versions import LARGE_CREDITS
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.coherence import Coherence
@@ -164,15 +163,11 @@ class QuotaLeases:
 
     def credit(self, txn: ReadTxn, file: m.Inode) -> m.WriteLeased:
         room_bytes, lasting_bytes = _rooms(txn, file)
-        large_bytes = LARGE_CREDIT_BYTES_MAX if self.gives_credits(txn) else 0
+        large_bytes = LARGE_CREDIT_BYTES_MAX
         if lasting_bytes is not None:
             large_bytes = min(large_bytes, lasting_bytes // _ROOM_PER_CREDIT // max(1, self._state.sessions.count))
         large_bytes = large_bytes if large_bytes > QUOTA_CREDIT_BYTES else 0
         return m.WriteLeased(False, has_quotas=True, room_bytes=room_bytes, large_credit_bytes=large_bytes)
-
-    def gives_credits(self, txn: ReadTxn) -> bool:
-        """Whether the overdraft of this cluster's version covers a large credit."""
-        return self._state.setting(txn, _takes_large_credits)
 
     def account_credits(self, txn: ReadTxn, request: m.GetCredits) -> m.AccountCredits:
         """Return how much a session may add to a user, a group and a directory without asking. Raises EINVAL.
@@ -338,10 +333,6 @@ def with_quotas(txn: ReadTxn, room: m.Room) -> m.Room:
         has_trees, of_owners = True, [True]
     has_trees = has_trees and usage.is_strict(txn)
     return msgspec.structs.replace(room, has_quotas=True, has_quota_trees=has_trees, limits_owners=any(of_owners))
-
-
-def _takes_large_credits(txn: ReadTxn) -> bool:
-    return LARGE_CREDITS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 def _rooms(txn: ReadTxn, file: m.Inode) -> tuple[int | None, int | None]:

@@ -266,7 +266,6 @@ class MdsService:
             self._now_ms,
             LockedFiles(self._state, lambda ino: _find(self._state.shown(self._txn), ino)),
             self.leads,
-            lambda: reads.cluster_version(self._txn),
         )
         locks.install(service)
         self.jobs.install(service)
@@ -501,7 +500,7 @@ class MdsService:
         return m.Opened(opened.inode, leased, write_leased), inline
 
     def _renew(self, txn: ReadTxn, request: m.Renew) -> m.Renewed:
-        """Keep a session alive, take its report, and tell it the cluster's features, free space and map."""
+        """Keep a session alive, take its report, and tell it the cluster's free space and map."""
         opens = request.opens if request.reported_term == self._state.term else None
         reports = opens is not None and not self._state.sessions.has_reported(request.session)
         want_opens = self._state.sessions.renew(
@@ -518,18 +517,6 @@ class MdsService:
         lacks_map = request.map_epoch < epoch and not want_opens and not self._is_overdue()  # GET_MAP can wait
         index = self._state.map_index(txn)
         in_pools = self._reservations.in_pools(sessions, request, index, self._state.targets, self._now_ms())
-        room = msgspec.structs.replace(
-            with_quotas(txn, in_pools),
-            is_store_full=self._batcher.is_full(),
-            makes_room=True,
-            takes_promises=self._state.setting(txn, reads.takes_promises),
-            takes_sizes=self._state.setting(txn, reads.takes_sizes),
-            takes_tree_steps=self._state.setting(txn, reads.takes_tree_steps),
-            grows_chunks=self._state.setting(txn, reads.grows_chunks),
-            gives_credits=self._quotas.gives_credits(txn),
-            keeps_claims=True,
-        )
-        has_room = self._state.setting(txn, reads.takes_commit_times) and not room.is_store_full
         return m.Renewed(
             sessions.ttl_ms,
             epoch,
@@ -537,14 +524,7 @@ class MdsService:
             self._state.term,
             takes_steps=True,
             voters=self._state.setting(txn, reads.inline_voters),
-            takes_links=self._state.setting(txn, reads.takes_links),
-            takes_whole_files=self._state.setting(txn, reads.takes_whole_files),
-            takes_shared_writes=True,
-            takes_commit_times=self._state.setting(txn, reads.takes_commit_times),
-            takes_xattrs=has_room,
-            takes_data_steps=has_room and not room.has_quotas,
-            room=room,
-            takes_parts=True,
+            room=msgspec.structs.replace(with_quotas(txn, in_pools), is_store_full=self._batcher.is_full()),
             cleartext_networks=self._state.setting(txn, load_policy).cleartext_networks,
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),

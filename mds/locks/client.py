@@ -360,8 +360,6 @@ class LockClient:
             reply = (await self._client.read(RECLAIM_LOCKS, ReclaimLocks(session, term, locks, bool(rest)))).body
             if not rest or reply.term != term:
                 return reply
-            if not reply.takes_parts:
-                return LocksReclaimed(term, (*reply.lost, *{lock.ino for lock in rest}))
 
     def session_lost(self) -> None:
         """The session has ended, and all locks with it."""

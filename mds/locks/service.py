@@ -25,7 +25,6 @@ from shoalfs.base.errors import BadMessage, PosixError, SessionGone
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LOCK_PARK_MS, LOCK_WAITS_PER_SESSION_MAX
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import MANY_LOCKS
 from shoalfs.mds import messages as m
 from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.locks.table import LockTable, Refusal, Wait, restored
@@ -255,9 +254,7 @@ class LockService:
         now_ms: Callable[[], int],
         files: Files,
         leads: Callable[[], bool],
-        cluster_version: Callable[[], int],
     ) -> None:
-        self._cluster_version = cluster_version
         self._files = files
         self._leads = leads
         self.holdups = Holdups(now_ms)
@@ -319,7 +316,7 @@ class LockService:
                 return early
         if attempt.is_overtaken:
             return self._answer(m.LockOutcome.GRACE)
-        if lock.kind != m.LockKind.UNLOCK and not self._has_room(call, request.session):
+        if lock.kind != m.LockKind.UNLOCK and self._locks.count(request.session) >= LOCKS_PER_SESSION_MAX:
             raise PosixError(errno.ENOLCK)
         if not request.wait or lock.kind == m.LockKind.UNLOCK or not self._locks.is_locked(lock.ino):
             return self._decide(request)
@@ -365,7 +362,7 @@ class LockService:
         if request.term != self._locks.term:
             return m.LocksReclaimed(self._locks.term)  # meant for another leader: nothing is reclaimed
         lost = self._locks.reclaim(request.session, request.locks, is_partial=request.is_partial)
-        return m.LocksReclaimed(self._locks.term, tuple(lost), takes_parts=True)
+        return m.LocksReclaimed(self._locks.term, tuple(lost))
 
     async def _check(self, call: Call, session: SessionId, term: int, lock: m.Lock) -> m.LockAnswer | None:
         """The reply to a request that cannot be carried out now; None: it can. Raises SessionGone, NotAllowed,
@@ -389,12 +386,6 @@ class LockService:
             session, unreclaimed or self._locks.in_the_way(session, lock), self._now_ms()
         )
         return self._answer(m.LockOutcome.GRACE) if is_revoking or unreclaimed else None
-
-    def _has_room(self, call: Call, session: SessionId) -> bool:
-        """More locks than fit one message need a client, and a next leader, that can reclaim them in parts."""
-        if (count := self._locks.count(session)) < m.RECLAIMED_LOCKS_MAX:
-            return True
-        return count < LOCKS_PER_SESSION_MAX and MANY_LOCKS.is_in(min(call.peer.version, self._cluster_version()))
 
     def _needs_recall(self, session: SessionId, lock: m.Lock) -> bool:
         writer = self._files.writer(lock.ino)

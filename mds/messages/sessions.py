@@ -12,6 +12,9 @@ from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import MapUpdate
 from shoalfs.mds.messages.records import ClaimedName, Credentials, Inode, SpentClaim
 
+Flag = bool
+"""A field that this release never reads. It keeps its place, and is true: 0.9.0 takes a slow route without it."""
+
 
 class LeasedRange(Message, frozen=True):
     """Bytes of a shared file whose write lease a session has."""
@@ -67,7 +70,7 @@ class Renew(Message, frozen=True):
     extra_wanted: int = 0  # in addition to its equal share of the reserves; see ``Room.extra``
     extra_held: int = 0  # what it may still be using of earlier ones
     fenced: tuple[str, ...] = ()  # the jobs and users whose changes get EIO after a loss
-    is_partial: bool = False  # further ``opens`` and ``writes`` follow; only after ``Renewed.takes_parts``
+    is_partial: bool = False  # further ``opens`` and ``writes`` follow
     unacknowledged: int | None = None  # the lost changes on its list; None: it keeps none
     maps_files: bool = True  # False: it needs no garbage, and is not asked before an early deletion
 
@@ -82,15 +85,15 @@ class Room(Message, frozen=True):
     full_pools: tuple[PoolId, ...] = ()
     is_store_full: bool = False
     has_quotas: bool = False
-    takes_promises: bool = False  # the cluster knows ``CommitInline.is_promised``, and a step may be a COMMIT_EXTENTS
+    takes_promises: Flag = True
     extra: int = 0  # a further share for this session; RESERVE_PARTS would be as much as all equal shares together
     roomy_pools: tuple[PoolId, ...] = ()  # those in which it applies
-    takes_sizes: bool = False  # the cluster knows ``NewAttributes.size_bytes``
-    makes_room: bool = False  # the leader knows MAKE_ROOM
-    takes_tree_steps: bool = False  # a step may give any file up to STEP_LINKS_MAX names, and unlink without leases
-    grows_chunks: bool = False  # all clients read parts of large chunks cheaply
-    gives_credits: bool = False  # the leader knows GET_CREDITS, and the cluster accepts large credits
-    keeps_claims: bool = False  # the cluster grants lasting claims
+    takes_sizes: Flag = True
+    makes_room: Flag = True
+    takes_tree_steps: Flag = True
+    grows_chunks: Flag = True
+    gives_credits: Flag = True
+    keeps_claims: bool = True  # False: the leader is of 0.9.0, and the cluster's version is below 15
     has_quota_trees: bool = False  # a directory has a quota, which the names of one file cannot cross
     limits_owners: bool = False  # a user or group has a quota, and the leader knows ``Mutate.heeds_owners``
 
@@ -100,19 +103,19 @@ class Renewed(Message, frozen=True):
     map_epoch: int
     want_opens: bool  # the leader is new: invalidate what is cached under leases, then report the open inodes
     term: int = 0  # the leadership; a session that reported its opens or locks to another one reports them again
-    takes_steps: bool = False  # the client may send STEPS and LEASE_FREE
-    voters: int = 0  # metadata nodes that would store an inline extent; 0: the cluster takes none
-    takes_links: bool = False  # a step may be a LINK
+    takes_steps: bool = False  # the client may send STEPS and LEASE_FREE; a restricted one may not always
+    voters: int = 0  # metadata nodes that would store an inline extent
+    takes_links: Flag = True
     map_update: MapUpdate | None = None  # to ``map_epoch``, if that is short; otherwise the mount sends GET_MAP
     pause_ms: int = 0  # from the sending of this renewal to the next; 0: the usual one
-    takes_whole_files: bool = False  # the cluster knows PUT_FILE
-    takes_shared_writes: bool = False  # the cluster knows CLAIM, byte ranges and ``CommitInline.replaces``
-    takes_commit_times: bool = False  # it knows ``CommitInline.changed_ns``; a step may remove an open new file
-    takes_xattrs: bool = False  # a step may be a SETXATTR; not while the metadata store is full
+    takes_whole_files: Flag = True
+    takes_shared_writes: Flag = True
+    takes_commit_times: Flag = True
+    takes_xattrs: Flag = True
     grants: tuple[msgspec.Raw, ...] | None = ()  # each a Grant, for a client that applies them; None: those it named
-    takes_data_steps: bool = False  # a step may be a COMMIT_INLINE; not with a full store or any quota
+    takes_data_steps: Flag = True
     room: Room = Room()
-    takes_parts: bool = False  # the leader knows ``Renew.is_partial``
+    takes_parts: Flag = True
     cleartext_networks: tuple[str, ...] = ()  # as in GrantPolicy; none for a restricted client
     time_ns: int = 0  # the leader's time of day (`mds/client/cluster_clock.py`); 0: it is unknown
 
@@ -192,7 +195,7 @@ class LocksReclaimed(Message, frozen=True):
 
     term: int
     lost: tuple[InodeId, ...] = ()
-    takes_parts: bool = False  # the leader knows ``ReclaimLocks.is_partial``
+    takes_parts: Flag = True
 
 
 class LockOutcome(enum.IntEnum):
@@ -225,7 +228,7 @@ class Invalidate(Message, frozen=True):
     everything: bool = False
     credits: bool = False
     # Those of ``directories`` in which the client keeps the names that exist (`mds/leases/older_names.py`), and those
-    # in which it chooses. Clients up to 0.8.0 drop them.
+    # in which it chooses.
     keeps: tuple[InodeId, ...] = ()
     may_keep: tuple[InodeId, ...] = ()
 

@@ -24,16 +24,6 @@ from shoalfs.base.limits import (
 )
 from shoalfs.base.method import Nothing
 from shoalfs.base.snapshot_numbers import DIRECTORY_XATTR, VIEWS_MAX, WAY_OF_ALL, is_shown
-from shoalfs.base.versions import (
-    COMMIT_TIMES,
-    CREATE_SIZES,
-    GROWN_CHUNKS,
-    INLINE_EXTENTS,
-    LINK_STEPS,
-    PROMISES,
-    TREE_STEPS,
-    WHOLE_FILES,
-)
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
@@ -384,41 +374,11 @@ def map_epoch(txn: ReadTxn) -> int:
 def inline_voters(txn: ReadTxn) -> int:
     """See :class:`~shoalfs.mds.messages.sessions.Renewed`."""
     members = records.MEMBERS.load(txn, keys.MEMBERS)
-    is_on = INLINE_EXTENTS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
-    return len(members.voters) if is_on and members is not None else 0
-
-
-def takes_links(txn: ReadTxn) -> bool:
-    """See :class:`~shoalfs.mds.messages.sessions.Renewed`."""
-    return LINK_STEPS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
-
-
-def takes_whole_files(txn: ReadTxn) -> bool:
-    return WHOLE_FILES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
-
-
-def takes_commit_times(txn: ReadTxn) -> bool:
-    return COMMIT_TIMES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
-
-
-def takes_promises(txn: ReadTxn) -> bool:
-    return PROMISES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+    return 0 if members is None else len(members.voters)
 
 
 def cluster_version(txn: ReadTxn) -> int:
     return records.FORMAT.require(txn, keys.FORMAT).cluster_version
-
-
-def takes_tree_steps(txn: ReadTxn) -> bool:
-    return TREE_STEPS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
-
-
-def grows_chunks(txn: ReadTxn) -> bool:
-    return GROWN_CHUNKS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
-
-
-def takes_sizes(txn: ReadTxn) -> bool:
-    return CREATE_SIZES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 def pool_users(txn: ReadTxn, request: m.ListPoolUsers) -> m.PoolUsers:

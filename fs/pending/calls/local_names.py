@@ -132,7 +132,7 @@ class LocalNames:
         """Whether a step may link the file although this mount has not just created it."""
         room, is_stored = self._session.room, not (is_shown(ino) or ino in self._queue.files)
         is_limited = room.is_store_full or self._session.ids.maps_ids
-        return room.takes_tree_steps and is_stored and not is_limited
+        return is_stored and not is_limited
 
     # --- removing and renaming ---------------------------------------------------------------------------------------
 

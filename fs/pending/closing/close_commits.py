@@ -143,7 +143,7 @@ class CloseCommits:
         """Whether one request has all bytes of the close, and the leader takes it as a step. It does not with a full
         metadata store, or under a grant by which no user of this machine may write to the file any more."""
         session, file, content = self._session, self._files.peek(record.ino), record.closed
-        if file is None or not session.is_current or session.room.is_store_full or record.refusals:
+        if file is None or session.room.is_store_full or record.refusals:
             return False
         inode, is_one_request = file.committed_inode, len(content.units) <= 1 and content.hole_end_bytes is None
         return is_one_request and session.ids.may_open(m.Credentials(inode.uid, inode.gid), inode, False, True)

@@ -155,8 +155,8 @@ class FileChanges:
         their reservations, because other writes have waited for their commits.
         """
         ino, writes, settings, closes = file.ino, self._cache.writes, self._settings, self._closes
-        if not settings.has_kernel or settings.durable_close or not self._session.is_current:
-            return Close.WAITS  # a Python client, the mount's options, or the cluster's version, demand it
+        if not settings.has_kernel or settings.durable_close:
+            return Close.WAITS  # a Python client, or the mount's options, demand it
         if ino not in writes or file.is_lost or file.is_refused or closes.is_held_up():
             return Close.WAITS  # others could read the file first, or the program has to get an error
         if not self._core.files.reservation.can_store(file.committed_inode, file.size_bytes):

@@ -15,7 +15,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from shoalfs.base.errors import UnknownMethod
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX
 from shoalfs.fs.data.account_credits import EVERYWHERE
@@ -200,7 +199,7 @@ class Credits:
 
         This mount may not have heard of the first quota yet, and large files use up the overdraft in no time.
         """
-        return self._has_quotas or (size_bytes > CLOSED_BYTES_MAX and self._core.session.room.gives_credits)
+        return self._has_quotas or size_bytes > CLOSED_BYTES_MAX
 
     def inherited(self, recorded: RecordedStep) -> None:
         """Count the last step of the queue, which the mount's previous process has made, if it may be a move."""
@@ -257,8 +256,8 @@ class Credits:
         owner: tuple[int, int] | None,
     ) -> None:
         """Request the credits of this directory and owner, if that is likely to cover what is missing."""
-        accounts, session = self._accounts, self._core.session
-        if not session.room.gives_credits or accounts.find(needed, size_bytes, files) is not None:
+        accounts = self._accounts
+        if accounts.find(needed, size_bytes, files) is not None:
             return
         self._forget_committed()
         if accounts.is_worth_asking(needed, size_bytes, files):
@@ -268,10 +267,7 @@ class Credits:
         accounts, session = self._accounts, self._core.session
         self._forget_committed()
         asked, ended, directory = accounts.asking(), accounts.ended, self._older(directory)
-        try:
-            reply = (await session.read(m.GET_CREDITS, m.GetCredits(directory, owner))).body
-        except UnknownMethod:  # an older node has become the leader since the last renewal
-            return
+        reply = (await session.read(m.GET_CREDITS, m.GetCredits(directory, owner))).body
         given = {m.Account(_DIRECTORY, directory): reply.directory, EVERYWHERE: reply.everywhere}
         if owner is not None:
             given |= {m.Account(_USER, owner[0]): reply.user, m.Account(_GROUP, owner[1]): reply.group}

@@ -108,7 +108,7 @@ class DirectoryLeases:
         if (candidate := self._candidates.get(directory)) is not None and trio.current_time() < candidate.not_before:
             return False
         if await self._entries(directory) > RECALLED_ENTRIES_MAX:
-            return self._session.is_current
+            return True
         if directory in self._own and directory not in self._asking and directory not in self._cache.writes:
             self._give_back(directory)  # the lease was recalled
         self._keep_at_most(DIRECTORIES_WRITTEN_MAX - 1)
@@ -272,7 +272,7 @@ class DirectoryLeases:
     async def _ask(self, directory: InodeId) -> None:
         if self.owns(directory) or directory in self._cache.shared.leased or self._cache.is_stuck():
             return
-        if not self._session.is_current:
+        if not self._session.leased_until:  # before the first renewal no lease is of use
             return
         self._new.pop(directory, None)
         self._asking[directory] = trio.Event()

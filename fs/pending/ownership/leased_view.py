@@ -77,9 +77,8 @@ class LeasedView:
         return self.under_lease(ino) if len(self._queue.files) < NEW_FILES_MAX else None
 
     def under_lease(self, ino: InodeId) -> m.Inode | None:
-        """The inode as steps have left it, if it is cached and this mount has its write lease. All local changes
-        begin here, so a cluster of an old version gets none."""
-        is_leased = ino in self._cache.writes and self._session.is_current and self._metadata.left_s()
+        """The inode as steps have left it, if it is cached and this mount has its write lease."""
+        is_leased = ino in self._cache.writes and self._metadata.left_s()
         inode = self._cache.inode(ino) if is_leased else None
         return None if inode is None else self._queue.shown(inode)
 

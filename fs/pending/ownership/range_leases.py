@@ -33,7 +33,6 @@ class RangeLeases:
 
     def __init__(self, core: Core, *, is_enabled: bool) -> None:
         self._is_enabled = is_enabled
-        self._session = core.session
         self._cache = core.cache
         self._metadata = core.metadata
         self._files = core.files
@@ -88,7 +87,7 @@ class RangeLeases:
         asked = m.WantedRange(start, end, ahead_bytes, stride_bytes=stride_bytes, repeats=repeats)
 
         def wanted() -> m.WantedRange | None:
-            if not self._is_enabled or not self._session.is_current:
+            if not self._is_enabled:
                 return None
             is_first = ino not in self._held and ino not in self._owed
             return replace(asked, is_first=is_first, serial=next(self._serials))

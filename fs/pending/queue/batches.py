@@ -98,5 +98,5 @@ class Batches:
         self._handles.registered.add(ino)
         if self._cache.inode(ino) is None:
             self._cache.drop_write(ino)  # the leader has not leased the inode, so there is no write lease either
-        elif not file.is_contested and self._session.is_current:
+        elif not file.is_contested:
             self._session.locks.delegate(ino)

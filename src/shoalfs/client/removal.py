@@ -169,7 +169,7 @@ class _Removal:
         """
         session, parent = self._shared.session, directory.inode.ino
         with suppress(PosixError):
-            while files and session.takes_steps and session.room.takes_tree_steps and not session.room.is_store_full:
+            while files and session.takes_steps and not session.room.is_store_full:
                 removal = self._removals.of(parent, self._report.process)
                 steps = [_step(m.Unlink(self._who, parent, one.name, removal=removal), one.inode.ino) for one in files]
                 await self._shared.meter.use(changes=len(steps))

@@ -3,6 +3,7 @@
 import dataclasses
 
 import pytest
+from msgspec.structs import replace
 
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.mds.client import report_parts
@@ -19,12 +20,10 @@ from sim.seeds import seeds
 @pytest.fixture(autouse=True)
 def small_messages(monkeypatch):
     monkeypatch.setattr(report_parts, "PART_INODES_MAX", 2)
-    monkeypatch.setattr(report_parts, "WHOLE_OPENS_MAX", 2)
 
 
 def a_new_leader_learns_only_of_the_first_open_files(patch):
-    parts_of = report_parts.parts_of
-    patch.setattr("shoalfs.mds.client.session.parts_of", lambda report, **_: parts_of(report, takes_parts=False))
+    patch.setattr("shoalfs.mds.client.session.parts_of", lambda report: iter([replace(report, opens=report.opens[:2])]))
 
 
 def files_that_a_silent_mount_has_cached_count_as_closed(patch):

@@ -16,7 +16,6 @@ FILES = 7
 @pytest.fixture(autouse=True)
 def small_messages(monkeypatch):
     monkeypatch.setattr(report_parts, "PART_INODES_MAX", 2)
-    monkeypatch.setattr(report_parts, "WHOLE_OPENS_MAX", 3)
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
@@ -56,13 +55,8 @@ def test_removed_open_files_outlive_a_failover(is_interrupted):
 @pytest.mark.parametrize(("opens", "writes"), [(0, 0), (2, 2), (5, 1), (1, 6)])
 def test_parts_have_each_inode_once(opens, writes):
     report = m.Renew(1, tuple(range(opens)), tuple(range(writes)), ranges=((1, 2, 3),))
-    *_, last = parts = list(report_parts.parts_of(report, takes_parts=True))
+    *_, last = parts = list(report_parts.parts_of(report))
     assert [part.is_partial for part in parts] == [part is not last for part in parts]
     assert all(len(part.opens) <= 2 and len(part.writes) <= 2 for part in parts)
     for field in ("opens", "writes", "ranges"):
         assert tuple(one for part in parts for one in getattr(part, field)) == getattr(report, field)
-
-
-def test_older_leader_gets_one_message_with_all_writes():
-    inos = (9, 8, 7, 6)
-    assert list(report_parts.parts_of(m.Renew(1, inos, inos), takes_parts=False)) == [m.Renew(1, inos[:3], inos)]

@@ -40,6 +40,7 @@ from shoalfs.fs.chunks.store_queue import StoreQueue
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.outages import Outages
+from shoalfs.mds.messages.space import MAKE_ROOM, RoomOutlook
 
 KIB = 1024
 CHUNK = 64 * KIB
@@ -413,6 +414,8 @@ class Client:
         if method is m.REPORT_REPLICAS:
             self._service.bad += request.bad
             return Reply(Nothing(), memoryview(b""))
+        if method is MAKE_ROOM:
+            return Reply(RoomOutlook(0, is_freeing=False), memoryview(b""))
         assert method is m.GET_EXTENTS
         file = self._service.files.get(request.ino)
         if file is None:

@@ -165,7 +165,7 @@ async def test_served_directory_that_others_write_to_needs_the_sticky_bit(cluste
 
 
 async def test_swapping_the_gateways_directory_changes_nothing(server, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.vfs.whole_files.WholeFiles.can_put", False)  # as for a large object
+    monkeypatch.setattr("shoalfs.s3.operations.writes._WHOLE_BYTES_MAX", -1)  # as for a large object
     key = await server.keys.create(BEN)
     await server.files.write("/roots", b"")
     await server.files.chmod("/", 0o777)

@@ -86,7 +86,7 @@ class Writes:
             await self.put_directory(request, files, path, msgspec.structs.replace(described, content=content))
             return _stored(described)
         size_bytes, whole = request.body.size_bytes, None
-        if size_bytes is not None and size_bytes <= _WHOLE_BYTES_MAX and files.shared.vfs.whole_files.can_put:
+        if size_bytes is not None and size_bytes <= _WHOLE_BYTES_MAX:
             await nearest_directory(files, path)  # refuses before the client sends the body
             whole = await request.body.read_all(_WHOLE_BYTES_MAX)
             described = _with_digests(described, request.body)

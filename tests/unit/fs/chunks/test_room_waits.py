@@ -10,12 +10,11 @@ import trio
 from shoalfs.base.errors import PosixError
 from shoalfs.fs.chunks.room_waits import SETTLE_S, STARVED_S, URGENT_S, RoomWaits
 from shoalfs.mds.client.outages import Outages
-from shoalfs.mds.messages import Room
 from shoalfs.mds.messages.space import RoomOutlook
 
 
 class FullPool:
-    session, room = 1, Room(makes_room=True)
+    session = 1
 
     def __init__(self, *, is_freeing=False, room_bytes=0):
         self.room_bytes, self.attempts, self.urgent = room_bytes, 0, 0

@@ -44,7 +44,6 @@ async def test_the_chunks_of_a_stream_double_and_use_all_targets_equally(case, m
     monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
     world = World(targets=4, replicas=4, min_ack=3, data=2) if case == "erasure coded" else World()
     async with world.running() as mount:
-        world.clients[0].room = m.Room(grows_chunks=True)
         file = await new_file(world, mount, chunk_bytes=CHUNK)
         if case == "with its size set first":
             await file.setattr(m.SetAttr(m.ROOT_CREDENTIALS, file.ino, size_bytes=len(DATA)))
@@ -57,12 +56,12 @@ async def test_the_chunks_of_a_stream_double_and_use_all_targets_equally(case, m
 
 @pytest.mark.parametrize(
     "why",
-    ["old cluster", "slow", "memory", "small disks", "small share", "layout", "no name", "overwrite", "fsync", "2+1"],
+    ["slow", "memory", "small disks", "small share", "layout", "no name", "overwrite", "fsync", "2+1"],
 )
 async def test_chunks_stay_small(why, monkeypatch, autojump_clock):
     world = World(replicas=3, min_ack=3, data=2) if why == "2+1" else World()
     async with world.running(dirty_bytes=48 * CHUNK if why == "memory" else 256 * MIB) as mount:
-        world.clients[0].room = m.Room(sharers=10**6 * (why == "small share"), grows_chunks=why != "old cluster")
+        world.clients[0].room = m.Room(sharers=10**6 * (why == "small share"))
         if why == "small disks":
             monkeypatch.setattr(chunk_growth, "reserve_bytes", lambda _: 15 * CHUNK)
         if why == "layout":
@@ -84,7 +83,6 @@ async def test_chunks_stay_small(why, monkeypatch, autojump_clock):
 async def test_a_stream_goes_on_after_a_commit_with_large_chunks_at_whole_blocks(cut, following, autojump_clock):
     world = World()
     async with world.running() as mount:
-        world.clients[0].room = m.Room(grows_chunks=True)
         file = await new_file(world, mount, chunk_bytes=CHUNK)
         await write(file, 0, int((128 + cut) * CHUNK))
         await write(file, file.size_bytes)
@@ -99,7 +97,7 @@ async def test_write_back_keeps_streams_within_a_reservation_below_the_budget(mo
     async with world.running() as mount:
         mount.budget.charge(MIB)
         mount.budget.charge(-MIB)  # its rate allows the whole file
-        world.clients[0].room = m.Room(sharers=1, grows_chunks=True)
+        world.clients[0].room = m.Room(sharers=1)
         file = await new_file(world, mount, chunk_bytes=CHUNK)
         for at in range(0, len(DATA), CHUNK):
             await file.wait_room()
@@ -115,7 +113,6 @@ async def test_write_back_keeps_streams_within_a_reservation_below_the_budget(mo
 async def test_many_streams_share_the_memory_without_cutting_their_chunks(autojump_clock):
     world = World()
     async with world.running(dirty_bytes=256 * CHUNK) as mount:
-        world.clients[0].room = m.Room(grows_chunks=True)
         files = [await new_file(world, mount, chunk_bytes=CHUNK) for _ in range(17)]
         async with trio.open_nursery() as nursery:
             for file in files:

@@ -71,7 +71,7 @@ async def test_streamed_chunks_that_a_power_cut_took_are_stored_again() -> None:
     assert world.service.read_back(file.ino) == data
 
 
-async def test_bytes_before_a_full_pool_are_synced_before_their_commit() -> None:
+async def test_bytes_before_a_full_pool_are_synced_before_their_commit(autojump_clock) -> None:
     world, data = checking_commits(), noise(2 * CHUNK)
     async with world.running() as mount:
         file = await streamed(world, mount, data)

@@ -463,13 +463,6 @@ async def test_files_that_are_removed_before_their_commit_do_not_pass_a_full_quo
             await hoard()
 
 
-async def test_mount_asks_an_older_leader_for_no_credits_and_leaves_moves_to_it(cluster, monkeypatch):
-    monkeypatch.setattr(quota_leases, "_takes_large_credits", lambda _: False)
-    await cluster.quotas.set(OF_ALICE, AMPLE)
-    sent, _ = await cost(cluster, moved, 100, b"")
-    assert (sent["mds.get_credits"], sent[m.Op.RENAME]) == (0, COUNT)
-
-
 async def test_credits_of_a_restricted_client_show_nothing_of_other_accounts(cluster):
     async with cluster.client() as one:
         a, _ = await two_directories(one)

@@ -172,22 +172,6 @@ async def test_it_gets_its_name_by_link_and_unlink_without_a_request(cluster, mo
     assert msgspec.structs.replace(here, version=there.version) == there
 
 
-@pytest.mark.parametrize("why", ["a third name", "an older number"])
-async def test_other_links_go_to_the_leader(mount, why):
-    one, top = mount
-    ino = taken(one, top, b"f")
-    if why == "a third name":
-        await one.vfs.link(ROOT, ino, top, b"second")
-    elif why == "an older number":
-        one.session.take_inode_numbers(1 << 20)
-        await one.commits.prepare()
-    await sync(one)
-    one.session.room = msgspec.structs.replace(one.session.room, takes_tree_steps=False)
-    sent = counted(one)
-    await one.vfs.link(ROOT, ino, top, b"g")
-    assert changes(sent) == [m.Op.LINK]
-
-
 async def test_a_link_is_applied_before_the_leader_forgets_the_range_of_its_file(mount):
     one, top = mount
     ino = taken(one, top, b"f")

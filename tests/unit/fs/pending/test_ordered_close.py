@@ -14,7 +14,6 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import CREATE_SIZES, FIRST_VERSION
 from shoalfs.fs.pending.closing import closed_files
 from shoalfs.fs.pending.ownership import directory_leases
 from shoalfs.fs.pending.queue import queue_sender
@@ -23,7 +22,6 @@ from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases import bulk_recalls
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.mds.model import store_format
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.pending.test_write_leases import counted
 
@@ -150,13 +148,11 @@ async def test_a_small_file_replaces_another_without_a_request(mounts):
         assert changes(sent) == [m.Op.STEPS]
 
 
-@pytest.mark.parametrize("why", ["its loss would leave the file empty", "the cluster is not upgraded"])
-async def test_a_close_waits_if(mounts, why):
+async def test_a_close_waits_if_its_loss_would_leave_the_file_empty(mounts):
     async with mounts() as (one, two):
-        await two.write_file(b"f", LARGE if "empty" in why else b"old")
+        await two.write_file(b"f", LARGE)
         number, _ = await one.open(b"f", OVERWRITE)
         await one.vfs.files.write(number, 0, b"new")
-        one.session.is_current = "empty" in why
         await one.close(number)
         assert not one.data_path.dirty_bytes
 
@@ -335,24 +331,7 @@ async def test_a_truncation_is_sent_only_if_old_chunks_would_be_left(mounts, off
 
 
 @pytest.mark.parametrize("data", [b"", b"small", LARGE], ids=len)
-@pytest.mark.parametrize("version", [FIRST_VERSION, CREATE_SIZES.version - 1])
-async def test_each_change_waits_in_a_cluster_of_an_old_version(mounts, monkeypatch, data, version):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", version)
-    async with mounts() as (one, two):
-        sent = counted(one)
-        for _ in range(5):
-            await one.write_file(b"new", data)
-            await one.vfs.rename(ROOT, ROOT_INODE, b"new", ROOT_INODE, b"f", 0)
-            await write(one, b"f", OVERWRITE, data + b"!")
-            assert one.queue.last == one.data_path.dirty_bytes == 0
-        assert changes(sent).count(m.Op.CREATE) == changes(sent).count(m.Op.RENAME) == 5
-        assert ROOT_INODE not in one.cache.writes
-        assert await two.read_file(b"f") == data + b"!"
-
-
-@pytest.mark.parametrize("data", [b"", b"small", LARGE], ids=len)
-async def test_a_new_file_that_ends_with_a_hole_is_created_whole(mounts, monkeypatch, data):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", CREATE_SIZES.version)
+async def test_a_new_file_that_ends_with_a_hole_is_created_whole(mounts, data):
     async with mounts() as (one, two):
         ino, number = await one.make(b"f")
         sent = counted(one)

@@ -453,12 +453,12 @@ async def test_a_large_credit_is_not_taken_if_accounts_change_before_its_reply(c
     async with cluster.client() as one:
         await leased(one)
         await cluster.quotas.set(OF_ALICE, m.Limits(size_bytes=MIB))
-        gives_credits, credit = quota_leases.QuotaLeases.gives_credits, quota_leases._Room.credit
+        of_file, credit = quota_leases.QuotaLeases.credit, quota_leases._Room.credit
 
         def overtaken(function):
             return lambda *arguments: one.data_path.reservation.accounts_changed() or function(*arguments)
 
-        monkeypatch.setattr(quota_leases.QuotaLeases, "gives_credits", overtaken(gives_credits))  # for the file
+        monkeypatch.setattr(quota_leases.QuotaLeases, "credit", overtaken(of_file))
         monkeypatch.setattr(quota_leases._Room, "credit", overtaken(credit))  # for its accounts
         await one.vfs.files.write(await committed_file(one, b"f"), 0, bytes(2 * MIB))
         assert not one.data_path.dirty_bytes

@@ -10,7 +10,6 @@ import trio.testing
 from shoalfs.base.errors import BadMessage, PosixError, SessionGone
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LOCK_PARK_MS, SESSION_TTL_MS
-from shoalfs.base.versions import MANY_LOCKS, NEWEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.locks.client import LockClient
@@ -29,7 +28,6 @@ class Group:
 
     def __init__(self):
         self.term = 0
-        self.version = NEWEST_VERSION
         self.sessions = []
         self.now_ms = 0
         self.inodes = {}
@@ -49,7 +47,6 @@ class Group:
             lambda: self.now_ms,
             SimpleNamespace(find=self.inodes.get, writer=lambda ino: None, uncached=lambda session, ino: None),
             lambda: self.hold_next is None,
-            lambda: self.version,
         )
 
     async def lead(self):
@@ -79,7 +76,6 @@ class Client:
         self.group = group
         self.session = session
         self.lost = []
-        self.version = NEWEST_VERSION
         self.locks = LockClient(self, lambda locks, reason: self.lost.extend(lock.ino for lock in locks))
 
     async def wait_leased(self):
@@ -376,11 +372,8 @@ def small_messages(monkeypatch):
     monkeypatch.setattr("shoalfs.mds.locks.service.LOCKS_PER_SESSION_MAX", 5)
 
 
-@pytest.mark.parametrize(("old", "count"), [("", 5), ("client", 2), ("cluster", 2)])
-async def test_session_gets_as_many_locks_as_it_can_reclaim(group, small_messages, autojump_clock, old, count):
-    one, two = group.client(), group.client()
-    if old:
-        (one if old == "client" else group).version = MANY_LOCKS.version - 1
+async def test_session_gets_as_many_locks_as_it_can_reclaim(group, small_messages, autojump_clock):
+    one, two, count = group.client(), group.client(), 5
     for ino in range(count):
         assert await one.locks.set(ex(ino=ino)) is None
     for take in (one.locks.set, one.locks.wait):

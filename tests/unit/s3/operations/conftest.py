@@ -14,5 +14,6 @@ async def s3(cluster):
 @pytest.fixture(params=[True, False], ids=["whole", "draft"])
 def is_whole(request, monkeypatch):
     """Small objects are stored with one command, or as large ones are."""
-    monkeypatch.setattr("shoalfs.fs.vfs.whole_files.WholeFiles.can_put", request.param)
+    if not request.param:
+        monkeypatch.setattr("shoalfs.s3.operations.writes._WHOLE_BYTES_MAX", -1)
     return request.param

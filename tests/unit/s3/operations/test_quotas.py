@@ -158,7 +158,7 @@ async def test_spare_name_in_a_granted_bucket_is_hidden_and_swept(cluster, user,
     async def killed(*_):
         raise RuntimeError("the gateway ends here")
 
-    monkeypatch.setattr("shoalfs.fs.vfs.whole_files.WholeFiles.can_put", False)  # as for a large object
+    monkeypatch.setattr("shoalfs.s3.operations.writes._WHOLE_BYTES_MAX", -1)  # as for a large object
     with monkeypatch.context() as patched, pytest.raises(RuntimeError):
         patched.setattr(AsyncClient, "rename", killed)
         await user("PUT", "bbb/f", b"second")

@@ -62,6 +62,5 @@ def test_refused_file_leaves_the_old_one(fields, expected):
 def test_operation_is_unknown_before_the_upgrade(monkeypatch):
     monkeypatch.setattr(store_format, "NEWEST_VERSION", 7)
     md = Metadata()
-    assert not md.read(lambda txn, _: reads.takes_whole_files(txn), None)
     with pytest.raises(BadMessage, match="no such operation"):
         put(md)
