@@ -21,7 +21,7 @@ from weakref import WeakSet
 
 import trio
 
-from shoalfs.base.errors import ChunkMissing, NotAllowed, ProtocolViolation, UnknownMethod
+from shoalfs.base.errors import ChunkMissing, NotAllowed, ProtocolViolation
 from shoalfs.base.ids import ChunkId, TargetId
 from shoalfs.base.limits import DIRECT_BYTES_MIN
 from shoalfs.base.method import A, Method, Q
@@ -95,7 +95,7 @@ class LocalReads:
                     await self._open(target, segment)
                     offsets = at.position_bytes, at.hashes_offset_bytes, at.data_offset_bytes
                     self._reader.set_location(target.id, chunk, segment.key, *offsets)
-        except (UnknownMethod, NotAllowed, OSError) as error:
+        except (NotAllowed, OSError) as error:
             _log.debug("target %d is read through its chunkserver: %s", target.id, error)
             return False
         return True

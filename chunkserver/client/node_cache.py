@@ -21,7 +21,7 @@ import trio
 from msgspec.structs import replace
 
 from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count, damaged_block, hashes_fit
-from shoalfs.base.errors import ChunkMissing, DeadlineExceeded, ShoalError, TargetFull, UnknownMethod, UserError
+from shoalfs.base.errors import ChunkMissing, DeadlineExceeded, ShoalError, TargetFull, UserError
 from shoalfs.base.fragments import cut
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import BLOCK_BYTES, MIB
@@ -179,8 +179,6 @@ class NodeCache:
             request = WantRoom(self._writer, written, held_bytes, wanted_bytes)
             try:
                 return (await self._network.call(self.address, CACHE_ROOM, request, timeout_ms=_ANSWER_MS)).body
-            except UnknownMethod:
-                return Room(fetches_itself=True)  # a server of 0.8.0
             except (ShoalError, UserError) as error:
                 self._failed(error)
         self._writer = secrets.randbits(63)  # the server counts the former one's room as used

@@ -1,8 +1,8 @@
 """NodeCacheMisses: settles with the server of the node's cache what the read engine does at a miss.
 
 The engine writes the cache's files itself (fs/engine/node_cache.c). It gets room for them from here, some at a time,
-and its files are reported with the next request. A server that fetches for a group of caches, or one of 0.8.0, grants
-none: each miss is passed to it, and its answer to the engine.
+and its files are reported with the next request. A server that fetches for a group of caches grants none:
+each miss is passed to it, and its answer to the engine.
 """
 
 import math

@@ -50,7 +50,7 @@ static const unsigned char *hashes_from(const struct range *at, size_t offset, c
     return fit ? hashes + checksum_hashes_bytes(offset) : NULL;
 }
 
-/* A ChunkRead. An older server sends the hashes in any case, and for an exact range perhaps the blocks around it. */
+/* A ChunkRead. The server may send hashes that are known, and for an exact range the blocks around it. */
 static int parse_one(struct reply *reply, struct unpacker *from, size_t payload_bytes)
 {
     struct batch *batch = reply->batch;

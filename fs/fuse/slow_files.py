@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod
+from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.loss_list import Place
 from shoalfs.fs.base.profile import Contended
@@ -47,8 +47,6 @@ async def ask_about(
                     may_name = ino in unnamed and (is_owner or inode.is_dir or inode.nlink == 1)
                     if may_name and (path := await find_path(ask, ino, top)) is not None:
                         paths[ino] = path
-    except UnknownMethod:
-        log.debug("the leader's release does not count contention")
     except ShoalError as error:
         log.warning("the profile lacks paths and contended files: %s", error)
     return found, paths

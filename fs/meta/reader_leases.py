@@ -16,7 +16,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from shoalfs.base.errors import NotAllowed, ShoalError, UnknownMethod
+from shoalfs.base.errors import NotAllowed, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
@@ -107,7 +107,7 @@ class ReaderLeases:
                 session.readers.use(reply.readers, session.session)
                 lease.index, lease.busy = reply.index, frozenset(reply.busy)
                 refused.difference_update(reply.granted)
-        except (NotAllowed, UnknownMethod):
+        except NotAllowed:
             self._refused_until = trio.current_time() + _REFUSED_S
         except ShoalError as error:
             log.debug("no directory leases, so the leader answers: %s", error)

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from shoalfs.base.errors import PosixError, UnknownMethod
+from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId, PgId, chunk_pg
 from shoalfs.base.method import AnyMethod
 from shoalfs.base.snapshot_numbers import is_shown
@@ -119,10 +119,7 @@ class DerivedAttributes:
 
     async def _log_page(self, method: AnyMethod, request: ReadChangeLog | ReadArrivals) -> bytes:
         await self._pending.commit_closed()
-        try:
-            return msgspec.msgpack.encode((await self._metadata.read(method, request)).body)
-        except UnknownMethod as error:
-            raise PosixError(errno.EOPNOTSUPP, f"the leader lacks {method.name}: upgrade the cluster") from error
+        return msgspec.msgpack.encode((await self._metadata.read(method, request)).body)
 
     async def _warm(self, who: m.Credentials, ino: InodeId, start: int) -> Warmed:
         reader, inode = self._file_table.reader, await self._committed(ino)

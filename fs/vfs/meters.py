@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.errors import ShoalError, UnknownMethod
+from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import NO_SESSION
 from shoalfs.base.job_names import OTHERS, all_of_user, client_of
 from shoalfs.mds.client.session import MdsClient
@@ -26,7 +26,6 @@ CHANGES: Final = 1
 
 _LOOK_S: Final = 0.5
 _NAP_S: Final = 0.1  # after this time a waiting call sees a new rate
-_OLD_LEADER_S: Final = 60.0
 _PREPAID_FILES_MAX: Final = 65_536
 _LAST_REPORT_S: Final = 0.25
 
@@ -196,7 +195,7 @@ class Meters:
             shares = (await self._session.read(REPORT_LOAD, report)).body
         except ShoalError as error:
             log.debug("the leader did not get a report of the load: %s", error)
-            self._due_s = now_s + (_OLD_LEADER_S if isinstance(error, UnknownMethod) else 0)
+            self._due_s = now_s
             return
         self._due_s = now_s + shares.pause_s - _LOOK_S / 2
         rates = {

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.base.errors import NotAllowed, PosixError, UnknownMethod, from_wire
+from shoalfs.base.errors import NotAllowed, PosixError, from_wire
 from shoalfs.base.ids import NO_SESSION, InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.pending.changes import PendingChanges
@@ -74,7 +74,7 @@ class TrashRequests:
             await self._pending.commit_closed()  # a removal reaches the trash when it is committed
             try:
                 kept.answer = msgspec.msgpack.encode(await self._carry_out(who, kept))
-            except (UnknownMethod, NotAllowed) as error:
+            except NotAllowed as error:  # a purge needs cluster version 16
                 raise PosixError(errno.EOPNOTSUPP, "the cluster's version is too old for this") from error
         return kept.answer
 

@@ -278,7 +278,6 @@ class Vfs:
             if (inode := self._metadata.known(path[-1])) is None or inode.parent in path:
                 break
             path.append(inode.parent)
-        # A leader of 0.6.0 applies the quotas of ``ino`` in any case, and ignores ``above``.
         request = m.StatFs(InodeId(0), tuple(path), only_pool) if only_pool else m.StatFs(ino, tuple(path[1:]))
         while (found := (await self._metadata.read(m.STATFS, request)).body).is_early:  # noqa: ASYNC110 - it polls
             await trio.sleep(HEARTBEAT_MS / 4000)

@@ -80,7 +80,7 @@ async def enforce(leader: LeaderFinder, is_enforced: bool, urgency: Urgency = Ur
 
 
 async def allow_cleartext(leader: LeaderFinder, networks: tuple[str, ...]) -> GrantsChanged:
-    """Replace the networks of :class:`GrantPolicy`. A leader of 0.8.0 ignores this."""
+    """Replace the networks of :class:`GrantPolicy`."""
     return await _change(leader, ChangeGrants(cleartext_networks=networks))
 
 

@@ -57,8 +57,7 @@ class QuotaClient:
                 return
 
     async def owners(self, kind: m.AccountKind) -> AsyncIterator[m.AccountStatus]:
-        """The users, or the groups, that own something or have a quota of their own, by id. Raises UnknownMethod if
-        the leader is too old."""
+        """The users, or the groups, that own something or have a quota of their own, by id."""
         first_id = 0
         while True:
             page = (await self._leader.call(m.LIST_OWNERS, m.ListOwners(kind, first_id))).body

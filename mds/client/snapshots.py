@@ -1,17 +1,12 @@
 """Takes, lists and removes snapshots of directories, and sets their schedules, as an operator."""
 
-import errno
 import secrets
 
-from shoalfs.base.errors import NotAllowed, PosixError, UnknownMethod, from_wire
+from shoalfs.base.errors import from_wire
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message, Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
-
-
-def _too_old() -> PosixError:
-    return PosixError(errno.EOPNOTSUPP, "the cluster has no snapshots yet: see `shoal cluster upgrade status`")
 
 
 class SnapshotClient:
@@ -26,20 +21,14 @@ class SnapshotClient:
     async def take(self, path: bytes, name: str, *, is_for_backup: bool = False) -> m.TakenSnapshot:
         """Take a snapshot of a directory, and return when it is durable. Raises EEXIST if the name is in use."""
         request = m.CreateSnapshot(name, await self.directory(path), path, secrets.token_bytes(16), is_for_backup)
-        try:
-            return (await self._leader.call(m.TAKE_SNAPSHOT, request, m.TAKE_MS + 5_000)).body
-        except UnknownMethod:
-            raise _too_old() from None
+        return (await self._leader.call(m.TAKE_SNAPSHOT, request, m.TAKE_MS + 5_000)).body
 
     async def all(self) -> m.SnapshotListing:
         """List all snapshots, also those that backups are reading."""
         found: list[m.Snapshot] = []
         while True:
             request = m.ListSnapshots(found[-1].generation if found else 0)
-            try:
-                page = (await self._leader.call(m.LIST_SNAPSHOTS, request)).body
-            except UnknownMethod:
-                raise _too_old() from None
+            page = (await self._leader.call(m.LIST_SNAPSHOTS, request)).body
             found += page.snapshots
             if page.eof:
                 return m.SnapshotListing(tuple(found), True, page.held_bytes)
@@ -49,10 +38,7 @@ class SnapshotClient:
         await self._mutate(m.Op.REMOVE_SNAPSHOT, m.RemoveSnapshot(snapshot.generation))
 
     async def schedules(self) -> tuple[m.ScheduleStatus, ...]:
-        try:
-            return (await self._leader.call(m.LIST_SCHEDULES, Nothing())).body.schedules
-        except UnknownMethod:
-            raise _too_old() from None
+        return (await self._leader.call(m.LIST_SCHEDULES, Nothing())).body.schedules
 
     async def set_schedule(self, schedule: m.Schedule) -> None:
         await self._mutate(m.Op.SET_SCHEDULE, schedule)
@@ -63,5 +49,4 @@ class SnapshotClient:
     async def _mutate(self, op: m.Op, request: Message) -> None:
         (outcome,) = (await self._leader.call(m.MUTATE, m.without_session(op, request))).body.outcomes
         if outcome.code:
-            error = from_wire(outcome.code, outcome.text)
-            raise _too_old() if isinstance(error, NotAllowed) else error
+            raise from_wire(outcome.code, outcome.text)

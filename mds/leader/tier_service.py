@@ -97,12 +97,12 @@ class TierService:
         return m.InodeList(tuple(written))
 
     async def _written_by(self, session: SessionId, link: Connection | None, inos: set[InodeId]) -> set[InodeId]:
-        """All of ``inos`` if the session does not answer. Of an older client, those that it is known to have open."""
+        """All of ``inos`` if the session does not answer."""
         if link is None:
             return inos
         try:
             reply = await link.call(m.LIST_WRITTEN, m.InodeList(tuple(inos)), timeout_ms=_ASK_MS)
-        except UnknownMethod:
+        except UnknownMethod:  # a command's session, which offers only recalls
             return {ino for ino in inos if self._state.sessions.may_have_open(session, ino)}
         except ShoalError as error:
             log.info("session %d did not report which files it is writing: %s", session, error)

@@ -24,4 +24,4 @@ class Dumped(Message, frozen=True):
 
 GET_DUMPED: Final = Method(524, "mds.get_dumped", Nothing, Dumped, roles=frozenset({MDS}))
 GET_BACKUP: Final = Method(396, "mds.get_backup", Nothing, BackupStatus, roles=OPERATORS)
-"""Every node answers for itself. One of an older release answers UnknownMethod."""
+"""Every node answers for itself."""

@@ -145,7 +145,6 @@ class GroupStatus(Message, frozen=True):
 
 _OPERATORS: Final = frozenset({ADMIN})
 JOIN: Final = Method(310, "group.join", Join, Joined, roles=frozenset({MDS}))
-# A method of its own, because an older leader would ignore a field, and make the node a voter.
 JOIN_READER: Final = Method(315, "group.join_reader", Join, Joined, roles=frozenset({MDS}))
 LEAVE: Final = Method(311, "group.leave", Leave, Nothing, roles=_OPERATORS)
 MOVE_MEMBER: Final = Method(316, "group.move", MoveMember, Nothing, roles=_OPERATORS)

@@ -88,7 +88,7 @@ class FoundMany(Message, frozen=True):
     """The reply to LookupMany. It may be shorter than the request, to limit its size: then request the rest again."""
 
     items: tuple[Found, ...]
-    is_settled: bool = True  # clients up to 0.4.0 use no reply without it
+    is_settled: bool = True  # unused; it keeps its place
 
 
 class FetchFiles(Message, frozen=True):
@@ -97,7 +97,6 @@ class FetchFiles(Message, frozen=True):
     session: SessionId
     inos: tuple[InodeId, ...]
     is_compact: bool = False  # of the leases: mds/leases/compact_leases.py
-    # Mounts of 0.5.0 send a further field.
 
 
 class Fetched(Message, frozen=True):
@@ -119,7 +118,6 @@ class FetchedMany(Message, frozen=True):
     """The reply to FetchFiles. It may be shorter than the request, to limit its size."""
 
     items: tuple[Fetched, ...]
-    # Mounts of 0.5.0 would read a further field.
 
 
 class GetAttr(Message, frozen=True):
@@ -172,8 +170,8 @@ class ReadDir(Message, frozen=True):
     session: SessionId = SessionId(0)  # set: the reply grants leases on the names and their inodes
     names_only: bool = False  # the reply may have a payload instead of entries, and then leases no inode
     with_kinds: bool = False
-    is_uncached: bool = False  # grant no leases, but name the inodes that would get none. Older leaders ignore it
-    end_cookie: int = 0  # set: only entries before it. Older leaders ignore it
+    is_uncached: bool = False  # grant no leases, but name the inodes that would get none
+    end_cookie: int = 0  # set: only entries before it
     is_as_stored: bool = False  # as in GetAttr
 
     def after(self, page: "Listing") -> "ReadDir":
@@ -205,7 +203,6 @@ class Listing(Message, frozen=True):
     # For the requests of the next pages. It leaves out the names that are made from now on, so a listing ends even if
     # its reader renames or creates entries. 0: there is no such bound.
     end_cookie: int = 0
-    # Mounts of 0.5.0 would read three further fields.
 
 
 LISTED_TOGETHER_MAX: Final = 64

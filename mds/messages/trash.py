@@ -39,7 +39,7 @@ class TrashKind(enum.IntEnum):
 
 class ListTrash(Message, frozen=True):
     """The oldest entries first, after (``after_ns``, ``after_ino``). Only those that were removed before ``until_ns``,
-    at the path ``below`` or under it, and whose owner is ``uid``; a leader of 0.8.0 ignores these three.
+    at the path ``below`` or under it, and whose owner is ``uid``.
     ``is_resumable``: the caller goes on at ``reached``, so a page may end before it has an entry. ``search``: any
     number that is the same for all pages of one search by a user, and for no other. ``has_kinds``: the caller knows
     TrashKind; otherwise it gets only entries of the first kind."""
@@ -70,7 +70,7 @@ class Trashed(Message, frozen=True):
 
     ``path`` is where it was, as far as its parent directories are known; they may be in the trash themselves.
     ``parent_trashed``: its parent is in the trash. ``removed_above`` lists all directories above it that are, from the
-    top; a leader of 0.8.0 does not send it. ``remover`` is the user who removed it, and ``removal`` the process, if
+    top. ``remover`` is the user who removed it, and ``removal`` the process, if
     these were recorded. Unless ``kind`` is INODE, ``inode`` is as it was when the entry was made.
     """
 
@@ -89,13 +89,13 @@ class Trashed(Message, frozen=True):
 class TrashListing(Message, frozen=True):
     """One page of the trash.
 
-    ``reached``: the time and the inode after which the next page begins; None from a leader of 0.8.0. ``withheld``: how
+    ``reached``: the time and the inode after which the next page begins. ``withheld``: how
     many entries the user has removed, and may not restore. ``dropped_ns``: as in TrashReach.
     """
 
     items: tuple[Trashed, ...]
     eof: bool
-    reached: tuple[int, int] | None = None
+    reached: tuple[int, int]
     withheld: int = 0
     dropped_ns: int = 0
 

@@ -100,7 +100,7 @@ def list_own_trash(txn: ReadTxn, request: ListOwnTrash, names: DirectoryNames, s
     start = _start(request.query)
     page = view.page(request.query, searches.take(request, start), _OWN_REPLY_BYTES_MAX)
     named = view.last_counted or start
-    if not page.eof and page.reached is not None:
+    if not page.eof:
         searches.keep(request, named, page.reached)
     return replace(page, reached=named)
 

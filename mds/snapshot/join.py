@@ -25,7 +25,7 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.errors import Overloaded, UnknownMethod, UserError
+from shoalfs.base.errors import Overloaded, UserError
 from shoalfs.base.ids import NodeId
 from shoalfs.base.limits import REQUEST_TIMEOUT_MS_DEFAULT, SNAPSHOT_LEASE_MS, SNAPSHOT_RETRY_MS
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -67,10 +67,7 @@ async def join(
     log_id = await trio.to_thread.run_sync(_log_id, directory)
     async with open_network(carriers, Hello(cluster_id=cluster_id, role=MDS, name="mds-new")) as network:
         leader = LeaderFinder(network, asked, REQUEST_TIMEOUT_MS_DEFAULT)
-        try:
-            joined = (await leader.call(JOIN_READER if is_reader else JOIN, Join(log_id, address, address))).body
-        except UnknownMethod as error:
-            raise UserError(f"mds: the leader at {leader.address} knows no readers: upgrade the cluster") from error
+        joined = (await leader.call(JOIN_READER if is_reader else JOIN, Join(log_id, address, address))).body
         giver = leader.address
     log.info("joining cluster %s as node %d", joined.cluster_id.hex(), joined.node)
     await trio.to_thread.run_sync(lambda: shutil.rmtree(directory / INSTALLING, ignore_errors=True))

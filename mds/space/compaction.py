@@ -322,7 +322,7 @@ class Compaction:
                 ) is not None:
                     return moved_bytes
                 self._unwilling.add(session)
-            except UnknownMethod:
+            except UnknownMethod:  # a command's session, which offers only recalls
                 self._unwilling.add(session)
             except ShoalError as error:
                 if error.errno not in (errno.EACCES, errno.EROFS):  # its grants do not cover the file

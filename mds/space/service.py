@@ -8,7 +8,7 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.errors import ShoalError, UnknownMethod
+from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ChunkId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Clock
@@ -195,32 +195,32 @@ class SpaceService:
             reclaim.early.spare(reclaim.targets_with_room(txn))
             before_ns = self._clock.now_ns() - grace_ms * 1_000_000
             batch = reclaim.early.next_batch(txn, before_ns, _BATCH_CHUNKS)
-        needed = await self._needed(batch.chunks, spares_older=grace_ms > 0) if batch.chunks else set()
+        needed = await self._needed(batch.chunks, spares_silent=grace_ms > 0) if batch.chunks else set()
         with self._store.read() as txn:
             if needed is not None and self._term() == term and reclaim.may_delete(txn):
                 reclaim.early.order(txn, self._state.map_index(txn), batch, needed)
         await trio.sleep(self._state.sessions.count * _REST_S_PER_SESSION if batch.chunks else _STEP_REST_S)
         return needed is not None and not batch.is_last
 
-    async def _needed(self, chunks: Sequence[ChunkId], *, spares_older: bool) -> set[ChunkId] | None:
-        """Return the chunks that clients still need. None: a session has not answered. Silent ones and clients of an
-        older release cannot answer, and count only with ``spares_older``.
+    async def _needed(self, chunks: Sequence[ChunkId], *, spares_silent: bool) -> set[ChunkId] | None:
+        """Return the chunks that clients still need. None: a session has not answered. Silent ones cannot answer, and
+        count only with ``spares_silent``.
 
         Otherwise a client that has died is waited for until it is silent. Sessions that begin meanwhile have never seen
         these chunks, so clients that die one after the other do not prolong that.
         """
         sessions = self._state.sessions
         concerned = sessions.mappers()
-        if spares_older:
-            return None if concerned & sessions.silent else await self._ask(concerned, chunks, spares_older=True)
+        if spares_silent:
+            return None if concerned & sessions.silent else await self._ask(concerned, chunks, spares_silent=True)
         with trio.move_on_after(2 * sessions.ttl_ms / 1000):
-            while (needed := await self._ask(concerned, chunks, spares_older=False)) is None:  # noqa: ASYNC110 - no event
+            while (needed := await self._ask(concerned, chunks, spares_silent=False)) is None:  # noqa: ASYNC110 - no event
                 await trio.sleep(_PRESSED_REST_S + sessions.count * _REST_S_PER_SESSION)
             return needed
         return None
 
     async def _ask(
-        self, asked: set[SessionId], chunks: Sequence[ChunkId], *, spares_older: bool
+        self, asked: set[SessionId], chunks: Sequence[ChunkId], *, spares_silent: bool
     ) -> set[ChunkId] | None:
         sessions = self._state.sessions
         coherence, request, needed = self._state.coherence, m.ChunkList(tuple(chunks)), set[ChunkId]()
@@ -231,15 +231,11 @@ class SpaceService:
             if (link := coherence.recalls.link(session)) is None:
                 return
             with suppress(ShoalError):  # the batch is offered again
-                try:
-                    needed.update((await link.call(LIST_NEEDED, request, timeout_ms=_ASK_MS)).body.chunks)
-                except UnknownMethod:
-                    if spares_older:
-                        return
+                needed.update((await link.call(LIST_NEEDED, request, timeout_ms=_ASK_MS)).body.chunks)
                 unanswered.remove(session)
 
         async with trio.open_nursery() as nursery:
             for session in sorted(unanswered):
                 nursery.start_soon(ask, session)
-        awaited = unanswered if spares_older else unanswered.intersection(sessions.live())
+        awaited = unanswered if spares_silent else unanswered.intersection(sessions.live())
         return None if awaited else needed

@@ -128,13 +128,13 @@ class _Reader(Iterator[_Item]):
         rest: tuple[int, ...] = msgspec.structs.astuple(mark)[1:] if mark.top else ()
         return "-".join([self._cluster, f"{mark.after:016x}", *map(str, rest)])
 
-    def _page(self, directory: str, attribute: str, kind: type[_Page], release: str) -> _Page:
+    def _page(self, directory: str, attribute: str, kind: type[_Page]) -> _Page:
         try:
             page = msgspec.msgpack.decode(self._get(directory, attribute), type=kind)
         except OSError as error:
             if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
                 raise
-            text = f"no change log here: it needs a mount of shoalfs, of release {release} or later, and no snapshot"
+            text = "no change log here: it needs a mount of shoalfs, and no snapshot"
             raise OSError(errno.EOPNOTSUPP, text, self._directory) from error
         if page.phase is Phase.OFF:
             text = "the change log is off: ask an operator to run `shoal change-log on`"
@@ -153,7 +153,7 @@ class _Reader(Iterator[_Item]):
         self.is_missing = False
         while True:
             try:
-                return directory, below, self._page(directory or ".", attribute, ChangePage, "0.7.0")
+                return directory, below, self._page(directory or ".", attribute, ChangePage)
             except (FileNotFoundError, NotADirectoryError) as error:
                 self.is_missing |= bool(below) or error.errno == errno.ENOENT
                 directory, name = os.path.split(directory.rstrip("/"))
@@ -221,7 +221,7 @@ class Arrivals(_Reader[Arrival]):
     def _fetch(self) -> None:
         attribute = ".".join([ARRIVALS.decode(), *map(str, msgspec.structs.astuple(self._reached))])
         try:
-            page = self._page(self._directory, attribute, ArrivalPage, "0.8.0")
+            page = self._page(self._directory, attribute, ArrivalPage)
         except FileNotFoundError:
             if not self._follow:
                 raise

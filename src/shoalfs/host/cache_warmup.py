@@ -25,7 +25,7 @@ class CacheWarmup:
     def __init__(self) -> None:
         self.missing_bytes = 0  # that the cache did not take
         self.inline_bytes = 0  # that are in the metadata, and so are never cached
-        self.unchecked_bytes = 0  # of mounts that cannot be asked: those of data sets, and of older releases
+        self.unchecked_bytes = 0  # of mounts that cannot be asked: those of data sets
         self.left_out = 0  # symlinks and mount points that lead to no file of a cluster
         self.first_left_out = ""
         self._listed: set[tuple[int, int]] = set()

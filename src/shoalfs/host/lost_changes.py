@@ -12,30 +12,28 @@ import msgspec
 
 from shoalfs.base.limits import LOSSES_BYTES_MAX
 from shoalfs.host import mountpoint
-from shoalfs.host.mount_attributes import ACKNOWLEDGE, LOSSES, LossPage
+from shoalfs.host.mount_attributes import ACKNOWLEDGE, LOSSES, LossPage, too_old
 
 _SEARCH_S: Final = 20.0
 _LOOK_S: Final = 0.2
 _PAGES_MAX: Final = LOSSES_BYTES_MAX // 10_000
 
 
-def first_page(point: str) -> LossPage | None:
-    """Return the first page of the caller's losses; None if the mount's release is before 0.9.0. Raises OSError."""
+def first_page(point: str) -> LossPage:
+    """Return the first page of the caller's losses. Raises OSError, and UserError if the mount is too old."""
     try:
         return _page(point, 0)
     except OSError as error:
-        if error.errno not in (errno.EOPNOTSUPP, errno.ENODATA):
-            raise
-    return None
+        if error.errno == errno.EOPNOTSUPP:
+            raise too_old(point) from error
+        raise
 
 
-def read(point: str) -> LossPage | None:
-    """All pages as one, after a short wait for paths that are being searched. Otherwise as :func:`first_page`."""
+def read(point: str) -> LossPage:
+    """All pages as one, after a short wait for paths that are being searched. Raises as :func:`first_page`."""
     give_up_s = time.monotonic() + _SEARCH_S
-    while (first := first_page(point)) is not None and first.is_searching and time.monotonic() < give_up_s:
+    while (first := first_page(point)).is_searching and time.monotonic() < give_up_s:
         time.sleep(_LOOK_S)
-    if first is None:
-        return None
     page, changes = first, list(first.changes)
     for _ in range(_PAGES_MAX):
         if not page.has_more:

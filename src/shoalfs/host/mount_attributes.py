@@ -121,6 +121,11 @@ def quota_of(account: Account) -> bytes:
     return b"%s.%s.%d" % (QUOTA, account.kind.name.lower().encode(), account.id)
 
 
+def too_old(path: str) -> UserError:
+    """The refusal of a mount that lacks an attribute which all have since 0.9.0."""
+    return UserError(f"{path}: its mount runs an older release: ask an operator to upgrade it")
+
+
 def read(path: str, name: bytes, kind: type[T], *, follow: bool = True) -> T:
     """Read and decode one of a mount's attributes.
 
@@ -130,7 +135,7 @@ def read(path: str, name: bytes, kind: type[T], *, follow: bool = True) -> T:
         return msgspec.json.decode(os.getxattr(path, name, follow_symlinks=follow), type=kind)
     except OSError as error:
         if error.errno == errno.EOPNOTSUPP:
-            raise UserError(f"{path}: its mount runs an older release: ask an operator to upgrade it") from error
+            raise too_old(path) from error
         raise
 
 

@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 import trio
 from msgspec import Struct
 
-from shoalfs.base.errors import NotAllowed, ShoalError, UnknownMethod, UserError, wire_code
+from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
 from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.host.connection import Operator
 from shoalfs.mds.messages import MUTATE, STATUS, GetStatus, MdsStatus, without_session
@@ -17,7 +17,6 @@ K = TypeVar("K")
 Q = TypeVar("Q", bound=Struct)
 A = TypeVar("A", bound=Struct)
 _ASK_MS: Final = 2_000
-_TOO_OLD: Final = "the cluster's version is too old for this: see `shoal cluster upgrade status`"
 
 
 async def ask_status(operator: Operator) -> MdsStatus:
@@ -46,19 +45,8 @@ async def mutate(operator: Operator, op: int, request: Message) -> None:
         raise UserError(outcome.text or f"refused with code {outcome.code}")
 
 
-async def ask_new(method: Method[Nothing, A], operator: Operator) -> A:
-    """The reply to a method that older leaders lack. Raises UserError then."""
-    try:
-        return (await operator.leader.call(method, Nothing())).body
-    except UnknownMethod as error:
-        raise UserError(_TOO_OLD) from error
-
-
-async def apply_new(op: int, request: Message, operator: Operator) -> None:
-    """As :func:`mutate`, for an operation that needs a feature of the cluster."""
-    (outcome,) = (await operator.leader.call(MUTATE, without_session(op, request))).body.outcomes
-    if outcome.code:
-        raise UserError(_TOO_OLD if outcome.code == wire_code(NotAllowed("")) else outcome.text)
+async def ask_leader(method: Method[Nothing, A], operator: Operator) -> A:
+    return (await operator.leader.call(method, Nothing())).body
 
 
 async def machines_of(operator: Operator, status: MdsStatus) -> dict[int, str]:

@@ -76,7 +76,7 @@ class SpaceWorld:
         )
         self._service._ask = self._ask
 
-    async def _ask(self, asked, chunks, *, spares_older):
+    async def _ask(self, asked, chunks, *, spares_silent):
         """No client has mapped a file."""
         if self.rules.paused.keys() & asked.intersection(self.state.sessions.live()):
             await self._pass(TICK_MS)

@@ -5,7 +5,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from shoalfs.base.limits import CONTENDED_CHANGES_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.native.interface import NothingNative
@@ -149,20 +148,6 @@ def test_changes_of_newer_names_recall_nothing():
         await writer.linux.rename(directory, b"draft", b"done")
         await writer.linux.unlink((directory, b"done"))
         assert job.coherence.recalls.sent == before
-
-    run_job(2, script, kind=OldKernels)
-
-
-def test_mount_of_an_older_release_drops_its_names_and_the_writer_gets_the_lease():
-    async def script(job):
-        inodes, (writer, reader) = await cached(job), job.ranks
-        handle = reader.mount.metadata.handle_invalidate
-        reader.mount.metadata.handle_invalidate = lambda request: handle(replace(request, keeps=(), may_keep=()))
-        await writer.put("d/new")
-        directory = await writer.find("d")
-        assert job.coherence.table.writer(directory) == writer.mount.session.session
-        await writer.linux.unlink((directory, b"old-0"))
-        assert await found(reader) == [None, *inodes[1:]]
 
     run_job(2, script, kind=OldKernels)
 

@@ -11,7 +11,6 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from shoalfs.base.errors import UserError
 from shoalfs.cli.bench import plan
 from shoalfs.cli.bench.crew import Crew, open_crew
 from shoalfs.cli.bench.meeting import Meeting, host_of
@@ -120,11 +119,9 @@ class _Member:
         return {server: size_bytes * len(paths) / len(sample) for server, size_bytes in stored.items()}
 
     def _attribute(self, path: str, name: bytes, kind: type[T]) -> T | None:
-        """Read one of the mount's attributes. Returns None on another filesystem, or a mount of an older release."""
+        """Read one of the mount's attributes. Returns None on another filesystem."""
         try:
             return attributes.read(os.path.join(self._meeting.data, path), name, kind) if self._is_shoal else None
-        except UserError:
-            return None
         except OSError as error:
             if error.errno != errno.ENODATA:
                 raise

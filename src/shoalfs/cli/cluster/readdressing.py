@@ -7,14 +7,13 @@ and the metadata group. A move notes the old address until all of these have the
 import itertools
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 import trio
 
-from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UnknownMethod, UserError
+from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
 from shoalfs.cli.cluster import addresses
 from shoalfs.cli.cluster.installation import Installation, check_ports
 from shoalfs.cli.cluster.joining import wait_serving
@@ -30,7 +29,6 @@ from shoalfs.transport.carriers.tcp import address_of, host_and_port, is_elsewhe
 _RECORD_S: Final = 60.0
 _ASK_MS: Final = 2_000
 _POLL_S: Final = 0.2
-_TOO_OLD: Final = "a metadata node has a release that cannot move machines: upgrade all of them first"
 
 
 def current(local: Installation) -> tuple[str, ...]:
@@ -110,8 +108,6 @@ def _move(local: Installation, old: str, new: str, more: Sequence[str]) -> None:
         if addresses.resolved(place.host) == addresses.resolved(old):
             text = _replaced(text, place, after := address_of(new, place.port).removeprefix("tcp:"))
             say(f"the metrics at {place} move to {after}: change that in Prometheus, too")
-    if "mds" in moves:
-        trio.run(_check_releases, local)
     certificate = _certificate(local, new, may_sign=files.moving.exists() or is_elsewhere(address_of(old, 1)))
     files.write_lines(files.moving, (old, new))
     local.services.stop(local.kinds())
@@ -141,8 +137,6 @@ def _certificate(local: Installation, host: str, *, may_sign: bool = False) -> b
     files = local.files
     try:
         return trio.run(enrolment.ask_readdress, files, host)
-    except UnknownMethod as error:
-        raise UserError(_TOO_OLD) from error
     except NotAllowed as error:
         raise UserError(str(error)) from error
     except PeerUnreachable as error:
@@ -151,16 +145,6 @@ def _certificate(local: Installation, host: str, *, may_sign: bool = False) -> b
     own = renewal.own_certificate(files)
     holder = replace(own.holder, address=host)
     return signing.issue(files.read(files.ca), files.read(files.authority_key), holder, int(time.time()), own.life_s)
-
-
-async def _check_releases(local: Installation) -> None:
-    reach = locate(None, local.config, None)
-    with single_error():
-        async with connect(reach) as operator:
-            for node in reach.mds:
-                with trio.move_on_after(_ASK_MS / 1000), suppress(PeerUnreachable, NotAllowed):  # it does not lead
-                    if not (await operator.network.hello(node)).takes_paths:
-                        raise UserError(_TOO_OLD)
 
 
 async def _record(local: Installation, request: MoveMember, nodes: Sequence[str]) -> None:

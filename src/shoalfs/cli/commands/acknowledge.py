@@ -6,10 +6,10 @@ from typing import Annotated, Any
 
 import typer
 
-from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.errors import ShoalError
 from shoalfs.cli import readable
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
-from shoalfs.host import lost_changes, mount_attributes, mountinfo
+from shoalfs.host import lost_changes, mountinfo
 from shoalfs.host.mount_attributes import LossPage, LostChange
 from shoalfs.host.typed_paths import read_mounted
 from shoalfs.process.progress import say
@@ -29,9 +29,7 @@ def acknowledge(
     and other users their own. The former also end the message of `shoal status` about lost locks.
     """
     point = _point_of(path)
-    if (seen := lost_changes.read(point)) is None:
-        _acknowledge_unlisted(point, may_lift=not only_lists and output is Format.TABLE)
-        return
+    seen = lost_changes.read(point)
     if output is Format.JSON:
         print_json(as_json(point, seen))
     else:
@@ -42,7 +40,7 @@ def acknowledge(
         return
     if not lost_changes.acknowledge(point, seen):
         raise ShoalError(f"acknowledge: {point}: more was lost meanwhile, so nothing is acknowledged: run it again")
-    left = (lost_changes.first_page(point) or seen).fenced
+    left = lost_changes.first_page(point).fenced
     if lifted := [name for name in seen.fenced if name not in left]:
         say(f"{', '.join(lifted)} may make changes again")
     if left:
@@ -95,13 +93,3 @@ def _print(point: str, seen: LossPage) -> None:
         say("some paths are not found yet, and stay on the list: run this again later")
     elif not seen.count:
         say(f"no lost changes are listed for you on {point}")
-
-
-def _acknowledge_unlisted(point: str, *, may_lift: bool) -> None:
-    """Acknowledge the losses of a mount of 0.8.0, which cannot list them."""
-    if not may_lift:
-        raise UserError(f"acknowledge: {point}: its mount runs an older release, which lists no losses: use no option")
-    lifted, left = mount_attributes.read(point, mount_attributes.ACKNOWLEDGE, tuple[list[str], list[str]])
-    if left and not lifted:
-        raise ShoalError(f"acknowledge: {point}: the losses of {', '.join(left)} are not yours: ask an operator")
-    say(f"{', '.join(lifted)} may make changes again" if lifted else f"no job or user is fenced on {point}")

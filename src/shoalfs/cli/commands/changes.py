@@ -18,7 +18,7 @@ from shoalfs.client import change_log
 from shoalfs.client.sync_client import Client, connect
 from shoalfs.host import typed_paths
 from shoalfs.host.connection import Operator, call
-from shoalfs.host.operator_calls import apply_new, ask_new
+from shoalfs.host.operator_calls import ask_leader, mutate
 from shoalfs.mds.messages import Op
 from shoalfs.mds.messages.change_log import GET_CHANGE_LOG, KEEP_BYTES_MIN, LogState, Phase, SetChangeLog
 from shoalfs.process.progress import say
@@ -163,13 +163,13 @@ def on(
         raise UserError(f"--size {size}: expected 1MiB to 1TiB")
 
     async def turn_on(operator: Operator) -> LogState:
-        found = await ask_new(GET_CHANGE_LOG, operator)
+        found = await ask_leader(GET_CHANGE_LOG, operator)
         request = SetChangeLog(keep_s or found.keep_s or _KEEP_S, keep_bytes or found.keep_bytes or _KEEP_BYTES)
-        await apply_new(Op.SET_CHANGE_LOG, request, operator)
+        await mutate(operator, Op.SET_CHANGE_LOG, request)
         if found.phase is not Phase.ON:
             say("indexing the names that exist; this goes on if the command is interrupted")
         while True:
-            if (found := await ask_new(GET_CHANGE_LOG, operator)).phase is not Phase.INDEXING:
+            if (found := await ask_leader(GET_CHANGE_LOG, operator)).phase is not Phase.INDEXING:
                 return found
             await trio.sleep(_POLL_S)
 
@@ -179,14 +179,14 @@ def on(
 @app.command()
 def off(cluster: ClusterOptions) -> None:
     """Turn the change log off, and drop it. All cursors become invalid."""
-    call(cluster.locate(), partial(apply_new, Op.SET_CHANGE_LOG, SetChangeLog()))
+    call(cluster.locate(), partial(mutate, op=Op.SET_CHANGE_LOG, request=SetChangeLog()))
     say(_described(LogState()))
 
 
 @app.command()
 def status(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """Show whether the change log is on, its size, and how far it reaches back."""
-    found = call(cluster.locate(), partial(ask_new, GET_CHANGE_LOG))
+    found = call(cluster.locate(), partial(ask_leader, GET_CHANGE_LOG))
     if output is Format.JSON:
         print_json(state_as_json(found))
     else:

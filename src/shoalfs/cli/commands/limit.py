@@ -13,7 +13,7 @@ from shoalfs.cli.options import ClusterOptions, parsed
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.readable import limit_name, size
 from shoalfs.host.connection import Operator, call
-from shoalfs.host.operator_calls import apply_new, ask_new, ask_status
+from shoalfs.host.operator_calls import ask_leader, ask_status, mutate
 from shoalfs.mds.messages import Op
 from shoalfs.mds.messages.jobs import BYTES_PER_S_MIN, LIST_JOBS, RATE_MAX, JobListing, Limit
 from shoalfs.process.progress import say
@@ -54,10 +54,12 @@ def set_(
         raise UserError(f"--bytes {rate}: expected 1MiB to 1PiB, or none")
 
     async def work(operator: Operator) -> None:
-        known = {one for job in (await ask_new(LIST_JOBS, operator)).jobs for one in (job.name, all_of_user(job.uid))}
+        known = {
+            one for job in (await ask_leader(LIST_JOBS, operator)).jobs for one in (job.name, all_of_user(job.uid))
+        }
         known |= {client_of(session.client) for session in (await ask_status(operator)).sessions}
-        await apply_new(Op.SET_LIMIT, request, operator)
-        limits = (await ask_new(LIST_JOBS, operator)).limits
+        await mutate(operator, Op.SET_LIMIT, request)
+        limits = (await ask_leader(LIST_JOBS, operator)).limits
         say(described(next((one for one in limits if one.name == request.name), Limit(request.name))))
         for option, text, number in (
             ("--bytes", rate, request.bytes_per_s),
@@ -77,9 +79,9 @@ def remove(cluster: ClusterOptions, name: NameArgument) -> None:
     request = Limit(_checked(name), 0, 0)
 
     async def work(operator: Operator) -> None:
-        if all(one.name != request.name for one in (await ask_new(LIST_JOBS, operator)).limits):
+        if all(one.name != request.name for one in (await ask_leader(LIST_JOBS, operator)).limits):
             raise UserError(f"limit remove {name}: there is no such limit: see `shoal limit list`")
-        await apply_new(Op.SET_LIMIT, request, operator)
+        await mutate(operator, Op.SET_LIMIT, request)
 
     call(cluster.locate(), work)
     say(described(request))
@@ -88,7 +90,7 @@ def remove(cluster: ClusterOptions, name: NameArgument) -> None:
 @app.command("list")
 def list_(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """List the limits, and whether each makes calls wait now."""
-    print_rows(output, as_rows(call(cluster.locate(), partial(ask_new, LIST_JOBS))), TITLES)
+    print_rows(output, as_rows(call(cluster.locate(), partial(ask_leader, LIST_JOBS))), TITLES)
 
 
 def as_rows(found: JobListing) -> list[dict[str, object]]:

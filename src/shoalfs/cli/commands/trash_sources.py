@@ -25,7 +25,7 @@ _ADVICE: Final = {
     errno.EROFS: "the trash is only open where you may write: use a mount and a grant that are not read-only",
     errno.EACCES: "name a directory that you may enter, and that this machine is granted",
     errno.EPERM: "root needs CAP_DAC_OVERRIDE and CAP_FOWNER: run this as the files' owner, or ask an operator",
-    errno.EOPNOTSUPP: "the mount or the cluster runs a release before 0.9.0: ask an operator to restore it",
+    errno.EOPNOTSUPP: "its mount runs an older release: ask an operator to upgrade it",
 }
 _CANNOT_PURGE: Final = "this mount or the cluster is not upgraded to 0.10.0 yet: ask an operator to purge it"
 
@@ -59,11 +59,10 @@ def is_within(path: bytes, top: bytes) -> bool:
 
 
 def _matching(page: m.TrashListing, path: bytes, query: m.ListTrash) -> m.TrashListing:
-    """A leader of 0.8.0 filters nothing, and none filters by user for a restricted client."""
+    """The leader does not filter by user for a restricted client."""
 
     def matches(item: m.Trashed) -> bool:
-        is_in_time = query.until_ns is None or item.deleted_ns < query.until_ns
-        return is_in_time and query.uid in (None, item.inode.uid) and is_within(item.path, path)
+        return query.uid in (None, item.inode.uid) and is_within(item.path, path)
 
     return replace(page, items=tuple(filter(matches, page.items)))
 
@@ -74,7 +73,7 @@ async def _search(ask: Callable[[m.ListTrash], Awaitable[m.TrashListing]], query
         on_page(page := await ask(query))
         if page.eof:
             return
-        after_ns, after_ino = page.reached or (page.items[-1].deleted_ns, page.items[-1].inode.ino)
+        after_ns, after_ino = page.reached
         query = replace(query, after_ns=after_ns, after_ino=after_ino)
 
 
@@ -88,17 +87,10 @@ class OperatorsTrash:
         self._leader = operator.leader
 
     async def search(self, path: bytes, query: m.ListTrash, on_page: OnPage) -> None:
-        unlinked: list[m.Trashed] = []  # from a leader of 0.8.0, whose entries lack their removed directories
-
         def take(page: m.TrashListing) -> None:
-            if page.reached is None:
-                unlinked.extend(page.items)
-            else:
-                on_page(_matching(page, path, query))
+            on_page(_matching(page, path, query))
 
         await _search(self._ask, replace(query, below=path.rstrip(b"/")), take)
-        if unlinked:
-            on_page(_matching(m.TrashListing(_with_directories(unlinked), eof=True), path, query))
 
     async def _ask(self, query: m.ListTrash) -> m.TrashListing:
         return (await self._leader.call(m.LIST_TRASH, query)).body
@@ -120,19 +112,6 @@ class OperatorsTrash:
         inos = tuple(ino for (_, ino), kind in entries if kind is m.TrashKind.INODE)
         others = tuple(position for position, kind in entries if kind is not m.TrashKind.INODE)
         await mutate(self._operator, m.Op.PURGE_TRASH, m.PurgeTrash(inos, others))
-
-
-def _with_directories(items: Sequence[m.Trashed]) -> tuple[m.Trashed, ...]:
-    parents = {item.inode.ino: item.parent for item in items if item.inode.is_dir}
-
-    def linked(item: m.Trashed) -> m.Trashed:
-        chain, at = list[InodeId](), item.parent
-        while at in parents and len(chain) < len(parents):
-            chain.append(at)
-            at = parents[at]
-        return replace(item, removed_above=tuple(reversed(chain)))
-
-    return tuple(map(linked, items))
 
 
 def _is_directory(path: bytes) -> bool:
@@ -204,6 +183,4 @@ class MountedTrash:
         try:
             return self._attribute.restore(origin, directory, entries)
         except OSError as error:
-            if error.errno == errno.EOPNOTSUPP:
-                return [(error.errno, "the cluster's upgrade is not finished: ask an operator")] * len(entries)
             return [(error.errno or errno.EIO, f"{os.fsdecode(error.filename)}: {error.strerror}")] * len(entries)

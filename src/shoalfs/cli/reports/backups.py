@@ -15,7 +15,7 @@ REMEDY: Final = "check that its disk has free space, and that the node's user ow
 async def ask(operator: Operator, nodes: Mapping[int, str]) -> dict[int, BackupStatus]:
     """Ask the metadata nodes at these addresses for the state of their dumps.
 
-    Nodes that do not answer, or are of an older release, are left out.
+    Nodes that do not answer are left out.
     """
     return await ask_all(operator, dict(sorted(nodes.items())), GET_BACKUP, Nothing())
 

@@ -13,7 +13,7 @@ from shoalfs.base.job_names import OTHERS
 from shoalfs.cli.output import Format, console, print_json, print_line, print_table
 from shoalfs.cli.readable import cell, user
 from shoalfs.host.connection import Operator
-from shoalfs.host.operator_calls import ask_new
+from shoalfs.host.operator_calls import ask_leader
 from shoalfs.mds.messages.jobs import LIST_JOBS, JobListing, JobStatus
 
 _OTHER_LINES: Final = 5  # of a screen
@@ -64,7 +64,7 @@ async def run(interval_s: float, count: int | None, output: Format, operator: Op
     for number in itertools.count() if is_live and count is None else range(count or 1):
         await trio.sleep(interval_s if number else 0)
         try:
-            rows, trouble = as_rows(await ask_new(LIST_JOBS, operator)), ""
+            rows, trouble = as_rows(await ask_leader(LIST_JOBS, operator)), ""
         except ShoalError as error:
             if not number:
                 raise

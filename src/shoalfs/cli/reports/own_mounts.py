@@ -22,7 +22,6 @@ from shoalfs.mds.messages import Account, AccountKind, AccountStatus
 
 ANSWER_S: Final = 6.0  # for each answer; a mount notices an outage sooner
 _LOOK_S: Final = 0.02
-_OLD: Final = "the mount runs a release before 0.9.0, which does not report its waits, losses and limits"
 _DEAD: Final = (errno.ENOTCONN, errno.ECONNABORTED)
 
 
@@ -55,8 +54,6 @@ class OwnMount:
         """Yield the mount's problems, each with what the user can do."""
         if not self.has_answered:
             yield self.trouble, "tell an operator"
-        elif self.trouble == _OLD:
-            yield _OLD, "`shoal quota get` shows your quotas; an operator can upgrade the mount"
         elif self.trouble:
             yield f"quotas and limits are not known: {self.trouble}", "try again; if that stays so, tell an operator"
         for wait in self.held.waits:
@@ -96,13 +93,12 @@ def _give_up(one: OwnMount) -> None:
 def _fill(one: OwnMount, directories: Sequence[str] | None) -> None:
     try:
         one.held = mount_attributes.read(one.point, mount_attributes.WAITS, Uncommitted)
-        if (losses := lost_changes.first_page(one.point)) is not None:
-            one.lost, one.fenced = losses.count, losses.fenced
-        one.has_answered = True
+        losses = lost_changes.first_page(one.point)
+        one.lost, one.fenced, one.has_answered = losses.count, losses.fenced, True
         if directories is not None and not one.held.waits:
             _fill_from_cluster(one, directories)
     except UserError:
-        one.has_answered, one.trouble = True, _OLD
+        one.trouble = "the mount runs an older release, and has to be upgraded"
     except OSError as error:
         one.trouble = "the process of the mount has ended" if error.errno in _DEAD else error.strerror or str(error)
 

@@ -23,7 +23,7 @@ CAUSES: Final = {  # what a path does, and the remedy
 
 
 async def ask(operator: Operator, found: MdsStatus, members: Mapping[int, bool]) -> dict[Server, Ports]:
-    """Ask all servers about their ports. Those that do not answer, or are of an older release, are left out."""
+    """Ask all servers about their ports. Those that do not answer are left out."""
     asked = [server for server in servers(found, members) if server.address.startswith("tcp:")]
     replies: dict[Server, Ports] = {}
 

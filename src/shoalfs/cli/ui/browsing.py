@@ -174,16 +174,13 @@ class Browsing:
         try:
             reply = await self._operator.leader.call(insight.PROFILE_SESSION, request, 4 * insight.PROFILE_MS)
         except UnknownMethod as error:
-            raise ShoalError("this client has no profile: it is no mount, or runs an older release") from error
+            raise ShoalError("this client has no profile: it is no mount") from error
         profile = _decoded(reply.body.profile, Profile, f"the profile of session {session}")
         return verdict.of_mount(Mount("", "/", client.split(":", 2)[-1], "", ""), profile)
 
     async def _call(self, method: Method[Q, A], request: Q) -> A:
         await self._allowance.take(REQUEST_S)
-        try:
-            return (await self._operator.leader.call(method, request)).body
-        except UnknownMethod as error:
-            raise ShoalError("the leader runs an older release: upgrade it, or use `shoal du`") from error
+        return (await self._operator.leader.call(method, request)).body
 
 
 def _decoded(value: bytes, kind: type[A], what: str) -> A:

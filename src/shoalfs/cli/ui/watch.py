@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 import trio
 
-from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
+from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.method import Nothing
 from shoalfs.cli.commands import status as statuses
 from shoalfs.cli.reports import certificates, jobs, ports, space, top
@@ -115,21 +115,11 @@ class Watch:
             "tasks": [task._asdict() for task in self._tasks.update(status)],
         }
 
-    async def _jobs(self) -> list[view.Row] | None:
-        """Fetch the rows of the jobs; None if the leader's release does not count them.
-
-        They are made in a thread, since the names of users may come over the network.
-        """
-        try:
-            found = (await self._operator.leader.call(LIST_JOBS, Nothing())).body
-        except UnknownMethod:
-            return None
+    async def _jobs(self) -> list[view.Row]:
+        """Fetch the rows of the jobs. They are made in a thread, since the names of users may come over the network."""
+        found = (await self._operator.leader.call(LIST_JOBS, Nothing())).body
         return (await trio.to_thread.run_sync(jobs.as_rows, found, abandon_on_cancel=True))[:_JOBS_SHOWN]
 
-    async def _contended(self) -> list[view.Row] | None:
-        """Fetch the rows of the contended inodes; None if the leader's release does not count them."""
-        try:
-            found = (await self._operator.leader.call(LIST_CONTENDED, Nothing())).body.items
-        except UnknownMethod:
-            return None
+    async def _contended(self) -> list[view.Row]:
+        found = (await self._operator.leader.call(LIST_CONTENDED, Nothing())).body.items
         return [*map(msgspec.structs.asdict, found)]

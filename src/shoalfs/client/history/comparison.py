@@ -5,7 +5,6 @@ same chunks, as restored ones do. Only if that does not decide, and sizes and ti
 """
 
 import enum
-import errno
 import hashlib
 import os
 import stat
@@ -161,19 +160,10 @@ class Comparison:
         """
         old, new = pair
         if old.size_bytes > INLINE_BYTES_DEFAULT:
-            content = await _content(self._old.tree, old)
-            if content and content == await _content(self._new.tree, new):
+            content = await self._old.tree.get_xattr(old.path, CONTENT)
+            if content and content == await self._new.tree.get_xattr(new.path, CONTENT):
                 return True
         return old.mtime_ns == new.mtime_ns and await _digest(self._old.tree, old) == await _digest(self._new.tree, new)
-
-
-async def _content(tree: Filesystem, entry: Entry) -> bytes:
-    try:
-        return await tree.get_xattr(entry.path, CONTENT)
-    except OSError as error:
-        if error.errno != errno.EOPNOTSUPP:
-            raise
-        return b""  # a mount of an older release
 
 
 async def _digest(tree: Filesystem, entry: Entry) -> bytes:

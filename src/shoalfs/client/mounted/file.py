@@ -101,12 +101,7 @@ def write_all(descriptor: int, offset_bytes: int, data: Buffer) -> None:
 
 def commit(descriptor: int) -> None:
     """Wait until the file is committed. The mount's close(2) of a new file does not, and so cannot return its error."""
-    try:
-        os.getxattr(descriptor, mount_attributes.COMMIT)
-    except OSError as error:
-        if error.errno != errno.EOPNOTSUPP:
-            raise
-        os.fsync(descriptor)  # a mount of an older release
+    os.getxattr(descriptor, mount_attributes.COMMIT)
 
 
 class MountFile(AsyncFile):

@@ -8,7 +8,6 @@ import os
 import time
 from typing import Final
 
-from shoalfs.base.errors import UserError
 from shoalfs.client.mounted.system_calls import closed_after, syncfs
 from shoalfs.host import mount_attributes, mountinfo
 
@@ -58,7 +57,4 @@ def _wait_for_writes(path: str) -> None:
 
 
 def _count_writes(path: str) -> tuple[int, int]:
-    try:
-        return mount_attributes.read(path, mount_attributes.PAGE_WRITES, tuple[int, int])
-    except UserError:
-        return 0, 0  # a mount of an older release does not count them
+    return mount_attributes.read(path, mount_attributes.PAGE_WRITES, tuple[int, int])

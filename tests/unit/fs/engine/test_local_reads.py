@@ -13,10 +13,9 @@ import trio
 
 from chunkserver_support import content, hash_of
 from harness.in_process.one_chunkserver import running
-from shoalfs.base.errors import UnknownMethod
+from shoalfs.base.errors import NotAllowed
 from shoalfs.base.limits import BLOCK_BYTES, MIB
 from shoalfs.chunkserver.client import local_reads
-from shoalfs.chunkserver.client.local_messages import LOCATE
 from shoalfs.chunkserver.store import disk
 from shoalfs.chunkserver.store.record import data_offset
 from shoalfs.fs.base.memory import Budget
@@ -181,22 +180,12 @@ async def test_other_bytes_under_the_number_are_not_taken(tmp_path):
         assert await get(cluster, content(2, len(LARGE))) is None
 
 
-@pytest.mark.parametrize("why", ["another machine", "a network filesystem", "an older release", "the operator"])
+@pytest.mark.parametrize("why", ["another machine", "a network filesystem", "the operator"])
 async def test_a_target_that_gives_nothing_is_tried_once(tmp_path, asked, monkeypatch, why):
-    call = Network.call
-
-    async def of_an_older_release(network, address, method, *arguments, **options):
-        reply = await call(network, address, method, *arguments, **options)
-        if method is LOCATE:
-            raise UnknownMethod
-        return reply
-
     if why == "another machine":
         monkeypatch.setattr(descriptors, "give", lambda fd, ticket: False)
     elif why == "a network filesystem":
         monkeypatch.setattr(disk, "_LOCAL_FILESYSTEMS", ())
-    elif why == "an older release":
-        monkeypatch.setattr(Network, "call", of_an_older_release)
     async with beside(tmp_path, local_reads=why != "the operator") as cluster:
         for _ in range(3):
             assert await get(cluster, LARGE) == LARGE
@@ -213,7 +202,7 @@ async def test_a_target_at_an_address_of_another_machine_is_not_asked(address, i
 
     async def call(*arguments):
         calls.append(arguments)
-        raise UnknownMethod
+        raise NotAllowed
 
     reads = local_reads.LocalReads(call, None, has_page_cache=True)
     assert not await reads.locate(SimpleNamespace(id=1, address=address), {1: MIB})

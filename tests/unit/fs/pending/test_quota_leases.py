@@ -410,10 +410,8 @@ async def test_bytes_under_a_large_credit_are_kept_when_the_room_is_gone(cluster
 
 
 @pytest.mark.usefixtures("_small_credits")
-@pytest.mark.parametrize("why", ["little room", "soft limit", "old cluster", "moved", "given away", "expired"])
+@pytest.mark.parametrize("why", ["little room", "soft limit", "moved", "given away", "expired"])
 async def test_a_write_beyond_an_ordinary_credit_waits_without_ample_room(cluster, why, monkeypatch):
-    if why == "old cluster":
-        monkeypatch.setattr(quota_leases, "_takes_large_credits", lambda _: False)
     if why == "expired":
         monkeypatch.setattr("shoalfs.fs.data.account_credits._CREDIT_S", 0)
     async with cluster.client() as one:

@@ -60,7 +60,7 @@ def test_group_without_dumps_is_noted_only_if_all_nodes_say_so():
     none = dict.fromkeys((1, 2, 3), BackupStatus())
     assert backups.notes(none, 3)
     assert not backups.notes(none | {2: BackupStatus("/dumps")}, 3)
-    assert not backups.notes({1: BackupStatus()}, 3), "the others are down, or of an older release"
+    assert not backups.notes({1: BackupStatus()}, 3), "the others are down"
 
 
 @pytest.mark.parametrize(("merged", "kept"), [("never", [1]), ("once", [1, 2]), ("always", [1, 4])])

@@ -4,9 +4,7 @@ import errno
 import stat
 
 import pytest
-from msgspec.structs import replace
 
-from harness.in_process import mending
 from harness.in_process.mending import Desk
 from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import BadMessage, PosixError, UserError
@@ -227,15 +225,3 @@ async def test_restore_says_what_was_purged_early(md, cause):
     if cause is m.PurgeCause.FULL_POOL:
         assert [(path, "purged early" in why) for path, why in report.failed] == [(b"/out/large", True)]
     assert bool(report.dropped_ns) == (cause is m.PurgeCause.FULL_STORE)
-
-
-async def test_a_tree_is_restored_by_a_leader_of_the_previous_release(md, monkeypatch):
-    def as_before(txn, request):
-        page = trash.list_trash(txn, m.ListTrash(request.after_ns, request.after_ino, count=2))
-        return m.TrashListing(tuple(replace(item, removed_above=()) for item in page.items), page.eof)
-
-    md.create(b"other")
-    md.do(m.Unlink(ROOT, ROOT_INODE, b"other"))
-    removed_tree(md, b"a", b"b")
-    monkeypatch.setitem(mending._READS, m.LIST_TRASH, as_before)
-    assert (await restore(Desk(md).operator, b"/out/b")).restored == [b"/out", b"/out/b"]

@@ -332,14 +332,14 @@ def without_links(leader):
 async def test_silent_mount_keeps_garbage_unless_the_pool_is_full(leader):
     service = without_links(leader)
     pause_holder(leader, 30)
-    assert await service._needed([1], spares_older=True) is None
-    assert await service._needed([1], spares_older=False) == set()
+    assert await service._needed([1], spares_silent=True) is None
+    assert await service._needed([1], spares_silent=False) == set()
 
 
 async def test_dead_client_that_maps_no_files_keeps_no_garbage(leader):
     service = without_links(leader)
     leader.state.sessions.note_troubles(m.Renew(HOLDER, maps_files=False))
-    assert await service._needed([1], spares_older=True) == set()
+    assert await service._needed([1], spares_silent=True) == set()
 
 
 async def test_mounts_that_die_one_after_the_other_delay_deletion_only_once(leader, autojump_clock):
@@ -353,7 +353,7 @@ async def test_mounts_that_die_one_after_the_other_delay_deletion_only_once(lead
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(die)
-        assert await service._needed([1], spares_older=False) == set()
+        assert await service._needed([1], spares_silent=False) == set()
         assert 20 <= trio.current_time() < 30
         nursery.cancel_scope.cancel()
 

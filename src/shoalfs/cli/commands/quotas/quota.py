@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final, TypeVar
 import typer
 from msgspec.structs import replace
 
-from shoalfs.base.errors import PosixError, UnknownMethod, UserError
+from shoalfs.base.errors import PosixError, UserError
 from shoalfs.cli import readable
 from shoalfs.cli.commands.quotas import typed_limits
 from shoalfs.cli.commands.quotas.accounts import Order, Subject, choose, names_of, owner_name
@@ -194,12 +194,9 @@ def list_(
 
 
 async def _rank(rankings: Mapping[AccountKind, Ranking], operator: Operator) -> None:
-    try:
-        for kind, ranking in rankings.items():
-            async for status in QuotaClient(operator.leader).owners(kind):
-                ranking.add(status)
-    except UnknownMethod as error:
-        raise UserError("quota list: the leader runs an older release: upgrade it, or use `shoal quota get`") from error
+    for kind, ranking in rankings.items():
+        async for status in QuotaClient(operator.leader).owners(kind):
+            ranking.add(status)
 
 
 def owner_rows(ranking: Ranking) -> list[dict[str, Any]]:

@@ -54,7 +54,6 @@ function flows(rows, written) {
 }
 
 function jobs(rows) {
-  if (!rows) return empty("The leader runs an older release, which does not count jobs.");
   if (!rows.length) return empty("No program has used the cluster in the last five minutes.");
   return table([
     ["Job", (row) => [h("b", row.job), " ", row.user, " ", row.held_back && h("span.pill.warn", "held back")]],
@@ -97,7 +96,6 @@ function profile(found) {
 const pathBy = (ino) => asked(`path?${ino}`, 300, ({ path }) => h("bdi", path ?? `inode ${ino}`), "", `inode ${ino}`);
 
 function contended(rows) {
-  if (!rows) return empty("The leader runs an older release, which does not record this.");
   if (!rows.length) return empty("No lease was recalled for another client.");
   return table([
     ["Path", (row) => pathBy(row.ino), "text"],
