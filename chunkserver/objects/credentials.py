@@ -10,6 +10,9 @@ For S3 the first of these that there is:
 
 In files the section is that of ``AWS_PROFILE``, or ``default``. No address is ever asked that the environment does not
 name. Secrets are handed to the client of the store only; no error text has one in it.
+
+botocore 1.43 has this chain too, but takes 31 MiB on disk, and 14 MiB and 125 ms in each process. Nothing else here
+needs it, and files of other stores would still need :func:`ini_section`.
 """
 
 import configparser

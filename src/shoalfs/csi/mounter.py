@@ -21,6 +21,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final, Protocol
 
+import psutil
+
 from shoalfs.base.errors import UserError
 from shoalfs.csi import bind_mounts, checks, cluster, mounts, server, volume_ids
 from shoalfs.csi import messages as m
@@ -247,9 +249,10 @@ def _server_of(session_file: str) -> processes.Identity | None:
 
 
 def _lock_owners(path: str) -> dict[int, processes.Identity]:
-    """Descriptors are compared by their links: stat(2) would wait for any mount that hangs."""
+    """Descriptors are compared by their links. psutil's ``open_files`` calls stat(2) on each file, which would wait for
+    any mount that hangs."""
     owners = {}
-    for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
+    for pid in psutil.pids():
         with suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # it has ended, or is not ours
             process = processes.identity(pid)
             if process is not None and any(_is_lock(pid, number, path) for number in os.listdir(f"/proc/{pid}/fd")):

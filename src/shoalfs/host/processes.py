@@ -42,7 +42,8 @@ class Identity(msgspec.Struct, frozen=True):
 
 def parse_stat(text: str) -> tuple[str, int]:
     """The state letter and start time from /proc/PID/stat. The name of the command may contain spaces and
-    parentheses."""
+    parentheses. Records on disk have the start in ticks; psutil gives it only as a time of day, which moves when the
+    clock is set."""
     fields = text.rpartition(")")[2].split()
     return fields[0], int(fields[19])
 

@@ -1,6 +1,8 @@
 """Shows how far long work is, how fast it goes and how long it will take.
 
 All goes to stderr: as a bar at a terminal, and else as a line now and then, so that work of a few seconds says nothing.
+rich draws the bar. The rate is computed here, because the lines need it too, and loading rich for them would cost each
+command 37 ms and 5 MiB.
 """
 
 import io
@@ -16,7 +18,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, Self
 from shoalfs.base.printable import printable
 from shoalfs.base.units import duration, size
 
-if TYPE_CHECKING:  # rich takes a tenth of a second to load
+if TYPE_CHECKING:
     from rich.progress import Progress
 
 BYTES: Final = "bytes"

@@ -1,7 +1,8 @@
 """Serves ``GET /metrics`` in the event loop, where the values are consistent. One request for each connection.
 
 Any client that reaches the port may send requests, so the cost of each is bounded: its size, its time, the number of
-connections, and how often the text is made.
+connections, and how often the text is made. The server of prometheus-client 0.27 bounds none of these: 200 silent
+connections still had 200 threads after 12 s. And it would read the values from those threads.
 """
 
 import errno

@@ -168,7 +168,10 @@ def _is_foreign(thread: int) -> bool:
 
 
 def _has_client(pid: int) -> bool:
-    """Whether the process has a Python client with a session of its own, whose requests reach no mount."""
+    """Whether the process has a Python client with a session of its own, whose requests reach no mount.
+
+    psutil's ``open_files`` would call stat(2) on the job's files, and so add requests to the profile.
+    """
     with suppress(OSError):
         for descriptor in os.listdir(f"/proc/{pid}/fd"):
             with suppress(OSError):
@@ -196,7 +199,8 @@ def _threads_of(root: int) -> tuple[dict[int, int], list[int]]:
     """Find the threads of a process and its descendants.
 
     Returns the owner of each thread, and all main threads. The owner is the main thread of the thread's process, and
-    for a main thread that of its parent.
+    for a main thread that of its parent. psutil's ``children`` would open a file for each process of the machine (221
+    for 217), at each sample.
     """
     owners: dict[int, int] = {}
     processes = [(root, 0)]
