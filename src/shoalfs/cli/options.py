@@ -1,10 +1,8 @@
 """The options by which commands are given their cluster, and the reading of values in options."""
 
-import inspect
 import sys
 from collections.abc import Callable
-from functools import wraps
-from typing import Annotated, Any, TypeVar, get_args
+from typing import Annotated, Any, TypeVar
 
 import typer
 
@@ -27,7 +25,8 @@ StateOption = Annotated[
     ),
 ]
 ClusterOptions = Annotated[ClusterChoice, {"mds": MdsOption, "config": ConfigOption, "state": StateOption}]
-"""The type of a command's parameter that stands for these options: the command gets them as one value."""
+"""The type of a command's parameter that stands for these options: the command gets them as one value
+(`cli/table.py`)."""
 FileOptions = Annotated[ClusterChoice, {"config": ConfigOption, "state": StateOption}]
 """As :data:`ClusterOptions`, for a command that takes no --mds."""
 EndpointOption = Annotated[str | None, typer.Option(metavar="URL", help="Endpoint of the object store.")]
@@ -36,27 +35,6 @@ CredentialsOption = Annotated[
     str | None, typer.Option(metavar="FILE", help="Credentials of the object store, instead of the environment's.")
 ]
 YesOption = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
-
-
-def with_cluster_options(command: Callable[..., T]) -> Callable[..., T]:
-    """Return the function as Typer needs it, with a parameter for each of its :data:`ClusterOptions`, at the end."""
-    signature = inspect.signature(command)
-    own = dict(signature.parameters)
-    chosen = next((one for one in own.values() if get_args(one.annotation)[:1] == (ClusterChoice,)), None)
-    if chosen is None:
-        return command
-    _, options = get_args(own.pop(chosen.name).annotation)
-    for name, option in options.items():
-        own[name] = inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=option)
-
-    @wraps(command)
-    def run(**given: Any) -> T:
-        choice = ClusterChoice(**{name: given.pop(name) for name in options})
-        return command(**given, **{chosen.name: choice})
-
-    run.__signature__ = signature.replace(parameters=list(own.values()))  # type: ignore[attr-defined]
-    run.__annotations__ = {name: parameter.annotation for name, parameter in own.items()}
-    return run
 
 
 def confirm(what: str) -> None:

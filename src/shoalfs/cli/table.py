@@ -1,10 +1,11 @@
 """Every command of ``shoal``, in the sections and the order of its help. A module is imported when its command runs."""
 
+import inspect
 from collections.abc import Callable, Iterator, Mapping
 from copy import copy
-from functools import partial
+from functools import partial, wraps
 from importlib import import_module
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, get_args
 
 import typer
 from typer.core import TyperCommand
@@ -170,12 +171,29 @@ def _command(defined: CommandInfo) -> Any:
 
 
 def _spread(defined: _Info) -> _Info:
-    """A copy, whose function has the options that select the cluster as parameters of its own."""
-    from shoalfs.cli.options import with_cluster_options  # `shoal --help` does not need what it imports
+    """Return a copy, whose function is as Typer needs it.
 
-    defined = copy(defined)
-    assert defined.callback is not None
-    defined.callback = with_cluster_options(defined.callback)
+    A parameter of the type ``Annotated[VALUE, {NAME: OPTION}]`` becomes those options, after all others, and the
+    function gets one VALUE made of them.
+    """
+    defined, command = copy(defined), defined.callback
+    assert command is not None
+    own = dict(inspect.signature(command).parameters)
+    group = next((name for name, one in own.items() if dict in map(type, get_args(one.annotation))), None)
+    if group is None:
+        return defined
+    value, options = get_args(own.pop(group).annotation)
+    for name, option in options.items():
+        own[name] = inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=option)
+
+    @wraps(command)
+    def run(**given: Any) -> Any:
+        grouped = value(**{name: given.pop(name) for name in options})
+        return command(**given, **{group: grouped})
+
+    run.__signature__ = inspect.Signature(list(own.values()))  # type: ignore[attr-defined]
+    run.__annotations__ = {name: one.annotation for name, one in own.items()}
+    defined.callback = run
     return defined
 
 
