@@ -11,7 +11,8 @@ from shoalfs.process.shared_timer import next_period
 
 _DISK_BYTES: Final = 64 * MIB  # twice what a disk that hangs may hold
 _MEMORY_SHARE: Final = 16  # of the machine or cgroup, for the writes of clients; as much again for copies
-_IDLE_S: Final = 10.0
+_LOOK_S: Final = 10.0
+_IDLE_LOOKS: Final = 60  # checkpoints come minutes apart
 
 _memory_bytes: Final = cache(total_bytes)
 
@@ -26,9 +27,10 @@ async def keep_buffers_while_needed(further: Callable[[], int]) -> Never:
     when the disks are slower than the network, and Linux would clear new memory for each burst."""
     try:
         while True:
-            wanted_bytes = min(PAYLOAD_IN_FLIGHT_BYTES_MAX + further(), _memory_bytes() // _MEMORY_SHARE // 2)
-            huge_pages.keep_at_most(max(wanted_bytes, huge_pages.KEPT_BYTES_MAX))
-            await next_period(_IDLE_S)
+            for _ in range(_IDLE_LOOKS):
+                wanted_bytes = min(PAYLOAD_IN_FLIGHT_BYTES_MAX + further(), _memory_bytes() // _MEMORY_SHARE // 2)
+                huge_pages.keep_at_most(max(wanted_bytes, huge_pages.KEPT_BYTES_MAX))
+                await next_period(_LOOK_S)
             huge_pages.free_idle()
     finally:
         huge_pages.keep_at_most(huge_pages.KEPT_BYTES_MAX)

@@ -398,8 +398,9 @@ class Gathering(Protocol):
         """Accept writes of the handle to the bytes [start, end), until the runs have ``bytes_max``; write to ``wake``
         when they have ``bytes_due``. This replaces its earlier permit. Beyond GATHERED_HANDLES_MAX it does nothing."""
 
-    def keep_slabs(self, size_bytes: int, /) -> None:
-        """Gather long streams in huge pages, and keep so much of those for reuse. 0, as at first: use only the heap."""
+    def keep_slabs(self, size_bytes: int, lends: bool, /) -> None:
+        """Gather long streams in huge pages, and keep so much of those for reuse. 0, as at first: use only the heap.
+        ``lends``: Linux may take the memory of those that are unused now, if it needs that."""
 
     def take_writes(self, ends: bool, /) -> tuple[list[tuple[int, int, memoryview | bytearray, int, int]], int]:
         """Hand the gathered writes over to Python.

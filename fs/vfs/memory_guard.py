@@ -24,6 +24,7 @@ _LOW: Final = 0.75  # at this share the guard lets readers go again
 _LOOK_S: Final = 0.1
 _AGAIN_S: Final = 1.0  # the pause between two drops: what is left after one is in use
 _WRITING_S: Final = 5.0  # the time without pressure, until the heap is given back
+_LENT_S: Final = 3_600.0  # the time without pressure, until the slabs are freed
 _WARN_EVERY_S: Final = 600.0
 
 
@@ -33,17 +34,25 @@ def resident_bytes() -> int:
         return 1024 * sum(int(line.split()[1]) for line in file if line.startswith((b"RssAnon:", b"RssFile:")))
 
 
-async def keep_heap_while_writing(files: FileTable, dirty_bytes_max: int, keep_slabs: Callable[[int], None]) -> None:
+async def keep_heap_while_writing(
+    files: FileTable, dirty_bytes_max: int, keep_slabs: Callable[[int, bool], None]
+) -> None:
     """Keep freed memory for reuse while files are written, until cancelled.
 
     Only for a mount without a ceiling. Each commit of a large file frees more than the heap usually keeps, and the next
     writes would fault all of it in again. ``keep_slabs`` sets the same bound for the huge pages of gathered writes.
+    Those stay for the next checkpoint, unless Linux needs them.
     """
+    kept_bytes = heap.KEPT_BYTES + dirty_bytes_max
+    keep_slabs(heap.KEPT_BYTES, False)
     while True:
-        keep_slabs(heap.KEPT_BYTES)
-        await files.pressed()
-        heap.reuse_large_buffers(heap.KEPT_BYTES + dirty_bytes_max)
-        keep_slabs(heap.KEPT_BYTES + dirty_bytes_max)
+        with trio.move_on_after(_LENT_S) as idle:
+            await files.pressed()
+        if idle.cancelled_caught:
+            keep_slabs(heap.KEPT_BYTES, False)
+            await files.pressed()
+        heap.reuse_large_buffers(kept_bytes)
+        keep_slabs(kept_bytes, False)
         with suppress(trio.TooSlowError):
             while True:
                 with trio.fail_after(_WRITING_S):
@@ -51,6 +60,7 @@ async def keep_heap_while_writing(files: FileTable, dirty_bytes_max: int, keep_s
                 await trio.sleep(_AGAIN_S)
         heap.reuse_large_buffers()
         heap.give_back()
+        keep_slabs(kept_bytes, True)
 
 
 class MemoryGuard:

@@ -349,11 +349,14 @@ static PyObject *take_writes(PyObject *module, PyObject *ends)
 static PyObject *keep_slabs(PyObject *Py_UNUSED(module), PyObject *args)
 {
     unsigned long long bytes;
+    int lends;
 
-    if (!PyArg_ParseTuple(args, "K", &bytes))
+    if (!PyArg_ParseTuple(args, "Kp", &bytes, &lends))
         return NULL;
     Py_BEGIN_ALLOW_THREADS
     slabs_keep(bytes);
+    if (lends)
+        slabs_lend();
     Py_END_ALLOW_THREADS
     Py_RETURN_NONE;
 }

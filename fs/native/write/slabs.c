@@ -92,3 +92,12 @@ void slabs_keep(size_t bytes)
     spares.count_max = bytes / SLAB_BYTES;
     free_excess();
 }
+
+/* Under the lock: a slab that was taken meanwhile would lose its bytes. */
+void slabs_lend(void)
+{
+    pthread_mutex_lock(&spares.lock);
+    for (struct slab *slab = spares.first; slab; slab = slab->next_spare)
+        madvise(slab->data, SLAB_BYTES, MADV_FREE);
+    pthread_mutex_unlock(&spares.lock);
+}

@@ -24,3 +24,5 @@ struct slab *slab_retain(struct slab *slab);
 void slab_release(struct slab *slab);
 /* Sets how much may be kept for reuse, and frees the rest. 0, as at first, turns slabs off. */
 void slabs_keep(size_t bytes);
+/* Lets Linux take the memory of the spare ones whenever it needs that. Until then they are reused without a fault. */
+void slabs_lend(void);

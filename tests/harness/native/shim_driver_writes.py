@@ -3,6 +3,7 @@
 Against receivers: PYTHONPATH=tests python -m harness.native.shim_driver_writes SHIM.so ROUNDS
 """
 
+import ctypes
 import errno
 import itertools
 import os
@@ -18,6 +19,7 @@ from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import Records
 from shoalfs.process import system
 
+_MADV_PAGEOUT = 21
 WINDOW = 4_096
 EVERYTHING = (0, 1 << 62)
 
@@ -127,7 +129,7 @@ def _check_slabs(writer: Writer) -> None:
 
     writer.end()
     for kept_bytes in (8 << 20, 0):
-        shim.keep_slabs(kept_bytes)
+        shim.keep_slabs(kept_bytes, False)
         for _ in range(400):
             handle, size = rng.choice((2, 4)), rng.choice((100, 100_000, 128 << 10, 128 << 10, 128 << 10))
             shim.permit_writes(handle, handle // 2, *EVERYTHING, 4 << 20, 1 << 30, 1 << 30)
@@ -135,10 +137,23 @@ def _check_slabs(writer: Writer) -> None:
             offsets[handle] += size
             if rng.random() < 0.1:
                 take(False)
+                shim.keep_slabs(kept_bytes, True)
+                _reclaim_lent_memory()
         assert _has_huge_mapping() == (kept_bytes > 0 and os.path.isdir("/sys/kernel/mm/transparent_hugepage"))
         take(True)
-        shim.keep_slabs(0)
+        shim.keep_slabs(0, False)
         assert not _has_huge_mapping()
+
+
+def _reclaim_lent_memory() -> None:
+    """As Linux would when memory is short: lent pages lose their bytes, and others keep them."""
+    madvise, start, end = ctypes.CDLL(None).madvise, 0, 0
+    with open("/proc/self/smaps") as mappings:
+        for first, *rest in map(str.split, mappings.readlines()):
+            if not first.endswith(":"):
+                start, end = (int(address, 16) for address in first.split("-"))
+            elif first == "VmFlags:" and "hg" in rest:
+                madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MADV_PAGEOUT)
 
 
 def _has_huge_mapping() -> bool:

@@ -77,7 +77,7 @@ async def test_the_heap_is_given_back_when_writing_has_ended(monkeypatch, nurser
     monkeypatch.setattr(heap, "give_back", lambda: calls.append("back"))
     mount = fake.mount(dirty_bytes=MIB)
     nursery.start_soon(mount.run)
-    nursery.start_soon(keep_heap_while_writing, mount, MIB, slabs.append)
+    nursery.start_soon(keep_heap_while_writing, mount, MIB, lambda *arguments: slabs.append(arguments))
     file = await new_file(fake, mount)
     for _ in range(6):
         await trio.sleep(2)
@@ -85,7 +85,9 @@ async def test_the_heap_is_given_back_when_writing_has_ended(monkeypatch, nurser
     assert calls == [heap.KEPT_BYTES + MIB]
     await trio.sleep(60)
     assert calls[1:] == [heap.KEPT_BYTES, "back"]
-    assert slabs == [heap.KEPT_BYTES, heap.KEPT_BYTES + MIB, heap.KEPT_BYTES]
+    assert slabs == [(heap.KEPT_BYTES, False), (heap.KEPT_BYTES + MIB, False), (heap.KEPT_BYTES + MIB, True)]
+    await trio.sleep(3_600)
+    assert slabs[3:] == [(heap.KEPT_BYTES, False)]
 
 
 def test_loaded_files_follow_the_free_memory_unless_the_user_has_set_a_limit():
