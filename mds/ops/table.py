@@ -10,10 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import (
-    REMOVALS,
-    Feature,
-)
+from shoalfs.base.versions import REMOVALS, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
