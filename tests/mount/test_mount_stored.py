@@ -12,8 +12,11 @@ from harness.cluster import Cluster
 from harness.daemons import stored
 from harness.waits import wait_until
 
+# The session of its killed mount holds up all calls, until it has expired.
+MARKS = {"killed-log-16-three-nodes": [pytest.mark.release]}
 
-@pytest.mark.parametrize("release", stored.releases())
+
+@pytest.mark.parametrize("release", [pytest.param(name, marks=MARKS.get(name, [])) for name in stored.releases()])
 def test_state_of_release_opens_whole(fresh: Cluster, release: str):
     manifest = stored.unpack(release, fresh.root)
     fresh.up()
