@@ -58,6 +58,7 @@ _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1,
 # Modules that other mounts import on demand.
 _IMPORTED_LATE: Final = ("shoalfs.mds.client.renewal", "shoalfs.process.metrics")
 _LOOK_S: Final = 0.2  # no signal indicates that only the main thread of the server has ended
+_EXIT_S: Final = 10.0  # for the exit status of the last server, whose threads may get little time on a busy machine
 _GIVE_WAY_S: Final = 1.0  # after this time the server is killed
 _TRIAL_S: Final = 60.0
 _REFUSING_S: Final = 10.0
@@ -274,7 +275,9 @@ class _Holder:
         if not server.is_reaped():
             if server.has_main_thread():
                 return False
-            give_up = time.monotonic() + _LOOK_S  # its other threads end a moment later, unless one waits for a page
+            self._listen()
+            # Its other threads end a moment later, unless one waits for a page, which only a successor can answer.
+            give_up = time.monotonic() + (_EXIT_S if server.is_last else _LOOK_S)
             while not server.is_reaped() and time.monotonic() < give_up:
                 time.sleep(0.002)
         self._listen()
