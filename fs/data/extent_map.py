@@ -54,7 +54,7 @@ class ExtentMap:
 
     def __init__(self, kept: Callable[[int], None] = lambda change_bytes: None) -> None:
         self._kept = kept
-        self._inline_bytes = 0
+        self.inline_bytes = 0
         self._extents: RangeMap[Extent] = RangeMap()
         self._known: RangeMap[None] = RangeMap()
 
@@ -67,7 +67,7 @@ class ExtentMap:
     def overlay(self, extent: Extent) -> None:
         """Put a newer extent over what was there; its range is known from now on."""
         start, end = extent.offset_bytes, extent.end_bytes
-        if extent.data or self._inline_bytes:
+        if extent.data or self.inline_bytes:
             self._count(len(extent.data) - self._inline_in(start, end))
         self._extents.set(start, end, extent)
         self.know(start, end)
@@ -109,16 +109,16 @@ class ExtentMap:
     def forget(self) -> None:
         """Mark everything as unknown."""
         if self._known:
-            self._count(-self._inline_bytes)
+            self._count(-self.inline_bytes)
             self._extents, self._known = RangeMap(), RangeMap()
 
     def _inline_in(self, start: int, end: int) -> int:
-        if not self._inline_bytes:
+        if not self.inline_bytes:
             return 0
         pieces = self._extents.pieces(start, end)
         return sum(piece.end - piece.start for piece in pieces if piece.value.is_inline)
 
     def _count(self, change_bytes: int) -> None:
         if change_bytes:
-            self._inline_bytes += change_bytes
+            self.inline_bytes += change_bytes
             self._kept(change_bytes)

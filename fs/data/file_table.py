@@ -42,7 +42,7 @@ from shoalfs.mds.messages import Extent, Inode
 
 FILES_KEPT_MAX: Final = 16_384  # closed files whose extents are remembered
 
-INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # the bytes of small files, open or closed; beyond, closed files are dropped
+INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # the bytes of small files that are closed
 
 
 class TableCalls(NamedTuple):
@@ -83,9 +83,11 @@ class FileTable:
         self.readahead = Readahead(self.counters, budget.cache_bytes, engine)
         self._merger = MergeQueue(self.counters)
         self._bad_replicas = BadReplicaReports(metadata)
-        self._files: OrderedDict[InodeId, FileData] = OrderedDict()  # least recently used first
+        self._files: dict[InodeId, FileData] = {}
+        self._order: OrderedDict[InodeId, FileData] = OrderedDict()  # those not in the next, least recently used first
+        self._open: dict[InodeId, int] = {}  # that were too old but open, with their inline bytes: see `_retire`
         self._is_open = above.is_open
-        self._inline_bytes = 0  # the inline bytes of all files here
+        self._inline_bytes = self._open_bytes = 0  # the inline bytes of all files here, and of those in `_open`
         self._crowded = trio.Event()
         files_max, bytes_max = int(FILES_KEPT_MAX * budget.share), int(INLINE_KEPT_BYTES_MAX * budget.share)
         self.written = WrittenFiles(files_max, bytes_max // 2, self._inline_kept)  # none of them has a FileData
@@ -236,9 +238,16 @@ class FileTable:
         if file is not None and file.is_dirty:
             await file.flush(durable=True)
 
+    def closed(self, ino: InodeId) -> None:
+        """The last handle of the file has ended."""
+        if ino in self._open:
+            self._keep(self._files[ino])
+
     def removed(self, ino: InodeId) -> None:
         """The file has lost its last name and is not open: nothing of it is needed any more."""
         self.written.drop(ino)
+        self._order.pop(ino, None)
+        self._open_bytes -= self._open.pop(ino, 0)
         file = self._files.pop(ino, None)
         if file is not None:
             for extent in file.known_extents:
@@ -345,20 +354,21 @@ class FileTable:
 
     def _keep(self, file: FileData) -> None:
         """Keep the file, as the most recently used one."""
-        self._files[file.ino] = file
-        self._files.move_to_end(file.ino)
+        ino = file.ino
+        self._files[ino] = self._order[ino] = file
+        self._order.move_to_end(ino)
+        self._open_bytes -= self._open.pop(ino, 0)
         if self._has_too_many():
             self._crowded.set()
 
     def _inline_kept(self, change_bytes: int) -> None:
         self._inline_bytes += change_bytes
-        if self._inline_bytes > INLINE_KEPT_BYTES_MAX * self._share:
+        if self._has_too_many():
             self._crowded.set()
 
     def _has_too_many(self) -> bool:
-        return (
-            len(self._files) > FILES_KEPT_MAX * self._share or self._inline_bytes > INLINE_KEPT_BYTES_MAX * self._share
-        )
+        size_bytes = self._inline_bytes - self._open_bytes
+        return len(self._order) > FILES_KEPT_MAX * self._share or size_bytes > INLINE_KEPT_BYTES_MAX * self._share
 
     async def _forget_files(self) -> None:
         """Keep FILES_KEPT_MAX files and INLINE_KEPT_BYTES_MAX bytes of small ones, in addition to open files. A file is
@@ -367,21 +377,32 @@ class FileTable:
         while True:
             await self._crowded.wait()
             self._crowded = trio.Event()
-            left = len(self._files)  # each file is checked once
+            left = len(self._order)  # each file is checked once
             while self._has_too_many() and left > 0:
-                oldest = list(islice(self._files.values(), FLUSHES_IN_FLIGHT_MAX))
-                left -= len(oldest)
+                oldest = list(islice(self._order.values(), FLUSHES_IN_FLIGHT_MAX))
+                left -= FLUSHES_IN_FLIGHT_MAX
                 closed = [file for file in oldest if not self._is_open(file.ino)]
                 failures = await _flush_each([file for file in closed if file.is_dirty], durable=True)
                 for file in oldest:
                     if not self._has_too_many():
                         break
-                    if file.is_dirty or self._is_open(file.ino):
-                        self._files.move_to_end(file.ino)
-                    elif self._files.pop(file.ino, None) is not None:
-                        file.forget()
+                    if self._order.get(file.ino) is file:
+                        self._retire(file)
                 if failures:
                     break  # the next file that is opened or written starts another attempt
+
+    def _retire(self, file: FileData) -> None:
+        """Take the file from the front of the order. An open one stays out until it is used or closed, so that it is
+        not checked again for each new file."""
+        ino = file.ino
+        del self._order[ino]
+        if self._is_open(ino):
+            self._open[ino] = file.inline_bytes
+            self._open_bytes += file.inline_bytes
+        elif file.is_dirty:
+            self._order[ino] = file
+        else:
+            self._files.pop(ino).forget()
 
 
 def _report_loss(table: FileTable, file: FileData) -> None:

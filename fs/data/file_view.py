@@ -125,6 +125,11 @@ class FileView:
         self._contents.mixed = False
 
     @property
+    def inline_bytes(self) -> int:
+        """The memory of the committed bytes that came with the metadata."""
+        return len(self._contents.inline or b"") + self._contents.extents.inline_bytes
+
+    @property
     def inline(self) -> bytes | None:
         """All bytes of a small file without changes here. None if they are unknown, or if the file has extents or ends
         with a hole."""

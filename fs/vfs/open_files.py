@@ -391,6 +391,7 @@ class OpenFiles:
         if not self._handles.unhold(ino):
             return
         self.fresh.discard(ino)
+        self._file_table.closed(ino)
         is_outdated = self._changing.closed(ino) | self.writes.closed(ino)
         if not (is_kept := self._pending.forget(ino)):
             self._metadata.closed(ino)

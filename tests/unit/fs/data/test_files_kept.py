@@ -38,7 +38,7 @@ async def test_small_files_are_forgotten_by_their_bytes(cluster, monkeypatch):
 
 @pytest.mark.parametrize("limit", ["INLINE_KEPT_BYTES_MAX", "FILES_KEPT_MAX"])
 async def test_an_open_file_is_not_forgotten(cluster, monkeypatch, limit):
-    monkeypatch.setattr(f"shoalfs.fs.data.file_table.{limit}", 1)
+    monkeypatch.setattr(f"shoalfs.fs.data.file_table.{limit}", 0)
     async with cluster.client() as one:
         ino, number = await one.make(b"open")
         await one.vfs.files.write(number, 0, b"x" * 100)
@@ -65,3 +65,26 @@ async def test_removed_file_is_freed_without_the_garbage_collector(cluster, requ
         with trio.fail_after(10):
             while file() is not None:
                 await trio.sleep(0.01)
+
+
+@pytest.mark.parametrize(("limit", "value"), [("FILES_KEPT_MAX", 4), ("INLINE_KEPT_BYTES_MAX", 400)])
+async def test_open_files_beyond_the_limit_are_checked_once_and_leave_room_for_closed_ones(
+    cluster, monkeypatch, limit, value
+):
+    monkeypatch.setattr(f"shoalfs.fs.data.file_table.{limit}", value)
+    async with cluster.client() as one:
+        table, checked, opened = one.data_path, [], []
+        is_open = table._is_open
+        table._is_open = lambda ino: checked.append(ino) or is_open(ino)
+        for count in range(40):
+            ino, number = await one.make(b"%d" % count)
+            await one.vfs.files.write(number, 0, b"x" * 100)
+            await one.vfs.files.fsync(number)
+            opened.append((ino, number))
+        closed = await one.write_file(b"closed", b"y" * 100)
+        await trio.testing.wait_all_tasks_blocked()
+        assert len(checked) < 8 * len(opened)
+        assert table.find(closed) is not None
+        for _, number in opened:
+            await one.close(number)
+        await forgotten(one, opened[0][0])
