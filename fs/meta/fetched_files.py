@@ -11,7 +11,8 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.metadata_cache import FetchedFile
 from shoalfs.mds.messages import Inode
 
-ENTRY_BYTES: Final = 1024  # counted for each file besides its bytes
+ENTRY_BYTES: Final = 1024  # counted for each file besides its bytes and its first extent
+_EXTENT_BYTES: Final = 256
 
 
 class FetchedFiles:
@@ -43,4 +44,4 @@ class FetchedFiles:
 
 
 def cost_bytes(file: FetchedFile) -> int:
-    return ENTRY_BYTES + len(file.data)
+    return ENTRY_BYTES + len(file.data) + _EXTENT_BYTES * len(file.extents[1:])

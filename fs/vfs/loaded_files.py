@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import FETCH_BATCH_MAX
+from shoalfs.base.limits import FETCH_BATCH_MAX, FETCH_EXTENTS_MAX
 from shoalfs.base.machine_memory import room_bytes
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Asking
@@ -290,6 +290,8 @@ class LoadedFiles:
         inode, extents = item.inode, item.extents
         if not (item.leased and inode and asking.may_learn_name(directory, name) and self._is_current(asking, inode)):
             return False
+        if inode.is_sealed and len(extents) > FETCH_EXTENTS_MAX:
+            return False  # `fs/fuse/image_memory.py` has to see the first read of an image
         self._core.session.permits.learn(m.FetchedMany((item,)))
         self._native.load(
             self._core.handles.node_of(directory),

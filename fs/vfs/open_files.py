@@ -116,9 +116,8 @@ class OpenFiles:
                 await self.writes.before_reader(ino)
             inode, inline = self._open_here(who, ino, flags, needs_bytes=needs_bytes) if may_know else None, None
             is_scanned = inode is None and flags & os.O_ACCMODE != os.O_WRONLY and self._scans.missed(ino)
-            if is_scanned and not flags & (os.O_ACCMODE | os.O_TRUNC):
-                await self._scans.fetch_alone(ino)
-                inode = self._open_here(who, ino, flags)
+            if inode is None and not flags & (os.O_ACCMODE | os.O_TRUNC):
+                inode = await self._open_missed(who, ino, flags, is_scanned=is_scanned)
             if inode is None:
                 inode, inline = await self._ask_open(who, ino, flags & os.O_ACCMODE)
             file = self._file_table.file(inode)
@@ -230,6 +229,16 @@ class OpenFiles:
             self._handles.registered.add(ino)
         self.opens_here += 1
         return inode
+
+    async def _open_missed(self, who: m.Credentials, ino: InodeId, flags: int, *, is_scanned: bool) -> m.Inode | None:
+        """As :meth:`_open_here`, for a reader of a file whose content is unknown. OPEN would bring no extents, so a
+        file that has some does without it."""
+        if is_scanned:
+            await self._scans.fetch_alone(ino)
+            if (inode := self._open_here(who, ino, flags)) is not None:
+                return inode
+        known = self._metadata.known(ino)
+        return self._open_here(who, ino, flags, needs_bytes=False) if known is not None and known.extents else None
 
     def _has_bytes(self, inode: m.Inode, *, reads: bool = True) -> bool:
         """Whether everything else is known that an open would fetch. A reader misses even an empty file, which may

@@ -15,6 +15,7 @@ import msgspec
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId, chunk_pg
 from shoalfs.base.limits import (
+    CONTENT_EXTENTS_MAX,
     FETCH_BATCH_MAX,
     FETCH_EXTENTS_MAX,
     FILE_SIZE_BYTES_MAX,
@@ -235,7 +236,7 @@ def fetch_files(txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany,
         elif (only := only_extents.get(inode.ino)) is not None and not only.is_inline:
             item, data = StoredFetched(msgspec.Raw(stored), 0, (only,), inode.nlink > 0), b""
         else:
-            item, data = _fetched(txn, stored, inode)
+            item, data = _fetched(txn, stored, inode, extents_max(len(request.inos)))
         payload_bytes += len(data)
         size_bytes += len(stored or b"") + len(item.extents) * _EXTENT_BYTES + _ITEM_BYTES
         if found and (payload_bytes > m.FETCH_FILES.reply_payload_bytes_max or size_bytes > LISTING_BYTES_MAX):
@@ -246,14 +247,20 @@ def fetch_files(txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany,
     return StoredFetchedMany(tuple(found)), payload
 
 
-def _fetched(txn: ReadTxn, stored: bytes, inode: m.Inode) -> tuple[StoredFetched, bytes]:
-    if (content := content_of(txn, inode)) is None:
+def _fetched(txn: ReadTxn, stored: bytes, inode: m.Inode, count_max: int) -> tuple[StoredFetched, bytes]:
+    if (content := content_of(txn, inode, count_max)) is None:
         return StoredFetched(), b""
     return StoredFetched(msgspec.Raw(stored), len(content.data), content.extents, inode.nlink > 0), content.data
 
 
-def content_of(txn: ReadTxn, inode: m.Inode) -> m.Content | None:
-    """Return a file's inline bytes or its few extents, to be sent with its inode.
+def extents_max(files: int) -> int:
+    """How many extents each file of a request may bring. One that comes alone is about to be read. Many are a guess,
+    which would cost too much for large files."""
+    return CONTENT_EXTENTS_MAX if files == 1 else FETCH_EXTENTS_MAX
+
+
+def content_of(txn: ReadTxn, inode: m.Inode, count_max: int = CONTENT_EXTENTS_MAX) -> m.Content | None:
+    """Return a file's inline bytes or all its extents, to be sent with its inode.
 
     Returns None if the client has to request them separately, and gets any error then.
     """
@@ -262,10 +269,10 @@ def content_of(txn: ReadTxn, inode: m.Inode) -> m.Content | None:
     try:
         if inode.storage is m.Storage.INLINE:
             return m.Content(inline.load(txn, inode.ino), ())
-        linked = tuple(islice(extents.visible(txn, inode, 0, FILE_SIZE_BYTES_MAX), FETCH_EXTENTS_MAX + 1))
+        linked = tuple(islice(extents.visible(txn, inode, 0, FILE_SIZE_BYTES_MAX), count_max + 1))
     except ShoalError:
         return None
-    if len(linked) > FETCH_EXTENTS_MAX or any(extent.is_inline for extent in linked):
+    if len(linked) > count_max or any(extent.is_inline for extent in linked):
         return None
     return m.Content(b"", linked)
 

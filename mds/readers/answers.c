@@ -19,6 +19,7 @@ struct work {
     struct tree tree; /* ``failed``: the request is declined */
     struct answer *answer;
     struct packer control, payload;
+    size_t extents_max; /* of each file: extents_max() of mds/query/reads.py */
 };
 
 struct __attribute__((packed)) key {
@@ -179,7 +180,7 @@ static bool pack_extents(struct work *work, const struct inode *file)
         struct record extent = record_in(row);
 
         if (!require(work, row->key.size == end.size && !memcmp(row->key.at, end.at, offsetof(struct key, number))) ||
-            ++count > FETCH_EXTENTS_MAX || !field(work, &extent, EXTENT_FIELD_CHUNK, 0))
+            ++count > work->extents_max || !field(work, &extent, EXTENT_FIELD_CHUNK, 0))
             return false;
         put(&work->control, row->value);
     }
@@ -350,6 +351,7 @@ int answer_make(struct answer *answer, const struct request *request, struct tre
         .answer = answer,
         .control = {.at = answer->head + FRAME_HEADER_BYTES, .left = FRAME_CONTROL_BYTES_MAX},
         .payload = {.at = answer->payload, .left = sizeof answer->payload},
+        .extents_max = request->method == LOOKUP || request->count == 1 ? CONTENT_EXTENTS_MAX : FETCH_EXTENTS_MAX,
     };
     struct inode directory;
 

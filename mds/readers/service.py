@@ -28,11 +28,12 @@ Answer = tuple[msgspec.Struct, Payload]
 Read = Callable[[BulkTxn, Any], Answer]
 
 
-def lookup(txn: BulkTxn, request: r.ReaderLookup) -> tuple[m.Fetched, bytes]:
+def lookup(txn: BulkTxn, request: r.ReaderLookup, files: int = 1) -> tuple[m.Fetched, bytes]:
     dentry.check_name(request.name)
     entry = dentry.find(txn, dentry.search(txn, m.ROOT_CREDENTIALS, request.parent), request.name)
     inode = None if entry is None else inodes.load(txn, entry.ino)
-    if inode is None or not request.with_content or (content := reads.content_of(txn, inode)) is None:
+    content = reads.content_of(txn, inode, reads.extents_max(files)) if inode and request.with_content else None
+    if content is None:
         return m.Fetched(inode), b""
     return m.Fetched(inode, len(content.data), content.extents, leased=True), content.data
 
@@ -42,7 +43,7 @@ def lookup_many(txn: BulkTxn, request: r.ReaderLookupMany) -> Answer:
         raise BadMessage(f"at most {FETCH_BATCH_MAX} names are looked up at a time")
     items, payload, room_bytes = [], [], r.READER_LOOKUP_MANY.reply_payload_bytes_max
     for parent, name in request.names:
-        item, data = lookup(txn, r.ReaderLookup(request.index, parent, name, request.with_content))
+        item, data = lookup(txn, r.ReaderLookup(request.index, parent, name, request.with_content), len(request.names))
         if (room_bytes := room_bytes - len(data)) < 0:
             break
         items.append(item)

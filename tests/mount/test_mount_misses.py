@@ -72,6 +72,18 @@ def test_misses_need_no_python_and_changes_are_seen(cluster: Cluster, mnt: Path,
             assert seen(here / str(number)) == seen(mnt / str(number)), number
 
 
+def test_a_missed_file_of_many_extents_is_read_without_python(cluster: Cluster, mnt: Path):
+    fill(cluster, mnt.name)
+    os.setxattr(mnt, "trusted.shoal.chunk_bytes", b"65536")
+    with mounted(cluster) as root:
+        (root / mnt.name / "large").write_bytes(data := os.urandom(40 * 65_536))
+    with mounted(cluster, f"subdir=/{mnt.name}") as here:
+        until_native(here)
+        entered = python_requests("lookup", "open", "read")
+        assert (here / "large").read_bytes() == data
+        assert python_requests("lookup", "open", "read") == entered
+
+
 @needs_resend
 def test_a_successor_answers_a_lookup_that_waited_for_a_reader(cluster: Cluster, mnt: Path):
     fill(cluster, mnt.name)

@@ -4,7 +4,6 @@
 #include "cache/entries.h"
 #include "core/session.h"
 
-#define LOADED_EXTENTS_MAX 255
 #define AHEAD_FILES_MAX 32
 #define AHEAD_FILE_BYTES_MAX (1u << 20)
 
@@ -158,7 +157,7 @@ static PyObject *load(PyObject *module, PyObject *args)
     file.in_cache = in_cache;
     if (!(acl = PyObject_GetAttrString(inode, "acl")))
         return NULL;
-    if ((file.acl = PyBytes_AsString(acl)) && file.extents_count <= LOADED_EXTENTS_MAX) {
+    if ((file.acl = PyBytes_AsString(acl)) && file.extents_count <= CONTENT_EXTENTS_MAX) {
         file.acl_bytes = (size_t)PyBytes_GET_SIZE(acl);
         loaded_put(session_of(module), &file);
     }

@@ -50,8 +50,8 @@ static bool take_flag(struct unpacker *from, size_t *at, size_t count, size_t in
     return unpack_is_true(from);
 }
 
-/* A stored inode may end before its flags. */
-static void parse_inode(struct unpacker *from, struct fetched *file)
+/* Returns whether it is sealed. A stored inode may end before its flags. */
+static bool parse_inode(struct unpacker *from, struct fetched *file)
 {
     size_t at = INODE_FIELD_ACL + 1, count = at + begin(from, at);
     uint64_t of[INODE_FIELD_XATTR_BYTES + 1];
@@ -62,6 +62,8 @@ static void parse_inode(struct unpacker *from, struct fetched *file)
     file->is_bare = !(of[INODE_FIELD_XATTR_BYTES] | file->acl_bytes); /* a file has no default list */
     file->is_marked = take_flag(from, &at, count, INODE_FIELD_IS_MARKED);
     file->in_cache = take_flag(from, &at, count, INODE_FIELD_IN_CACHE);
+    bool is_sealed = take_flag(from, &at, count, INODE_FIELD_IS_SEALED);
+
     unpack_skip(from, count - at);
     file->data_version = of[INODE_FIELD_DATA_VERSION];
     file->attr = (struct fuse_attr){
@@ -81,6 +83,7 @@ static void parse_inode(struct unpacker *from, struct fetched *file)
         .mtimensec = of[INODE_FIELD_MTIME_NS] % NS,
         .ctimensec = of[INODE_FIELD_CTIME_NS] % NS,
     };
+    return is_sealed;
 }
 
 /* Fails on a hole before it, on fragments and on inline bytes. Returns its end. */
@@ -105,16 +108,16 @@ static uint64_t parse_extent(struct unpacker *from, struct extent *extent, uint6
     return extent->end;
 }
 
-bool parse_fetched(struct unpacker from, struct fetched *file, struct extent extents[FETCH_EXTENTS_MAX])
+bool parse_fetched(struct unpacker from, struct fetched *file, struct extent extents[CONTENT_EXTENTS_MAX])
 {
     size_t count, permits;
     uint64_t end = 0;
     bool has_permits = begin(&from, FETCHED_FIELD_PERMITS);
+    bool is_sealed = parse_inode(&from, file);
 
-    parse_inode(&from, file);
     unpack_skip(&from, 1);
     count = unpack_array(&from);
-    if (count > FETCH_EXTENTS_MAX)
+    if (count > (is_sealed ? FETCH_EXTENTS_MAX : CONTENT_EXTENTS_MAX)) /* as LoadedFiles._add */
         return false;
     for (size_t i = 0; i < count; i++)
         end = parse_extent(&from, &extents[i], end);
@@ -175,7 +178,7 @@ static PyObject *load_fetched(PyObject *module, PyObject *args)
         uint64_t ino = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(inos, at));
         struct unpacker item = items, head = items;
         struct fetched file = {.data = (const char *)payload.buf + used_bytes};
-        struct extent extents[FETCH_EXTENTS_MAX];
+        struct extent extents[CONTENT_EXTENTS_MAX];
 
         while (next_name(&names, &file) != ino && !names.failed)
             continue;

@@ -5,6 +5,6 @@
 #include "transport/native/msgpack.h"
 
 /* A Fetched, whose bytes ``file`` has already. False: it is not an ordinary file with its whole content. */
-bool parse_fetched(struct unpacker from, struct fetched *file, struct extent extents[FETCH_EXTENTS_MAX]);
+bool parse_fetched(struct unpacker from, struct fetched *file, struct extent extents[CONTENT_EXTENTS_MAX]);
 
 extern PyMethodDef loaded_replies_methods[];

@@ -80,7 +80,7 @@ static bool is_current(const struct session *session, const struct miss *miss, s
 static void load(struct session *session, const struct miss *miss)
 {
     struct misses *misses = &session->misses;
-    struct extent extents[FETCH_EXTENTS_MAX];
+    struct extent extents[CONTENT_EXTENTS_MAX];
     struct fetched file = {.parent = miss->header.nodeid,
                            .name = miss->name,
                            .length = miss->length,

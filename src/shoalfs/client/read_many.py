@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import FETCH_BATCH_MAX, GET_MANY_CHUNK_BYTES_MAX
+from shoalfs.base.limits import FETCH_BATCH_MAX, GET_MANY_CHUNK_BYTES_MAX, READ_CACHE_BYTES_DEFAULT
 from shoalfs.client.errors import as_os_error
 from shoalfs.client.file import as_bytes
 from shoalfs.client.find_many import AT_A_TIME, find_many
@@ -62,7 +62,7 @@ async def prefetch(client: "AsyncClient", paths: Sequence[Path]) -> int:
     """See :meth:`AsyncClient.prefetch`."""
     shared = client.shared
     found = await find_many(shared, client.user, paths, follow=True, with_data=True)
-    files = await _locate(client, found)
+    files = [file for file in await _locate(client, found) if file[0].size_bytes <= READ_CACHE_BYTES_DEFAULT]
     for inode, content in files:
         shared.meter.note_prepaid(inode.ino, inode.size_bytes * (2 if content is None else 1))  # it is read below, too
         if (file := shared.fetched.get(inode)) is not None:

@@ -321,3 +321,16 @@ async def test_maps_are_random_only_while_the_store_is_large(md, monkeypatch):
         with trio.fail_after(20):
             while are_random() != [True, True]:
                 await trio.sleep(0.1)
+
+
+@pytest.mark.parametrize(("count", "alone", "together"), [(4, 4, 4), (5, 5, 0), (255, 255, 0), (256, 0, 0)])
+async def test_a_file_that_is_requested_alone_brings_more_extents(md, count, alone, together):
+    ino, name = md.create(b"file").ino, (ROOT_INODE, b"file")
+    for number in range(count):
+        md.write(ino, 1000 * number, 500)
+    async with serving(md) as node:
+        for ask in (node.native, node.python):
+            assert len((await ask(r.ReaderLookup(0, *name, True)))[0].extents) == alone
+            for files, expected in ((1, alone), (2, together)):
+                for request in (r.ReaderFetch(0, (ino,) * files), r.ReaderLookupMany(0, (name,) * files, True)):
+                    assert len((await ask(request))[0].items[0].extents) == expected
