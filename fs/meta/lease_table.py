@@ -166,6 +166,10 @@ class LeaseCache:
 
     # --- learning ----------------------------------------------------------------------------------------------------
 
+    @property
+    def requests_in_flight(self) -> int:
+        return len(self._asking)
+
     def ask(self) -> Asking:
         """Begin a request whose reply can be cached, in a ``with`` block or until :meth:`answered`."""
         asking = Asking(self._asking)

@@ -388,15 +388,16 @@ class MetadataCache:
                     self._entries.learn(asking, ino, listing, is_first=True)
             return reply.body.items
 
-    async def list_all(self, who: m.Credentials, directory: InodeId, count_max: int) -> AsyncGenerator[m.Listing, None]:
-        """Yield the pages of a listing, up to ``count_max`` entries. Raises ShoalError.
+    async def list_all(
+        self, who: m.Credentials, directory: InodeId, count_max: int, start: int = 0
+    ) -> AsyncGenerator[m.Listing, None]:
+        """Yield the pages of a listing from the cookie ``start``, up to ``count_max`` entries. Raises ShoalError.
 
         If that is the whole directory, and it was leased all the time, all its names are known afterwards.
         """
         before, new = set(self._cache.names(directory)), dict[bytes, InodeId]()
         with self._cache.ask() as asking:
-            cookie = count = 0
-            leased = True
+            cookie, count, leased = start, 0, not start
             while count < count_max:
                 listing = await self._listed(asking, m.ReadDir(who, directory, cookie, READDIR_ENTRIES_MAX))
                 leased = leased and listing.leased and not any(entry.damaged for entry in listing.entries)

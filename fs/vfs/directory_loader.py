@@ -18,7 +18,7 @@ import trio
 
 from shoalfs.base.errors import NotAllowed, ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import FETCH_EXTENTS_MAX, LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX
+from shoalfs.base.limits import CONTENT_EXTENTS_MAX, LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.metadata_cache import FetchedFile
@@ -38,6 +38,8 @@ _QUEUED_MAX: Final = 1_024
 _TREE_INODES_MAX: Final = LEASES_PER_SESSION_MAX * 3 // 4  # the inodes of a tree stay in the lease cache
 _LISTED_MAX: Final = LEASES_PER_SESSION_MAX // 4
 _ENTRIES_TOGETHER: Final = 512  # entries of one request for a tree
+_STEP_ENTRIES: Final = 64  # the same for each request that waits, if files are being opened: see `_step_entries`
+_DIRECTORY_ENTRIES: Final = 8  # so many entries take as long as a further directory in that request
 _WITHOUT_SUBDIRECTORIES: Final = 2  # the link count of such a directory
 
 
@@ -85,16 +87,22 @@ class DirectoryLoader:
                     self.missed(inode.ino)
                 return
             self._core.fetched.put(inode.ino, FetchedFile(inode, found.content.data, found.content.extents, True))
-        if (inode is not None and not inode.is_file) or parent in self._core.cache.shared.claimable:
+        if parent in self._core.cache.shared.claimable:
             return  # the listing of a shared directory would make all its writers commit, and could not be cached
         before, now_s = self._misses.find(parent), trio.current_time()
+        if inode is not None and not inode.is_file and not (before is not None and before.has_bare_names):
+            return  # a path leads through it
         is_read = found.content or (before is not None and (before.is_loading or now_s < before.opened_s + 1))
         if inode is not None and is_read and self._native is not None:
             return  # its names come with its files
         if inode is None and before is None and (known := self._core.cache.inode(parent)) is not None:
             self._pay_tree(known)  # as in a cache that is named by hashes
-        if self._misses.directory(parent, now_s).name_missed(exists=inode is not None):
-            self._ask(partial(self._list, who, parent))
+        if (directory := self._misses.directory(parent, now_s)).name_missed(exists=inode is not None):
+            directory.is_listing = self._ask(partial(self._list, who, parent, directory))
+
+    def listed_in_part(self, ino: InodeId) -> None:
+        """A program lists a directory of several pages."""
+        self._misses.directory(ino, trio.current_time()).has_bare_names = True
 
     def missed(self, ino: InodeId, *, is_open: bool = False) -> bool:
         """An open needs a request. ``is_open``: it did not, but a read does. Returns whether a job reads many files
@@ -137,7 +145,7 @@ class DirectoryLoader:
         """
         core, inode = self._core, self._core.metadata.known(ino)
         is_written = ino in core.cache.writes or core.files.is_dirty(ino)
-        if inode is not None and inode.extents <= FETCH_EXTENTS_MAX and not is_written:
+        if inode is not None and inode.extents <= CONTENT_EXTENTS_MAX and not is_written:
             for file in await core.metadata.fetch_files((ino,)):
                 if file.inode is not None:
                     core.fetched.put(ino, file)
@@ -192,12 +200,17 @@ class DirectoryLoader:
             except Exception as error:
                 errno_of("a prefetch", "a directory", error)  # logs the error
 
-    async def _list(self, who: m.Credentials, directory: InodeId) -> None:
-        count_max = int(_LISTED_MAX * self._core.cache.share)
-        async with aclosing(self._core.metadata.list_all(who, directory, count_max)) as pages:
-            async for page in pages:
-                self._on_page(directory, page.entries)
-                self._core.files.counters["scanned_pages"] += 1
+    async def _list(self, who: m.Credentials, ino: InodeId, directory: Directory) -> None:
+        count_max, cookie = int(_LISTED_MAX * self._core.cache.share), 0
+        start = directory.names_cookie if directory.has_bare_names else 0
+        try:
+            async with aclosing(self._core.metadata.list_all(who, ino, count_max, start)) as pages:
+                async for page in pages:
+                    self._on_page(ino, page.entries)
+                    self._core.files.counters["scanned_pages"] += 1
+                    cookie = page.entries[-1].cookie if page.entries and not page.eof else 0
+        finally:
+            directory.listed_until(cookie if directory.has_bare_names else 0, count_max)
 
     def _is_due(self, ino: InodeId, directory: Directory) -> bool:
         inode, page_files = self._core.cache.inode(ino), self._files.PAGE_FILES
@@ -267,15 +280,23 @@ class DirectoryLoader:
         await self._readers.lease(large)
         await native.load_named(files)
 
+    def _step_entries(self, tree: Tree) -> int:
+        """How many entries to request at a time. A read that arrives while the leader or this mount works on them has
+        to wait, so they take about as long as one miss. Programs that queue up anyway gain more from fewer requests.
+        Missing names are known only from a listing of one page."""
+        waiting = max(1, self._core.cache.requests_in_flight)
+        return min(waiting * _STEP_ENTRIES, READDIR_ENTRIES_MAX) if tree.has_opens else READDIR_ENTRIES_MAX
+
     async def _list_next(self, tree: Tree) -> list[tuple[m.Inode, m.Listing]]:
-        metadata, (first, cookie) = self._core.metadata, tree.left.popleft()
+        metadata, (first, cookie), count = self._core.metadata, tree.left.popleft(), self._step_entries(tree)
         if cookie or first.size_bytes > SMALL_ENTRIES:
             if tree.has_opens and self._readers.missed(first.ino):
                 await self._readers.lease((first.ino,))
-            request = m.ReadDir(m.MOUNT_CREDENTIALS, first.ino, cookie, READDIR_ENTRIES_MAX)
+            request = m.ReadDir(m.MOUNT_CREDENTIALS, first.ino, cookie, count)
             return [(first, await metadata.readdir(request))]
-        some, room = [first], min(tree.paid_entries, _ENTRIES_TOGETHER) - first.size_bytes
-        while tree.left and len(some) < self._together_max and room > 0:
+        some, room = [first], min(tree.paid_entries, _ENTRIES_TOGETHER, count) - first.size_bytes
+        together_max = min(self._together_max, count // _DIRECTORY_ENTRIES)
+        while tree.left and len(some) < together_max and room > 0:
             if tree.left[0][1] or tree.left[0][0].size_bytes > SMALL_ENTRIES:
                 break
             some.append(tree.left.popleft()[0])

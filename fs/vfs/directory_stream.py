@@ -15,6 +15,7 @@ Directories that a walk of a tree will reach soon are fetched into that memory, 
 from bisect import bisect_right
 from collections import OrderedDict
 from dataclasses import dataclass, field
+from itertools import filterfalse
 from operator import attrgetter
 from stat import S_ISDIR
 from typing import Final, NamedTuple
@@ -29,7 +30,7 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.name_page import NamePage
-from shoalfs.fs.vfs.tree_walks import WINDOW, TreeWalks
+from shoalfs.fs.vfs.tree_walks import WINDOW, Expected, Rest, TreeWalks
 from shoalfs.mds import messages as m
 
 _AHEAD_MAX: Final = 16  # pages that are being fetched ahead at a time
@@ -37,6 +38,7 @@ _TOGETHER_MAX: Final = 1_500  # entries in one request for a walk; they fit a re
 _KEPT_MAX: Final = 32_768  # entries of whole listings, about 100 bytes each; a directory counts as one more
 # The first entries of a directory of several pages: enough for the kernel to see whether attributes are used.
 FIRST_ENTRIES: Final = 10
+_ENTRIES_PER_SUBDIRECTORY_MAX: Final = 128  # so many attributes cost as much as a subdirectory that was not predicted
 _NOTHING: Final = m.Listing((), eof=False)
 
 
@@ -223,19 +225,29 @@ class DirectoryStreams:
         if (found := self.from_memory(request.who, request.ino)) is not None:
             return found[1]
         listing = await self._from_leader(request)
-        self._walk(request.who, self._walks.listed(request.ino, _subdirectories(listing), trio.current_time()))
+        directory = self._cache.inode(request.ino)
+        children: list[Expected] = [*_subdirectories(listing), *_rest(directory, listing)]
+        parent = InodeId(0) if directory is None else directory.parent
+        self._walk(request.who, self._walks.listed(request.ino, parent, children, trio.current_time()))
         return listing
 
-    def _entries_in(self, ino: InodeId) -> int:
-        directory = self._cache.inode(ino)
+    def _entries_in(self, item: Expected) -> int:
+        if isinstance(item, Rest):
+            return READDIR_ENTRIES_MAX
+        directory = self._cache.inode(item)
         return 0 if directory is None or directory.size_bytes > READDIR_ENTRIES_MAX else directory.size_bytes
 
-    def _walk(self, who: m.Credentials, predicted: list[InodeId]) -> None:
+    def _walk(self, who: m.Credentials, predicted: list[Expected]) -> None:
         """Fetch the listings of these directories ahead, unless they are here."""
-        if self._nursery is None or len(self._coming) >= WINDOW:
+        if self._nursery is None:
             return
-        room = -1
+        room, is_busy = -1, len(self._coming) >= WINDOW
         for ino in predicted:  # the list grows by the subdirectories of those that are here
+            if isinstance(ino, Rest):
+                self._nursery.start_soon(self._fetch_rest, who, ino)
+                continue
+            if is_busy:
+                continue
             directory, whole = self._cache.inode(ino), self._wholes.get(ino)
             if whole is not None and whole.directory is directory:
                 self._pending.listed(directory)
@@ -248,9 +260,26 @@ class DirectoryStreams:
                 together.append(ino)
                 self._coming[ino] = came
 
+    async def _fetch_rest(self, who: m.Credentials, rest: Rest) -> None:
+        """Fetch the next page of a large directory, for its subdirectories. After a failure the walk looks each up."""
+        children: list[Expected] = []
+        try:
+            if (directory := self._cache.inode(rest.directory)) is not None:
+                page = await self.metadata.readdir(m.ReadDir(who, rest.directory, rest.cookie, READDIR_ENTRIES_MAX))
+                children = [*filterfalse(self._is_here, _subdirectories(page)), *_rest(directory, page)]
+        except ShoalError:
+            pass
+        except Exception as error:
+            errno_of("listing ahead", f"inode {rest.directory}", error)  # logs the error
+        self._walk(who, self._walks.fetched(rest, children))
+
+    def _is_here(self, ino: InodeId) -> bool:
+        """Whether the walk may have passed this directory while the page was under way."""
+        return (whole := self._wholes.get(ino)) is not None and whole.directory is self._cache.inode(ino)
+
     async def _fetch_wholes(self, who: m.Credentials, inos: list[InodeId], came: trio.Event) -> None:
         """What fails is left to the reader, which requests it again and gets the error."""
-        directories, predicted = list(map(self._cache.inode, inos)), list[InodeId]()
+        directories, predicted = list(map(self._cache.inode, inos)), list[Expected]()
         try:
             listings = await self.metadata.readdir_many(who, inos)
             predicted += inos[len(listings) :] if listings else ()  # the leader has cut its reply short
@@ -258,7 +287,7 @@ class DirectoryStreams:
                 if directory and listing and (whole := self._keep(who, directory, listing)):
                     predicted += self._walks.fetched(directory.ino, whole.subdirectories)
         except NotAllowed:
-            self._lists_many, predicted = False, inos if len(inos) > 1 else []
+            self._lists_many, predicted = False, [*inos] if len(inos) > 1 else []
         except ShoalError:
             pass
         except Exception as error:
@@ -300,7 +329,7 @@ class DirectoryStreams:
         metadata.hits += 1
         if not self._walks.has_predicted(ino):
             self._pending.listed(whole.directory)
-        self._walk(who, self._walks.listed(ino, whole.subdirectories, trio.current_time()))
+        self._walk(who, self._walks.listed(ino, whole.directory.parent, whole.subdirectories, trio.current_time()))
         return whole.directory, m.Listing(tuple(map(m.DirEntry, whole.cookies, whole.names, inodes)), eof=True)
 
     def _keep(self, who: m.Credentials, directory: m.Inode, listing: m.Listing) -> _Whole | None:
@@ -353,3 +382,11 @@ class DirectoryStreams:
 
 def _subdirectories(listing: m.Listing) -> list[InodeId]:
     return [entry.inode.ino for entry in listing.entries if S_ISDIR(entry.inode.mode)]
+
+
+def _rest(directory: m.Inode | None, page: m.Listing) -> list[Rest]:
+    """The entries after this page, if enough of the directory's are subdirectories."""
+    if directory is None or page.eof or not page.entries:
+        return []
+    is_worth = (directory.nlink - 2) * _ENTRIES_PER_SUBDIRECTORY_MAX >= directory.size_bytes
+    return [Rest(directory.ino, page.entries[-1].cookie)] if is_worth else []

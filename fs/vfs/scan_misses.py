@@ -43,6 +43,9 @@ class Directory:
     opened_s: float = -math.inf  # the last miss of an open
     names_missed: int = 0
     names_threshold: int = _NAMES_MISSED
+    names_cookie: int = 0  # the next listing for names begins here
+    is_listing: bool = False
+    has_bare_names: bool = False  # a program has listed it, and got the attributes of only some entries
     lacks_data: bool = False  # the kernel has dropped pages of a loaded file
     is_loading: bool = False
     cookie: int = 0  # the start of the next page
@@ -70,10 +73,19 @@ class Directory:
         Several names that do not exist mean that a program fills it: once it is listed, new names need no request. It
         may be too large for that, or change all the time, so the threshold rises.
         """
+        if self.is_listing:
+            return False
         self.names_missed += 1 if exists else _NAMES_MISSED // 2
         if is_due := self.names_missed >= self.names_threshold:
             self.names_missed, self.names_threshold = 0, 4 * self.names_threshold
         return is_due
+
+    def listed_until(self, cookie: int, entries: int) -> None:
+        """A listing for names has ended after so many entries, before this cookie; 0: at the end. The next one goes on
+        from there, when misses have paid for it."""
+        self.is_listing, self.names_cookie = False, cookie
+        if cookie:
+            self.names_threshold = entries // ENTRIES_PER_MISS
 
 
 @dataclass(slots=True, eq=False)

@@ -302,6 +302,8 @@ class Vfs:
         entries, just_came = await listing.after(cookie)
         if just_came:
             self.listed(listing.ino, entries)
+            if not cookie and entries and not listing.ends_at(entries[-1].cookie):
+                self._scans.listed_in_part(listing.ino)
         return entries
 
     def listed(self, directory: InodeId, entries: Sequence[m.DirEntry]) -> None:

@@ -1,5 +1,6 @@
 """Trees of small directories are loaded in few requests, and only as far as misses pay for it."""
 
+import os
 import random
 
 import pytest
@@ -7,6 +8,7 @@ import trio
 
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.pending.test_write_leases import counted
@@ -77,3 +79,70 @@ async def test_the_extension_answers_for_loaded_directories_until_they_change(cl
         assert {(top, b"%d" % number) for number in range(30)} <= reader.compiled.names.keys()
         await other.vfs.rename(ROOT, top, b"29", top, b"moved", 0)
         assert (top, b"29") not in reader.compiled.names
+
+
+async def until_quiet(client):
+    with trio.fail_after(10):
+        await trio.testing.wait_all_tasks_blocked()
+        while client.cache.requests_in_flight:
+            await trio.sleep(0.001)
+
+
+async def test_a_single_reader_waits_behind_no_large_prefetch(cluster):
+    files = await tree(cluster, b"set", (100,))
+    async with cluster.client() as reader:
+        await leased(reader)
+        sizes, real = [], reader.metadata.read_in_session
+
+        async def read_in_session(method, request):
+            reply = await real(method, request)
+            if method in (m.READDIR, m.READDIR_MANY):
+                sizes.append(len(reply.body.entries) if method is m.READDIR else 8 * len(request.inos))
+            return reply
+
+        reader.metadata.read_in_session = read_in_session
+        await read(reader, files[::2])
+        assert len(sizes) > 5
+        assert max(sizes) <= 64
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+async def test_lookups_after_a_listing_of_bare_names_list_the_directory_part_by_part(cluster, monkeypatch, is_listed):
+    for name in ("vfs.directory_stream.READDIR_ENTRIES_MAX", "meta.metadata_cache.READDIR_ENTRIES_MAX"):
+        monkeypatch.setattr(f"shoalfs.fs.{name}", 10)
+    monkeypatch.setattr("shoalfs.fs.vfs.directory_loader._LISTED_MAX", 30)
+    async with cluster.client() as writer, cluster.client() as reader:
+        top, names = (await writer.vfs.mkdir(ROOT, ROOT_INODE, b"top", 0o755)).ino, [b"%d" % n for n in range(90)]
+        for name in names:
+            await writer.vfs.mkdir(ROOT, top, name, 0o755)
+        await leased(reader)
+        await reader.vfs.lookup(ROOT, ROOT_INODE, b"top")
+        if is_listed:
+            await reader.vfs.readdir(reader.vfs.opendir(ROOT, top), 0)
+        missed = 0
+        for name in names:
+            missed += not isinstance(reader.cache.name(top, name), int)
+            await reader.vfs.lookup(ROOT, top, name)
+            await until_quiet(reader)
+        assert missed in (range(12) if is_listed else [len(names)])
+
+
+async def test_a_file_whose_extents_are_unknown_is_opened_without_the_leader(cluster):
+    count = 5
+    async with cluster.client() as writer, cluster.client() as reader:
+        top = (await writer.vfs.mkdir(ROOT, ROOT_INODE, b"top", 0o755)).ino
+        first, number = await writer.make(b"0", top)
+        for index in range(count):
+            await writer.vfs.files.write(number, index << 24, b"x" * 70_000)
+        await writer.close(number)
+        await writer.pending.sync_all()
+        assert (await writer.vfs.attributes.getattr(first)).extents >= count
+        await leased(reader)
+        sent = counted(reader)
+        inode = await reader.vfs.lookup(ROOT, top, b"0")
+        number, _ = await reader.vfs.files.open(ROOT, inode.ino, os.O_RDONLY)
+        assert bytes(await reader.vfs.files.read(number, (count - 1) << 24, 2)) == b"xx"
+        assert (sent.count("mds.get_extents"), "mds.open" in sent) == (1, False)
+        await writer.vfs.unlink(ROOT, top, b"0")
+        assert bytes(await reader.vfs.files.read(number, 0, 2)) == b"xx"
+        await reader.close(number)

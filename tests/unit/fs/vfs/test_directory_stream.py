@@ -10,7 +10,7 @@ from shoalfs.base.errors import NotAllowed, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending.ownership import directory_leases
 from shoalfs.fs.pending.queue import queue_sender
-from shoalfs.fs.vfs.tree_walks import WINDOW, TreeWalks
+from shoalfs.fs.vfs.tree_walks import WINDOW, Rest, TreeWalks
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
@@ -288,7 +288,7 @@ def test_walk_is_predicted_in_depth_and_within_its_bounds(entries, ahead_max):
     for directory in sorted({0}.union(*tree.values())):
         missed += {directory} - ahead
         ahead.discard(directory)
-        due = walks.listed(directory, tree.get(directory, ()), 0.0)
+        due = walks.listed(directory, 0, tree.get(directory, ()), 0.0)
         assert len(due) <= ahead_max
         for ino in due:
             due += walks.fetched(ino, tree.get(ino, ()))
@@ -311,3 +311,38 @@ async def test_names_made_during_a_listing_come_only_after_a_rewind(full, names_
     else:
         assert await rest(one, number, first[-1].cookie) == names[PAGE:]
     assert await rest(one, number) == [*names[1:], b"renamed", b"new"]
+
+
+async def subdirectories(cluster, count):
+    """A directory in the root with so many, and their names."""
+    async with cluster.client() as maker:
+        top, names = (await maker.vfs.mkdir(ROOT, ROOT_INODE, b"top", 0o755)).ino, [b"%d" % n for n in range(count)]
+        for name in names:
+            await maker.vfs.mkdir(ROOT, top, name, 0o755)
+    return top, names
+
+
+async def test_walk_is_predicted_beyond_the_first_page_of_a_directory(cluster, monkeypatch):
+    monkeypatch.setattr("shoalfs.fs.vfs.tree_walks._PAUSE_S", 3600.0)
+    top, names = await subdirectories(cluster, 6 * PAGE)
+    async with cluster.client() as one:
+        await leased(one)
+        await one.vfs.lookup(ROOT, ROOT_INODE, b"top")
+        await one.vfs.readdir(one.vfs.opendir(ROOT, top), 0)  # the kernel gets the others as bare names
+        sent = counted(one)
+        for name in names:
+            assert await rest(one, one.vfs.opendir(ROOT, (await one.vfs.lookup(ROOT, top, name)).ino)) == []
+            with trio.fail_after(10):
+                await trio.testing.wait_all_tasks_blocked()
+                while one.cache.requests_in_flight:
+                    await trio.sleep(0.001)
+        assert "mds.lookup" not in sent
+        assert sent.count("mds.readdir") + sent.count("mds.readdir_many") < len(names) / 2
+
+
+def test_walk_goes_on_after_a_pause_and_after_a_first_page_of_files():
+    walks, page = TreeWalks(lambda item: 1), Rest(1, 12)
+    assert walks.listed(1, 0, [page], 0.0) == []
+    assert [walks.listed(ino, 1, [], 0.0) for ino in range(10, 14)] == [[], [], [], [page]]
+    assert walks.fetched(page, range(14, 30)) == [14, 15, 16, 17]
+    assert [walks.listed(ino, 1, [], 60.0) for ino in range(14, 18)] == [[], [], [], [18, 19, 20, 21]]

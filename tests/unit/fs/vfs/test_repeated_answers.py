@@ -14,6 +14,7 @@ from harness.native.compiled_part import Programs
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.native import protocol as wire
+from shoalfs.fs.vfs.scan_misses import Directory
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import SetAttr
 from sim.seeds import seeds
@@ -82,7 +83,7 @@ async def test_what_a_scan_has_listed_is_answered_natively_until_it_changes(clus
         for ino in inos:
             await one.vfs.attributes.getattr(ino)  # recalls the write lease, if it is not released yet
         await one.vfs.files.open(ROOT, written, os.O_WRONLY)
-        await one.parts._scans._list(ROOT, ROOT_INODE)
+        await one.parts._scans._list(ROOT, ROOT_INODE, Directory(0, 0))
         assert set(one.compiled.names) == {(ROOT_INODE, name) for name in NAMES[:3]}
         await two.vfs.attributes.setattr(SetAttr(ROOT, changed, mode=0o600))
         await two.vfs.unlink(ROOT, ROOT_INODE, b"c")
