@@ -30,6 +30,8 @@ PARTS = {
     "programs": f"--only programs --systems {EVERYDAY},local",
     "calls": f"--only calls --seconds 0.75 --systems {EVERYDAY}",
     "jobs": "--only jobs --systems shoalfs,moosefs,cephfs,quota --rounds 1",
+    "reads": "--only reads --systems shoalfs,moosefs --rounds 1",
+    "latency": "--only latency --systems shoalfs,moosefs",
     "node": "--only node --systems shoalfs,clear,moosefs,cephfs,bindfs",
     "mounts": "--only mounts --systems shoalfs,moosefs",
     "cluster": "--only shared,links --systems shoalfs,moosefs",
@@ -40,6 +42,8 @@ PARTS = {
     "million": "--only million --systems shoalfs --timeout 1200",
 }
 OUTSIDE_PARTS = {
+    "checkpoints": "--only checkpoints --systems shoalfs,moosefs --rounds 1",
+    "formats": "--only formats --systems shoalfs,moosefs",
     "tiers": "--only tiers --systems shoalfs,moosefs",
     "models": "--only models,model_links --systems shoalfs,moosefs",
     "mlperf": "--only mlperf --systems shoalfs,moosefs",
@@ -107,7 +111,7 @@ def main() -> int:
                 f"with {cause}:", "; ".join(f"{title}: {times:.1f} times" for times, title in slower) or "no slowdown"
             )
     SCALE.write_text(ceilings.updated(SCALE.read_text(), PAGE.read_text()))
-    README.write_text(headlines.updated(README.read_text(), PAGE.read_text()))
+    README.write_text(headlines.updated(README.read_text(), PAGE.read_text() + OUTSIDE_PAGE.read_text()))
     if is_incomplete := bool(failed or not runs + outside_runs):
         print(f"incomplete: repeat with `python -m bench figures {' '.join(failed)}`", file=sys.stderr)
     return int(is_incomplete)

@@ -39,6 +39,7 @@ TIMED = {
 PROCESSES = {"mount": "Mount", "chunkserver": "Chunkserver", "mds": "Leader"}
 JOB_WRITERS = {"_one": "One writer", "_two": "Two writers"}
 JOB_CLUSTERS = {"shoalfs": "", "quota": ", three nodes and a quota"}
+READS_THROUGH = {"mount": "a mount", "client": "the Python client", "fsspec": "fsspec"}
 CORES = {  # with the units of each row that make a GiB
     "epoch": ("a cold epoch of 110 KiB files", 2**20 / 110),
     "load": ("loading a checkpoint", 1024),
@@ -150,6 +151,45 @@ def _jobs(lines: list[Line]) -> Table:
                 geometric_mean(slowest) if slowest else None
             )
     return [{"Drawn jobs": title} | cells for title, cells in table.items()]
+
+
+def _reads(lines: list[Line]) -> Table:
+    """A line for each way to the files. Each job is compared with the same one on a mount of MooseFS."""
+    by_key, table = {line.row["row"]: line for line in lines}, []
+    for through, title in READS_THROUGH.items():
+        own = {key: line for key, line in by_key.items() if key.startswith(f"reads_{through}_")}
+        pairs = [(line, by_key.get(key.replace(through, "mount"), line)) for key, line in own.items()]
+        if pairs:
+            table.append({"Drawn reads": title} | _summary(pairs))
+    return table
+
+
+def _summary(pairs: list[tuple[Line, Line]]) -> dict[str, str]:
+    """Geometric means of the MiB/s of shoalfs in the first lines, and of MooseFS in the second ones."""
+    ours, theirs = [line.figure("shoalfs") for line, _ in pairs], [line.figure("moosefs") for _, line in pairs]
+    cells = {
+        name: _cell(geometric_mean(speeds) if all(speeds) else None)
+        for name, speeds in (("shoalfs", ours), ("MooseFS", theirs))
+    }
+    if not all(ours + theirs):
+        return cells
+    ratios = sorted(one / other for one, other in zip(ours, theirs, strict=True))
+    return cells | {
+        "Ratio": _ratio(geometric_mean(ratios)),
+        "Ratio, slowest tenth": _ratio(geometric_mean(ratios[: max(1, len(ratios) // 10)])),
+        "Behind in": f"{sum(ratio < 1 for ratio in ratios)} of {len(ratios)}",
+    }
+
+
+def _checkpoints(lines: list[Line]) -> Table:
+    table = []
+    for verb in ("save", "load"):
+        own = [line for line in lines if line.row["row"].startswith(f"checkpoints_{verb}_")]
+        table += [{"MiB/s": f"{verb}: {line.title}"} | line.cells() for line in own]
+        if own:
+            means = _summary([(line, line) for line in own])
+            table.append({"MiB/s": f"**{verb}: geometric mean**"} | {key: means[key] for key in [*means][:3]})
+    return table
 
 
 def _cores(lines: list[Line]) -> Table:
@@ -265,6 +305,10 @@ TABLES: dict[str, tuple[Callable[[list[Line]], Table], str]] = {
     "programs": (lambda lines: _with_means("Seconds", lines), "programs"),
     "calls": (lambda lines: _with_means("Calls per second", lines), "calls"),
     "jobs": (_jobs, "jobs"),
+    "reads": (_reads, "reads"),
+    "latency": (lambda lines: [{"Microseconds": line.title} | line.cells() for line in lines], "latency"),
+    "checkpoints": (_checkpoints, "checkpoints"),
+    "formats": (_speeds, "formats"),
     "node": (_speeds, "node"),
     "cores": (_cores, "node"),
     "times": (_times, "node"),

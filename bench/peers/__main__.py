@@ -2,8 +2,9 @@
 
 The systems take turns. Each is set up in network namespaces, with mounts on other hosts than the servers, and is
 removed afterwards. shoalfs uses TLS; the peers do not. Before a cold row, mounts that have seen its files are mounted
-again; in the table `node` the page cache of this machine is emptied, too. The set-up needs root; the programs run as an
-ordinary user. A row that fails or hangs is reported, the others go on, and the exit status is 1.
+again; in the tables of reads the page cache of this machine is emptied, too. The set-up needs root; the programs run
+as an ordinary user, except those of the Python client. A row that fails or hangs is reported, the others go on, and the
+exit status is 1.
 """
 
 import argparse
@@ -28,7 +29,7 @@ from tempfile import TemporaryDirectory
 from bench.peers import programs, report, together
 from bench.peers.cephfs import CephFS
 from bench.peers.hosts import Failed
-from bench.peers.measuring import USER, Hung, measure
+from bench.peers.measuring import FROM_DISKS, USER, Hung, measure
 from bench.peers.rows import TABLES, Row, Rows, rows
 from bench.peers.systems import (
     CONFIGURATIONS,
@@ -129,6 +130,8 @@ def chosen_rows(arguments: argparse.Namespace, inputs: Path) -> Rows:
 
 
 def can_run(name: str, row: Row) -> bool:
+    if row.is_direct:
+        return name not in (*PEERS, "local", "squash")
     if name == "cephfs" and row.program is together.common_log:
         return False  # with ceph-fuse, lines are missing after simultaneous appends
     if name == "cephfs" and row.table == "node":
@@ -139,7 +142,7 @@ def can_run(name: str, row: Row) -> bool:
         return not row.setup.is_coded and row.table not in ("options", "million", "eviction", "node_cache")
     if name == "bindfs":
         return row.table == "node"
-    return name != "local" or row.table in ("programs", "node", "models", "mlperf")
+    return name != "local" or (row.table in ("programs", *FROM_DISKS) and row.table != "node_cache")
 
 
 class Run:

@@ -29,6 +29,8 @@ OUTSIDE = (
     "VLLM_CONFIGURE_LOGGING=0",
     "USER=bench",
 )
+# In the other tables links or the leader are the limit, whatever the servers have in memory.
+FROM_DISKS = ("reads", "latency", "checkpoints", "formats", "node", "node_cache", "models", "mlperf")
 Process = subprocess.Popen[bytes]
 
 
@@ -76,8 +78,7 @@ def _measure(system: System, key: str, row: Row, seconds: float, directory: str)
         _hear(ranks)
         for host in dict.fromkeys(clients + system.servers) if row.memory_mib else ():
             limits.enter_context(host.memory_limited(row.memory_mib << 20))
-        # In the other tables links or the leader are the limit, whatever the servers have in memory.
-        if row.is_cold and row.table in ("node", "node_cache", "models", "mlperf"):
+        if row.is_cold and row.table in FROM_DISKS:
             drop_kernel_caches()
         before = read_clocks(system.hosts)
         _say(ranks, "go")
@@ -119,7 +120,7 @@ def _started(system: System, row: Row, clients: list[Host], seconds: float, dire
             host = clients[number % len(clients)]
             ends = ring[number - 1][0], ring[number][1]
             variables = [f"OTHER={other}", f"RING={ends[0]} {ends[1]}"]
-            command = [*host.prefix, *variables, *python, "-P", rank.__file__, str(USER)]
+            command = [*host.prefix, *variables, *python, "-P", rank.__file__, str(0 if row.is_direct else USER)]
             process = subprocess.Popen(command, cwd=system.point_on(host) / directory, pass_fds=ends, **pipes)
             ranks.append(stack.enter_context(process))
             for end in ends:

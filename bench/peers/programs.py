@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shoalfs.cli.bench import workloads as w
-from shoalfs.cli.bench.workloads import KIB, MIB
 
 TREE_FILES = 200
 GIT = "git -c user.name=bench -c user.email=bench@example.org"
@@ -88,20 +87,6 @@ def script(me, name, inputs):
     subprocess.run(command, env=environment, check=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     w.sync_directory(".")
     yield 1
-
-
-def read_at_random(me, name, mib):
-    """Read blocks of 4 KiB at random in the file of this rank.
-
-    The reads are so few that they seldom meet what an earlier one has fetched.
-    """
-    path, offsets = f"{name}-{me.number}", w.shuffled(range(0, mib * MIB, 4 * KIB), 3)[: 8 * mib]
-    yield
-    fd, done = os.open(path, os.O_RDONLY), 0
-    for at in me.within(offsets):
-        w.check(os.pread(fd, 4 * KIB, at), path, w.place_of(at, me.number), 4 * KIB)
-        done += 1
-    yield done
 
 
 def create_names(me, count):

@@ -35,7 +35,7 @@ def number(value: float) -> str:
 
 
 def times_as_fast(unit: str, ours: float, theirs: float) -> float:
-    return theirs / ours if unit == "s" else ours / theirs
+    return theirs / ours if unit in ("s", "us") else ours / theirs
 
 
 def progress(row: Row, result: Result) -> str:

@@ -5,7 +5,20 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.peers import caches, calls, file_tiers, jobs, mlperf, models, node_cache, programs, together
+from bench.peers import (
+    caches,
+    calls,
+    checkpoints,
+    file_tiers,
+    formats,
+    jobs,
+    mlperf,
+    models,
+    node_cache,
+    programs,
+    reads,
+    together,
+)
 from bench.peers.systems import Setup
 
 from shoalfs.cli.bench import workloads as w
@@ -17,6 +30,10 @@ TABLES = {
     "programs": "real programs; two mounts and one server",
     "calls": "ordinary calls, one at a time; the same cluster",
     "jobs": "jobs that are drawn at random, with one and with two machines that write; two servers, one copy",
+    "reads": "reading jobs that are drawn at random, through a mount, the Python client and fsspec; the same servers",
+    "latency": "one cold read of a page at a time; the same servers",
+    "checkpoints": "checkpoints as the libraries save and load them; the same servers",
+    "formats": "the readers of Parquet, Lance, HDF5 and token files; the same servers",
     "node": "data sets and checkpoints; one mount and one server",
     "mounts": "one epoch that 1, 4 and 12 mounts share; four servers, two copies",
     "shared": "four mounts in one directory and one file; the same cluster",
@@ -56,6 +73,7 @@ class Row(NamedTuple):
     --seconds; 0: when its work is done. ``is_cold``: no mount may have cached its files. ``variant``: how it differs
     from the rows with the same title. ``is_input``: it runs in the first round only, and later ones use its files.
     ``is_outside``: it needs the packages of outside.txt. ``is_reported``: the program yields the figure itself.
+    ``is_direct``: the program connects to shoalfs itself, as root.
     ``memory_mib``: what each client and each server may allocate meanwhile, with its page cache; 0: no limit.
     """
 
@@ -71,6 +89,7 @@ class Row(NamedTuple):
     is_input: bool = False
     is_outside: bool = False
     is_reported: bool = False
+    is_direct: bool = False
     memory_mib: int = 0
     variant: str = ""
     setup: Setup = Setup()
@@ -104,6 +123,10 @@ def rows(scale: float, inputs: Path, changes: dict[str, object]) -> Rows:
     found = table("programs", Setup(mounts=2), _programs(inputs))
     found |= table("calls", Setup(mounts=2), {name: _call(name) for name in calls.ORDINARY}, "call_")
     found |= table("jobs", Setup(servers=2, mounts=2), _jobs(), "job_")
+    found |= table("reads", Setup(servers=2), _reads(scale), "reads_")
+    found |= table("latency", Setup(servers=2), _latency(scaled), "latency_")
+    found |= table("checkpoints", Setup(servers=2), _checkpoints(scaled), "checkpoints_")
+    found |= table("formats", Setup(servers=2), _formats(scaled(65_536)), "formats_")
     found |= table("node", Setup(), _node(scaled))
     found |= table("mounts", CLUSTER, _mounts(scaled), "mounts_")
     found |= table("shared", CLUSTER, _shared(scaled), "shared_")
@@ -146,6 +169,56 @@ def _jobs() -> Rows:
     return found
 
 
+def _written(files: reads.DataSet) -> Row:
+    return Row(f"write {files.title}", "files", reads.write_data_set, {"files": files}, 4, is_input=True)
+
+
+def _reads(scale: float) -> Rows:
+    drawn = [reads.drawn(seed, scale) for seed in range(reads.SEEDS)]
+    found = {f"write_{job.files.name}": _written(job.files) for job in drawn}
+    for through, (seed, job) in product(("mount", "client", "fsspec"), enumerate(drawn)):
+        arguments, ranks = {"seed": seed, "scale": scale, "through": through}, reads.READERS[job.readers][0]
+        row = Row(job.title, "MiB", reads.drawn_reads, arguments, ranks, (f"write_{job.files.name}",), limit=3)
+        found[f"{through}_{seed}"] = row._replace(is_cold=True, is_direct=through != "mount")
+    return found
+
+
+def _latency(scaled: Callable[[int], int]) -> Rows:
+    """Each percentile has a row, and so a run, of its own."""
+    small, found = scaled(1_000), {}
+    for key, title, program, files in (
+        ("tiny", "files of 4 KiB", reads.first_pages, reads.DataSet(4, "flat", small)),
+        ("small", "files of 90 KiB", reads.first_pages, reads.DataSet(90, "flat", small)),
+        ("each", "files of 90 KiB, a directory each", reads.first_pages, reads.DataSet(90, "each", small)),
+        ("large", "in large files that are open", reads.random_pages, reads.DataSet(scaled(250_000), "flat", 4)),
+    ):
+        found[need := f"write_{key}"] = _written(files)
+        for percent, name in ((50, "median"), (99, "99th percentile")):
+            row = Row(f"{title}: {name}", "us", program, {"files": files, "percent": percent}, needs=(need,))
+            found[f"{key}_{percent}"] = row._replace(is_cold=True, is_reported=True)
+    return found
+
+
+def _checkpoints(scaled: Callable[[int], int]) -> Rows:
+    found = {}
+    for (library, (title, _)), ranks in product(checkpoints.LIBRARIES.items(), (1, 4)):
+        key, arguments = f"{library}_{ranks}", {"library": library, "mib": scaled(1_024 // ranks)}
+        title = f"{title}, {ranks} x {arguments['mib']:,} MiB"
+        found[f"save_{key}"] = save = Row(title, "MiB", checkpoints.save_checkpoint, arguments, ranks, is_outside=True)
+        found[f"load_{key}"] = save._replace(program=checkpoints.load_checkpoint, needs=(f"save_{key}",), is_cold=True)
+    return found
+
+
+def _formats(count: int) -> Rows:
+    found = {}
+    for reader, (title, _) in formats.READERS.items():
+        kind = reader.partition("_")[0]
+        write = Row(f"write {kind}", "MiB", formats.write_table, {"kind": kind, "rows": count}, is_input=True)
+        read = Row(title, "MiB", formats.read_table, {"reader": reader, "rows": count}, needs=(f"write_{kind}",))
+        found |= {f"write_{kind}": write, reader: read._replace(limit=5, is_cold=True)}
+    return {key: row._replace(is_outside=True) for key, row in found.items()}
+
+
 def _data_set(kib: int, count: int, written_by: str) -> tuple[Row, Row]:
     files = f"{count:,} files of {kib} KiB"
     return (
@@ -182,9 +255,6 @@ def _node(scaled: Callable[[int], int]) -> Rows:
             title=f"two epochs of the {count:,} files, with {memory_mib} MiB of memory",
             program=programs.two_epochs,
             memory_mib=memory_mib,
-        ),
-        "random": Row(
-            "read 4 KiB at random, cold", "reads", programs.read_at_random, model, 4, ("model",), 10, is_cold=True
         ),
     }
 

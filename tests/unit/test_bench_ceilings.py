@@ -19,5 +19,6 @@ def test_page_has_the_ceilings_of_the_published_times():
 
 def test_readme_has_the_published_figures():
     readme, performance = ((ROOT / name).read_text() for name in ("README.md", "docs/reference/performance.md"))
+    performance += (ROOT / "docs/reference/programs.md").read_text()
     assert "<!-- figures headlines -->" in readme
     assert headlines.updated(readme, performance) == readme, "run `python -m bench figures --write-only`"

@@ -93,3 +93,33 @@ def test_cores_leave_out_the_program_and_count_the_leader_once(written):
     results = row("node", "load", shoalfs=[1], clear=[1], moosefs=[1])
     results = [turn | {"us": {name: {"cpu": spent} for name, spent in us.items()}} for turn in results]
     assert written("cores", results)[2] == "| loading a checkpoint | 1.0 (2.0) | 1.0 (2.0) | 1.0 (2.0) |"
+
+
+def test_drawn_reads_of_the_client_are_compared_with_the_mount_of_the_peer(written):
+    results = []
+    for seed in range(10):
+        results += row("reads", f"reads_mount_{seed}", "MiB/s", shoalfs=[50 if seed else 200], moosefs=[100])
+        results += row("reads", f"reads_client_{seed}", "MiB/s", shoalfs=[400])
+    assert written("reads", results)[2:-2] == [
+        "| a mount | 57 | 100 | 0.57 | 0.50 | 9 of 10 |",
+        "| the Python client | 400 | 100 | 4.0 | 4.0 | 0 of 10 |",
+    ]
+
+
+def test_fewer_microseconds_are_faster(written):
+    assert (
+        written("latency", row("latency", "read", "us", shoalfs=[200], moosefs=[800]))[2]
+        == "| read | 200 | 800 | 4.0 |"
+    )
+
+
+def test_measured_libraries_replace_the_chosen_checkpoint_in_the_readme(written):
+    from bench.figures import headlines, tables
+
+    results = row("checkpoints", "checkpoints_save_a", "MiB/s", shoalfs=[300], moosefs=[100])
+    results += row("checkpoints", "checkpoints_load_a", "MiB/s", shoalfs=[800], moosefs=[400])
+    pages = tables.marked("checkpoints", "\n".join(written("checkpoints", results)))
+    readme = headlines.updated(
+        tables.marked("headlines", ""), pages + (ROOT / "docs/reference/performance.md").read_text()
+    )
+    assert ("| 800 | 400 |" in readme, "| 300 | 100 |" in readme, "load a checkpoint" in readme) == (True, True, False)
