@@ -14,6 +14,7 @@ from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile, writable_bytes
 from shoalfs.client.loop_thread import ClientClosed, LoopThread
+from shoalfs.client.read_buffer import BufferedFile, RawFile
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -45,7 +46,7 @@ def flags_of(mode: str) -> int:
     return flags & ~os.O_ACCMODE | os.O_RDWR if "+" in mode else flags
 
 
-class PythonFile(io.RawIOBase):
+class PythonFile(RawFile):
     """A file with a position. ``running`` returns the client's loop in the calling process.
 
     A forked process opens the same inode again, and has a position of its own. So it may read and append, but not
@@ -88,8 +89,8 @@ class PythonFile(io.RawIOBase):
     async def _size(self) -> int:
         return (await self._file.status()).size_bytes
 
-    async def _read_at(self, position: int, size_bytes: int) -> Buffer:
-        return await self._file.read_at(position, size_bytes)
+    async def _read_rest(self, position: int) -> Buffer:
+        return await self._file.read_at(position, max(0, await self._size() - position))
 
     async def _write_at(self, position: int, data: memoryview) -> int:
         """Write at a position, and return the position afterwards."""
@@ -125,8 +126,10 @@ class PythonFile(io.RawIOBase):
         self._check()
         if not self.readable():
             raise io.UnsupportedOperation("not readable")
-        with writable_bytes(buffer) as view:  # so that the caller can resize or close its buffer at once
+        # The views end here, so that the caller can resize or close its buffer at once.
+        with writable_bytes(buffer) as whole, whole[: self.fill_bytes(self._position)] as view:
             size_bytes = self._own_loop().call_or_cancel(lambda: self._file.read_into(self._position, view))
+        self.filled(self._position, size_bytes)
         self._position += size_bytes
         return size_bytes
 
@@ -134,7 +137,7 @@ class PythonFile(io.RawIOBase):
         self._check()
         if not self.readable():
             raise io.UnsupportedOperation("not readable")
-        data = bytes(self._call(self._read_at, self._position, max(0, self._call(self._size) - self._position)))
+        data = bytes(self._call(self._read_rest, self._position))
         self._position += len(data)
         return data
 
@@ -205,7 +208,7 @@ def buffered(
     elif raw.writable():
         layer = io.BufferedWriter(raw, size)
     else:
-        layer = io.BufferedReader(raw, size)
+        layer = BufferedFile(raw, size)
     if not is_text:
         if encoding is not None or errors is not None or newline is not None:
             raise ValueError("binary mode doesn't take an encoding, errors or newline argument")

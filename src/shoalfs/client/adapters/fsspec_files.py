@@ -10,6 +10,7 @@ from typing import Any, cast
 from shoalfs.client.adapters.fsspec_copies import permissions_at, prepare_file
 from shoalfs.client.permissions import Permissions
 from shoalfs.client.python_file import PythonFile
+from shoalfs.client.read_buffer import BufferedFile
 from shoalfs.client.sync_client import Client
 
 
@@ -18,13 +19,12 @@ def open_raw(client: Client, path: str, mode: str) -> PythonFile:
     return cast("PythonFile", client.open(path, mode, buffering=0))
 
 
-class Reader(io.BufferedReader):
+class Reader(BufferedFile):
     """A buffered file for reading. ``reopen`` opens the file again in the process that gets this object by pickle."""
 
     def __init__(self, raw: PythonFile, path: str, buffer_bytes: int, reopen: Callable[[str], io.IOBase]) -> None:
         super().__init__(raw, buffer_bytes)
         self.path = path
-        self._file = raw
         self._reopen = reopen
 
     @cached_property

@@ -22,6 +22,7 @@ from shoalfs.client.datasets.manifest import BLOCK, DIRECTORY, LEADS_NOWHERE, SY
 from shoalfs.client.datasets.order import Groups
 from shoalfs.client.left_out import warn_of_links
 from shoalfs.client.paths import Path
+from shoalfs.client.read_buffer import BufferedFile, RawFile
 from shoalfs.client.sync_client import Client, run_with
 
 if TYPE_CHECKING:
@@ -99,7 +100,7 @@ class Version:
     def open(self, path: Path) -> io.BufferedReader:
         """As Python's open() with the mode "rb"."""
         row = self.manifest.row(self._file_number(path))
-        return io.BufferedReader(_File(self, row), max(1, min(MIB, row.size_bytes)))
+        return BufferedFile(_File(self, row), max(1, min(MIB, row.size_bytes)))
 
     def files(self, pattern: str = "*") -> "Files":
         """The files, and the symlinks to files, whose paths match: as in fnmatch, ``*`` also matches slashes. They are
@@ -198,7 +199,7 @@ class Files(Sequence[str]):
         return hashlib.blake2b(self._names, digest_size=8).hexdigest()
 
 
-class _File(io.RawIOBase):
+class _File(RawFile):
     def __init__(self, version: Version, row: Row) -> None:
         self._version = version
         self._row = row
@@ -218,8 +219,9 @@ class _File(io.RawIOBase):
         return self._position
 
     def readinto(self, buffer: "WriteableBuffer", /) -> int:
-        view = memoryview(buffer).cast("B")
-        data = self._take(self._position + len(view))
+        view = memoryview(buffer).cast("B")[: self.fill_bytes(start := self._position)]
+        data = self._take(start + len(view))
+        self.filled(start, len(data))
         view[: len(data)] = data
         return len(data)
 
