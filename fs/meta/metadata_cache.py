@@ -61,6 +61,8 @@ _OVERTAKEN_MAX = 5  # requests; then others change the directory all the time, a
 _LOOK_S = 0.1  # the pause while the leases are about to expire, or replies and names need it
 _IDLE_LOOK_S = 0.5  # the longest delay before the native extension learns of a renewal
 _LOOKS_PER_LEASE = 10
+_NAMES_PER_PAGE = 4_096
+_NAMES = msgspec.msgpack.Decoder(list[tuple[int, bytes, InodeId]])  # the payload of a Listing
 
 
 class FetchedFile(NamedTuple):
@@ -410,6 +412,26 @@ class MetadataCache:
                     return
                 cookie = listing.entries[-1].cookie
                 count += len(listing.entries)
+
+    async def list_names(self, who: m.Credentials, directory: InodeId, count_max: int) -> None:
+        """Learn all names of a directory without their inodes, unless it has more than ``count_max``, or keeps being
+        changed. Raises ShoalError."""
+        with self._cache.ask() as asking:
+            cookie = count = unleased = 0
+            while count < count_max and unleased <= _OVERTAKEN_MAX:
+                request = m.ReadDir(who, directory, cookie, _NAMES_PER_PAGE, self.session, names_only=True)
+                page, payload = await self.read_in_session(m.READDIR, request)
+                unleased = 0 if page.leased else unleased + 1
+                if page.leased:
+                    rows = (
+                        _NAMES.decode(payload) if payload else [(e.cookie, e.name, e.inode.ino) for e in page.entries]
+                    )
+                    self._cache.learn_names(asking, directory, [(name, ino) for _, name, ino in rows])
+                    if page.eof:
+                        self._cache.learn_all(asking, directory)
+                    if page.eof or not rows:
+                        return
+                    cookie, count = rows[-1][0], count + len(rows)
 
     async def _listed(self, asking: Asking, request: m.ReadDir) -> m.Listing:
         listing = (await self.read_in_session(m.READDIR, msgspec.structs.replace(request, session=self.session))).body

@@ -21,6 +21,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CONTENT_EXTENTS_MAX, LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.lease_table import NAMES_MAX
 from shoalfs.fs.meta.metadata_cache import FetchedFile
 from shoalfs.fs.meta.reader_leases import FEW_ENTRIES
 from shoalfs.fs.native.miss_interface import UNOPENED_MAX, Miss
@@ -37,6 +38,7 @@ _AT_ONCE: Final = 6
 _QUEUED_MAX: Final = 1_024
 _TREE_INODES_MAX: Final = LEASES_PER_SESSION_MAX * 3 // 4  # the inodes of a tree stay in the lease cache
 _LISTED_MAX: Final = LEASES_PER_SESSION_MAX // 4
+_NAMES_LISTED_MAX: Final = NAMES_MAX * 3 // 4
 _ENTRIES_TOGETHER: Final = 512  # entries of one request for a tree
 _STEP_ENTRIES: Final = 64  # the same for each request that waits, if files are being opened: see `_step_entries`
 _DIRECTORY_ENTRIES: Final = 8  # so many entries take as long as a further directory in that request
@@ -97,8 +99,17 @@ class DirectoryLoader:
             return  # its names come with its files
         if inode is None and before is None and (known := self._core.cache.inode(parent)) is not None:
             self._pay_tree(known)  # as in a cache that is named by hashes
-        if (directory := self._misses.directory(parent, now_s)).name_missed(exists=inode is not None):
-            directory.is_listing = self._ask(partial(self._list, who, parent, directory))
+        self._name_missed(who, parent, exists=inode is not None)
+
+    def _name_missed(self, who: m.Credentials, ino: InodeId, *, exists: bool) -> None:
+        """Only a whole listing shows which names are missing. That of a large directory comes without attributes."""
+        directory, cache = self._misses.directory(ino, trio.current_time()), self._core.cache
+        entries = 0 if (known := cache.inode(ino)) is None else known.size_bytes
+        if exists or entries <= _LISTED_MAX * cache.share:
+            if directory.name_missed(exists=exists):
+                directory.is_listing = self._ask(partial(self._list, who, ino, directory))
+        elif entries <= _NAMES_LISTED_MAX * cache.share and directory.name_missed(exists=False, names=entries):
+            directory.is_listing = self._ask(partial(self._list_names, who, ino, directory))
 
     def listed_in_part(self, ino: InodeId) -> None:
         """A program lists a directory of several pages."""
@@ -208,9 +219,15 @@ class DirectoryLoader:
                 async for page in pages:
                     self._on_page(ino, page.entries)
                     self._core.files.counters["scanned_pages"] += 1
-                    cookie = page.entries[-1].cookie if page.entries and not page.eof else 0
+                    cookie = page.entries[-1].cookie if page.leased and page.entries and not page.eof else 0
         finally:
             directory.listed_until(cookie if directory.has_bare_names else 0, count_max)
+
+    async def _list_names(self, who: m.Credentials, ino: InodeId, directory: Directory) -> None:
+        try:
+            await self._core.metadata.list_names(who, ino, int(NAMES_MAX * self._core.cache.share))
+        finally:
+            directory.is_listing = False
 
     def _is_due(self, ino: InodeId, directory: Directory) -> bool:
         inode, page_files = self._core.cache.inode(ino), self._files.PAGE_FILES

@@ -21,6 +21,7 @@ ENTRIES_PER_MISS: Final = 64  # so many listed entries cost about as much as a m
 _FILE_BYTES: Final = 2_048  # inline bytes that cost as much as the rest of a prefetched file
 _THRESHOLD_MAX: Final = 1_024
 _NAMES_MISSED: Final = 6  # names requested before the directory is listed
+_NAMES_PER_MISS: Final = 256  # without attributes
 _BRANCHES: Final = 4  # subdirectories with misses, from which on a directory is the top of a job's tree
 _ROUND_BYTES: Final = 12_000  # a round has one open for so much memory, which is that of 32 loaded files
 _LEVELS_MAX: Final = 8
@@ -67,17 +68,18 @@ class Directory:
         self.paid_files = self.misses = self.cookie = 0
         self.lacks_data = False
 
-    def name_missed(self, *, exists: bool) -> bool:
+    def name_missed(self, *, exists: bool, names: int = 0) -> bool:
         """Count a lookup that needed a request. Returns whether to list the directory.
 
         Several names that do not exist mean that a program fills it: once it is listed, new names need no request. It
-        may be too large for that, or change all the time, so the threshold rises.
+        may be too large for that, or change all the time, so the threshold rises. The misses also have to pay for
+        so many ``names``.
         """
         if self.is_listing:
             return False
         self.names_missed += 1 if exists else _NAMES_MISSED // 2
-        if is_due := self.names_missed >= self.names_threshold:
-            self.names_missed, self.names_threshold = 0, 4 * self.names_threshold
+        if is_due := self.names_missed >= (threshold := max(self.names_threshold, names // _NAMES_PER_MISS)):
+            self.names_missed, self.names_threshold = 0, 4 * threshold
         return is_due
 
     def listed_until(self, cookie: int, entries: int) -> None:

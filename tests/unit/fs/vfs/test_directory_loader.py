@@ -12,6 +12,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.pending.test_write_leases import counted
+from unit.fs.vfs.test_directory_stream import subdirectories
 
 
 @pytest.fixture
@@ -111,10 +112,8 @@ async def test_lookups_after_a_listing_of_bare_names_list_the_directory_part_by_
     for name in ("vfs.directory_stream.READDIR_ENTRIES_MAX", "meta.metadata_cache.READDIR_ENTRIES_MAX"):
         monkeypatch.setattr(f"shoalfs.fs.{name}", 10)
     monkeypatch.setattr("shoalfs.fs.vfs.directory_loader._LISTED_MAX", 30)
-    async with cluster.client() as writer, cluster.client() as reader:
-        top, names = (await writer.vfs.mkdir(ROOT, ROOT_INODE, b"top", 0o755)).ino, [b"%d" % n for n in range(90)]
-        for name in names:
-            await writer.vfs.mkdir(ROOT, top, name, 0o755)
+    top, names = await subdirectories(cluster, 90)
+    async with cluster.client() as reader:
         await leased(reader)
         await reader.vfs.lookup(ROOT, ROOT_INODE, b"top")
         if is_listed:
@@ -146,3 +145,21 @@ async def test_a_file_whose_extents_are_unknown_is_opened_without_the_leader(clu
         await writer.vfs.unlink(ROOT, top, b"0")
         assert bytes(await reader.vfs.files.read(number, 0, 2)) == b"xx"
         await reader.close(number)
+
+
+async def test_missing_names_list_a_large_directory_without_its_attributes(cluster, monkeypatch):
+    monkeypatch.setattr("shoalfs.fs.vfs.directory_loader._LISTED_MAX", 30)
+    monkeypatch.setattr("shoalfs.fs.meta.metadata_cache._NAMES_PER_PAGE", 16)
+    top, names = await subdirectories(cluster, 40)
+    async with cluster.client() as reader, cluster.client() as other:
+        await leased(reader, other)
+        await reader.vfs.lookup(ROOT, ROOT_INODE, b"top")
+        sent = counted(reader)
+        for number in range(20):
+            assert await reader.vfs.lookup_or_none(ROOT, top, b"new%d" % number) is None
+            await until_quiet(reader)
+        assert sent.count("mds.lookup") <= 2
+        assert len(reader.cache) < 10
+        await other.vfs.mkdir(ROOT, top, b"new19", 0o755)
+        for name in (b"new19", *names):
+            assert (await reader.vfs.lookup(ROOT, top, name)).is_dir

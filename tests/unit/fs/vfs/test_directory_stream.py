@@ -319,6 +319,7 @@ async def subdirectories(cluster, count):
         top, names = (await maker.vfs.mkdir(ROOT, ROOT_INODE, b"top", 0o755)).ino, [b"%d" % n for n in range(count)]
         for name in names:
             await maker.vfs.mkdir(ROOT, top, name, 0o755)
+        await maker.pending.sync_all()
     return top, names
 
 
