@@ -20,9 +20,9 @@ struct spare {
     int64_t since_ms;
 };
 
-void buffers_init(struct buffers *buffers, const struct mutex *engine_lock, size_t cache_bytes)
+void buffers_init(struct buffers *buffers, const struct mutex *outer_lock, size_t cache_bytes)
 {
-    *buffers = (struct buffers){.engine_lock = engine_lock, .cache_bytes = cache_bytes};
+    *buffers = (struct buffers){.engine_lock = outer_lock, .cache_bytes = cache_bytes};
     mutex_init(&buffers->lock);
     TAILQ_INIT(&buffers->spares);
 }

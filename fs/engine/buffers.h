@@ -24,7 +24,7 @@ struct buffers {
     size_t cache_bytes; /* 0: no spare is kept */
 };
 
-void buffers_init(struct buffers *buffers, const struct mutex *engine_lock, size_t cache_bytes);
+void buffers_init(struct buffers *buffers, const struct mutex *outer_lock, size_t cache_bytes);
 /* The memory that a buffer of this size takes: whole pages. Pure. */
 size_t buffer_capacity(size_t size);
 /* NULL: there is no memory. */
