@@ -10,12 +10,10 @@ the kernel has read is **exposed**: any other stays locked.
 * If it is cleared earlier, the WRITE has zeros, which look like real ones. The mount refuses it with EINTR, but only if
   the write-back came during that very call. A write(2) holds the file's lock throughout, which shows that
   (:meth:`KernelCache.running_call`). Some programs ignore the error, so close and fsync fail until it is repeated.
-  Where the kernel does not show that lock, the mount refuses zeros that closely follow another thread's write-back.
 """
 
 import errno
 import logging
-import math
 import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -40,7 +38,6 @@ log = logging.getLogger("shoal.fs.cleared_tails")
 _SOME_ZEROS_S: Final = 0.001
 _ONLY_ZEROS_S: Final = 0.01
 _POLL_S: Final = 0.001
-_FOLLOWS_S: Final = 1.0  # a write(2) that has waited for a write-back sends its WRITE within this time
 
 
 @dataclass(slots=True)
@@ -50,18 +47,16 @@ class _Tail:
     write: tuple[int, Buffer] | None = None  # the offset and bytes of the WRITE in progress, from the size on
     cleared_at: int | None = None  # the size at a write-back during a call that holds the file's lock
     call_ended: threading.Event | None = None  # None: the WRITE of that call was here already
-    cleared_by: int = 0  # the thread that has begun all write-backs since the last WRITE; 0: several, or unknown
-    cleared_s: float = -math.inf  # when the last has ended
     write_backs_begun: int = 0
     write_backs_ended: int = 0
 
-    def has_cleared(self, offset_bytes: int, data: Buffer, *, is_in_call: bool = False) -> bool:
+    def has_cleared(self, offset_bytes: int, data: Buffer) -> bool:
         if self.cleared_at is None:
             return False
         part = _part(offset_bytes, data, range(self.cleared_at, self.cleared_at + -self.cleared_at % PAGESIZE))
         if self.call_ended is None:
             return 0 in part  # the page may have been cleared while it was copied
-        return (is_in_call or not self.call_ended.is_set()) and len(part) > 0 and not any(part)
+        return not self.call_ended.is_set() and len(part) > 0 and not any(part)
 
 
 def _part(offset_bytes: int, data: Buffer, wanted: range) -> memoryview:
@@ -129,7 +124,7 @@ class ClearedTails:
         try:
             if 0 in (part := bytes(_part(offset_bytes, data, exposed))) and not tail.has_cleared(offset_bytes, data):
                 await self._wait_for_write_back(handle.file.ino, _SOME_ZEROS_S if any(part) else _ONLY_ZEROS_S)
-            if tail.has_cleared(offset_bytes, data) or await self._is_in_doubt(given, offset_bytes, data, thread):
+            if tail.has_cleared(offset_bytes, data):
                 log.info("inode %d: a write fails with EINTR: a write-back may have cleared it", handle.file.ino)
                 handle.unrepeated = (*handle.unrepeated, Unrepeated(offset_bytes, data, thread))
                 raise PosixError(errno.EINTR, "the kernel may have cleared bytes of this write: repeat it")
@@ -139,14 +134,6 @@ class ClearedTails:
         finally:
             tail.write = tail.cleared_at = None
         return count
-
-    async def _is_in_doubt(self, given: GivenPages, offset_bytes: int, data: Buffer, thread: int) -> bool:
-        """Whether the WRITE may have been cleared although the file's lock seemed free. Its own call holds that now."""
-        tail = self._tail(given)
-        if not tail.has_cleared(offset_bytes, data, is_in_call=True) or (thread and thread == tail.cleared_by):
-            return False
-        is_recent = trio.current_time() < tail.cleared_s + _FOLLOWS_S
-        return is_recent and not await self._kernel.running_call(given.file.ino, threading.Event())
 
     async def _wait_for_write_back(self, ino: InodeId, wait_s: float) -> None:
         """One that the mount began now would be harmless, but could not be told from an earlier one."""
@@ -184,9 +171,9 @@ class ClearedTails:
                 await trio.sleep(_POLL_S)
 
     async def write_pages(
-        self, number: int, offset_bytes: int, pages: Buffer, accept: Callable[[Buffer], Awaitable[int]], thread: int
+        self, number: int, offset_bytes: int, pages: Buffer, accept: Callable[[Buffer], Awaitable[int]]
     ) -> int:
-        """Carry out a WRITE of mapped pages by ``accept``. ``thread`` has begun the write-back; 0: unknown."""
+        """Carry out a WRITE of mapped pages by ``accept``."""
         if (given := self._given.get(self._handles.file(number).file.ino)) is None:
             return await accept(pages)
         tail, end_bytes = self._tail(given), offset_bytes + len(pages)
@@ -205,14 +192,12 @@ class ClearedTails:
         tail.write_backs_begun += 1
         try:
             if tail.write is None:
-                tail.cleared_by = thread if tail.cleared_at is None or tail.cleared_by == thread else 0
                 await self._look_for_write(given, end_bytes)
             return await accept(pages)
         finally:
             if tail.write is None and end_bytes < given.file.size_bytes:
                 await self._kernel.drop_range(given.file.ino, end_bytes, 1)  # the size lags behind an answered WRITE
             tail.write_backs_ended += 1
-            tail.cleared_s = trio.current_time()
 
     async def _look_for_write(self, given: GivenPages, size_bytes: int) -> None:
         """The page was cleared behind this size. A write(2) that has lost bytes waits for the reply to this write-back,

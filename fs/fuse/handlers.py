@@ -435,7 +435,7 @@ class Operations(pyfuse3.Operations):
         """Accept bytes of write(2), or pages of a mapping that the kernel writes back."""
         _, _, node, body, thread = _current()
         if (flags := wire.write_flags(body)) is None:
-            return await self._tails.write_pages(fh, off, buf, functools.partial(self._mapped.write, fh, off), thread)
+            return await self._tails.write_pages(fh, off, buf, functools.partial(self._mapped.write, fh, off))
         accept = functools.partial(self._vfs.files.writes.write, fh, off, buf, flags)
         if wire.is_direct_write(body):
             count = await accept()

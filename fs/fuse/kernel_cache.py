@@ -259,13 +259,12 @@ class KernelCache:
     async def running_call(self, ino: InodeId, ended: threading.Event) -> bool:
         """Whether a call holds the lock of the file, as a write(2), truncation or fsync does from beginning to end.
 
-        ``ended`` is set once the lock has been free. The next calls may take it first, for some milliseconds. Newer
-        kernels, such as Debian's 7.3, never show the lock.
+        ``ended`` is set once the lock has been free. The next calls may take it first, for some milliseconds.
         """
         return not await self._until_blocked(self._pass_lock, self._node_of(ino), ended, poll_s=_QUICK_POLL_S)
 
     def _pass_lock(self, node: int, ended: threading.Event) -> None:
-        """fuse_reverse_inval_entry() in Linux's fs/fuse/dir.c may lock the inode before it checks its type."""
+        """fuse_reverse_inval_entry() in Linux's fs/fuse/dir.c locks the inode before it checks its type."""
         with suppress(OSError):
             self._notify(_INVAL_ENTRY, _ENTRY.pack(node, 1, 0), b"-\0")
         ended.set()

@@ -31,14 +31,13 @@ class Linux(NoKernel):
         self.tails = ClearedTails(client.parts.core, self)
         self.tails.filled(self.file.ino, SIZE)
         self.is_in_call, self.waiting, self.told = False, [], []
-        self.shows_lock = True
         self.lock_probes = []  # what runs during each; then the page is found locked
 
     async def running_call(self, ino, ended):
         self.waiting.append(ended)
-        if not (is_shown := self.is_in_call and self.shows_lock):
+        if not self.is_in_call:
             self.end_call()
-        return is_shown
+        return self.is_in_call
 
     def end_call(self):
         while self.waiting:
@@ -56,13 +55,12 @@ class Linux(NoKernel):
 
     drop_range = drop_unheld
 
-    async def write_back(self, behind_size=b"", *, during_call=False, thread=0):
+    async def write_back(self, behind_size=b"", *, during_call=False):
         self.is_in_call = during_call
         accept = partial(MappedPages(self.client.handles, self, self.client.vfs.files).write, self.number, PAGESIZE)
-        await self.tails.write_pages(self.number, PAGESIZE, OLD[PAGESIZE:] + behind_size, accept, thread)
+        await self.tails.write_pages(self.number, PAGESIZE, OLD[PAGESIZE:] + behind_size, accept)
 
     async def write(self, offset_bytes, data, thread=1, *, appends=False):
-        self.is_in_call = True
         accept = partial(self.client.vfs.files.write, self.number, offset_bytes, data)
         await self.tails.write(self.number, offset_bytes, data, accept, thread, appends=appends)
 
@@ -94,23 +92,6 @@ async def test_real_zeros_after_a_write_back_are_accepted(linux, lock):
         linux.tails.syncing(linux.number)
     else:
         linux.end_call()
-    await linux.write(SIZE, ZEROS)
-    assert await linux.behind_size() == ZEROS
-
-
-@pytest.mark.parametrize(
-    ("threads", "is_long_ago", "is_refused"),
-    [((2,), False, True), ((0,), False, True), ((2, 1), False, True), ((1, 1), False, False), ((2,), True, False)],
-)
-async def test_without_a_sight_of_the_lock_zeros_are_refused_soon_after_another_threads_write_back(
-    linux, monkeypatch, threads, is_long_ago, is_refused
-):
-    linux.shows_lock = False
-    monkeypatch.setattr("shoalfs.fs.fuse.cleared_tails._FOLLOWS_S", 0 if is_long_ago else 3_600)
-    for thread in threads:
-        await linux.write_back(during_call=True, thread=thread)
-    if is_refused:
-        assert await failure(linux.write, SIZE, ZEROS) == errno.EINTR
     await linux.write(SIZE, ZEROS)
     assert await linux.behind_size() == ZEROS
 
