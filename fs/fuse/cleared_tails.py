@@ -34,9 +34,10 @@ from shoalfs.fs.vfs.page_stores import changes, merged
 
 log = logging.getLogger("shoal.fs.cleared_tails")
 
-# How long a write with zeros waits for a write-back that has cleared the page, and has yet to send it.
-_SOME_ZEROS_S: Final = 0.001
-_ONLY_ZEROS_S: Final = 0.01
+# How often a write with zeros looks for a write-back that has cleared the page, and has yet to reach its handler. A
+# single pause would not do: on a busy machine it may be over before the event loop has received anything.
+_SOME_ZEROS_LOOKS: Final = 1
+_ONLY_ZEROS_LOOKS: Final = 10
 _POLL_S: Final = 0.001
 
 
@@ -61,6 +62,13 @@ class _Tail:
 
 def _part(offset_bytes: int, data: Buffer, wanted: range) -> memoryview:
     return memoryview(data)[max(0, wanted.start - offset_bytes) : max(0, wanted.stop - offset_bytes)]
+
+
+def _looks(offset_bytes: int, data: Buffer, exposed: range, size_bytes: int) -> int:
+    """The kernel's size is where ``exposed`` begins, or has followed the writes on this mount to ``size_bytes``."""
+    parts = [_part(offset_bytes, data, range(at, at + -at % PAGESIZE)) for at in (exposed.start, size_bytes)]
+    is_only_zeros = not any(_part(offset_bytes, data, exposed)) or any(len(one) and not any(one) for one in parts)
+    return _ONLY_ZEROS_LOOKS if is_only_zeros else _SOME_ZEROS_LOOKS
 
 
 def _without_zeros(cleared: Buffer, data: Buffer) -> bytes:
@@ -122,8 +130,10 @@ class ClearedTails:
         start = max(offset_bytes, (exposed := self._changing.exposed(handle.file)).start)
         tail.write = start, memoryview(data)[start - offset_bytes :]
         try:
-            if 0 in (part := bytes(_part(offset_bytes, data, exposed))) and not tail.has_cleared(offset_bytes, data):
-                await self._wait_for_write_back(handle.file.ino, _SOME_ZEROS_S if any(part) else _ONLY_ZEROS_S)
+            if 0 in bytes(_part(offset_bytes, data, exposed)) and not tail.has_cleared(offset_bytes, data):
+                await self._wait_for_write_back(
+                    handle.file.ino, _looks(offset_bytes, data, exposed, handle.file.size_bytes)
+                )
             if tail.has_cleared(offset_bytes, data):
                 log.info("inode %d: a write fails with EINTR: a write-back may have cleared it", handle.file.ino)
                 handle.unrepeated = (*handle.unrepeated, Unrepeated(offset_bytes, data, thread))
@@ -135,11 +145,12 @@ class ClearedTails:
             tail.write = tail.cleared_at = None
         return count
 
-    async def _wait_for_write_back(self, ino: InodeId, wait_s: float) -> None:
+    async def _wait_for_write_back(self, ino: InodeId, looks: int) -> None:
         """One that the mount began now would be harmless, but could not be told from an earlier one."""
         self._kernel.postponed.add(ino)
         try:
-            await trio.sleep(wait_s)
+            for _ in range(looks):
+                await trio.sleep(_POLL_S)
         finally:
             self._kernel.postponed.discard(ino)
 

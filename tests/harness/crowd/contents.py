@@ -97,7 +97,10 @@ class Contents(Program):
     def write_at(self, kind: str, offset: int, data: bytes) -> None:
         fd = self.handle(kind)
         self.note("write", kind, offset, len(data))
-        expect(os.pwrite(fd, data, offset), len(data))
+        count = os.pwrite(fd, data, offset)
+        if count < len(data) and self.views and offset + count <= len(self.content) < offset + len(data):
+            count += os.pwrite(fd, data[count:], offset + count)  # a write-back of the last page has overlapped it
+        expect(count, len(data))
         self.apply(offset, data)
 
     def write(self) -> None:

@@ -7,7 +7,9 @@ import errno
 import os
 from contextlib import nullcontext
 from functools import partial
+from itertools import count
 from mmap import PAGESIZE
+from types import SimpleNamespace
 
 import pytest
 
@@ -145,6 +147,20 @@ async def test_zeros_are_refused_if_their_write_back_arrives_just_after_them(lin
 
     monkeypatch.setattr("trio.sleep", meanwhile)
     assert await failure(linux.write, SIZE, ZEROS) == errno.EINTR
+
+
+async def test_zeros_behind_other_bytes_wait_for_their_write_back_although_the_known_size_is_old(linux, monkeypatch):
+    """The size that the kernel is known to have does not follow this mount's writes to a file that it watches."""
+    changing, looks = linux.client.parts.core.changing, count()
+
+    async def meanwhile(seconds):
+        if next(looks) == 5:
+            monkeypatch.undo()
+            await linux.write_back()
+
+    monkeypatch.setattr(changing, "exposed", lambda file: range(SIZE - 50, 2 * PAGESIZE))
+    monkeypatch.setattr("shoalfs.fs.fuse.cleared_tails.trio", SimpleNamespace(sleep=meanwhile))
+    assert await failure(linux.write, SIZE - 80, b"n" * 80 + ZEROS) == errno.EINTR
 
 
 async def test_exposed_page_is_dropped_after_the_size_is_raised_and_only_once(linux):
