@@ -196,7 +196,7 @@ class ClearedTails:
             pages[written.start - offset_bytes : written.stop - offset_bytes] = restored
         elif not end_bytes % PAGESIZE:
             return await accept(pages)
-        elif tail.write is not None:
+        if tail.write is not None and end_bytes % PAGESIZE:  # also if ``written``: the size may be above its start
             tail.cleared_at, tail.call_ended = end_bytes, None
         if not written:  # a write(2) of a whole page makes it valid too
             self.filled(given.file.ino, end_bytes)
