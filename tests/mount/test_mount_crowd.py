@@ -50,7 +50,7 @@ def test_crowd_finds_a_planted_fault(name):
 def in_guest(kernel: str, place: Path, *options: str) -> subprocess.CompletedProcess:
     """Python takes the compiled modules of the checkout there, also for the copy that gets a fault."""
     command = ["env", "-u", "PYTHONPYCACHEPREFIX", "python", "-m", "tests.long_runs", "crowd", *options]
-    command += ["--seeds", str(GUEST_SEED), "--rounds", str(GUEST_ROUNDS), "--share", str(GUEST_SHARE)]
+    command += ["--seeds", str(GUEST_SEED), "--rounds", str(GUEST_ROUNDS)]
     guest = [GUEST, "--steady", "--kernel", kernel, place, "--", *command]
     done = subprocess.run(guest, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     if done.returncode == NO_GUEST:
@@ -62,7 +62,7 @@ def in_guest(kernel: str, place: Path, *options: str) -> subprocess.CompletedPro
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("kernel", ["old", "new"])
 def test_crowd_on_a_kernel_of_debian(kernel, tmp_path):
-    done = in_guest(kernel, tmp_path)
+    done = in_guest(kernel, tmp_path, "--share", str(GUEST_SHARE))
     assert done.returncode == 0, done.stdout
 
 
@@ -70,6 +70,6 @@ def test_crowd_on_a_kernel_of_debian(kernel, tmp_path):
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", KERNEL_FAULTS)
 def test_crowd_finds_a_fault_that_takes_a_new_kernel(name, tmp_path):
-    """If Linux is mended one day, name its last release with the fault here."""
+    """If Linux is mended one day, name its last release with the fault here. Short rounds miss the race."""
     done = in_guest("new", tmp_path, "--plant", name)
     assert re.search(f"Broken: {KERNEL_FAULTS[name].verdict}", done.stdout), done.stdout
