@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster
-from harness.waits import wait_until
+from harness.waits import until_leased, wait_until
 from mount.test_mount_native_reads import events, mounted
 from mount.test_mount_remote_reads import repeating
 
@@ -91,6 +91,7 @@ def test_loaded_files_stay_while_another_mount_adds_files(cluster: Cluster, mnt:
         assert not (here / "new-59").exists()
         for number in range(60):
             (mnt / f"new-{number}").touch()
+        until_leased(here)  # while it is shared, each path through it asks for its times
         assert questions_of_an_epoch() < len(names) / 4
         assert (here / "new-59").exists()
         (mnt / "7").unlink()
