@@ -423,9 +423,9 @@ class ChangeQueue:
     def next_batch(self, steps_max: int) -> tuple[Batch, bool]:
         """The ready entries at the beginning, as far as they fit into one request; and whether more are ready.
 
-        Before cluster version 14 the leader applies a command even if it has left steps of the one before. So another
-        command follows only new files without chunks, which it has no reason to refuse, and only if their outcomes fit
-        into its reply."""
+        The leader tries no command after one of which it has left steps, so that would travel in vain. Another command
+        therefore follows only new files without chunks, which it has no reason to refuse, and only if their outcomes
+        fit into its reply."""
         batch: Batch = []
         room_bytes, outcomes_bytes, count, may_go_on = 0, 0, 0, True
         for entry in self._entries.values():
