@@ -1,16 +1,17 @@
 """Open files, locks and the times of directories outlast mounts that are away, and changes of the leader."""
 
-import dataclasses
+from contextlib import suppress
 
 import pytest
 from msgspec.structs import replace
 
+from shoalfs.base.errors import ShoalError
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.mds.client import report_parts
 from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.leases.sharing import Sharing
 from shoalfs.mds.locks.client import LockClient
-from shoalfs.mds.messages import DateDirectory, Op
-from shoalfs.mds.ops.table import OPERATIONS
+from shoalfs.mds.messages import DateDirectory
 from sim.broken import Broken
 from sim.hunt import searches_for
 from sim.leases.absence_world import simulate
@@ -44,12 +45,11 @@ def a_mount_decides_about_locks_after_its_lease(patch):
 
 
 def a_directory_keeps_the_time_at_which_sharing_ended(patch):
-    row = OPERATIONS[Op.DATE_DIRECTORY]
+    async def with_the_present(self, shared):
+        with suppress(ShoalError):
+            await self._date(DateDirectory(shared.ino, (self.now_ns(), self.now_ns())))
 
-    def with_the_present(txn, context, request):
-        return row.function(txn, context, DateDirectory(request.ino, (context.now_ns, context.now_ns)))
-
-    patch.setitem(OPERATIONS, Op.DATE_DIRECTORY, dataclasses.replace(row, function=with_the_present))
+    patch.setattr(Sharing, "_store_times", with_the_present)
 
 
 MISTAKES = {
