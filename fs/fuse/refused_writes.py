@@ -11,7 +11,7 @@ change the file, it fails with EINTR: the kernel ignores that, and a program tha
 
 A write that cannot get its buffer fails **without a WRITE**: with EFAULT, or because its program is killed. Only the
 thread's system call tells that rollback from a truncation. If /proc does not show it, the rule above holds for handles
-with O_DIRECT.
+with O_DIRECT, once another client has changed the file.
 """
 
 import errno
@@ -125,7 +125,9 @@ class RefusedWrites:
         if not self._changing.may_have_size(handle.file, size_bytes):
             return None
         call = await _call_of(thread)
+        may_lag = handle.file.foreign_changes != handle.foreign_changes  # else the kernel has the size known here
         is_doubtful = bool((handle.flags or 0) & os.O_DIRECT) and size_bytes != refused_bytes
+        is_doubtful = is_doubtful and (may_lag or size_bytes == handle.file.size_bytes)
         if call is Call.TRUNCATES or not (call is Call.WRITES or is_doubtful):
             return None
         inode = await self._attributes.getattr(ino)

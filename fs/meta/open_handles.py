@@ -56,6 +56,7 @@ class FileHandle(Struct):
     unrepeated: tuple[Unrepeated, ...] = ()
     refused_size_bytes: int | None = None  # of the last truncation, if `fs/fuse/refused_writes.py` has refused it
     flags: int | None = None  # of open(2); None if an earlier process of the mount has answered that
+    foreign_changes: int | None = None  # the file's counter at the open
 
     @classmethod
     def opened(cls, file: FileData, flags: int, losses_seen: int) -> "FileHandle":
@@ -63,7 +64,9 @@ class FileHandle(Struct):
         access = flags & os.O_ACCMODE
         is_append, is_sync = bool(flags & os.O_APPEND), bool(flags & (os.O_SYNC | os.O_DSYNC))
         read, write = access != os.O_WRONLY, access != os.O_RDONLY
-        return cls(file, read, write, is_append, is_sync, losses_seen=losses_seen, flags=flags)
+        handle = cls(file, read, write, is_append, is_sync, losses_seen=losses_seen, flags=flags)
+        handle.foreign_changes = file.foreign_changes
+        return handle
 
     def check_locks(self) -> None:
         """Raise PosixError(EIO) if a lost lock has fenced this handle.
