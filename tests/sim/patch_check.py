@@ -28,10 +28,6 @@ class CheckedPatch(ExitStack):
             arguments = pkgutil.resolve_name(path), name, arguments[1]
         self.enter_context(mock.patch.object(*arguments, create=not raising))
 
-    def setitem(self, table: dict[Any, Any], key: Any, value: Any) -> None:
-        assert key in table, f"the row {key!r} is gone"
-        self.enter_context(mock.patch.dict(table, {key: value}))
-
     def enter_context(self, patcher: Any) -> Any:
         self.count += 1
         if not isinstance(patcher, mock.patch.dict):
