@@ -9,10 +9,11 @@ import pytest
 from harness.in_process.metadata import ALICE, BOB, LAYOUT, ROOT, Metadata
 from shoalfs.base.errors import LayoutConflict, PosixError
 from shoalfs.base.ids import ROOT_INODE, PoolId
-from shoalfs.base.limits import CLONE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX, OUTCOME_BYTES_MAX
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, OUTCOME_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads, scans
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.bounds import BOUNDS
 
 E = errno
 
@@ -93,13 +94,13 @@ def test_a_clone_counts_its_chunks_and_outlives_its_source(md):
 def test_clone_stops_at_its_extent_limit_and_its_reply_is_small(md):
     source, target = md.create(b"f").ino, md.create(b"g").ino
     chunk = md.chunk()
-    for first in range(0, CLONE_EXTENTS_MAX + 10, 512):
-        count = min(512, CLONE_EXTENTS_MAX + 10 - first)
+    for first in range(0, BOUNDS.cloned_max + 10, 512):
+        count = min(512, BOUNDS.cloned_max + 10 - first)
         pieces = [md.extent(chunk, 10 * n, 5, chunk_offset=0, chunk_bytes=100) for n in range(first, first + count)]
         md.commit(source, *pieces)
-    length = 10 * (CLONE_EXTENTS_MAX + 9) + 5
+    length = 10 * (BOUNDS.cloned_max + 9) + 5
     answer = md.do(m.CloneRange(source, target, 0, 0, 1 << 40))
-    assert answer.length_bytes == 10 * CLONE_EXTENTS_MAX
+    assert answer.length_bytes == 10 * BOUNDS.cloned_max
     assert len(msgspec.msgpack.encode(answer)) < OUTCOME_BYTES_MAX // 16
     done = answer.length_bytes
     assert md.do(m.CloneRange(source, target, done, done, 1 << 40)).length_bytes == length - done
