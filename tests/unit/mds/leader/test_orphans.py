@@ -6,6 +6,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leader import background_plan
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import scans
+from shoalfs.mds.store.bounds import BOUNDS
 
 
 def with_orphans(count):
@@ -46,7 +47,7 @@ def test_large_orphan_takes_several_passes_and_cannot_be_opened(monkeypatch):
     md.add_targets()
     ino, chunk = md.do(m.Tmpfile(ROOT, 1, 0o600, False)).inode.ino, md.chunk()
     for first in (0, 2_000):
-        md.commit(ino, *(md.extent(chunk, first + at, 1) for at in range(1_000)))
+        md.commit(ino, *(md.extent(chunk, first + at, 1) for at in range(BOUNDS.reaped_max)))
     cluster.machine = Machine(cluster.store, OnDamage.STOP)
     assert [cluster.decide(cluster.rounds.reap_orphans()) for _ in range(2)] == [0, 1]
     assert cluster.state.reaping == {ino}

@@ -120,7 +120,8 @@ def test_few_large_chunks_count_by_their_bytes(md, chunks, is_delayed):
     table, ino = heard(md), md.create(b"checkpoint").ino
     for number in (1, 2, 3):
         table.report(report(md, number, STORED, stored_bytes=(2001 << 30) // 3), 0)
-    md.commit(ino, *(md.extent(md.chunk(), at << 26, 1 << 26) for at in range(chunks)))
+    first = md.do(m.ReserveChunks(chunks)).first_sequence
+    md.commit(ino, *(md.extent(chunk_id(1, first + at), at << 26, 1 << 26) for at in range(chunks)))
     md.do(m.Unlink(m.ROOT_CREDENTIALS, 1, b"checkpoint"))
     while not md.do(m.Reap(ino), session=0).done:
         pass
