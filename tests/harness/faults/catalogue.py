@@ -267,7 +267,7 @@ CROWD_FAULTS = {
         ("fs/fuse/removed_directories.py", "if is_shown(node) or (last", "if True or (last"),
     ),
     "a_replaced_file_gives_estale": _fault(
-        396,
+        203,
         "Latecomer: .*ESTALE twice",
         (
             "mds/leases/session_table.py",
