@@ -25,6 +25,7 @@ from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import LeaderState, MdsService
 from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.messages import space
 from shoalfs.mds.messages.membership import WHO_LEADS, LeaderIs, WhoLeads
 from shoalfs.mds.model.store_format import Layout, format_store
 from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
@@ -149,7 +150,15 @@ async def serve_node(group: Group, fabric: MemoryFabric, node: int, *, task_stat
     async def who_leads(call: Call, request: WhoLeads, payload: memoryview) -> LeaderIs:
         return LeaderIs(log.leader_address(), group.term)
 
+    async def make_room(call: Call, request: space.MakeRoom, payload: memoryview) -> space.RoomOutlook:
+        return space.RoomOutlook(0, is_freeing=False)  # nothing deletes chunks here
+
+    async def get_room(call: Call, request: space.GetRoom, payload: memoryview) -> space.PossibleRoom:
+        return space.PossibleRoom(0)
+
     service.add(WHO_LEADS, who_leads)
+    service.add(space.MAKE_ROOM, make_room)
+    service.add(space.GET_ROOM, get_room)
     clock = Clock(_now_ms, lambda: 0)
     rounds = BackgroundPlan(group.store, state, clock, grace_ms=1_000_000_000, out_ms=1_000_000_000)
     duties = BackgroundJobs(rounds, log, batcher, state)
