@@ -373,6 +373,8 @@ async def _commit_left(mount: _Mount, parts: Parts) -> None:
 
     async def commit() -> None:
         await left.commit_steps()
+        # The bytes of closes in the predecessor's last batch are written again. Write-back repeats what fails here.
+        await parts.core.files.commit_kept()
         await parts.pending.wait_accepted(partial(trio.sleep, _LOOK_S))
         mount.end.asked.set()
 

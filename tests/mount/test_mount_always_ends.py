@@ -173,7 +173,7 @@ def test_a_mount_whose_connection_was_aborted_leaves_nothing(cluster: Cluster, m
     assert processes.wait_end(process, SOON_S)
     assert not is_mounted(point)
     os.close(used)
-    assert cluster.terminate("ends") == 1
+    assert cluster._mounts.pop("ends").wait(60) == 1
     assert "the kernel has aborted the connection" in (cluster.state / "log/ends.log").read_text().splitlines()[-1]
     assert not cluster.clients(point)
 

@@ -234,5 +234,5 @@ def test_the_successor_waits_for_servers_and_is_replaced_in_its_turn(fresh: Clus
     fresh.up()
     done = shoal("umount", point, "--state", fresh.state)
     assert "not committed yet" not in done.stderr
-    assert fresh.terminate("killed") == 1
+    assert fresh._mounts.pop("killed").wait(60) == 1
     assert contents(fresh.point) == contents(tmp_path)

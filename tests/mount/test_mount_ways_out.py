@@ -20,6 +20,7 @@ from shoalfs.csi import cluster as csi_cluster
 from shoalfs.csi import messages, mounter
 from shoalfs.csi.refusal import Refusal
 from shoalfs.host import commit_check, mountpoint, processes, unmounting
+from shoalfs.host.connection import ClusterChoice
 from shoalfs.host.state_dir import StateDir
 
 DATA = random.Random(1).randbytes(100_000)
@@ -100,7 +101,7 @@ def test_commands_refuse_until_changes_are_committed(fresh: Cluster, capsys):
         mount.umount(point, state=state)
     assert (umount_helper.umount([point]), "are not committed" in capsys.readouterr().err) == (32, True)
     with pytest.raises(Refusal, match="stays mounted"):
-        mounter.Mounter(csi_cluster.Cluster((), None, state)).unmount(messages.Mount("/", point))
+        mounter.Mounter(csi_cluster.Cluster(ClusterChoice(state=state))).unmount(messages.Mount("/", point))
     fresh.up()
     fresh.down()
     fresh.up()
