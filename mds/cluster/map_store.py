@@ -7,7 +7,8 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.errors import PosixError
-from shoalfs.base.limits import CONTROL_BYTES_MAX
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import CONTROL_BYTES_MAX, TARGET_ID_MAX
 from shoalfs.mds.messages import ClusterMap, PlacementGroup, Pool, Target, Upkeep
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -43,6 +44,14 @@ def load_pools(txn: ReadTxn) -> tuple[Pool, ...]:
 
 def load_targets(txn: ReadTxn) -> tuple[Target, ...]:
     return tuple(records.TARGET.decode(*row) for row in txn.range(*keys.all_of(b"T")))
+
+
+def require_target(txn: ReadTxn, number: TargetId) -> Target:
+    """The target that a request names. Raises ENOENT."""
+    target = records.TARGET.load(txn, keys.target(number)) if 0 < number <= TARGET_ID_MAX else None
+    if target is None:
+        raise PosixError(errno.ENOENT, f"there is no target {number}")
+    return target
 
 
 def load_groups(txn: ReadTxn) -> tuple[PlacementGroup, ...]:

@@ -228,6 +228,9 @@ class Heartbeats:
     def repair_status(self, index: MapIndex) -> m.RepairStatus:
         return self._state.repairs.status(index, self._now_ms(), self.answers)
 
+    def gaps(self, txn: ReadTxn, _: Nothing) -> m.Gaps:
+        return self._state.repairs.gaps(self._state.map_index(txn), self._now_ms(), self._state.targets.newcomers)
+
     def scrubs(self, index: MapIndex) -> tuple[m.ScrubStatus, ...]:
         return tuple(
             m.ScrubStatus(t, u.scrub) for t in index.targets if (u := self._state.targets.usage(t)) is not None

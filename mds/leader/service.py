@@ -64,7 +64,7 @@ from shoalfs.mds.query.stored_replies import (
 from shoalfs.mds.query.usage import get_usage, list_owners, list_quotas, list_usage, statfs
 from shoalfs.mds.raft.interfaces import ReplicatedLog
 from shoalfs.mds.redundancy import protected_garbage
-from shoalfs.mds.redundancy.target_owners import check_registrations, check_reports
+from shoalfs.mds.redundancy.target_owners import check_announcements, check_registrations, check_reports
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.read_ahead import ReadAhead
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
@@ -245,6 +245,7 @@ class MdsService:
             (LIST_USAGE, list_usage),
             (m.STATFS, self._statfs),
             (m.STATUS, self._status),
+            (m.GET_GAPS, self._heartbeats.gaps),
             (m.OPEN, self._open),
             (m.FETCH_FILES, self._fetch_files),
             (LEASE_DIRECTORIES, partial(lease_directories, self._state)),
@@ -587,9 +588,9 @@ class MdsService:
         return answer
 
     def _check_owner(self, call: Call, request: m.Mutate) -> None:
-        """Check that the session, or the target that registers, belongs to this peer.
+        """Check that the session, or a chunkserver's target, belongs to this peer.
 
-        Raises SessionGone, NotAllowed.
+        Raises SessionGone, NotAllowed, PosixError.
         """
         if request.session:
             self._hear(call, request.session)
@@ -597,6 +598,7 @@ class MdsService:
         elif call.peer.role == m.CHUNKSERVER:
             who, revoked = call.connection.proved, self._service.revoked
             check_registrations(self._txn, request, self._state.targets, self._now_ms(), who, revoked)
+            check_announcements(self._txn, request, who)
 
     def _submit(
         self, request: m.Mutate, admission: Admission, done: Callable[[StoredMutated | ShoalError], None]

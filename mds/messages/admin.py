@@ -2,7 +2,7 @@
 
 import enum
 
-from shoalfs.base.ids import ChunkId, InodeId, PoolId, SessionId, TargetId
+from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, SessionId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import ApplyRepair, Upkeep
 from shoalfs.mds.messages.heartbeat import ScrubReport
@@ -80,6 +80,15 @@ class RepairStatus(Message, frozen=True):
     uncompared_bytes: int = 0  # what moves have to copy besides: the leader lists only some thousand missing copies
 
 
+class Gaps(Message, frozen=True):
+    """Copies that the map promises, and that may not exist. ``missing``: each target with each group of which it lacks
+    chunks, except groups that move. ``uncompared``: the targets that have registered with this leader, and whose
+    inventory it has not compared yet. After a short restart they still count as up."""
+
+    missing: tuple[tuple[TargetId, PgId], ...] = ()
+    uncompared: tuple[TargetId, ...] = ()
+
+
 class ScrubStatus(Message, frozen=True):
     target: TargetId
     report: ScrubReport
@@ -87,12 +96,13 @@ class ScrubStatus(Message, frozen=True):
 
 class Absence(Message, frozen=True):
     """A target that is down, and replaced in ``replaced_in_ms``. ``kept``: why it is not, however long it stays
-    down."""
+    down. ``is_announced``: the time is that of ``Target.back_by_ns``."""
 
     target: TargetId
     away_ms: int
     replaced_in_ms: int
     kept: str = ""
+    is_announced: bool = False
 
 
 class StuckGroups(Message, frozen=True):

@@ -40,6 +40,13 @@ class SetTarget(Message, frozen=True):
     media: str
 
 
+class ExpectTarget(Message, frozen=True):
+    """Do not replace the target within this time, unless it registers meanwhile. 0 withdraws that."""
+
+    target: TargetId
+    back_in_ms: int
+
+
 class MapChanged(Message, frozen=True):
     map_epoch: int
 

@@ -14,6 +14,7 @@ from shoalfs.mds.messages.admin import (
     DumpPiece,
     FindPaths,
     FoundPaths,
+    Gaps,
     GetStatus,
     Inspection,
     ListPoolUsers,
@@ -111,6 +112,7 @@ ADMIN: Final = "admin"
 CLIENTS: Final = frozenset({CLIENT, ADMIN})
 ANY_CLIENT: Final = frozenset({CLIENT, CHUNKSERVER, ADMIN})
 OPERATORS: Final = frozenset({ADMIN})
+OPERATORS_AND_CHUNKSERVERS: Final = frozenset({ADMIN, CHUNKSERVER})
 _BULK: Final = 1 << 20
 
 MUTATE: Final = Method(100, "mds.mutate", Mutate, Mutated, roles=ANY_CLIENT)
@@ -150,6 +152,7 @@ LIST_WRITTEN: Final = Method(173, "client.list_written", InodeList, InodeList, r
 HEARTBEAT: Final = Method(120, "mds.heartbeat", Heartbeat, HeartbeatReply, roles=frozenset({CHUNKSERVER}))
 REPORT_REPLICAS: Final = Method(122, "mds.report_replicas", ReportReplicas, Nothing, roles=CLIENTS)
 STATUS: Final = Method(130, "mds.status", GetStatus, MdsStatus, roles=OPERATORS, has_long_reply=True)
+GET_GAPS: Final = Method(537, "mds.get_gaps", Nothing, Gaps, roles=OPERATORS_AND_CHUNKSERVERS, has_long_reply=True)
 OPEN_CHECK: Final = Method(142, "mds.open_check", OpenCheck, Inspection, roles=OPERATORS)
 READ_CHECK: Final = Method(143, "mds.read_check", ReadInspection, NamespaceChecked, roles=OPERATORS)
 POOL_USERS: Final = Method(141, "mds.pool_users", ListPoolUsers, PoolUsers, roles=OPERATORS)

@@ -56,6 +56,7 @@ class Op(enum.IntEnum):
     REMOVE_TARGET = 56
     SET_UPKEEP = 57
     SET_TARGET = 58
+    EXPECT_TARGET = 59
     CREATE_POOL = 60
     SET_POOL = 61
     MEND = 62

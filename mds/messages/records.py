@@ -236,6 +236,7 @@ class Target(Message, frozen=True, gc=False):
     owner: str = ""  # the name in the certificate with which its chunkserver registered it; empty: no certificate
     media: str = ""  # its class, one of MEDIA; empty: unknown
     media_is_set: bool = False  # by an operator, so that registering does not change it
+    back_by_ns: int = 0  # it is not replaced before then, by an announcement since it last registered
 
     @property
     def leaves(self) -> bool:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import REMOVALS, Feature
+from shoalfs.base.versions import PLANNED_STOPS, REMOVALS, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
@@ -19,6 +19,7 @@ from shoalfs.mds.ops.access.change_grants import change_grants
 from shoalfs.mds.ops.access.mark_realm import mark_realm
 from shoalfs.mds.ops.cluster.change_group import change_group, settle_group
 from shoalfs.mds.ops.cluster.create_pool import create_pool
+from shoalfs.mds.ops.cluster.expect_target import expect_target
 from shoalfs.mds.ops.cluster.register_target import register_target
 from shoalfs.mds.ops.cluster.remove_target import remove_target
 from shoalfs.mds.ops.cluster.set_maintenance import set_upkeep
@@ -133,6 +134,9 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.REGISTER_TARGET: Row(m.RegisterTarget, m.TargetRegistered, register_target, CHUNKSERVERS, NEVER),
     m.Op.SET_TARGET_STATE: Row(m.SetTargetState, m.MapChanged, set_target_state, m.OPERATORS, NEVER),
     m.Op.SET_TARGET: Row(m.SetTarget, m.MapChanged, set_target, m.OPERATORS, NEVER),
+    m.Op.EXPECT_TARGET: Row(
+        m.ExpectTarget, m.MapChanged, expect_target, m.OPERATORS_AND_CHUNKSERVERS, NEVER, PLANNED_STOPS
+    ),
     m.Op.ADD_GARBAGE: Row(m.ChunkList, Nothing, add_garbage, LEADER_ONLY, NEVER),
     m.Op.DROP_GARBAGE: Row(m.ChunkList, Nothing, drop_garbage, LEADER_ONLY, NEVER),
     m.Op.CHANGE_GROUP: Row(m.ChangeGroup, m.MapChanged, change_group, LEADER_ONLY, NEVER),

@@ -142,7 +142,8 @@ class View:
             # Metadata that were rebuilt do not have this time: the target was not started since.
             away_ms = max(0, self.now_ns - target.since_ns) // 1_000_000 if target.since_ns else self.led_ms
             out_in_ms = max(self.out_ms - away_ms, min(self.out_ms, TARGET_RETURN_MS) - self.led_ms, 0)
-            found.append(m.Absence(target.id, away_ms, out_in_ms, kept))
+            back_in_ms = (target.back_by_ns - self.now_ns) // 1_000_000
+            found.append(m.Absence(target.id, away_ms, max(out_in_ms, back_in_ms), kept, back_in_ms > out_in_ms))
         return tuple(found)
 
 

@@ -43,6 +43,7 @@ from shoalfs.mds.messages import (
     CopyOrder,
     CopySource,
     FragmentSource,
+    Gaps,
     PlacementGroup,
     Rebuild,
     RepairStatus,
@@ -469,10 +470,20 @@ class ReReplication:
 
     def is_in_sync(self, index: MapIndex, target: TargetId) -> bool:
         """Whether the target was seen to have every chunk of all its groups since it last registered."""
+        groups = map(index.groups.__getitem__, index.member_of(target))
+        return self._is_swept(index, target) and all(self.has_all(group, target) for group in groups)
+
+    def _is_swept(self, index: MapIndex, target: TargetId) -> bool:
         view = self._views.get(target)
-        if view is None or view.swept_epoch == NEVER or view.target_epoch != index.targets[target].epoch:
-            return False
-        return all(self.has_all(index.groups[group], target) for group in index.member_of(target))
+        return view is not None and view.swept_epoch != NEVER and view.target_epoch == index.targets[target].epoch
+
+    def gaps(self, index: MapIndex, now_ms: int, newcomers: Iterable[TargetId]) -> Gaps:
+        """What targets lack, and which of ``newcomers`` were not swept since they last registered."""
+        views = [(target, view) for target, view in self._views.items() if view.lacks and target in index.targets]
+        missing = {(t, chunk_pg(chunk)) for t, view in views for chunk in view.certain_lacks(index, t, now_ms)}
+        missing = {(target, group) for target, group in missing if group not in index.moving}
+        uncompared = [target for target in newcomers if index.member_of(target) and not self._is_swept(index, target)]
+        return Gaps(tuple(sorted(missing)), tuple(sorted(uncompared)))
 
     def status(self, index: MapIndex, now_ms: int, answers: Answers) -> RepairStatus:
         known = {

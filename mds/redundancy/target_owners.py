@@ -5,13 +5,16 @@ and one takes over. Once no server serves the target, any server that knows the 
 other may register it, or report what it holds.
 """
 
+import errno
+
 import msgspec
 
 from shoalfs.base.certificate import holders_differ
-from shoalfs.base.errors import NotAllowed
+from shoalfs.base.errors import NotAllowed, PosixError
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import TARGET_DOWN_MS
 from shoalfs.mds import messages as m
+from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.redundancy.target_table import TargetTable
 from shoalfs.mds.store import keys, records
@@ -50,6 +53,17 @@ def check_registrations(
             raise NotAllowed(
                 f"target {target.id} is served by {target.node} at {target.address}: stop that server first"
             )
+
+
+def check_announcements(txn: ReadTxn, request: m.Mutate, who: str) -> None:
+    """Raise EPERM if the server ``who`` announces the return of what another server registered, and ENOENT."""
+    for command in (one for one in request.commands if one.op == m.Op.EXPECT_TARGET):
+        try:
+            number = msgspec.msgpack.decode(command.body, type=m.ExpectTarget).target
+        except msgspec.DecodeError:
+            continue  # the state machine refuses it, too
+        if holders_differ((target := map_store.require_target(txn, number)).owner, who):
+            raise PosixError(errno.EPERM, f"target {number} was registered by {target.node} at {target.address}")
 
 
 def check_reports(index: MapIndex, request: m.Heartbeat, who: str) -> None:

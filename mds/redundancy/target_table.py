@@ -80,6 +80,11 @@ class TargetTable:
             self._failed.remove(target)
             del self._usage[target]  # else it would be declared down for what is over
 
+    @property
+    def newcomers(self) -> Collection[TargetId]:
+        """The targets that have registered with this leader."""
+        return self._registered_ms.keys()
+
     def report(self, report: TargetReport, now_ms: int, waiting_peers: int = 0) -> None:
         """Note a target's report. For rates, heartbeats that follow each other quickly are taken together."""
         before, new = self._usage.pop(report.target, None), Counts(now_ms, report.reads, report.writes)

@@ -274,7 +274,7 @@ class Codec(Generic[T]):
 
 INODE: Final = Codec(Inode, optional_from="is_scratch", later_from="counts_xattrs")
 EXTENT: Final = Codec(Extent)
-TARGET: Final = Codec(Target)
+TARGET: Final = Codec(Target, optional_from="back_by_ns")
 POOL: Final = Codec(Pool)
 GROUP: Final = Codec(PlacementGroup)
 DENTRY: Final = Codec(Dentry)

@@ -7,11 +7,10 @@ emptied directory it is a new target.
 import errno
 
 from shoalfs.base.errors import PosixError
-from shoalfs.base.limits import TARGET_ID_MAX
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import MapChanged, RemoveTarget, TargetState
 from shoalfs.mds.ops.cluster.register_target import REMOVED
-from shoalfs.mds.store import keys, records
+from shoalfs.mds.store import keys
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
 
@@ -21,10 +20,7 @@ def remove_target(txn: Txn, context: Context, request: RemoveTarget) -> MapChang
 
     Raises ENOENT; EBUSY while it is in service or a group names it: it may have the last copy of a chunk.
     """
-    known = 0 < request.target <= TARGET_ID_MAX
-    target = records.TARGET.load(txn, keys.target(request.target)) if known else None
-    if target is None:
-        raise PosixError(errno.ENOENT, f"there is no target {request.target}")
+    target = map_store.require_target(txn, request.target)
     held = sum(target.id in group.holders for group in map_store.load_groups(txn))
     if held:
         raise PosixError(

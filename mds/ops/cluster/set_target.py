@@ -6,10 +6,8 @@ import errno
 import msgspec
 
 from shoalfs.base.errors import PosixError
-from shoalfs.base.limits import TARGET_ID_MAX
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import MEDIA, MapChanged, SetTarget
-from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
 
@@ -20,10 +18,7 @@ def set_target(txn: Txn, context: Context, request: SetTarget) -> MapChanged:
     Raises ENOENT for an unknown target and EINVAL for an unknown class. Groups of pools that do not use this class are
     moved to other targets.
     """
-    known = 0 < request.target <= TARGET_ID_MAX
-    target = records.TARGET.load(txn, keys.target(request.target)) if known else None
-    if target is None:
-        raise PosixError(errno.ENOENT, f"there is no target {request.target}")
+    target = map_store.require_target(txn, request.target)
     if request.media and request.media not in MEDIA:
         raise PosixError(errno.EINVAL, f"{request.media}: expected one of {', '.join(MEDIA)}")
     map_epoch = map_store.load_epoch(txn)

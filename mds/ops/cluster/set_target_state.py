@@ -5,10 +5,8 @@ import errno
 import msgspec
 
 from shoalfs.base.errors import PosixError
-from shoalfs.base.limits import TARGET_ID_MAX
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import MapChanged, SetTargetState, Target, TargetState
-from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
 
@@ -32,10 +30,7 @@ def set_target_state(txn: Txn, context: Context, request: SetTargetState) -> Map
     Raises ENOENT for an unknown target and EINVAL for a change that is not allowed. Its present state is no change.
     Declaring a target down begins a new epoch, which makes its receipts invalid.
     """
-    known = 0 < request.target <= TARGET_ID_MAX
-    target = records.TARGET.load(txn, keys.target(request.target)) if known else None
-    if target is None:
-        raise PosixError(errno.ENOENT, f"there is no target {request.target}")
+    target = map_store.require_target(txn, request.target)
     map_epoch = map_store.load_epoch(txn)
     changed = _changed(target, request.state, context.now_ns)
     if changed == target:

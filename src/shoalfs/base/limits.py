@@ -163,6 +163,7 @@ COPY_RETRY_MS_MAX: Final = 60_000
 BACKGROUND_PERCENT_DEFAULT: Final = 20  # of the leader's thread
 REPAIR_BYTES_PER_S_DEFAULT: Final = 64 * MIB  # from or to a target that clients use: half of a hard disk
 TARGET_OUT_MS_DEFAULT: Final = 600_000  # a target that is down for this long is replaced; longer than a reboot
+BACK_IN_MS_MAX: Final = 7 * 86_400_000  # for so long at most an operator can put that off
 BAD_REPLICAS_MAX: Final = 1_000  # in one report of a client
 SCRUB_PERIOD_MS_DEFAULT: Final = 14 * 24 * 3_600_000
 SCRUB_BYTES_PER_S_DEFAULT: Final = 32 * MIB  # of one target; enough for 38 TiB in 14 days

@@ -29,6 +29,7 @@ OLDEST_RELEASE: Final = "0.9.0"  # the first that speaks it
 REMOVALS: Final = Feature("removals", 16)
 STRICT_QUOTAS: Final = Feature("strict-quotas", 16)
 SHOWN_TIMES: Final = Feature("shown-times", 16)
-FEATURES: Final[tuple[Feature, ...]] = (REMOVALS, STRICT_QUOTAS, SHOWN_TIMES)
+PLANNED_STOPS: Final = Feature("planned-stops", 16)
+FEATURES: Final[tuple[Feature, ...]] = (REMOVALS, STRICT_QUOTAS, SHOWN_TIMES, PLANNED_STOPS)
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

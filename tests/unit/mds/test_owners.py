@@ -9,7 +9,7 @@ import trio
 import trustme
 
 from harness.in_process.node_options import node_options
-from shoalfs.base.errors import NotAllowed, PeerUnreachable
+from shoalfs.base.errors import NotAllowed, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE, SessionId
 from shoalfs.base.method import Method
 from shoalfs.mds import messages as m
@@ -203,6 +203,19 @@ async def test_nobody_speaks_for_the_target_of_another(tmp_path, machines, monke
         monkeypatch.undo()
         with pytest.raises(NotAllowed):
             await register(one, address, uuid, "one")
+
+
+async def test_server_announces_only_its_own_return(tmp_path, machines):
+    async with (
+        node(tmp_path, machines) as address,
+        network(machines, "gpu-1", m.CHUNKSERVER) as one,
+        network(machines, "gpu-2", m.CHUNKSERVER) as two,
+    ):
+        mine = await register(one, address, b"u" * 16, "one")
+        request = m.without_session(m.Op.EXPECT_TARGET, m.ExpectTarget(mine.id, 1_000))
+        with pytest.raises(PosixError, match="target 1 was registered by one"):
+            await two.call(address, m.MUTATE, request)
+        assert not (await one.call(address, m.MUTATE, request)).body.outcomes[0].code
 
 
 async def test_a_reinstalled_server_does_not_wait_for_its_revoked_self(tmp_path, machines, monkeypatch):

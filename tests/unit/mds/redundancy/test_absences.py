@@ -15,11 +15,11 @@ OUT_MS = 600_000
 SECOND_NS = 1_000_000_000
 
 
-def view(*states, replicas=2, now_s=100, groups=(), led_ms=1_000_000, since_s=40, media=""):
+def view(*states, replicas=2, now_s=100, groups=(), led_ms=1_000_000, since_s=40, **fields):
     """``states``: each since second ``since_s``."""
     targets = tuple(
         m.Target(
-            number, bytes([number]) * 16, f"n{number}", "tcp:n:1", 1, state, 1000, "", since_s * SECOND_NS, media=media
+            number, bytes([number]) * 16, f"n{number}", "tcp:n:1", 1, state, 1000, "", since_s * SECOND_NS, **fields
         )
         for number, state in enumerate(states, start=1)
     )
@@ -36,6 +36,16 @@ def test_who_is_down_is_replaced_in_time():
     ((_, request, text),) = planned(view(UP, UP, DOWN, now_s=640))
     assert request == m.SetTargetState(3, OUT)
     assert text == "target 3 on n3 was down for 600 s and is out: its data is re-replicated"
+
+
+def test_announced_return_puts_the_replacement_off_until_its_time_is_over():
+    def at(now_s, back_by_s):
+        return view(UP, UP, DOWN, now_s=now_s, back_by_ns=back_by_s * SECOND_NS)
+
+    assert at(1_000, 3_600).absences == (m.Absence(3, 960_000, 2_600_000, is_announced=True),)
+    assert planned(at(3_599, 3_600)) == []
+    assert [request for _, request, _ in planned(at(3_600, 3_600))] == [m.SetTargetState(3, OUT)]
+    assert at(100, 90).absences == at(100, 200).absences == (m.Absence(3, 60_000, 540_000),), "never sooner"
 
 
 def test_target_is_not_replaced_for_as_long_as_its_server_is_opening_it():

@@ -3,6 +3,7 @@
 from harness.in_process.invented import hear
 from harness.in_process.metadata import Metadata
 from shoalfs.base.errors import ChunkMissing, TargetFull
+from shoalfs.base.ids import chunk_pg
 from shoalfs.base.limits import COPY_RETRY_MS_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -36,6 +37,14 @@ class OneLeader:
 
     def full(self):
         return self.repairs.status(self.index, self.now_ms, lambda _: True).full_targets
+
+
+def test_gaps_name_what_is_missing_and_who_was_not_compared():
+    leader = OneLeader()
+    chunk = leader.order()
+    assert leader.repairs.gaps(leader.index, leader.now_ms, (1, 2)) == m.Gaps(((1, chunk_pg(chunk)),), (2,))
+    leader.hear(copied=(chunk,))
+    assert leader.repairs.gaps(leader.index, leader.now_ms, (1,)) == m.Gaps()
 
 
 def test_a_target_is_full_until_its_next_copy_is_made():
