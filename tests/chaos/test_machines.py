@@ -1,6 +1,9 @@
 """Clusters on machines without systemd, as in containers. tests/system/test_systemd_cluster.py has those with it."""
 
 import contextlib
+import json
+import os
+import signal
 
 import pytest
 
@@ -164,3 +167,48 @@ def test_a_reader_joins_with_one_command_is_not_needed_and_is_removed(make_machi
     files.write(a)
     a.run("shoal cluster remove b")
     assert a.json("shoal status")["readers"] == []
+
+
+def test_stop_keeps_quorum_and_last_copy_and_an_announced_server_is_awaited(make_machines):
+    a, b, c, d = make_machines("a", "b", "c", "d")
+    a.run("shoal cluster init --disk /srv/disk1")
+    for machine, role, disk in (
+        (b, "metadata", ""),
+        (c, "metadata", " --disk /srv/disk1"),
+        (d, "storage", " --disk /srv/disk1"),
+    ):
+        machine.run(a.run(f"shoal cluster token create {role}") + disk)
+    a.run("shoal status --wait")
+    d.refuses("shoal status --wait", "not for admin")
+
+    def of_d():
+        return next(row for row in a.json("shoal status")["targets"] if row["node"] == "d")
+
+    # Each stop follows the one before at once, when the leader still counts that server as up.
+    c.run("shoal cluster stop")
+    b.refuses("shoal cluster stop", "ends the quorum of the metadata nodes, while mds 3 is down")
+    d.refuses("shoal cluster stop --back-in 1h", "placement groups, while target 2 on c is down")
+    assert of_d()["back_by_ns"] is None
+    b.run("shoal cluster stop --force")
+    a.refuses("shoal status --wait --timeout 1s", "the metadata service has no leader")
+    for machine in (b, c):
+        machine.run("shoal cluster start")
+    a.run("shoal status --wait")
+
+    d.run("shoal cluster stop --back-in 1h")
+    late = a.attempt("shoal status --wait --timeout 2s")
+    assert (late.returncode, "d is expected back by" in late.stdout) == (1, True), late
+    eventually(lambda: of_d()["state"] == "down", "d is declared down")
+
+    # Without the announcement, the next leader would replace it after a second.
+    for machine in (a, b, c):
+        machine.run("sed -i '/^\\[mds\\]/a target_out_ms = 1000' /etc/shoalfs/shoal.toml")
+        os.kill(json.loads(machine.path("/var/lib/shoalfs/run/mds.json").read_text())["process"]["pid"], signal.SIGHUP)
+    logs = [machine.path("/var/lib/shoalfs/log/mds.log") for machine in (a, b, c)]
+    eventually(lambda: all("reloaded" in log.read_text() for log in logs), "the nodes have the shorter time")
+    number = a.json("shoal status")["leader"] % 3 + 1
+    eventually(lambda: a.attempt(f"shoal mds transfer-leader {number}").returncode == 0, "the leader hands over")
+    eventually(lambda: "as announced" in a.attempt("shoal status").stdout, "the next leader waits for d")
+    a.run("shoal node resume d --back-in 2s")
+    eventually(lambda: of_d()["state"] == "out", "the announcement has ended by itself")
+    a.refuses("shoal node resume d --back-in 1h", "is already out")

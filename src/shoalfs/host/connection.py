@@ -142,13 +142,14 @@ def own_name() -> str:
 
 
 @asynccontextmanager
-async def connect(reach: Reach) -> AsyncIterator[Operator]:
+async def connect(reach: Reach, *, as_chunkserver: bool = False) -> AsyncIterator[Operator]:
+    """``as_chunkserver``: with the lesser rights that a storage machine has."""
     from shoalfs.mds.client.leader_finder import LeaderFinder
-    from shoalfs.mds.messages import ADMIN
+    from shoalfs.mds.messages import ADMIN, CHUNKSERVER
     from shoalfs.transport.rpc.client_pool import open_network
     from shoalfs.transport.wire.session import Hello
 
-    hello = Hello(cluster_id=reach.cluster_id, role=ADMIN, name=own_name())
+    hello = Hello(cluster_id=reach.cluster_id, role=CHUNKSERVER if as_chunkserver else ADMIN, name=own_name())
     async with open_network(reach.carriers(), hello) as network:
         yield Operator(network, LeaderFinder(network, reach.mds, LEADER_TIMEOUT_MS))
 

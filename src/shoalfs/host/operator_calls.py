@@ -10,7 +10,7 @@ from msgspec import Struct
 from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
 from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.host.connection import Operator
-from shoalfs.mds.messages import MUTATE, STATUS, GetStatus, MdsStatus, without_session
+from shoalfs.mds.messages import GET_GAPS, MUTATE, STATUS, Gaps, GetStatus, MdsStatus, without_session
 from shoalfs.mds.messages.roster import GET_ROSTER
 
 K = TypeVar("K")
@@ -22,6 +22,14 @@ _ASK_MS: Final = 2_000
 async def ask_status(operator: Operator) -> MdsStatus:
     """The leader's status."""
     return (await operator.leader.call(STATUS, GetStatus())).body
+
+
+async def ask_gaps(operator: Operator) -> Gaps:
+    """The copies that may not exist. A leader of the previous release names none."""
+    try:
+        return await ask_leader(GET_GAPS, operator)
+    except UnknownMethod:
+        return Gaps()
 
 
 async def ask_all(operator: Operator, addresses: Mapping[K, str], method: Method[Q, A], request: Q) -> dict[K, A]:

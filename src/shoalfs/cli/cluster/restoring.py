@@ -31,7 +31,7 @@ _FORMER: Final = "before-restore-"
 def from_dump(local: Installation, dump: BinaryIO) -> None:
     """Replace this machine's metadata by a dump. Raises UserError, ShoalError, StorageFailed, OSError."""
     if running := _other_nodes(local):
-        raise UserError(f"a metadata node runs at {', '.join(running)}: first run `shoal cluster stop` there")
+        raise UserError(f"a metadata node runs at {', '.join(running)}: first run `shoal cluster stop --force` there")
     options, directory = server_options(local.load()), _prepare(local)
     loaded = directory / _LOADED
     with local.services.as_servers():

@@ -46,6 +46,9 @@ class Services(Protocol):
 
     def is_installed(self, kinds: Sequence[str]) -> bool: ...
 
+    def running(self, kinds: Sequence[str]) -> list[str]:
+        """Those of these kinds whose servers run."""
+
     def as_servers(self) -> AbstractContextManager[None]:
         """Within the block this process has the servers' rights, and no more."""
 
@@ -82,12 +85,16 @@ class Background:
     def is_installed(self, kinds: Sequence[str]) -> bool:
         return True
 
+    def running(self, kinds: Sequence[str]) -> list[str]:
+        names = {record.name for record in self._state.records() if processes.is_running(record.process)}
+        return [kind for kind in kinds if kind in names]
+
     def as_servers(self) -> AbstractContextManager[None]:
         return nullcontext()
 
     def start(self, kinds: Sequence[str]) -> None:
         self._state.create()
-        running = {record.name for record in self._state.records() if processes.is_running(record.process)}
+        running = self.running(kinds)
         for kind in (kind for kind in kinds if kind not in running):
             starting = self._state.start(kind, kind, [kind, "run", "--config", self._config])
             starting.wait_ready(_READY_S)
@@ -147,6 +154,10 @@ class Systemd:
     def is_installed(self, kinds: Sequence[str]) -> bool:
         return all((_UNITS / unit).exists() for unit in (*map(self._unit, kinds), _MOUNT_UNIT))
 
+    def running(self, kinds: Sequence[str]) -> list[str]:
+        asked = ("systemctl", "show", "--value", "--property=MainPID")
+        return [kind for kind in kinds if _run(*asked, self._unit(kind)).strip() != "0"]
+
     def as_servers(self) -> AbstractContextManager[None]:
         return nullcontext() if _uid() is None else ownership.acting_as(pwd.getpwnam(USER))
 
@@ -197,8 +208,9 @@ def _uid() -> int | None:
         return None
 
 
-def _run(*command: str, remedy: str = "correct that, and repeat the command") -> None:
+def _run(*command: str, remedy: str = "correct that, and repeat the command") -> str:
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if done.returncode:
         stderr = done.stderr.strip().partition("\n")[0] or f"exit status {done.returncode}"
         raise ShoalError(f"{' '.join(command)}: {stderr}: {remedy}")
+    return done.stdout

@@ -14,6 +14,7 @@ import typer
 from shoalfs.base import ip_networks, values
 from shoalfs.base.errors import UserError
 from shoalfs.cli.cluster import (
+    absences,
     addresses,
     cleartext,
     founding,
@@ -23,6 +24,7 @@ from shoalfs.cli.cluster import (
     operating,
     readdressing,
     restoring,
+    stopping,
     upgrading,
 )
 from shoalfs.cli.cluster.installation import Installation, MachineOptions
@@ -287,10 +289,20 @@ def start(cluster: JoinedOptions) -> None:
 
 
 @app.command()
-def stop(cluster: JoinedOptions) -> None:
-    """Stop this machine's servers. The machine remains a member, and its mounts stay mounted."""
-    local = _existing(cluster)
-    local.services.stop(local.kinds())
+def stop(
+    cluster: JoinedOptions,
+    back_in: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="Do not re-replicate this machine's data within this time, such as 1h."),
+    ] = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="Stop without checking the other servers, as when you stop all of them.")
+    ] = False,
+) -> None:
+    """Stop this machine's servers. The machine remains a member, and its mounts stay mounted. While another server is
+    down or catching up, this is refused if it would end the quorum or stop the last copy of any data."""
+    back_in_ms = None if back_in is None else absences.back_in_ms(back_in)
+    stopping.stop(_existing(cluster), force=force, back_in_ms=back_in_ms)
 
 
 app.add_typer(token_app, name="token")

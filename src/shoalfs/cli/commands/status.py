@@ -1,12 +1,13 @@
 """`shoal status`: shows the cluster on one screen, and its health in one word."""
 
+import math
 import os
 import shlex
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 import trio
@@ -16,7 +17,7 @@ from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, Sh
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import HEARTBEAT_MS_MAX, STORE_FULL_PERCENT, TARGET_DOWN_MS
 from shoalfs.cli.commands import own_status, pool, raft, session
-from shoalfs.cli.options import ClusterOptions
+from shoalfs.cli.options import ClusterOptions, period_s
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
 from shoalfs.cli.reports import backups, certificates, connections, ports, snapshots, space
@@ -31,18 +32,23 @@ from shoalfs.cli.reports.diagnosis import (
     targets_away,
 )
 from shoalfs.cli.reports.risks import risks
+from shoalfs.cli.reports.settling import unsettled
 from shoalfs.host import mount_waits, mountinfo, usable_mounts
 from shoalfs.host.connection import Operator, Reach, call, own_name
-from shoalfs.host.operator_calls import ask_status, machines_of
+from shoalfs.host.operator_calls import ask_gaps, ask_status, machines_of
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client.availability import unreadable_groups
-from shoalfs.mds.messages import STATUS, GetStatus, MdsStatus, Target, TargetState, TargetUsage
+from shoalfs.mds.client.roster import single_error
+from shoalfs.mds.messages import STATUS, Gaps, GetStatus, MdsStatus, Target, TargetState, TargetUsage
 from shoalfs.mds.messages.backups import BackupStatus
+from shoalfs.mds.messages.membership import GET_GROUP, GetGroup, GroupStatus
 from shoalfs.process.progress import say
 from shoalfs.transport.wire.link_status import Links, Ports
 
 _ASK_MS: Final = 2_000  # a member that does not respond by then counts as down
 _AGAIN_MS: Final = 250
+_PAUSE_S_MIN, _PAUSE_S_MAX = 0.5, 10.0  # of --wait; each turn asks every server
+_QUIET_S, _LINE_S = 5.0, 30.0  # until it first says what it waits for, and then again
 
 
 @dataclass(frozen=True)
@@ -71,11 +77,21 @@ class Nodes:
     ports: Mapping[connections.Server, Ports] = field(default_factory=dict)
 
 
+_Asked: TypeAlias = tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links], Nodes]
+
+
 def status(
     cluster: ClusterOptions,
     path: Annotated[
         str | None,
         typer.Argument(metavar="PATH", help="Show only what concerns you on the mount of this path, with its quotas."),
+    ] = None,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="First wait until the cluster is healthy, and all servers have caught up.")
+    ] = False,
+    timeout: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="With --wait: give up after this time, with exit code 1; default: never."),
     ] = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -86,6 +102,17 @@ def status(
     With PATH, show what concerns you on its mount: whether that is well or waiting, what you have lost there, and your
     quotas and limits. Exit code 1 if it waits, has failed, or has lost something of yours. An ordinary user who names
     no cluster gets this view of the mounts that root has made."""
+    if wait and path is not None:
+        raise UserError("--wait is for the whole cluster: leave out PATH")
+    if timeout is not None and not wait:
+        raise UserError("--timeout limits --wait: add that")
+    if wait:
+        timeout_s = math.inf if timeout is None else period_s("--timeout", timeout)
+        found, exact, awaited = _wait(cluster.locate(), timeout_s)
+        _show(found, exact, output)
+        if awaited:
+            raise ShoalError(f"not healthy after {timeout}: {awaited[0]}")
+        return
     if path is not None:
         own_status.show([usable_mounts.containing(path)], os.path.abspath(path), output)
         return
@@ -107,12 +134,49 @@ def status(
             say(line)
         raise
     exact = report(found, members, links, nodes, certificates.check_all(reach, found))
+    _show(found, exact, output)
+    if exact["health"] != "healthy":
+        raise typer.Exit(1)
+
+
+def _show(found: MdsStatus, exact: Mapping[str, Any], output: Format) -> None:
     if output is Format.JSON:
         print_json(exact)
     else:
         _print(found, exact)
-    if exact["health"] != "healthy":
-        raise typer.Exit(1)
+
+
+def _wait(reach: Reach, timeout_s: float) -> tuple[MdsStatus, dict[str, Any], list[str]]:
+    """Ask until nothing is left to wait for, or the time is over. Returns the status, its report, and what is left.
+
+    Raises ShoalError if no leader answers then, and at once if this machine may not ask.
+    """
+    began_s, said_s, commit_index = time.monotonic(), -math.inf, None
+    while True:
+        waited_s = time.monotonic() - began_s
+        try:
+            with single_error():
+                (found, members, links, nodes), gaps, group = call(reach, partial(_ask_with_progress, reach))
+                exact = report(found, members, links, nodes, certificates.check_all(reach, found))
+        except ShoalError as error:
+            if usable_mounts.is_not_admitted(error) or time.monotonic() - began_s >= timeout_s:
+                raise
+            awaited = [str(error)]
+        else:
+            behind = unsettled(found, gaps, group, int(1000 * waited_s), commit_index or found.raft.commit_index)
+            awaited, commit_index = exact["reasons"] or behind, found.raft.commit_index
+            if not awaited or waited_s >= timeout_s:
+                return found, exact, awaited
+        if waited_s >= max(_QUIET_S, said_s + _LINE_S):
+            say(f"waiting: {awaited[0]}")
+            said_s = waited_s
+        pause_s = min(max(_PAUSE_S_MIN, waited_s / 8), _PAUSE_S_MAX)
+        time.sleep(max(0.0, min(pause_s, began_s + timeout_s - time.monotonic())))
+
+
+async def _ask_with_progress(reach: Reach, operator: Operator) -> tuple[_Asked, Gaps, GroupStatus]:
+    """The gaps come after the status, so that they include each restart that the status has seen."""
+    return await _ask_all(reach, operator), await ask_gaps(operator), await operator.leader.ask(GET_GROUP, GetGroup())
 
 
 def _mounts_of(reach: Reach | None) -> list[mountinfo.Mount]:
@@ -134,9 +198,7 @@ def report(
     return as_json(found, members, health, links, notes, nodes)
 
 
-async def _ask_all(
-    reach: Reach, operator: Operator
-) -> tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links], Nodes]:
+async def _ask_all(reach: Reach, operator: Operator) -> _Asked:
     found, members, dumps = await ask_nodes(reach, operator)
     if _has_unheard(found):
         await ask_settled(partial(ask_status, operator))
@@ -380,6 +442,7 @@ def _target(target: Target, seen: TargetUsage | None) -> dict[str, Any]:
         "chunks": None if seen is None else seen.chunks,
         "seen_ms_ago": None if seen is None else seen.seen_ms_ago,
         "failed": "" if seen is None else seen.failed,
+        "back_by_ns": target.back_by_ns or None,
     }
 
 

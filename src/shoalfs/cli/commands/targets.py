@@ -19,6 +19,7 @@ from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import CHUNK_BYTES_MAX, TARGET_ID_MAX
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import AddTarget
+from shoalfs.cli.cluster import absences
 from shoalfs.cli.cluster.draining import wait_drained
 from shoalfs.cli.cluster.new_targets import add, address_of, replace
 from shoalfs.cli.options import ClusterOptions, parsed
@@ -233,10 +234,31 @@ def drain_node(cluster: ClusterOptions, node: NodeArgument, wait: WaitOption = F
 
 
 @node_app.command("resume")
-def resume_node(cluster: ClusterOptions, node: NodeArgument) -> None:
+def resume_node(
+    cluster: ClusterOptions,
+    node: NodeArgument,
+    back_in: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="Instead, expect it back within this time, and do not re-replicate its data until then; 0 ends that.",
+        ),
+    ] = None,
+) -> None:
     """Return all targets of a chunkserver to service."""
+    if back_in is not None:
+        within_ms = absences.back_in_ms(back_in)
+        call(cluster.locate(), partial(_expect, node, within_ms))
+        return
     _change(cluster.locate(), lambda t: t.node == node, f"node {node}", TargetState.SYNCING)
     say(f"node {node} accepts data again")
+
+
+async def _expect(node: str, within_ms: int, operator: Operator) -> None:
+    chosen = _chosen((await ask_status(operator)).map.targets, lambda t: t.node == node, f"node {node}")
+    if not (targets := absences.concerned(chosen, within_ms)):
+        raise UserError(f"node {node} is already out: when it is back, run `shoal node resume {node}`")
+    await absences.announce(operator, node, targets, within_ms)
 
 
 @node_app.command("remove")

@@ -1,6 +1,7 @@
 """Describes problems of targets and pools for operators: what, why, what happens next, what to do."""
 
 import shlex
+import time
 from collections import Counter, defaultdict
 from collections.abc import Collection
 from statistics import median_low
@@ -8,7 +9,7 @@ from typing import Final
 
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import DISK_RESERVE_BYTES, STORE_FULL_PERCENT
-from shoalfs.cli.readable import duration, limit_name, size
+from shoalfs.cli.readable import date, duration, limit_name, size
 from shoalfs.cli.reports import space
 from shoalfs.mds.messages import (
     BEING_OPENED,
@@ -67,6 +68,9 @@ def _replaced(absence: Absence | None, failed: str) -> str:
     if absence is None:
         return why
     since = f" for {duration(absence.away_ms)}{why}"
+    if absence.is_announced and not failed and not absence.kept:
+        left = duration(absence.replaced_in_ms)
+        return f"{since}, as announced: its data is re-replicated unless it is back in {left}"
     if "its disk does not answer" in failed:
         since += ": check its disk; the target returns once that answers"
     elif not any(words in failed for words in _REMEDIES):
@@ -177,6 +181,7 @@ def notes(found: MdsStatus) -> list[str]:
             )
         elif target.state is TargetState.DRAINING:
             lines.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
+    lines += announced(found, time.time_ns())
     if found.upkeep.rebalance_paused:
         lines.append("rebalancing is paused: `shoal rebalance start`")
     if networks := ", ".join(found.cleartext_networks):
@@ -184,6 +189,16 @@ def notes(found: MdsStatus) -> list[str]:
     lines += losses(found)
     lines += waiting_clients(found) + silent_clients(found)
     return lines + saturated(found) + slow_targets(found) + single_copies(found) + scarce_metadata(found)
+
+
+def announced(found: MdsStatus, now_ns: int) -> list[str]:
+    """The chunkservers whose return an operator has announced, whether or not they are down yet."""
+    expected = [target for target in found.map.targets if target.back_by_ns > now_ns and not is_out(target)]
+    latest = {target.node: target.back_by_ns for target in sorted(expected, key=lambda target: target.back_by_ns)}
+    return [
+        f"{node} is expected back by {date(by_ns)}: to end that, run `shoal node resume {node} --back-in 0`"
+        for node, by_ns in latest.items()
+    ]
 
 
 def waiting_clients(found: MdsStatus) -> list[str]:

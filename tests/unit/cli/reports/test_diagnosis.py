@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from shoalfs.cli.commands.targets import describe
-from shoalfs.cli.readable import duration
-from shoalfs.cli.reports.diagnosis import full_pools, full_targets, notes, stuck_groups, targets_away
+from shoalfs.cli.readable import date, duration
+from shoalfs.cli.reports.diagnosis import announced, full_pools, full_targets, notes, stuck_groups, targets_away
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import TargetState
 from shoalfs.mds.messages.admin import PoolUsage
@@ -34,6 +34,17 @@ def test_a_target_that_is_down_is_told_with_what_happens_next():
         "target 2 on n2 is down for 90 s: start its chunkserver, or its data is re-replicated in 8 min",
         "target 3 on n3 is down for 2 h: start its chunkserver; its data is not re-replicated: 2 of 3 targets are down",
     ]
+
+
+def test_announced_return_is_shown_until_its_time_is_over():
+    found = status(TargetState.DOWN, absences=(m.Absence(1, 90_000, 510_000, is_announced=True),))
+    assert targets_away(found) == [
+        "target 1 on n1 is down for 90 s, as announced: its data is re-replicated unless it is back in 8 min"
+    ]
+    targets = (msgspec.structs.replace(found.map.targets[0], back_by_ns=10**18),)
+    found = msgspec.structs.replace(found, map=msgspec.structs.replace(found.map, targets=targets))
+    assert [line.split(": ")[0] for line in announced(found, 10**18 - 1)] == [f"n1 is expected back by {date(10**18)}"]
+    assert announced(found, 10**18) == []
 
 
 def test_a_leader_that_does_not_say_for_how_long():
