@@ -680,7 +680,8 @@ class MdsService:
 
     def _statfs(self, txn: ReadTxn, request: m.StatFs) -> m.FsStat:
         space_of = partial(self._state.targets.space, self._state.map_index(txn), now_ms=self._now_ms())
-        return statfs(txn, request, space_of, time.time_ns(), is_store_full=self._batcher.is_full())
+        is_full = self._batcher.is_full()
+        return statfs(txn, request, space_of, self._store.files_left, time.time_ns(), is_store_full=is_full)
 
     def status_if_leading(self) -> m.MdsStatus | None:
         """Return the status without waiting, or None on a follower. A leader that was just replaced still answers."""

@@ -19,8 +19,6 @@ from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
-INODES_MAX = 1 << 48  # of one shard
-
 
 def get_usage(txn: ReadTxn, request: m.GetUsage) -> m.AccountStatus:
     """Return an account's usage and quota. Raises EACCES, and as :func:`~shoalfs.mds.model.quota.key_of`."""
@@ -119,15 +117,22 @@ def _exists(txn: ReadTxn, account: m.Account) -> bool:
 
 
 def statfs(
-    txn: ReadTxn, request: m.StatFs, space_of: Callable[[m.Pool], Space], now_ns: int, *, is_store_full: bool = False
+    txn: ReadTxn,
+    request: m.StatFs,
+    space_of: Callable[[m.Pool], Space],
+    files_left: Callable[[int], int],
+    now_ns: int,
+    *,
+    is_store_full: bool = False,
 ) -> m.FsStat:
-    """What statfs(2) says at an inode: the space of its pool, within the quotas above it."""
+    """What statfs(2) says at an inode: the space of its pool and the inodes that the store has room for, within the
+    quotas above it. ``files_left`` gets the number of inodes that exist."""
     inos = (original(ino) for ino in (request.ino, *request.above[:STATFS_ABOVE_MAX]) if 0 < ino <= keys.U64_MAX)
     inode = next(filter(None, (records.INODE.load(txn, keys.inode(ino)) for ino in inos)), None)
     pool = None if inode is None else records.POOL.load(txn, keys.pool(inode.pool))
     space = space_of(pool or records.POOL.require(txn, keys.pool(inodes.load(txn, ROOT_INODE).pool)))
     count = scans.counts(txn).inodes
-    free_bytes, inodes_free = (0, 0) if is_store_full else (space.available_bytes, INODES_MAX - count)
+    free_bytes, inodes_free = (0, 0) if is_store_full else (space.available_bytes, files_left(count))
     withheld_bytes = space.unused_bytes - free_bytes
     whole = m.FsStat(space.capacity_bytes, free_bytes, count, inodes_free, withheld_bytes, space.lacks_reports)
     if inode is None or request.only_pool or not usage.has_quotas(txn):

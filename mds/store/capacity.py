@@ -12,7 +12,8 @@ applied in any case.
 from functools import lru_cache
 from typing import Final
 
-from shoalfs.base.limits import DISK_RESERVE_BYTES, DISK_RESERVE_SHARE, MIB, STORE_FULL_PERCENT
+from shoalfs.base.limits import DISK_RESERVE_BYTES, MIB, STORE_FULL_PERCENT
+from shoalfs.base.store_space import reserve_bytes
 from shoalfs.mds.messages import StoreRoom
 
 STORE_SLACK_BYTES: Final = 1024 * MIB  # how far the file may exceed its limit, at least: checkpoint pages, and the log
@@ -51,4 +52,4 @@ def backlog_bytes_max(room: StoreRoom, backlog_bytes: int) -> int:
 
 
 def lacks_disk(disk_free_bytes: int, disk_bytes: int) -> bool:
-    return disk_free_bytes < min(DISK_RESERVE_BYTES, disk_bytes // DISK_RESERVE_SHARE)
+    return disk_free_bytes < reserve_bytes(disk_bytes)

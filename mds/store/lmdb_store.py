@@ -42,6 +42,7 @@ from typing import Any, Final
 import lmdb
 import msgspec
 
+from shoalfs.base import store_space
 from shoalfs.base.errors import DamagedRecord, StorageFailed
 from shoalfs.base.limits import STORE_BYTES_MAX_DEFAULT, XATTR_VALUE_BYTES_MAX
 from shoalfs.mds.messages import StoreRoom
@@ -470,6 +471,11 @@ class LmdbStore:
     def room(self) -> StoreRoom:
         """How full the store is, as of the last commit, and its disk, as of the last :meth:`look_at_disk`."""
         return capacity.room(self._used_bytes, self._bytes_max, *self._disk)
+
+    def files_left(self, inodes: int) -> int:
+        """See :func:`shoalfs.base.store_space.files_left`."""
+        left_bytes = store_space.bytes_left(self._bytes_max, *self._disk, self._used_bytes, self.size_bytes())
+        return store_space.files_left(self._used_bytes, left_bytes, inodes)
 
     def is_filled(self) -> bool:
         """Whether the store is full, and removing rows helps."""

@@ -115,6 +115,9 @@ class MemoryStore:
         finally:
             self._writing = False
 
+    def files_left(self, inodes: int) -> int:
+        return (1 << 32) - inodes
+
     def durable_applied(self) -> int:
         """0: nothing is durable here, so a log would have to be kept from its first entry."""
         return 0

@@ -25,6 +25,7 @@ from shoalfs.cli.cluster import (
     readdressing,
     restoring,
     stopping,
+    store_room,
     upgrading,
 )
 from shoalfs.cli.cluster.installation import Installation, MachineOptions
@@ -84,7 +85,8 @@ DataDirOption = Annotated[
     str | None,
     typer.Option(
         metavar="DIR",
-        help="Directory for the metadata, preferably on a fast disk; default: mds in the --state directory.",
+        help="Directory for the metadata and the contents of small files, on a fast disk; default: mds in the --state "
+        "directory.",
     ),
 ]
 RackOption = Annotated[
@@ -135,6 +137,7 @@ def init(
         raise UserError("--grow keeps the metadata and the pools as they are: leave out --data-dir and --replicas")
     else:
         founding.grow(local, options, life_s)
+    say(store_room.describe(local.load().mds))
     say(
         f"cluster {cluster} is running: mount it with `shoal mount -d {cluster}: MNT`. On the next machine, run this "
         "and add its --disk:"
@@ -168,6 +171,8 @@ def join(
         raise UserError(f"token: it is for the name {parsed.name}: leave out --name")
     options = _machine_options(name or parsed.name, address, disk, port, data_dir, rack)
     local = joining.join(parsed, replace(options, is_reader=reader), StateDir(state))
+    if parsed.role == Role.METADATA:
+        say(store_room.describe(local.load().mds))
     say(f"joined {local.name} as {parsed.role}: mount it with `shoal mount -d {local.name}: MNT`")
     if parsed.role == Role.METADATA and not reader and (nodes := _voting_nodes(local)) % 2 == 0:
         say(f"{nodes} metadata nodes survive no more failures than {nodes - 1}: run `shoal cluster add-metadata`")

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from harness.in_process.metadata import ROOT, Metadata, command
+from shoalfs.base import store_space
 from shoalfs.base.errors import PosixError, StorageFailed
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
@@ -142,6 +143,22 @@ def test_a_store_is_full_by_what_its_rows_take(tmp_path):
     store = LmdbStore.open(path, bytes_max=2 * STORE_BYTES_MAX_MIN)
     assert not store.room().is_full
     store.close()
+
+
+@pytest.mark.parametrize(
+    ("used", "file", "limit", "free", "left"),
+    [(100, 100, 1_000, 9_000, 800), (100, 100, 99_000, 612, 100), (100, 400, 99_000, 612, 400), (1, 400, 999, 511, 0)],
+)
+def test_room_ends_at_the_limit_or_the_disks_reserve(used, file, limit, free, left):
+    assert store_space.bytes_left(limit * MIB, free * MIB, 10_000 * MIB, used * MIB, file * MIB) == left * MIB
+
+
+def test_free_inodes_follow_the_size_of_the_present_ones():
+    tib = 1 << 40
+    assert tib // 2_000 < store_space.files_left(64 << 10, tib, 1) < tib // 720, "a new store"
+    assert store_space.files_left(21_000 * 10**6, 21_000 * 10**6, 10**6) == pytest.approx(10**6, rel=0.01)
+    assert store_space.files_left(10**10, tib, 10) > tib // 70_000, "a few huge files"
+    assert (store_space.files_left(10**6, 1, 100), store_space.files_left(10**6, 0, 100)) == (1, 0)
 
 
 def test_store_at_its_largest_size_opens_and_replays_the_log(tmp_path, monkeypatch):

@@ -286,7 +286,10 @@ def test_statfs(md):
         return table.space(MapIndex(md.map()), pool, 0)
 
     def statfs(is_full=False):
-        return md.read(lambda txn, asked: usage.statfs(txn, asked, space_of, 0, is_store_full=is_full), m.StatFs())
+        def answer(txn, asked):
+            return usage.statfs(txn, asked, space_of, lambda inodes: 10 - inodes, 0, is_store_full=is_full)
+
+        return md.read(answer, m.StatFs())
 
     stat = statfs()
     assert (stat.capacity_bytes, stat.free_bytes, stat.withheld_bytes) == ((1000 + 1000 + 100) // 2, 0, 300)
@@ -294,7 +297,7 @@ def test_statfs(md):
     table.report(m.TargetReport(TargetId(3), 1, 100, 0, 0), 0)
     assert (statfs().free_bytes, statfs().is_early) == (98, False)
     assert (statfs(is_full=True).free_bytes, statfs(is_full=True).inodes_free) == (0, 0)
-    assert stat.inodes == 1
+    assert (stat.inodes, stat.inodes_free) == (1, 9)
     md.do(m.SetTarget(TargetId(2), "object"), session=0)
     assert statfs().capacity_bytes == (1000 + 100) // 2, "no file of the root begins in an object store"
     state(md, 1, TargetState.OUT)
