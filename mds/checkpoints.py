@@ -4,6 +4,7 @@ Until the next checkpoint, the log since the last one is kept, also in memory, a
 Both must stay bounded.
 """
 
+from collections.abc import Callable
 from typing import Final, Protocol
 
 import trio
@@ -34,11 +35,12 @@ async def commit_regularly(store: LmdbStore) -> None:
         store.commit()
 
 
-async def run(store: LmdbStore, log: Log) -> None:
-    """Make checkpoints until cancelled. Raises StorageFailed."""
+async def run(store: LmdbStore, log: Log, on_look: Callable[[], None] = lambda: None) -> None:
+    """Make checkpoints until cancelled, and call ``on_look`` about once a second. Raises StorageFailed."""
     applied, appended_bytes, due = -1, log.appended_bytes, trio.current_time() + CHECKPOINT_MS / 1000
     while True:
         await next_period(_LOOK_S)
+        on_look()
         await trio.to_thread.run_sync(store.look_at_disk, abandon_on_cancel=True)
         has_grown = log.appended_bytes - appended_bytes >= CHECKPOINT_LOG_BYTES or store.has_grown_much()
         if not has_grown and trio.current_time() < due:

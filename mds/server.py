@@ -44,9 +44,10 @@ from shoalfs.mds.leader.upgrades import Upgrades, absent_nodes
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import MDS, Command, Pool
 from shoalfs.mds.messages.membership import Member, Members
-from shoalfs.mds.messages.snapshot import OPEN_SNAPSHOT, READ_SNAPSHOT
+from shoalfs.mds.messages.node_usage import GET_NODE_USAGE
 from shoalfs.mds.model.store_format import Layout, check_format, format_store, load_applied
 from shoalfs.mds.model.upgrade import upgrade
+from shoalfs.mds.node_usage import UsageMeter
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.ops.work import items_of
 from shoalfs.mds.raft.admin import GroupService
@@ -350,9 +351,9 @@ async def _serve(
         checkers = CheckWorkers(store, Path(options.data_dir, STORE), Path(options.data_dir, CHECKING))
         checkers.install(service, metadata.leading)
         service.add(DISK_TIME, partial(disk_time, lambda: [raft.syncs]))
+        service.add(GET_NODE_USAGE, (meter := UsageMeter(store.room, options.busy_s, time.thread_time)).handle)
         raft.install(service)
-        service.add(OPEN_SNAPSHOT, snapshots.handle_open)
-        service.add(READ_SNAPSHOT, snapshots.handle_read)
+        snapshots.install(service)
         changes = ChangeService(store, state, batcher, metadata.leading, raft.term_as_leader, service)
         space = SpaceService(store, state, Clock(_now_ms, raft.time_ns), metadata.leading, raft.term_as_leader, service)
         grants = GrantService(store, batcher, state, metadata, service)
@@ -368,7 +369,7 @@ async def _serve(
             for part in (metadata, grants, shares, batcher, jobs, comparers, *beside, changes, space, survey):
                 nursery.start_soon(part.run)
             nursery.start_soon(checkpoints.commit_regularly, store)
-            nursery.start_soon(checkpoints.run, store, journal)
+            nursery.start_soon(checkpoints.run, store, journal, meter.sample)
             await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)
             if options.machine is not None:
                 await nursery.start(_be_authority, options, hello, carriers, store, raft, service, metadata)

@@ -19,11 +19,18 @@ from xxhash import xxh3_128_digest
 from shoalfs.base.errors import BadMessage, DamagedRecord, NotAllowed, Overloaded, StorageFailed
 from shoalfs.base.ids import NodeId
 from shoalfs.base.limits import SNAPSHOT_CHUNK_BYTES, SNAPSHOT_LEASE_MS
-from shoalfs.mds.messages.snapshot import OpenSnapshot, ReadSnapshot, SnapshotOffer, SnapshotPiece
+from shoalfs.mds.messages.snapshot import (
+    OPEN_SNAPSHOT,
+    READ_SNAPSHOT,
+    OpenSnapshot,
+    ReadSnapshot,
+    SnapshotOffer,
+    SnapshotPiece,
+)
 from shoalfs.mds.raft.messages import peer_name
 from shoalfs.mds.store.lmdb_store import Image, LmdbStore
 from shoalfs.process.shared_timer import next_period
-from shoalfs.transport.rpc.service import Call
+from shoalfs.transport.rpc.service import Call, Service
 
 SNAPSHOTS_KEPT_MAX: Final = 2  # on one node at one time; Overloaded beyond
 
@@ -59,6 +66,10 @@ class SnapshotSource:
         """A member that reads a snapshot, or has just read one, needs the entries after this one; None: there is
         none."""
         return min((kept.offer.index for kept in self._kept.values()), default=None)
+
+    def install(self, service: Service) -> None:
+        service.add(OPEN_SNAPSHOT, self.handle_open)
+        service.add(READ_SNAPSHOT, self.handle_read)
 
     async def handle_open(self, call: Call, request: OpenSnapshot, payload: memoryview) -> SnapshotOffer:
         """Pin the store's present state for a member, and offer it.

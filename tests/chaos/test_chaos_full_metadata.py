@@ -17,6 +17,7 @@ import pytest
 
 from harness.cluster import require_fuse, shoal
 from harness.kept_logs import keep_logs
+from harness.machine import cgroup
 from harness.machine.hosts import run
 from harness.machine.loops import mount_image
 from harness.machine.thin_disk import require_thin_disk
@@ -60,6 +61,9 @@ class Node:
     def start_mount(self) -> None:
         self.start("mount", self.point)
         mountpoint.wait_answers(str(self.point), READY_S)
+
+    def pid(self, name: str) -> int:
+        return self._processes[name].pid
 
     def is_running(self) -> bool:
         return self._processes["mds"].poll() is None
@@ -134,6 +138,31 @@ def test_full_store_refuses_and_gets_empty():
         it.start_mds()
         (it.point / "larger").mkdir()
         assert all(path.read_bytes() == BYTES for path in made[100::20])
+
+
+def test_df_and_status_see_the_limits_coming():
+    with (
+        cgroup.made("memory") as group,
+        tempfile.TemporaryDirectory(dir="/dev/shm") as memory,
+        node(Path(memory)) as it,
+    ):
+        it.configure("64MiB")
+        it.start_mds()
+        it.start_mount()
+        for number in range(450):
+            (it.point / str(number)).write_bytes(BYTES)
+        wait_until(lambda: it.status()["metadata"]["used_bytes"] > 450 * len(BYTES), "the store has the files")
+        found, told = os.statvfs(it.point), it.status()
+        filled = told["metadata"]["used_bytes"] / (0.9 * 64 * MIB)
+        assert 1 - found.f_ffree / found.f_files == pytest.approx(filled, abs=0.1)
+        assert "of memory" not in str(told["notes"])
+        if group is not None:  # pages that the node has already stay with its former cgroup
+            group.limit(limit := 32 * MIB)
+            with group.visited_by([it.pid("mds")]):
+                told = it.status()
+            assert told["metadata_nodes"][0]["memory_bytes"] == limit
+            (note,) = (note for note in told["notes"] if "of its 32.0 MiB of memory" in note)
+            assert "trusted.shoal.inline_bytes" in note
 
 
 @pytest.fixture

@@ -171,6 +171,7 @@ STORE_BYTES_MAX_DEFAULT: Final = 1024 * 1024 * MIB  # of metadata on one node; o
 STORE_FULL_PERCENT: Final = 90  # beyond, nothing is done that makes the store larger; removing needs the rest
 DISK_RESERVE_BYTES: Final = 512 * MIB  # free space on the metadata disk; with less, the store counts as full
 DISK_RESERVE_SHARE: Final = 10  # on a small disk the reserve is only a tenth of it
+SATURATED_PERCENT: Final = 85  # of the time; a main thread that is busy for longer is reported
 GARBAGE_GRACE_MS_DEFAULT: Final = 900_000  # more than 2 session TTLs: readers with an old extent map find their chunks
 
 # --- chunkserver -----------------------------------------------------------------------------------------------------

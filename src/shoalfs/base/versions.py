@@ -26,10 +26,11 @@ class Feature(NamedTuple):
 OLDEST_VERSION: Final = 15  # a peer that speaks only older versions is refused
 OLDEST_RELEASE: Final = "0.9.0"  # the first that speaks it
 
+NODE_USAGE: Final = Feature("node-usage", 16)
 REMOVALS: Final = Feature("removals", 16)
 STRICT_QUOTAS: Final = Feature("strict-quotas", 16)
 SHOWN_TIMES: Final = Feature("shown-times", 16)
 PLANNED_STOPS: Final = Feature("planned-stops", 16)
-FEATURES: Final[tuple[Feature, ...]] = (REMOVALS, STRICT_QUOTAS, SHOWN_TIMES, PLANNED_STOPS)
+FEATURES: Final[tuple[Feature, ...]] = (NODE_USAGE, REMOVALS, STRICT_QUOTAS, SHOWN_TIMES, PLANNED_STOPS)
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

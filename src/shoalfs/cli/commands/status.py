@@ -20,7 +20,7 @@ from shoalfs.cli.commands import own_status, pool, raft, session
 from shoalfs.cli.options import ClusterOptions, period_s
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
-from shoalfs.cli.reports import backups, certificates, connections, ports, snapshots, space
+from shoalfs.cli.reports import backups, certificates, connections, node_limits, ports, snapshots, space
 from shoalfs.cli.reports.diagnosis import (
     full_pools,
     full_targets,
@@ -42,6 +42,7 @@ from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.messages import STATUS, Gaps, GetStatus, MdsStatus, Target, TargetState, TargetUsage
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.mds.messages.membership import GET_GROUP, GetGroup, GroupStatus
+from shoalfs.mds.messages.node_usage import NodeUsage
 from shoalfs.process.progress import say
 from shoalfs.transport.wire.link_status import Links, Ports
 
@@ -75,6 +76,7 @@ class Nodes:
     dumps: Mapping[int, BackupStatus] = field(default_factory=dict)
     machines: Mapping[int, str] = field(default_factory=dict)
     ports: Mapping[connections.Server, Ports] = field(default_factory=dict)
+    usages: Mapping[int, NodeUsage] = field(default_factory=dict)
 
 
 _Asked: TypeAlias = tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links], Nodes]
@@ -203,7 +205,8 @@ async def _ask_all(reach: Reach, operator: Operator) -> _Asked:
     if _has_unheard(found):
         await ask_settled(partial(ask_status, operator))
         found, members, dumps = await ask_nodes(reach, operator)
-    nodes = Nodes(dumps, await machines_of(operator, found), await ports.ask(operator, found, members))
+    usages = await node_limits.ask(operator, found, members)
+    nodes = Nodes(dumps, await machines_of(operator, found), await ports.ask(operator, found, members), usages)
     return found, members, await connections.ask(operator, connections.servers(found, members)), nodes
 
 
@@ -331,11 +334,12 @@ def as_json(
     present = [target for target in found.map.targets if not is_out(target)]
     nodes = nodes or Nodes()
     port_rows = ports.as_rows(nodes.ports)
+    scarce, slow = node_limits.scarce_space(found, nodes.usages), node_limits.slowdowns(found, nodes.usages)
     return {
         "health": health.word,
         "reasons": list(health.reasons),
-        "risks": [*ports.lines(port_rows, are_risks=True), *ports.refusals(nodes.ports), *risks(found)],
-        "notes": [*notes(found), *ports.lines(port_rows, are_risks=False), *more_notes],
+        "risks": [*ports.lines(port_rows, are_risks=True), *ports.refusals(nodes.ports), *risks(found), *scarce],
+        "notes": [*notes(found), *scarce, *slow, *ports.lines(port_rows, are_risks=False), *more_notes],
         "cluster_id": found.map.cluster_id.hex(),
         "leader": found.raft.leader,
         "leader_address": found.raft.leader_address,
@@ -375,6 +379,7 @@ def as_json(
         "backups": backups.as_rows(nodes.dumps),
         **snapshots.as_json(found.snapshots),
         "ports": port_rows,
+        "metadata_nodes": node_limits.as_rows(nodes.usages),
     }
 
 

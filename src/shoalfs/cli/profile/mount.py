@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.limits import SATURATED_PERCENT
 from shoalfs.base.method import Nothing
 from shoalfs.cli.output import print_line, print_table
 from shoalfs.cli.readable import limit_name
@@ -24,8 +25,6 @@ from shoalfs.mds.messages import CLIENT, GET_MAP, GetMap, TargetState
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.wire.link_status import DISK_TIME, ServerTime
 from shoalfs.transport.wire.session import Hello
-
-SATURATED_PERCENT: Final = 85  # of the time, for which a main thread has run
 
 _ASK_MS: Final = 10_000
 _REMEDIES: Final = {

@@ -8,8 +8,7 @@ from statistics import median_low
 from typing import Final
 
 from shoalfs.base.ids import TargetId
-from shoalfs.base.limits import DISK_RESERVE_BYTES, STORE_FULL_PERCENT
-from shoalfs.cli.readable import date, duration, limit_name, size
+from shoalfs.cli.readable import date, duration, limit_name
 from shoalfs.cli.reports import space
 from shoalfs.mds.messages import (
     BEING_OPENED,
@@ -23,8 +22,6 @@ from shoalfs.mds.messages import (
     TargetState,
 )
 
-_DISK_SCARCE_BYTES: Final = 2 * DISK_RESERVE_BYTES
-_STORE_SCARCE_PERCENT: Final = STORE_FULL_PERCENT - 10
 _SATURATED_NAMED_MAX: Final = 5
 _LOSERS_NAMED_MAX: Final = 5
 # Parts of servers' errors about targets that they cannot open. Such errors already say what to do.
@@ -188,7 +185,7 @@ def notes(found: MdsStatus) -> list[str]:
         lines.append(f"file data is not encrypted within {networks}: see `shoal cluster cleartext`")
     lines += losses(found)
     lines += waiting_clients(found) + silent_clients(found)
-    return lines + saturated(found) + slow_targets(found) + single_copies(found) + scarce_metadata(found)
+    return lines + saturated(found) + slow_targets(found) + single_copies(found)
 
 
 def announced(found: MdsStatus, now_ns: int) -> list[str]:
@@ -266,19 +263,6 @@ def single_copies(found: MdsStatus) -> list[str]:
         for pool in found.map.pools
         if pool.id in used and pool.replicas == pool.data and pool.media != OBJECT_STORE
     ]
-
-
-def scarce_metadata(found: MdsStatus) -> list[str]:
-    """Warns that soon nothing new can be stored in the metadata."""
-    store, who = found.store, f"the metadata of mds {found.raft.leader}"
-    if store.is_full or not store.bytes_max:
-        return []
-    if store.disk_free_bytes < _DISK_SCARCE_BYTES:
-        return [f"{who} has {size(store.disk_free_bytes)} left on its disk: free some space on it"]
-    percent = store.used_bytes * 100 // store.bytes_max
-    if percent >= _STORE_SCARCE_PERCENT:
-        return [f"{who} uses {percent} % of its maximum size: remove files, or raise mds.store_bytes_max"]
-    return []
 
 
 def is_missed(target: Target, groups: Counter[TargetId]) -> bool:

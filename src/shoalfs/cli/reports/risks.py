@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from shoalfs.cli.reports.diagnosis import scarce_metadata, single_copies
+from shoalfs.cli.reports.diagnosis import single_copies
 from shoalfs.mds.messages import OBJECT_STORE, ClusterMap, MdsStatus, Pool
 
 _LOCAL: Final = "this machine"
@@ -17,7 +17,7 @@ _LOCAL: Final = "this machine"
 def risks(found: MdsStatus) -> list[str]:
     """The risks of a cluster in which everything is up."""
     pools = [line for pool in found.map.pools if (line := _of_pool(found, pool))]
-    return [*_of_group(found), *single_copies(found), *pools, *scarce_metadata(found)]
+    return [*_of_group(found), *single_copies(found), *pools]
 
 
 def _of_group(found: MdsStatus) -> list[str]:

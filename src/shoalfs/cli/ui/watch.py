@@ -11,7 +11,7 @@ import trio
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.method import Nothing
 from shoalfs.cli.commands import status as statuses
-from shoalfs.cli.reports import certificates, jobs, ports, space, top
+from shoalfs.cli.reports import certificates, jobs, node_limits, ports, space, top
 from shoalfs.cli.reports.rates import Sample, between
 from shoalfs.cli.ui import budget, view
 from shoalfs.cli.ui.trends import History, Point, Tasks
@@ -95,7 +95,8 @@ class Watch:
         if trio.current_time() >= self._certificates_at + _CERTIFICATES_S:
             self._certificates_at = trio.current_time()
             self._certificates = await trio.to_thread.run_sync(certificates.check_all, self._reach, status)
-        nodes = statuses.Nodes(dumps, ports=await ports.ask(self._operator, status, members))
+        usages = await node_limits.ask(self._operator, status, members)
+        nodes = statuses.Nodes(dumps, ports=await ports.ask(self._operator, status, members), usages=usages)
         exact = statuses.report(status, members, {}, nodes, self._certificates)
         clients = view.clients(status, load["mounts"])
         used_bytes = {pool["id"]: pool["used_bytes"] for pool in exact["pools"]}

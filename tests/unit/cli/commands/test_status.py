@@ -163,7 +163,7 @@ def test_json_has_stable_keys():
         "pools", "targets", "groups", "sessions", "inodes", "inline_files", "inline_bytes",
         "orphans", "garbage_chunks", "trashed", "trashed_bytes", "trash_reach", "deletions_held", "repair",
         "capacity_bytes", "used_bytes", "counters", "links", "cleartext_networks", "links_left_out", "metadata",
-        "tiers", "backups", "snapshots", "off_site_backups", "ports",
+        "tiers", "backups", "snapshots", "off_site_backups", "ports", "metadata_nodes",
     ]  # fmt: skip
     assert exact["members"][1] == {"node": 2, "address": "tcp:m:2", "up": False, "machine": ""}
     assert exact["targets"][0]["used_bytes"] == 250

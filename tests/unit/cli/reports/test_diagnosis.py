@@ -182,20 +182,6 @@ def test_what_the_loss_of_a_disk_would_take_along():
     assert not notes(found)
 
 
-@pytest.mark.parametrize(
-    ("room", "words"),
-    [
-        (m.StoreRoom(50, 100, 900 << 20), "900 MiB left on its disk"),
-        (m.StoreRoom(81, 100, 9 << 40), "uses 81 % of its maximum size"),
-    ],
-)
-def test_metadata_that_will_be_full_soon(room, words):
-    (told,) = notes(status(TargetState.UP, store=room))
-    assert words in told
-    assert not notes(status(TargetState.UP, store=msgspec.structs.replace(room, is_full=True)))
-    assert not notes(status(TargetState.UP, store=m.StoreRoom(79, 100, 9 << 40)))
-
-
 def test_slow_servers_and_disks_are_named_with_the_clients_that_found_them():
     server, disk = m.SlowTarget(1, True, 9), m.SlowTarget(2, False, 5)
     gone = (m.SlowTarget(3, True, 50), m.SlowTarget(99, False, 50))
