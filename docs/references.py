@@ -27,6 +27,7 @@ from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.chunkserver.client.cache_messages import CacheStatus
 from shoalfs.cli.bench import plan as bench_plan
 from shoalfs.cli.bench import report as bench_report
+from shoalfs.cli.bench import setup as bench_setup
 from shoalfs.cli.cluster import cleartext, operating, upgrading
 from shoalfs.cli.cluster.join_token import JoinToken
 from shoalfs.cli.commands import (
@@ -89,6 +90,7 @@ from shoalfs.mds.messages.change_log import LogState, Phase
 from shoalfs.mds.messages.grants import GrantListing, GrantsChanged
 from shoalfs.mds.messages.jobs import JobListing, Limit
 from shoalfs.mds.messages.membership import GroupStatus
+from shoalfs.mds.messages.node_usage import NodeUsage
 from shoalfs.mds.messages.roster import Machine, Roster, Token
 from shoalfs.mds.messages.upgrades import Process, Versions
 from shoalfs.process import config
@@ -375,9 +377,8 @@ def _finding() -> Finding:
 
 def _status() -> object:
     links = {Server("mds 1", "address"): _of(Links)}
-    nodes = status.Nodes(
-        {1: BackupStatus("directory", 1, "text")}, {1: "name"}, dict.fromkeys(links, Ports(("host",), ()))
-    )
+    dumps, ports = {1: BackupStatus("directory", 1, "text")}, dict.fromkeys(links, Ports(("host",), ()))
+    nodes = status.Nodes(dumps, {1: "name"}, ports, {1: _of(NodeUsage)})
     found = _of(MdsStatus)
     found = msgspec.structs.replace(found, raft=msgspec.structs.replace(found.raft, readers=(2,)))
     return status.as_json(found, {1: True}, status.Health("healthy", ("text",)), links, ("text",), nodes)
@@ -427,7 +428,9 @@ def _bench() -> object:
     settings = bench_plan.Settings(1, 1, 1, 1, ("epoch",))
     measured = [bench_report.Measured((1,), 1, 1 << 20, {"name": 1})]
     steps = [(step, measured) for step in bench_plan.steps(settings, ["name"]) if step.unit]
-    return bench_report.as_json("path", "text", bench_report.Outcome(settings, ["name"], steps))
+    return bench_report.as_json(
+        "path", "text", bench_report.Outcome(settings, ["name"], [_of(bench_setup.Machine)], steps)
+    )
 
 
 JSON: Final[Mapping[str, Callable[[], object]]] = {

@@ -3,13 +3,12 @@
 import json
 import os
 import platform
-import re
 from datetime import date
-from pathlib import Path
 
 from bench.peers.measuring import Result
 from bench.peers.rows import Row
 
+from shoalfs.base.machine_processors import processor_name
 from shoalfs.version import __version__
 
 Results = dict[str, dict[str, list[Result]]]
@@ -112,10 +111,9 @@ def as_json(
 
 
 def machine() -> dict[str, object]:
-    named = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     return {
         "shoalfs": __version__,
-        "processor": re.sub(r"\((R|TM)\)", "", named[1]) if named else platform.machine(),
+        "processor": processor_name(),
         "cores": len(os.sched_getaffinity(0)),
         "kernel": ".".join(platform.release().split(".")[:2]),
         "python": platform.python_version(),

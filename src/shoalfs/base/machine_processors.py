@@ -1,9 +1,11 @@
-"""How many processors this process can keep busy, for threads and buffers that are sized by the machine."""
+"""The machine's processors: their model, and how many this process can keep busy, which sizes threads and buffers."""
 
 import os
+import platform
+import re
 from functools import cache
 
-from shoalfs.base.cgroups import CGROUPS, PROC, directories, numbers
+from shoalfs.base.cgroups import CGROUPS, PROC, directories, lines, numbers
 
 
 def processors() -> int:
@@ -14,6 +16,12 @@ def processors() -> int:
     """
     usable = len(os.sched_getaffinity(0))
     return min(usable, quota() or usable)
+
+
+def processor_name(proc: str = PROC) -> str:
+    """The model; where Linux names none, as on ARM, the architecture."""
+    models = (" ".join(words[3:]) for words in lines(f"{proc}/cpuinfo") if words[:3] == ["model", "name", ":"])
+    return re.sub(r"\((R|TM)\)", "", next(models, platform.machine()))
 
 
 @cache

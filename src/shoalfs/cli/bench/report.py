@@ -1,18 +1,23 @@
 """The result of `shoal bench`, for programs and for people."""
 
+import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from shoalfs.base.limits import MIB
 from shoalfs.cli.bench.plan import Settings, Step
+from shoalfs.cli.bench.setup import Machine, filesystem_kind
 from shoalfs.cli.output import print_line, print_table
 from shoalfs.cli.readable import size
+from shoalfs.version import __version__
 
 _SHORT_S: Final = 1.0
 _FETCHED_PERCENT_MIN: Final = 80  # with less, the speed is that of this machine's memory, which no real data set fits
 _SERVERS_SHOWN_MAX: Final = 20
+_PUBLIC_KEYS: Final = ("name", "title", "took_ms", "size_bytes", "bytes_per_s", "files_per_s", "fetched_percent")
 
 
 class Job(NamedTuple):
@@ -41,17 +46,19 @@ class Measured(msgspec.Struct, frozen=True):
 
 
 class Outcome(NamedTuple):
-    """All that a run has measured. ``hosts``, and the list beside each step, have one item for each member."""
+    """All that a run has measured. ``hosts``, ``machines`` and the list beside each step have one item for each
+    member."""
 
     settings: Settings
     hosts: Sequence[str]
+    machines: Sequence[Machine]
     steps: Sequence[tuple[Step, Sequence[Measured]]]
 
 
 def as_json(directory: str, filesystem: str, outcome: Outcome) -> dict[str, Any]:
     """The results of a run, as JSON. Keys are only ever added."""
     rows = {step.name: _row(step, outcome.hosts, by_member) for step, by_member in outcome.steps}
-    return {
+    found = {
         "directory": directory,
         "filesystem": filesystem,
         "hosts": [*dict.fromkeys(outcome.hosts)],
@@ -68,6 +75,31 @@ def as_json(directory: str, filesystem: str, outcome: Outcome) -> dict[str, Any]
             if job.step in rows and not _is_from_caches(rows[job.step])
         ],
     }
+    return found | {"public": _public(found, outcome)}
+
+
+def _public(found: Mapping[str, Any], outcome: Outcome) -> dict[str, Any]:
+    """What a site can publish. Keys are copied one by one, so that a new one with a name in it stays private."""
+    by_host = dict(zip(outcome.hosts, outcome.machines, strict=True))
+    # Machines of one kind differ by the few pages that their firmware keeps.
+    kinds = Counter(msgspec.structs.replace(one, memory_bytes=_rounded(one.memory_bytes)) for one in by_host.values())
+    return {
+        "release": __version__,
+        "date": time.strftime("%Y-%m-%d", time.gmtime()),
+        "filesystem": filesystem_kind(found["filesystem"]),
+        "chunkservers": len({server["name"] for row in found["workloads"] for server in row["servers"]}) or None,
+        "machines": [{"count": count, **msgspec.structs.asdict(kind)} for kind, count in kinds.most_common()],
+        "processes": found["processes"],
+        "seconds": outcome.settings.seconds,
+        "size_bytes": outcome.settings.size_bytes,
+        "workloads": [{key: row[key] for key in _PUBLIC_KEYS} for row in found["workloads"]],
+        "accelerators": found["accelerators"],
+    }
+
+
+def _rounded(memory_bytes: int) -> int:
+    unit = 1024 * MIB if memory_bytes >= 4096 * MIB else MIB
+    return round(memory_bytes / unit) * unit
 
 
 def _is_from_caches(row: Mapping[str, Any]) -> bool:
@@ -102,24 +134,47 @@ def _row(step: Step, hosts: Sequence[str], by_member: Sequence[Measured]) -> dic
 
 
 def show(report: Mapping[str, Any]) -> None:
-    """Print what :func:`as_json` returns."""
+    """Print what :func:`as_json` returns: first all that has names, then the part that can be published."""
     rows, hosts = report["workloads"], len(report["hosts"])
     where = f"{hosts} machines" if hosts > 1 else report["hosts"][0]
-    print_line(f"{report['directory']} ({report['filesystem']}): {report['processes']} processes on {where}")
+    print_line(f"{report['directory']} ({report['filesystem']}) on {where}")
+    if hosts > 1:
+        print_line()
+        print_table(["workload", "slowest machine"], [[row["title"], _slowest(row)] for row in rows])
+    _show_servers([row for row in rows if row["servers"]])
     print_line()
+    print_line("The rest names no host, path or user. To publish it, add your servers, disks, network and copies.")
+    print_line()
+    _show_setup(report["public"])
+    print_line()
+    _show_results(report["public"])
+
+
+def _show_setup(public: Mapping[str, Any]) -> None:
+    servers = f", chunkservers: {public['chunkservers']}" if public["chunkservers"] else ""
+    print_line(f"shoal bench {public['release']}, {public['date']}, on {public['filesystem']}{servers}")
+    for kind in public["machines"]:
+        link = f", {kind['link_mbit_per_s'] / 1000:g} Gbit/s" if kind["link_mbit_per_s"] else ""
+        memory = f"{size(kind['memory_bytes'])}{link}"
+        print_line(f"{kind['count']} x {kind['processor']}, {kind['cores']} cores, {memory}, Linux {kind['kernel']}")
+    limits = f"--seconds {public['seconds']:g}, --size {size(public['size_bytes'])}"
+    print_line(f"{public['processes']} processes in all, {limits}")
+
+
+def _show_results(public: Mapping[str, Any]) -> None:
+    rows = public["workloads"]
     table = [_cells(row) for row in rows]
     columns = [title for title in table[0] if any(cells[title] != "-" for cells in table)]
     print_table(columns, [[cells[title] for title in columns] for cells in table])
-    _show_servers([row for row in rows if row["servers"]])
     print_line()
-    for job in report["accelerators"]:
+    for job in public["accelerators"]:
         print_line(_verdict(job))
     for name, row in ((job.name, row) for job in JOBS for row in rows if row["name"] == job.step):
         if _is_from_caches(row):
             cached = f"{100 - row['fetched_percent']} % of its reads came from caches"
             print_line(f"No estimate for {name}: {cached}. Raise --size and --seconds.")
     print_line("All bytes that were read were correct.")
-    if hosts == 1:
+    if sum(kind["count"] for kind in public["machines"]) == 1:
         print_line("One machine reads only what it wrote itself. To measure sharing, run this on several at once.")
     if any(row["took_ms"] < 1000 * _SHORT_S for row in rows):
         print_line(f"A workload that takes under {_SHORT_S:g} s says little: raise --size or --seconds.")
@@ -133,15 +188,18 @@ def _verdict(job: Mapping[str, Any]) -> str:
     return f"This is {part} of what one H100 accelerator needs to train {job['job']} ({needed})."
 
 
-def _cells(row: Mapping[str, Any]) -> dict[str, str]:
+def _slowest(row: Mapping[str, Any]) -> str:
     slowest = min(row["hosts"], key=lambda host: host["bytes_per_s"])
+    return f"{slowest['name']}: {size(slowest['bytes_per_s'])}/s"
+
+
+def _cells(row: Mapping[str, Any]) -> dict[str, str]:
     return {
         "workload": row["title"],
         "speed": f"{size(row['bytes_per_s'])}/s",
         "files/s": "-" if row["files_per_s"] is None else f"{row['files_per_s']:,.0f}",
         "time": f"{row['took_ms'] / 1000:.1f} s",
         "from servers": "-" if row["fetched_percent"] is None else f"{row['fetched_percent']} %",
-        "slowest machine": f"{slowest['name']}: {size(slowest['bytes_per_s'])}/s" if len(row["hosts"]) > 1 else "-",
     }
 
 

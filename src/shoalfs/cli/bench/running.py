@@ -16,6 +16,7 @@ from shoalfs.cli.bench.crew import Crew, open_crew
 from shoalfs.cli.bench.meeting import Meeting, host_of
 from shoalfs.cli.bench.plan import Settings, Step
 from shoalfs.cli.bench.report import Measured, Outcome
+from shoalfs.cli.bench.setup import Machine, this_machine
 from shoalfs.host import mount_attributes as attributes
 from shoalfs.process.progress import progress, say
 
@@ -66,6 +67,7 @@ def run(meeting: Meeting, own: Settings, *, is_shoal: bool) -> Outcome:
         if not meeting.is_chair:
             say(f"{len(meeting.members)} commands have met: the one on {host_of(meeting.chair)} prints the result")
         hosts = [*map(host_of, meeting.members)]
+        machines = [*meeting.share(this_machine(), Machine).values()]
         steps = plan.steps(settings, hosts)
         meeting.wait_s += settings.seconds * max(step.limit for step in steps)  # one may finish at once
         with open_crew(settings.processes, meeting.data) as crew:
@@ -74,7 +76,7 @@ def run(meeting: Meeting, own: Settings, *, is_shoal: bool) -> Outcome:
             for number, step in enumerate(steps):
                 bar.begin(step, number, len(steps), settings.seconds)
                 measured.append((step, member.do(step)))
-    return Outcome(settings, hosts, [(step, by_member) for step, by_member in measured if step.unit])
+    return Outcome(settings, hosts, machines, [(step, by_member) for step, by_member in measured if step.unit])
 
 
 class _Member:

@@ -61,7 +61,8 @@ def bench(
 ) -> None:
     """Measure an epoch, a checkpoint, a model load, a shared directory and a shared file, in a few minutes. It checks
     the bytes that it reads, and removes its files. Start it on many machines at once with srun, mpirun, torchrun or
-    ssh: they meet in DIR, and one of them prints the result."""
+    ssh: they meet in DIR, and one of them prints the result. That ends with a report without names of hosts, paths or
+    users, which you can publish; in JSON it is `public`."""
     if not (seconds > 0 and wait > 0):  # nan passes every bound
         raise typer.BadParameter("expected a number", param_hint="--seconds or --wait")
     if not set(parts := tuple(only.split(","))) <= set(PARTS):

@@ -15,11 +15,12 @@ import pytest
 from harness.cluster import shoal
 from harness.waits import wait_until
 from shoalfs.base.errors import ShoalError, UserError
-from shoalfs.cli.bench import launchers, plan, report
+from shoalfs.cli.bench import launchers, plan, report, setup
 from shoalfs.cli.bench.crew import open_crew
 from shoalfs.cli.bench.meeting import Meeting, OtherFailed, open_meeting
 
 SMALL = ("--seconds", "0.05", "--size", "4MiB", "--processes", "2")
+MACHINE = setup.Machine("AMD EPYC", 16, (64 << 30) - 4096, 25_000, "6.1")
 ALL = ["data_set", "epoch", "checkpoint_save", "checkpoint_load", "model_load", "shared_directory", "shared_file"]
 
 
@@ -39,6 +40,7 @@ def test_tasks_of_srun_print_one_result_and_leave_nothing(tmp_path):
     assert (found["processes"], [row["name"] for row in found["workloads"]]) == (4, ALL)
     assert all(0 < row["size_bytes"] <= 12 << 20 and row["bytes_per_s"] > 0 for row in found["workloads"])
     assert [job["workload"] for job in found["accelerators"]] == ["epoch", "checkpoint_load"]
+    assert [(kind["count"], kind["cores"] > 0) for kind in found["public"]["machines"]] == [(1, True)]
 
 
 @pytest.mark.long
@@ -168,7 +170,8 @@ def test_rate_is_that_of_the_slowest_machine_and_shares_add_up(capsys):
     stored = {f"s{number:02}": 0 for number in range(30)}
     written = [report.Measured((1,), 1, None, stored | {"s00": 3}), report.Measured((1,), 1, None, {"s01": 1})]
     read = [report.Measured((5_000,), 2, 0), report.Measured((2_272,), 4, 1_818 * 112_640)]
-    found = report.as_json("/d", "fuse", report.Outcome(settings, ["a", "b"], [(write, written), (epoch, read)]))
+    outcome = report.Outcome(settings, ["a", "b"], [MACHINE] * 2, [(write, written), (epoch, read)])
+    found = report.as_json("/d", "fuse", outcome)
     assert [one["stored_percent"] for one in found["workloads"][0]["servers"][:3]] == [75, 25, 0]
     assert (found["workloads"][1]["files_per_s"], found["workloads"][1]["fetched_percent"]) == (1_818, 25)
     assert [(job["job"], job["fed"]) for job in found["accelerators"]] == []
@@ -179,6 +182,34 @@ def test_rate_is_that_of_the_slowest_machine_and_shares_add_up(capsys):
     assert "H100" not in text
 
 
+def test_report_ends_with_a_part_without_names(capsys):
+    settings, hosts = plan.Settings(1, 4, 1 << 30, 100, plan.PARTS), ["secret-a", "secret-a", "secret-b", "secret-c"]
+    measured = [report.Measured((100,), 2, 1 << 40, {"secret-server": 1, "secret-other": 1})] * 4
+    steps = [(step, measured) for step in plan.steps(settings, hosts) if step.unit]
+    machines = [MACHINE, MACHINE, setup.Machine("AMD EPYC", 16, 64 << 30, 25_000, "6.1")]
+    machines.append(setup.Machine("aarch64", 2, 1 << 30, None, "5.14"))
+    found = report.as_json("/home/secret", "fuse.secret-tool", report.Outcome(settings, hosts, machines, steps))
+    report.show(found)
+    private, _, public = capsys.readouterr().out.partition("The rest names no host, path or user")
+    assert all(name in private for name in ("/home/secret", "secret-b", "secret-server"))
+    assert "secret" not in public + json.dumps(found["public"])
+    expected = [
+        "on fuse, chunkservers: 2",
+        "2 x AMD EPYC, 16 cores, 64.0 GiB, 25 Gbit/s, Linux 6.1",
+        "1 x aarch64, 2 cores, 1.0 GiB, Linux 5.14",
+        "4 processes in all, --seconds 4, --size 1.0 GiB",
+        *(step.title for step, _ in steps),
+        "200 MiB/s",
+    ]
+    assert [words for words in expected if words not in public] == []
+
+
+def test_name_of_a_kernels_build_is_left_out(monkeypatch):
+    monkeypatch.setattr("platform.release", lambda: "6.12.3-alice-gpu7")
+    assert setup.this_machine().kernel == "6.12"
+    assert [*map(setup.filesystem_kind, ("fuse.shoalfs", "nfs4"))] == ["fuse.shoalfs", "nfs4"]
+
+
 @pytest.mark.parametrize(
     ("files", "words"), [(3_636, "feed 2.0 H100"), (73, "is 4 % of what one H100"), (5, "under 1 % of what one H100")]
 )
@@ -186,7 +217,7 @@ def test_rate_is_that_of_the_slowest_machine_and_shares_add_up(capsys):
 def test_epoch_from_servers_is_compared_with_an_accelerator(capsys, files, words, fetched_bytes):
     settings = plan.Settings(1, 1, 1 << 30, 100, ("epoch",))
     _, epoch = (step for step in plan.steps(settings, ["a"]) if step.unit)
-    outcome = report.Outcome(settings, ["a"], [(epoch, [report.Measured((files,), 1, fetched_bytes)])])
+    outcome = report.Outcome(settings, ["a"], [MACHINE], [(epoch, [report.Measured((files,), 1, fetched_bytes)])])
     report.show(report.as_json("/d", "fuse", outcome))
     assert words in capsys.readouterr().out
 
