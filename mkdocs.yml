@@ -44,6 +44,7 @@ nav:
       - S3: guide/s3.md
       - Hot and cold data: guide/tiers.md
   - Operations:
+      - What to buy: operations/sizing.md
       - Running a cluster: operations/cluster.md
       - Several clusters: operations/several_clusters.md
       - Services: operations/services.md
