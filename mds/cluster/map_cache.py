@@ -155,6 +155,7 @@ class _Noting(LayeredTxn):
     def __enter__(self) -> Txn:
         below = self._writing.__enter__()
         self.get, self.range, self.decoded, self._write_many = below.get, below.range, below.decoded, below.write_many
+        self.get_many, self.has_any = below.get_many, below.has_any
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *error: Any) -> None:

@@ -36,7 +36,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import compress, islice, repeat, starmap, takewhile
+from itertools import chain, compress, islice, repeat, starmap, takewhile
 from typing import Any, Final
 
 import lmdb
@@ -125,6 +125,16 @@ class LmdbTxn:
             raise _failed("read from", error) from error
         return unseal_all(keys, stored) or list(map(self._get_intact, keys))  # long values take this way, too
 
+    def has_any(self, keys: Sequence[bytes]) -> bool:
+        try:
+            with self._txn.cursor() as cursor:
+                # New numbers mostly lie together, where no row is yet: then one search answers for all.
+                if not keys or not cursor.set_range(min(keys)) or cursor.key() > max(keys):
+                    return False
+                return any(map(cursor.set_key, keys))
+        except lmdb.Error as error:
+            raise _failed("read from", error) from error
+
     def _get_intact(self, key: bytes) -> bytes | None:
         try:
             return self.get(key)
@@ -170,19 +180,19 @@ class LmdbTxn:
             raise _failed("write to", error) from error
 
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
-        txn, short = self._txn, {}
+        txn, short, deleted = self._txn, {}, []
         try:
             for key, value in rows.items():
                 if value is None:
-                    (self.delete if len(txn.get(key) or b"") == PIECE_BYTES else txn.delete)(key)
+                    deleted.append(key)
                 elif len(value) > _SHORT_BYTES_MAX or len(key) > _KEY_BYTES_MAX or key >= long_values.PIECES:
                     self.put(key, value)
                 else:
                     short[key] = value
             with txn.cursor() as cursor:  # it finds a neighbour of the last key without a search from the root
-                replace = txn.replace if isinstance(txn, RecordingTxn) else cursor.replace
-                before = list(starmap(replace, seal_all(short)))
-            for key, first in zip(compress(short, before), filter(None, before), strict=True):
+                writer = txn if isinstance(txn, RecordingTxn) else cursor
+                before = [*starmap(writer.replace, seal_all(short)), *map(writer.pop, deleted)]
+            for key, first in zip(compress(chain(short, deleted), before), filter(None, before), strict=True):
                 if len(first) == PIECE_BYTES:
                     long_values.forget(txn, key, first)
         except lmdb.Error as error:
@@ -257,6 +267,8 @@ class WatchedTxn(LayeredTxn):
         self.decoded = below.decoded
         self.get = below.get
         self.range = below.range
+        self.get_many = below.get_many
+        self.has_any = below.has_any
 
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
         for key in rows:

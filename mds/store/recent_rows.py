@@ -65,7 +65,7 @@ class _KnownRows(dict[bytes, bytes | None]):
 
 
 class LargeTxn(BulkTxn, Txn, Protocol):
-    """A write transaction of the store below."""
+    """A transaction of the store below."""
 
 
 class PresentRows(RecentView, LayeredTxn):
@@ -75,15 +75,16 @@ class PresentRows(RecentView, LayeredTxn):
     moves them all into that transaction, and writes there until the next :meth:`reset`."""
 
     decoded: dict[bytes, Any]
+    _below: LargeTxn
 
-    def __init__(self, below: BulkTxn, begin: Callable[[], LargeTxn]) -> None:
+    def __init__(self, below: LargeTxn, begin: Callable[[], LargeTxn]) -> None:
         self._begin = begin
         self._known = _KnownRows()
         self.get = self._known.__getitem__  # type: ignore[method-assign, assignment]  # a known row takes no bytecode
         self.decoded = {}
         self.reset(below, {})
 
-    def reset(self, below: BulkTxn, rows: Rows) -> None:
+    def reset(self, below: LargeTxn, rows: Rows) -> None:
         """Show this state, and forget what was read."""
         self._below = self._known.below = below
         self._begun: Txn | None = None
@@ -91,6 +92,13 @@ class PresentRows(RecentView, LayeredTxn):
         self._known.clear()
         self._known.update(rows)
         self.decoded.clear()
+
+    def has_any(self, keys: Sequence[bytes]) -> bool:
+        if not self.rows or not (recent := self.rows.keys() & keys):
+            return self._below.has_any(keys)
+        if any(self.rows[key] is not None for key in recent):
+            return True
+        return self._below.has_any([key for key in keys if key not in recent])
 
     def write_many(self, rows: Rows) -> None:
         for key in self.decoded.keys() & rows.keys():

@@ -261,6 +261,17 @@ class Codec(Generic[T]):
             decoded[key] = record
         return record
 
+    def load_many(self, txn: Txn, keys: Sequence[bytes]) -> Sequence[T | None]:
+        """As :meth:`load`, for rows of one table."""
+        if len(keys) == 1:
+            return [self.load(txn, keys[0])]
+        found = self.decode_intact(txn.get_many(keys)) if keys else ()
+        return found if all(found) else [one or self.load(txn, key) for key, one in zip(keys, found, strict=True)]
+
+    def require_many(self, txn: Txn, keys: Sequence[bytes]) -> list[T]:
+        """As :meth:`require`, for rows of one table."""
+        return [one or self.require(txn, keys[at]) for at, one in enumerate(self.load_many(txn, keys))]
+
     def store(self, txn: Txn, key: bytes, record: T) -> None:
         txn.put_record(key, record, self.encode)
 

@@ -46,6 +46,12 @@ class BulkTxn(ReadTxn, Protocol):
 class Txn(ReadTxn, Protocol):
     """A transaction that can write; its changes become visible and durable together, or not at all."""
 
+    def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        """As in :class:`BulkTxn`, for rows of one table. It may also raise DamagedRecord."""
+
+    def has_any(self, keys: Sequence[bytes]) -> bool:
+        """Whether any of these rows of one table exists. A damaged one does, or raises DamagedRecord."""
+
     def put(self, key: bytes, value: bytes) -> None: ...
 
     def put_record(self, key: bytes, record: Any, encode: Callable[[Any], bytes]) -> None:

@@ -47,6 +47,10 @@ class RecordingTxn:
         self.before.setdefault(key, before := self._txn.replace(key, value))
         return before
 
+    def pop(self, key: bytes) -> bytes | None:
+        self.before.setdefault(key, before := self._txn.pop(key))
+        return before
+
     def delete(self, key: bytes) -> bool:
         self.before.setdefault(key, self._txn.get(key))
         return self._txn.delete(key)

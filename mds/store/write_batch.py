@@ -6,7 +6,7 @@ Each sees what those before it have done, decoded and in memory; the store below
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, Protocol
 
 from msgspec import Struct
@@ -19,6 +19,9 @@ from shoalfs.mds.store.txn import Txn
 ROWS_MAX: Final = 65_536  # kept in memory at a time, about 30 MB; then they are written and dropped
 _PROGRESS_READS: Final = 32  # each may wait for a disk
 _PROGRESS_WRITES: Final = 256
+# So few cost less one by one, in memory, than in a call to the transaction below.
+_FEW_KEYS: Final = 4
+_FEW_ROWS: Final = 20
 _MAP_TABLES: Final = frozenset(b"GPT")
 
 
@@ -85,6 +88,25 @@ class WriteBatch:
             self.save()
         return self.below.range(first, end, reverse=reverse)
 
+    def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        if len(keys) <= _FEW_KEYS:
+            return list(map(self.get, keys))
+        return list(chain.from_iterable(map(self.below.get_many, self._to_read(keys))))
+
+    def has_any(self, keys: Sequence[bytes]) -> bool:
+        if len(keys) <= _FEW_KEYS:
+            return list(map(self.get, keys)).count(None) < len(keys)
+        return any(map(self.below.has_any, self._to_read(keys)))
+
+    def _to_read(self, keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+        """Yield keys of one table in parts, once the transaction below has their present rows."""
+        if (unsaved := self._unsaved.get(keys[0][0])) and not unsaved.keys().isdisjoint(keys):
+            self._save(keys[0][0])
+        for at in range(0, len(keys), _PROGRESS_READS):
+            if at:
+                self._on_progress()
+            yield keys[at : at + _PROGRESS_READS]
+
     def put(self, key: bytes, value: bytes) -> None:
         if self.watcher is not None and key[0] in KEPT_TABLES:
             self.watcher.before_write(self, key, value, None)
@@ -116,15 +138,31 @@ class WriteBatch:
         return found
 
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
+        self._before_writing(rows)
+        self._rows.update(rows)
+        for key in rows:
+            self.decoded.pop(key, None)
+            self._unsaved[key[0]][key] = None
+
+    def write_through(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """As :meth:`write_many`, for rows of files and chunks, which the batch is unlikely to need again. If they are
+        many, they go to the transaction below at once, without bytecode for each."""
+        if len(rows) <= _FEW_ROWS:
+            self.write_many(rows)
+            return
+        self._before_writing(rows)
+        for known in (self._rows, self.decoded):
+            for key in known.keys() & rows.keys():
+                del known[key]
+                self._unsaved[key[0]].pop(key, None)
+        self._write_in_parts(rows)
+
+    def _before_writing(self, rows: Mapping[bytes, bytes | None]) -> None:
         if self.watcher is not None:
             for key, value in rows.items():
                 if key[0] in KEPT_TABLES:
                     self.watcher.before_write(self, key, value, None)
         self.writes += len(rows)
-        self._rows.update(rows)
-        for key in rows:
-            self.decoded.pop(key, None)
-            self._unsaved[key[0]][key] = None
 
     def between_commands(self) -> None:
         """Keep the memory bounded. Only here, because no command iterates over rows now."""

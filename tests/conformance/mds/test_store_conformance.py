@@ -45,6 +45,17 @@ def test_put_is_visible_to_the_writer_and_then_to_readers(store):
         assert txn.get(b"ke") is None
 
 
+def test_has_any_finds_only_rows_that_exist_even_damaged_ones(store):
+    with store.write() as txn:
+        txn.write_many({b"kb": b"", b"kd": b"value", b"kf": b"value"})
+    damage(store, b"kd")
+    with store.write() as txn:
+        txn.write_many({b"kf": None, b"kg": b"new"})
+        for some in product([b"ka", b"kb", b"kc", b"kd", b"kf", b"kg", b"kh"], repeat=2):
+            assert txn.has_any(some) == (not {b"kb", b"kd", b"kg"}.isdisjoint(some))
+        assert not txn.has_any([])
+
+
 def test_empty_values_are_values(store):
     with store.write() as txn:
         txn.put(b"key", b"")

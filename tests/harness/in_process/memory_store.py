@@ -39,6 +39,9 @@ class MemoryTxn:
                 found[key] = self.get(key)
         return list(map(found.get, keys))
 
+    def has_any(self, keys: Sequence[bytes]) -> bool:
+        return any(key in self._rows for key in keys)
+
     def page(self, first: bytes, end: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
         rows = dict(islice(self.range(first, end), count))
         return list(rows), list(rows.values())

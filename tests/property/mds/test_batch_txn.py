@@ -21,6 +21,8 @@ step = st.one_of(
     st.tuples(st.just("get"), key),
     st.tuples(st.just("load"), key),
     st.tuples(st.just("range"), key, key, st.booleans()),
+    st.tuples(st.just("through"), st.dictionaries(key, st.none() | epoch)),
+    st.tuples(st.just("many"), st.lists(st.sampled_from([b"b", b"bb"]), max_size=8)),
     st.tuples(st.just("between"), st.booleans()),
 )
 
@@ -47,6 +49,15 @@ def take(txn: WriteBatch, model: dict[bytes, bytes], name: str, arguments: tuple
         case "range", (first, end, reverse):
             wanted = sorted((k, v) for k, v in model.items() if first <= k < end)
             assert list(txn.range(first, end, reverse=reverse)) == (wanted[::-1] if reverse else wanted)
+        case "through", (numbers,):
+            rows = {k: None if number is None else encoded(number) for k, number in numbers.items()}
+            txn.write_through(rows | {b"z%d" % at: None for at in range(write_batch._FEW_ROWS)})
+            for k, value in rows.items():
+                model.pop(k, None)
+                model.update({k: value} if value else {})
+        case "many", (some,):
+            assert txn.has_any(some) == any(k in model for k in some)
+            assert txn.get_many(some) == [model.get(k) for k in some]
         case "between", _:
             txn.between_commands()
 

@@ -52,6 +52,7 @@ def history(store, seed):
             for key in chance.sample(KEYS, chance.choice((1, 2, 3, 20))):
                 value = chance.randbytes(chance.choice((0, 5, 9_000)))
                 seen.append(txn.delete(key) if chance.random() < 0.4 else txn.put(key, value))
+            seen.extend(txn.has_any(KEYS[at : at + 2]) for at in range(len(KEYS)))
             with suppress(DamagedRecord):
                 seen.extend(txn.range(first, end))
             if chance.random() < 0.2:
