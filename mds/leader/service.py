@@ -545,8 +545,7 @@ class MdsService:
         self._coherence.sharing.closed(request.session, request.inos)
         for one in request.claims[:CLAIMS_MAX]:
             self._coherence.sharing.end_claim(request.session, one.parent, one.serial)
-        for ino in request.inos:
-            self._coherence.table.closed(request.session, ino)
+        self._coherence.table.closed(request.session, request.inos)
         return Nothing()
 
     async def _note_reads(self, call: Call, request: m.NoteReads, payload: memoryview) -> Nothing:

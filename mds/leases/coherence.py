@@ -26,6 +26,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import filterfalse
 from operator import itemgetter
 from typing import Final
 
@@ -36,7 +37,7 @@ from shoalfs.base.errors import NotLeader, PosixError
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, SLOTS_PER_SESSION
 from shoalfs.base.method import Message
-from shoalfs.base.snapshot_numbers import is_shown
+from shoalfs.base.snapshot_numbers import is_list, is_shown
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.bulk_recalls import BulkRecalls
 from shoalfs.mds.leases.byte_ranges import ByteRanges
@@ -344,17 +345,16 @@ class Coherence:
             made = {_stepped_file.decode(outcome.body).inode.ino for outcome in reply.outcomes if _has_file(outcome)}
             for ino in made.intersection(reply.removed):  # a program may still have it open
                 self._sessions.hold(session, ino)
-        has_all = True
-        for ino, is_dir in reply.made:
-            is_granted = self._sessions.hold(session, ino) and self.table.lease_write(session, ino)
-            has_all &= is_granted and (not is_dir or self.table.hold_names(session, ino))
-        return has_all
+        is_dir = dict(reply.made)
+        granted = self.table.lease_writes(session, self._sessions.hold_all(session, list(is_dir)))
+        has_names = [self.table.hold_names(session, ino) for ino in filter(is_dir.get, granted)]
+        return len(granted) == len(is_dir) and all(has_names)
 
     def lease_directories(self, change: Change, stepped: set[InodeId]) -> tuple[InodeId, ...]:
         """Grant the session of ``change`` leases on the directories in which it changed names: after a create, the
         kernel next requests the directory's times. Also on the inodes of ``stepped``."""
-        changed = stepped.union(map(itemgetter(0), change.touched.names))
-        return tuple(filter(partial(self.table.lease_inode, change.session, own=change), changed))
+        changed = stepped.union(filterfalse(is_list, set(map(itemgetter(0), change.touched.names))))
+        return tuple(changed.difference(self.table.lease_inodes(change.session, changed, change)))
 
     def share_new(self, change: Change, directories: Iterable[InodeId]) -> None:
         """Share those of the directories that steps have made for which other writers are about to ask.
@@ -434,15 +434,12 @@ class Coherence:
         if self._sessions.in_grace(session):
             return m.FreeLeased(())
 
-        def grant(inos: Iterable[InodeId]) -> list[InodeId]:
-            granted = []
-            for ino in inos:
-                if ino in self.write_backs or self.conflicts.is_contended(ino) or not table.lease_write(session, ino):
-                    continue
-                if self._sessions.hold(session, ino):
-                    granted.append(ino)
-                else:
-                    table.drop_write(session, ino)
+        def grant(inos: Iterable[InodeId]) -> Sequence[InodeId]:
+            free = [ino for ino in inos if ino not in self.write_backs and not self.conflicts.is_contended(ino)]
+            leased = table.lease_writes(session, free)
+            granted = self._sessions.hold_all(session, leased)
+            for ino in set(leased).difference(granted) if len(granted) < len(leased) else ():
+                table.drop_write(session, ino)
             return granted
 
         needed = grant(request.needed)

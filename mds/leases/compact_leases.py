@@ -5,7 +5,7 @@ numbers, and a block counts as one lease towards the bounds. They promise the sa
 (`mds/leases/lease_table.py`); only the order of their use is not kept.
 """
 
-from collections.abc import Container, Iterable
+from collections.abc import Collection, Container, Iterable
 from typing import Final
 
 from shoalfs.base.ids import InodeId, SessionId
@@ -51,6 +51,10 @@ class CompactLeases:
         block, bit = divmod(ino, BLOCK_INODES)
         sessions = self._sessions.get(block)
         return [session for session in sessions if self._masks[session][block] >> bit & 1] if sessions else []
+
+    def near(self, inos: Collection[InodeId]) -> list[InodeId]:
+        """Return those of the inodes in whose blocks any session has leases."""
+        return [ino for ino in inos if ino // BLOCK_INODES in self._sessions] if self._sessions else []
 
     def drop(self, session: SessionId, ino: InodeId) -> None:
         block, bit = divmod(ino, BLOCK_INODES)

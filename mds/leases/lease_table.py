@@ -44,7 +44,7 @@ from typing import Final, TypeVar
 from msgspec import Struct, field
 
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_list, is_shown
+from shoalfs.base.snapshot_numbers import INOS_MAX, SNAPSHOTS_NAME, is_list, is_shown
 from shoalfs.mds.leases import fair_share
 from shoalfs.mds.leases.compact_leases import CompactLeases
 from shoalfs.mds.leases.directory_leases import DirectoryLeases, NoTree, Tree
@@ -54,6 +54,7 @@ from shoalfs.mds.store.txn import ReadTxn
 
 T = TypeVar("T")
 
+_MANY: Final = 4  # inodes or names: from here on, operations on sets cost less than a look at each
 _UNHELD: Final[frozenset[SessionId]] = frozenset()
 
 
@@ -109,8 +110,8 @@ class LeaseTable:
         self.writer = self._writers.get
         # What is marked. Invariants: the sum over all changes that have not ended; no zero entries.
         self._changing_names: set[Name] = set()
-        self._names_changing_in: dict[InodeId, int] = {}
-        self._changing_inodes: dict[InodeId, list[SessionId]] = {}  # the session of each change
+        self._names_changing_in: dict[InodeId, int] = {}  # the number of changes
+        self._changing_inodes: dict[InodeId, tuple[SessionId, ...]] = {}  # the session of each change
         self._changing_directories: dict[InodeId, int] = {}
         self.directories = DirectoryLeases(tree or NoTree(), self._compact.add, (self._changing_inodes, self._writers))
 
@@ -133,15 +134,21 @@ class LeaseTable:
         return True
 
     def lease_inodes(
-        self, session: SessionId, inos: Iterable[InodeId], *, compact: bool = False, dry_run: bool = False
+        self,
+        session: SessionId,
+        inos: Iterable[InodeId],
+        own: Change | None = None,
+        *,
+        compact: bool = False,
+        dry_run: bool = False,
     ) -> list[InodeId]:
         """As :meth:`lease_inode`, for many. Returns those that the session may not cache. ``dry_run``: none is
         granted, and only those are returned that another session may be changing."""
         held, holders = self._held[session].inodes, self._inode_holders
-        changing, writers = self._changing_inodes, self._writers
+        changing, writers, mine = self._changing_inodes, self._writers, () if own is None else own.touched.inodes
         refused, as_bits = [], []
         for ino in inos:
-            if ino in changing or writers.get(ino, session) != session:
+            if (ino in changing and len(changing[ino]) > (ino in mine)) or writers.get(ino, session) != session:
                 refused.append(ino)
             elif dry_run:
                 continue
@@ -160,7 +167,7 @@ class LeaseTable:
                     holders[ino] = {session}
                 else:
                     others.add(session)
-        return refused + self._compact.grant(session, as_bits)
+        return refused + self._compact.grant(session, as_bits) if as_bits else refused
 
     def lease_names(self, session: SessionId, directory: InodeId, name: bytes | None) -> bool:
         """Grant a lease on all names of ``directory``. False: the session may not cache what was found for ``name``
@@ -221,6 +228,31 @@ class LeaseTable:
         self.directories.note_busy((ino,))
         return True
 
+    def lease_writes(self, session: SessionId, inos: Sequence[InodeId]) -> Sequence[InodeId]:
+        """As :meth:`lease_write`, for many. Returns those whose write leases the session has now."""
+        held, changing, mine = self._held[session], self._changing_inodes, (session,)
+        if len(inos) < _MANY or len(held.writes) + len(inos) > self._max or max(inos) >= INOS_MAX:
+            return [ino for ino in inos if self.lease_write(session, ino)]
+        if self.directories.holders:
+            self.directories.split_off(inos)
+        free = set(inos)
+        doubtful = self._held_by_others(session, free).union(
+            self._names_holders.keys() & free, [ino for ino in free if changing.get(ino, mine) != mine]
+        )
+        free -= doubtful
+        held.writes |= free
+        self._writers.update(dict.fromkeys(free, session))
+        self.directories.note_busy(free)
+        return [ino for ino in inos if ino in free or self.lease_write(session, ino)] if doubtful else inos
+
+    def _held_by_others(self, session: SessionId, inos: Set[InodeId]) -> set[InodeId]:
+        """Return at least those of the inodes that other sessions may cache or write. Their parts of directory leases
+        must be split off."""
+        holders, own = self._inode_holders, {session}
+        found = self._writers.keys() & inos
+        found.update([ino for ino in holders.keys() & inos if holders[ino] != own], self._compact.near(inos))
+        return found
+
     def others_change(self, session: SessionId, ino: InodeId) -> bool:
         """Whether the inode is marked for a change that is not the session's."""
         changers = self._changing_inodes.get(ino, ())
@@ -261,7 +293,8 @@ class LeaseTable:
     def written_names(self, session: SessionId, touched: WriteSet) -> list[Name]:
         """The names in ``touched`` that another session may have changed without a commit."""
         writers = self._writers
-        return [name for name in touched.names if writers.get(name[0], session) != session] if touched.names else []
+        written = {one for one in set(map(itemgetter(0), touched.names)) if writers.get(one, session) != session}
+        return [name for name in touched.names if name[0] in written] if written else []
 
     def drop_write(self, session: SessionId, ino: InodeId) -> None:
         """End the write lease: the session keeps no written bytes of ``ino`` any more, or never had the lease."""
@@ -280,6 +313,14 @@ class LeaseTable:
         writer = self._writers.pop(ino, None)
         if writer is not None:
             self._held[writer].writes.discard(ino)
+
+    def removed_files(self, inos: Set[InodeId]) -> None:
+        """As :meth:`removed`, for many that were no directories."""
+        for table in (self._inode_holders, self._names_holders, self._writers):
+            for ino in table.keys() & inos:
+                self.removed(ino)
+        for ino in self._compact.near(inos):
+            self.removed(ino)
 
     def used(self, session: SessionId, inos: Iterable[InodeId]) -> None:
         """The session used these from its cache: they are recalled after the others."""
@@ -307,11 +348,15 @@ class LeaseTable:
         elif held.until_closed:
             held.until_closed.discard(ino)
 
-    def closed(self, session: SessionId, ino: InodeId) -> None:
-        """The session does not have the inode open any more."""
-        self.drop_write(session, ino)
-        held = self._held.get(session)
-        if held is not None and ino in held.until_closed:
+    def closed(self, session: SessionId, inos: Collection[InodeId]) -> None:
+        """The session does not have these inodes open any more."""
+        if (held := self._held.get(session)) is None:
+            return
+        written = held.writes.intersection(inos)
+        held.writes -= written
+        for ino in written:
+            del self._writers[ino]
+        for ino in held.until_closed.intersection(inos) if held.until_closed else ():
             self.drop_inode(session, ino)
 
     def forget(self, session: SessionId) -> None:
@@ -377,7 +422,8 @@ class LeaseTable:
         if self.directories.holders:
             self.directories.split_off(touched.inodes)
         held = self._held.get(session)  # no other session holds a lease on what this one may write
-        for ino in touched.inodes if held is None else touched.inodes - held.writes:
+        inos = touched.inodes if held is None else touched.inodes - held.writes
+        for ino in inos if len(inos) < _MANY else self._held_by_others(session, inos):
             for holder in self.holders(ino):
                 if holder != session:
                     change.recall_of(holder).inodes.add(ino)
@@ -388,7 +434,7 @@ class LeaseTable:
             for holder in self._names_holders.get(directory, ()):
                 if holder != session:
                     change.recall_of(holder).directories.add(directory)
-        for name in touched.names:
+        for name in touched.names if len(touched.names) < _MANY else self._watched(session, touched.names):
             holders: Set[SessionId] = self._names_holders.get(name[0], _UNHELD)
             if txn is not None and name[0] in self._older.directories:
                 self._older.bound(txn, name[0], self._writers.get(name[0]))
@@ -399,6 +445,15 @@ class LeaseTable:
                     change.recall_of(holder).names.add(name)
         self._mark(change)
         return change
+
+    def _watched(self, session: SessionId, names: Set[Name]) -> list[Name]:
+        """Return the names in directories on whose names another session has a lease, or any a reduced one."""
+        directories = {
+            one
+            for one in set(map(itemgetter(0), names))
+            if one in self._older.directories or not self._names_holders.get(one, _UNHELD) <= {session}
+        }
+        return [name for name in names if name[0] in directories] if directories else []
 
     def begin_sharing(self, directory: InodeId) -> Change:
         """As :meth:`begin`, for all of a directory in which sessions keep the names that exist."""
@@ -475,17 +530,19 @@ class LeaseTable:
         """Set its marks or, once it has ended, remove them."""
         touched, count = change.touched, _take if change.ended else _put
         self._changing_names ^= touched.names  # no name is marked twice
-        for ino in touched.inodes:
-            if not change.ended:
-                self._changing_inodes.setdefault(ino, []).append(change.session)
-            elif len(self._changing_inodes[ino]) > 1:
-                self._changing_inodes[ino].remove(change.session)
-            else:
-                del self._changing_inodes[ino]
+        changing, mine = self._changing_inodes, (change.session,)
+        if change.ended:
+            for ino in touched.inodes:
+                if len(sessions := changing.pop(ino)) > 1:
+                    at = sessions.index(change.session)
+                    changing[ino] = sessions[:at] + sessions[at + 1 :]
+        else:
+            for ino in touched.inodes:
+                changing[ino] = changing[ino] + mine if ino in changing else mine
         if self.directories.unplaced is not None:
             self.directories.note_busy(touched.inodes)
         if touched.names:
-            count(self._names_changing_in, map(itemgetter(0), touched.names))
+            count(self._names_changing_in, set(map(itemgetter(0), touched.names)))
         if touched.directories:
             count(self._changing_directories, touched.directories)
 

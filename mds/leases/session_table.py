@@ -15,7 +15,7 @@ ahead of the real one, so a client's leases always end before its session counts
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import chain, takewhile
 from typing import Final
@@ -133,8 +133,7 @@ class SessionTable:
         self.unanswered.pop(session, None)
         self.late.forget(session)
         if live is not None:
-            for ino in live.opens:
-                self._drop(ino)
+            self._drop(live.opens)
 
     @property
     def count(self) -> int:
@@ -235,21 +234,28 @@ class SessionTable:
             self._holders[ino] = self._holders.get(ino, 0) + 1
         return True
 
-    def release(self, session: SessionId, inos: Iterable[InodeId]) -> None:
+    def hold_all(self, session: SessionId, inos: Sequence[InodeId]) -> Sequence[InodeId]:
+        """As :meth:`hold`, for many. Returns those that the session has open now."""
         live = self._live.get(session)
-        if live is None:
-            return
-        for ino in inos:
-            if ino in live.opens:
-                live.opens.remove(ino)
-                self._drop(ino)
+        if live is None or len(live.opens) + len(inos) > OPENS_PER_SESSION_MAX:
+            return [ino for ino in inos if self.hold(session, ino)]
+        new = set(inos) - live.opens
+        live.opens.update(new)
+        self._holders.update(new)  # counts each
+        return inos
+
+    def release(self, session: SessionId, inos: Iterable[InodeId]) -> None:
+        if (live := self._live.get(session)) is not None:
+            closed = live.opens.intersection(inos)
+            live.opens.difference_update(closed)
+            self._drop(closed)
 
     def may_be_open(self, ino: InodeId) -> bool:
         """Whether a session has the inode open, or might have: in the grace period, after a missed recall, or because
         it is late."""
-        if ino in self._holders or self.unreported or self.late.keeps(ino):
+        if ino in self._holders or self.unreported or (self.late.sessions and self.late.keeps(ino)):
             return True
-        return any(ino in inos for inos in self.unanswered.values())
+        return bool(self.unanswered) and any(ino in inos for inos in self.unanswered.values())
 
     def note_late(self, session: SessionId) -> None:
         """The session has asked for an inode that no longer exists: see :class:`LateSessions`."""
@@ -384,8 +390,10 @@ class SessionTable:
         losses = live.lost, live.locks_lost, live.last_locks_lost, live.fenced, live.unacknowledged
         return live.read_bytes_per_s, live.slow, live.waits, session in self.silent, *losses
 
-    def _drop(self, ino: InodeId) -> None:
-        if left := self._holders.pop(ino) - 1:
-            self._holders[ino] = left
-        else:
-            self._removers.pop(ino, None)
+    def _drop(self, inos: Iterable[InodeId]) -> None:
+        holders, removers = self._holders, self._removers
+        for ino in inos:
+            if left := holders.pop(ino) - 1:
+                holders[ino] = left
+            elif removers:
+                removers.pop(ino, None)

@@ -1,6 +1,8 @@
 """The request in a step (`mds/ops/namespace/steps.py`). Pure."""
 
 from collections.abc import Sequence
+from contextlib import suppress
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -14,6 +16,8 @@ from shoalfs.mds.store.replay import RULES, Rules
 _DECODERS: Final = {
     int(op): msgspec.msgpack.Decoder(footprint.request) for op, footprint in m.FOOTPRINTS.items() if footprint.is_step
 }
+_FIELDS_IN_REPLY: Final = m.Inode.__struct_fields__.index("counts_xattrs")
+_encode: Final = msgspec.msgpack.Encoder().encode
 _OF_NO_NAME: Final = frozenset({int(m.Op.COMMIT_INLINE), int(m.Op.COMMIT_EXTENTS)})
 _OF_ONE_NAME: Final = frozenset({int(m.Op.CREATE), int(m.Op.UNLINK)})
 
@@ -27,19 +31,25 @@ class _Named(Message, frozen=True, gc=False):
 
 
 _named: Final = msgspec.msgpack.Decoder(_Named).decode
+_name_of: Final = attrgetter("parent", "name")
+_body_of, _ino_of, _replaced_of = map(attrgetter, ("body", "ino", "replaced"))
 
 
-def names_in(step: m.Step) -> Sequence[tuple[InodeId, bytes]]:
-    """Return the names that a step changes, unless it is refused. May raise BadMessage."""
-    if step.op in _OF_NO_NAME and step.ino > 0:
-        return ()
-    if step.op not in _OF_ONE_NAME or step.ino <= 0:
-        return m.names_of(request_of(step))
-    try:
-        named = _named(step.body)
-    except msgspec.DecodeError as error:
-        raise BadMessage(f"a step does not decode: {error}") from error
-    return ((named.parent, named.name),)
+def changed_by(steps: Sequence[m.Step]) -> tuple[list[tuple[InodeId, bytes]], list[InodeId]]:
+    """Return the names that steps change unless they are refused, and the inodes besides their directories."""
+    names, inos, others = list[tuple[InodeId, bytes]](), list[InodeId](), steps
+    if files := [step for step in steps if step.op in _OF_ONE_NAME and step.ino > 0]:
+        with suppress(msgspec.DecodeError):
+            names = list(map(_name_of, map(_named, map(_body_of, files))))
+            inos = [*map(_ino_of, files), *filter(None, map(_replaced_of, files))]
+            others = [step for step in steps if step.op not in _OF_ONE_NAME] if len(files) < len(steps) else ()
+    for step in others:
+        try:
+            names += () if step.op in _OF_NO_NAME and step.ino > 0 else m.names_of(request_of(step))
+        except BadMessage:
+            continue  # it will be refused
+        inos += (step.ino, step.replaced) if step.replaced else (step.ino,)
+    return names, inos
 
 
 def request_of(step: m.Step, rules: Rules = RULES) -> Any:
@@ -51,6 +61,16 @@ def request_of(step: m.Step, rules: Rules = RULES) -> Any:
         return decoder.decode(step.body)
     except msgspec.DecodeError as error:
         raise BadMessage(f"a step does not decode: {error}") from error
+
+
+def encode_reply(inode: m.Inode, *others: object) -> bytes:
+    """Encode the reply to a step from its fields, of which the first is an inode.
+
+    The length of the replies decides how many steps of a command are applied. So it must be the same in all releases,
+    and fields that the inode has got since cluster version 15 are left out unless they are set.
+    """
+    fields = msgspec.structs.astuple(inode)
+    return _encode((fields if inode.counts_xattrs else fields[:_FIELDS_IN_REPLY], *others))
 
 
 class _First(Message, frozen=True):

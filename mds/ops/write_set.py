@@ -10,18 +10,19 @@ as if it were applied.
 
 from collections.abc import Callable
 from contextlib import suppress
+from operator import itemgetter
 from typing import Any, Final
 
 from msgspec import Struct, field
 
-from shoalfs.base.errors import BadMessage, DamagedRecord
+from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import LOST_FOUND, NAME_BYTES_MAX
 from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.mds.model import trash
-from shoalfs.mds.model.step import names_in
+from shoalfs.mds.model.step import changed_by
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
@@ -91,17 +92,9 @@ def by_footprint(txn: ReadTxn, request: Message, found: WriteSet) -> None:
 
 def steps(_: ReadTxn, request: m.Steps, found: WriteSet) -> None:
     """Add what steps change. Each names its inode itself, and is refused if it finds another."""
-    for step in request.steps[: m.STEPS_TOGETHER_MAX]:
-        try:
-            names = names_in(step)
-        except BadMessage:
-            continue  # it will be refused
-        for name in names:
-            found.names.add(name)
-            found.inodes.add(name[0])
-        found.inodes.add(step.ino)
-        if step.replaced:
-            found.inodes.add(step.replaced)
+    names, inos = changed_by(request.steps[: m.STEPS_TOGETHER_MAX])
+    found.names.update(names)
+    found.inodes.update(inos, map(itemgetter(0), names))
 
 
 def _add(found: WriteSet, ino: InodeId | None) -> None:
@@ -163,7 +156,7 @@ COLLECTORS: Final[dict[type[Message], Callable[[ReadTxn, Any, WriteSet], None]]]
 """For each type of request, the function that adds its changes to a write set. All others change nothing that a client
 may cache under a lease. Of those that change inodes:
 
-* REAP: the inode has no name, and no client has it open.
+* REAP and REAP_MANY: the inode has no name, and no client has it open.
 * TRIM: no client can read these bytes. The leader invalidates the inode afterwards, because it takes less space
   (mds/leader/background_plan.py).
 """

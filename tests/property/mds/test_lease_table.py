@@ -5,11 +5,15 @@ applied while somebody else believes in what it changes, and that somebody keeps
 of a directory, of which another session believes anything.
 """
 
+from copy import deepcopy
+from unittest.mock import patch
+
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.mds.leases import lease_table
 from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.ops.write_set import WriteSet
 
@@ -73,6 +77,16 @@ class Leases(RuleBasedStateMachine):
             assert not any(ino in change.touched.inodes for change in self.changes if change.session != session)
             self.writes.add((session, ino))
 
+    @rule(session=sessions, some=st.lists(anything, min_size=1, max_size=5))
+    def ask_to_write_many(self, session, some):
+        with patch.object(lease_table, "_MANY", 0):
+            granted = self.table.lease_writes(session, some)
+        for ino in some:
+            if ino in granted:
+                assert not any(ino in change.touched.inodes for change in self.changes if change.session != session)
+                self.writes.add((session, ino))
+            assert self.table.lease_write(session, ino) == (ino in granted), "as one by one"
+
     # --- mutations ---------------------------------------------------------------------------------------------------
 
     @precondition(lambda self: len(self.changes) < 4)
@@ -86,7 +100,11 @@ class Leases(RuleBasedStateMachine):
         if self.table.blocked(touched):
             assert any(change.touched.names & named for change in self.changes)
             return
-        change = self.table.begin(session, touched)
+        with patch.object(lease_table, "_MANY", 0):
+            self.table.end(on_sets := self.table.begin(session, deepcopy(touched)))
+        with patch.object(lease_table, "_MANY", 100):
+            change = self.table.begin(session, touched)
+        assert (on_sets.recalls, on_sets.writers) == (change.recalls, change.writers)
         for ino, writer in change.writers.items():
             assert (writer, ino) in self.writes
             assert writer != session
@@ -145,7 +163,7 @@ class Leases(RuleBasedStateMachine):
             self.table.note_name(session, ino, has_name=has_name)
             if not has_name:
                 self.inodes.discard((session, ino))
-        self.table.closed(session, ino)
+        self.table.closed(session, [ino])
         self.writes.discard((session, ino))
 
     @rule(session=sessions)

@@ -69,6 +69,17 @@ def test_an_inode_is_open_until_every_holder_released_it():
     assert not table.may_be_open(FILE)
 
 
+def test_inodes_that_are_opened_together_count_once_for_each_session():
+    table = table_with(A, B)
+    table.hold(A, FILE)
+    for session in (A, B):
+        assert table.hold_all(session, [FILE, OTHER, OTHER]) == [FILE, OTHER, OTHER]
+    table.release(A, [FILE, OTHER, FILE])
+    assert [table.may_be_open(ino) for ino in (FILE, OTHER)] == [True, True]
+    table.release(B, [FILE, OTHER])
+    assert [table.may_be_open(ino) for ino in (FILE, OTHER)] == [False, False]
+
+
 def test_the_end_of_a_session_closes_what_it_had_open():
     table = table_with(A)
     table.hold(A, FILE)
@@ -120,6 +131,7 @@ def test_opens_are_bounded(monkeypatch):
     assert table.hold(A, InodeId(3))
     assert not table.hold(A, InodeId(4))
     assert table.hold(A, InodeId(3)), "one that is open already counts once"
+    assert table.hold_all(A, [InodeId(4), InodeId(3)]) == [3]
 
 
 def test_a_session_is_for_who_opened_it():
