@@ -18,8 +18,9 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import DELETION_DELAY_MS, ENTRY_ITEMS_MAX, STEP_ITEMS_MAX, TRASH_LIST_MAX
+from shoalfs.base.limits import COMMAND_ITEMS_MAX, DELETION_DELAY_MS, ENTRY_ITEMS_MAX, STEP_ITEMS_MAX, TRASH_LIST_MAX
 from shoalfs.base.method import Message
+from shoalfs.base.versions import BULK_REAPING
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store, new_groups
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -32,6 +33,7 @@ from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy import deletion_guard, map_planner, protected_garbage, trash_reclaim
 from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.mds.redundancy.target_table import Amount
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import BOUNDS
 from shoalfs.mds.store.keys import U64_MAX
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
@@ -47,7 +49,9 @@ _PAUSED_TARGETS_MIN: Final = 200  # with more, each task that looks at them take
 _MAP_REST_MS_MAX: Final = 900
 _MAP_REST_US_PER_TARGET: Final = 400
 _PLANNED_STEPS: Final = 500  # of the map's planner between two pauses: 2 to 6 ms
-_ORPHANS_PER_ROUND: Final = 4_000
+_ORPHANS_PER_ROUND: Final = 16_000
+_SINGLE_ORPHANS_PER_ROUND: Final = 4_000  # while each needs a command of its own
+_REAPED_TOGETHER: Final = 4 * COMMAND_ITEMS_MAX  # in one proposal, which waits behind the batches of all mounts
 _MARKED_TOGETHER: Final = 500  # sessions in one pass
 _ITEMS_PER_TASK: Final = 4_096  # in one pass (`mds/ops/work.py`), so that dead disks and sessions are noticed meanwhile
 _RELIEVED_PER_ROUND: Final = 4  # sessions, of each a sixteenth of its share of leases
@@ -59,6 +63,7 @@ _REMOVED_GRACE_MS: Final = 5_000
 _GARBAGE_ROWS: Final = 1_000  # read at a time, to find chunks that may be deleted
 _GARBAGE_READS: Final = 8  # in one pass
 _reaped: Final = msgspec.msgpack.Decoder(m.Reaped).decode
+_reaped_many: Final = msgspec.msgpack.Decoder(m.ReapedMany).decode
 
 
 class Proposal(NamedTuple):
@@ -313,13 +318,15 @@ class BackgroundPlan:
     def reap_orphans(self) -> Steps:
         """Remove inodes without a name that no session has open. From this decision on, none may open them."""
         with self._store.read() as txn:
-            orphans = scans.orphans(txn, _ORPHANS_PER_ROUND, self._orphans_after)
-        after, self._orphans_after = self._orphans_after, orphans[-1] if len(orphans) == _ORPHANS_PER_ROUND else 0
+            in_bulk = BULK_REAPING.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+            count = _ORPHANS_PER_ROUND if in_bulk else _SINGLE_ORPHANS_PER_ROUND
+            orphans = scans.orphans(txn, count, self._orphans_after)
+        after, self._orphans_after = self._orphans_after, orphans[-1] if len(orphans) == count else 0
         # A file that was just created without a name counts as open a moment later, so only orphans seen twice are
         # removed.
         due = self._closed_before
         self._closed_before = self._closed_among(orphans)
-        yield from self._reap(deque(due))
+        yield from self._reap(deque((yield from self._reap_small(due)) if in_bulk else due))
         yield from self._count_open(after, set(orphans).difference(self._closed_before))
 
     def _closed_among(self, orphans: Sequence[InodeId]) -> list[InodeId]:
@@ -362,6 +369,27 @@ class BackgroundPlan:
         for requests in (due, [m.CountOpen(ino, is_closed=True) for ino in closed]):
             if requests:
                 yield Proposal(m.Op.COUNT_OPEN, requests)
+
+    def _reap_small(self, due: Sequence[InodeId]) -> Generator[Proposal, Sequence[m.Outcome], list[InodeId]]:
+        """Remove the small files among those that are still orphans, and not open. Returns the other orphans."""
+        left, state = list[InodeId](), self._state
+        for at in range(0, len(due), _REAPED_TOGETHER):
+            some = self._closed_among([ino for ino in due[at : at + _REAPED_TOGETHER] if ino not in state.reaping])
+            with self._store.read() as txn:
+                closed = scans.whole_orphans(txn, some)
+                left += [ino for ino in sorted(set(some).difference(closed)) if scans.is_orphan(txn, ino)]
+            if not closed:
+                continue
+            starts = range(0, len(closed), COMMAND_ITEMS_MAX)
+            requests = [m.ReapMany(tuple(closed[first : first + COMMAND_ITEMS_MAX])) for first in starts]
+            (reaping := state.reaping).update(closed)
+            outcomes = yield Proposal(m.Op.REAP_MANY, requests)
+            reaping.difference_update(closed)
+            for request, outcome in zip(requests, outcomes, strict=True):
+                left += (others := request.inos if outcome.code else _reaped_many(outcome.body).left)
+                if state.coherence is not None:
+                    state.coherence.table.removed_files(set(request.inos).difference(others))
+        return left
 
     def _reap(self, due: deque[InodeId]) -> Steps:
         """Files that are half removed stay in ``reaping`` from one pass to the next, and come first."""

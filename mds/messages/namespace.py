@@ -434,6 +434,16 @@ class Trimmed(Message, frozen=True):
     done: bool  # False: some extents are left
 
 
+class ReapMany(Message, frozen=True):
+    """Remove those of these orphans that are small files; at most COMMAND_ITEMS_MAX. Only the leader proposes this."""
+
+    inos: tuple[InodeId, ...]
+
+
+class ReapedMany(Message, frozen=True):
+    left: tuple[InodeId, ...]  # they are unchanged, and need a Reap
+
+
 class Reap(Message, frozen=True):
     """Remove an orphan's bytes, at most STEP_ITEMS_MAX extents at a time. Only the leader proposes this."""
 

@@ -47,6 +47,7 @@ class Op(enum.IntEnum):
     MERGE_EXTENTS = 34
     REAP = 40
     TRIM = 41
+    REAP_MANY = 42
     REGISTER_TARGET = 50
     SET_TARGET_STATE = 51
     ADD_GARBAGE = 52

@@ -17,8 +17,8 @@ for later:
 """
 
 import errno
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import islice
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import islice, repeat
 
 import msgspec
 
@@ -26,13 +26,14 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds.cluster import map_store
-from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode, Storage
+from shoalfs.mds.messages import NOT_CUT_OFF, Create, Extent, Inode
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import Bounds
 from shoalfs.mds.store.records import ChunkUse, GarbageRow
 from shoalfs.mds.store.replay import rules_of
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn, Txn
+from shoalfs.mds.store.write_batch import WriteBatch
 
 
 class ChunkDelta:
@@ -81,13 +82,26 @@ def _count_use(txn: Txn, extent: Extent, delta: int) -> int:
     return count
 
 
-def with_only(txn: Txn, file: Inode, extent: Extent) -> Inode:
-    """Give a new file its one extent, in a chunk. The caller stores the inode."""
-    txn.put_record(keys.extent(file.ino, extent.offset_bytes), extent, records.EXTENT.encode)
-    _count_use(txn, extent, 1)
-    return msgspec.structs.replace(
-        file, size_bytes=extent.end_bytes, used_bytes=extent.length_bytes, extents=1, storage=Storage.EXTENTS
-    )
+def first_rows(requests: Iterable[Create]) -> dict[bytes, bytes]:
+    """Return the rows that link the extents of new files. Each is the first to use its chunk."""
+    rows, uses = {}, {}
+    for request in requests:
+        for extent in request.extents:
+            rows[keys.extent(request.ino, extent.offset_bytes)] = records.EXTENT.encode(extent)
+            use = ChunkUse(1, extent.chunk_bytes, extent.chunk_hash, extent.fragments)
+            uses[keys.chunk_use(extent.chunk)] = records.CHUNK_USE.encode(use)
+    return rows | uses
+
+
+def release_removed(txn: WriteBatch, linked: Sequence[tuple[Inode, Extent]], now_ns: int) -> None:
+    """As :meth:`Edit.settle` for files that are removed, each with its only extent, whose row is deleted."""
+    uses = records.CHUNK_USE.load_many(txn, [keys.chunk_use(extent.chunk) for _, extent in linked])
+    unused: dict[ChunkId, GarbageRow] = {}
+    for (file, extent), use in zip(linked, uses, strict=True):
+        if (use is not None and use.extents == 1) or (extent.chunk and not _count_use(txn, extent, -1)):
+            unused[extent.chunk] = GarbageRow(now_ns, False, not file.is_scratch, file.is_scratch, extent.chunk_bytes)
+    txn.write_through({**dict.fromkeys(map(keys.chunk_use, unused)), **_garbage_rows(unused, now_ns)})
+    count_garbage(txn, unused.values(), 1)
 
 
 def count_kept(txn: Txn, extent: Extent, sign: int, now_ns: int) -> None:
@@ -129,10 +143,13 @@ def add_garbage(
 ) -> None:
     """Record chunks as garbage that no extent uses, and that are not garbage yet."""
     rows = [GarbageRow(now_ns, merged, removed, scratch, size) for size in sizes_bytes or [0] * len(chunks)]
-    for chunk, row in zip(chunks, rows, strict=True):
-        records.GARBAGE.store(txn, keys.garbage(chunk), row)
-        txn.put(keys.garbage_by_time(now_ns, chunk), b"")
+    txn.write_many(_garbage_rows(dict(zip(chunks, rows, strict=True)), now_ns))
     count_garbage(txn, rows, 1)
+
+
+def _garbage_rows(garbage: Mapping[ChunkId, GarbageRow], now_ns: int) -> dict[bytes, bytes]:
+    rows = dict(zip(map(keys.garbage, garbage), map(records.GARBAGE.encode, garbage.values()), strict=True))
+    return rows | dict.fromkeys(map(keys.garbage_by_time, repeat(now_ns), garbage), b"")
 
 
 def count_garbage(txn: Txn, rows: Collection[GarbageRow], sign: int) -> None:

@@ -26,16 +26,16 @@ class Margins:
         self._of_account: dict[tuple[bytes, bool], _Margin | None] = {}
         self._of_place: dict[tuple[usage.Attribution, bool], list[_Margin]] = {}
 
-    def take(self, place: usage.Attribution, size_bytes: int, *, grows: bool) -> bool:
-        """Whether the place may gain, or lose, a file of this size. After False the margins are no longer valid.
-        Raises DamagedRecord."""
+    def take(self, place: usage.Attribution, size_bytes: int, files: int, *, grows: bool) -> bool:
+        """Whether the place may gain, or lose, so many bytes and files. After False the margins are no longer
+        valid. Raises DamagedRecord."""
         margins = self._of_place.get((place, grows))
         if margins is None:
             found = [self._margin(key, grows) for key in usage.keys_of(self._txn, place)]
             margins = self._of_place[place, grows] = [margin for margin in found if margin is not None]
         for margin in margins:
             margin.size_bytes -= size_bytes
-            margin.files -= 1
+            margin.files -= files
             if margin.size_bytes < 0 or margin.files < 0:
                 return False
         return True

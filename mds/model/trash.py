@@ -14,7 +14,7 @@ of removals, and one time names one entry.
 """
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -75,22 +75,34 @@ def keep(txn: Txn, context: Context, inode: Inode, row: TrashRow) -> bool:
     False: no retention time is set."""
     if not retention_ms(txn):
         return False
-    if REMOVALS.is_in(context.cluster_version):
-        before = times(txn)
-        deleted_ns, removal = max(row.deleted_ns, before.last_ns // 1_000 * 1_000 + 1_000), row.removal
-        records.TRASH_TIMES.store(txn, keys.TRASH_TIMES, replace(before, last_ns=deleted_ns))
+    if inode.nlink:
+        note(txn, TrashKind.LINK, _as_stored(txn, context, [row])[0], inode)
+    else:
+        keep_unnamed(txn, context, {inode.ino: row})
+    return True
+
+
+def keep_unnamed(txn: Txn, context: Context, removed: Mapping[InodeId, TrashRow]) -> None:
+    """As :func:`keep`, for inodes that have lost their last names in this order. A retention time is set."""
+    rows = _as_stored(txn, context, removed.values())
+    txn.write_many(dict(zip(map(keys.trash, removed), map(records.TRASH.encode, rows), strict=True)))
+    txn.write_many({keys.trash_by_time(row.deleted_ns, ino): b"" for ino, row in zip(removed, rows, strict=True)})
+    _count(txn, len(rows))
+
+
+def _as_stored(txn: Txn, context: Context, rows: Iterable[TrashRow]) -> list[TrashRow]:
+    """Return what the cluster's version stores of these new entries, and note the time of the last."""
+    if not REMOVALS.is_in(context.cluster_version):
+        return [replace(row, remover=row.remover if context.rules.removers else None, removal=None) for row in rows]
+    before, stored = times(txn), []
+    last_ns = before.last_ns
+    for row in rows:
+        last_ns, removal = max(row.deleted_ns, last_ns // 1_000 * 1_000 + 1_000), row.removal
         if removal is not None and len(removal.program) > PROGRAM_BYTES_MAX:
             removal = replace(removal, program=removal.program[:PROGRAM_BYTES_MAX])
-        row = replace(row, deleted_ns=deleted_ns, removal=removal)
-    else:
-        row = replace(row, remover=row.remover if context.rules.removers else None, removal=None)
-    if inode.nlink:
-        note(txn, TrashKind.LINK, row, inode)
-        return True
-    records.TRASH.store(txn, keys.trash(inode.ino), row)
-    txn.put(keys.trash_by_time(row.deleted_ns, inode.ino), b"")
-    _count(txn, +1)
-    return True
+        stored.append(replace(row, deleted_ns=last_ns, removal=removal))
+    records.TRASH_TIMES.store(txn, keys.TRASH_TIMES, replace(before, last_ns=last_ns))
+    return stored
 
 
 def note(txn: Txn, kind: TrashKind, row: TrashRow, inode: Inode) -> None:

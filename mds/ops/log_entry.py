@@ -10,7 +10,7 @@ formats up to 18 differ. Format 19 adds these:
   refuse no promised change.
 * A create with the time of its claim gives the directory that ctime. DATE_DIRECTORY stores the times that it names. An
   entry whose time is before the last one's is a microsecond later than that. A file's first bytes may keep its ctime.
-* EXPECT_TARGET.
+* EXPECT_TARGET and REAP_MANY.
 
 A program that does not know a format must not apply such an entry, because it would reach another state. Older
 entries have the same result as in the programs that wrote them. The commands' bodies are the bytes that the clients

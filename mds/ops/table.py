@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import PLANNED_STOPS, REMOVALS, Feature
+from shoalfs.base.versions import BULK_REAPING, PLANNED_STOPS, REMOVALS, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
@@ -49,6 +49,7 @@ from shoalfs.mds.ops.namespace.note_reads import note_reads
 from shoalfs.mds.ops.namespace.purge_trash import purge_own, purge_trash
 from shoalfs.mds.ops.namespace.put_file import put_file
 from shoalfs.mds.ops.namespace.reap import reap
+from shoalfs.mds.ops.namespace.reap_many import reap_many
 from shoalfs.mds.ops.namespace.removexattr import removexattr
 from shoalfs.mds.ops.namespace.rename import rename
 from shoalfs.mds.ops.namespace.restore_trash import restore_own, restore_trash
@@ -130,6 +131,7 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.MERGE_EXTENTS: Row(m.MergeExtents, m.Committed, merge_extents, m.CLIENTS, ALWAYS),
     m.Op.DISCARD_CHUNKS: Row(m.DiscardChunks, Nothing, discard_chunks, m.CLIENTS, ALWAYS),
     m.Op.REAP: Row(m.Reap, m.Reaped, reap, LEADER_ONLY, NEVER),
+    m.Op.REAP_MANY: Row(m.ReapMany, m.ReapedMany, reap_many, LEADER_ONLY, NEVER, BULK_REAPING),
     m.Op.TRIM: Row(m.Trim, m.Trimmed, trim, LEADER_ONLY, NEVER),
     m.Op.REGISTER_TARGET: Row(m.RegisterTarget, m.TargetRegistered, register_target, CHUNKSERVERS, NEVER),
     m.Op.SET_TARGET_STATE: Row(m.SetTargetState, m.MapChanged, set_target_state, m.OPERATORS, NEVER),

@@ -147,6 +147,7 @@ COUNTS: Final[dict[m.Op, Count]] = {
     m.Op.END_SESSION: _end_session,
     m.Op.RESERVE_CHUNKS: lambda _txn, _bounds, _request: _RANGES_ITEMS,
     m.Op.REAP: _reap,
+    m.Op.REAP_MANY: _listed("inos"),
     m.Op.TRIM: lambda _txn, bounds, _request: bounds.cut_max,
     m.Op.SWEEP_SNAPSHOT: lambda _txn, bounds, _request: bounds.swept_max,
     m.Op.TEND_CHANGE_LOG: lambda _txn, _bounds, _request: ROWS_TOGETHER_MAX // _PLAIN_ROWS_PER_ITEM,

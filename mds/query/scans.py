@@ -1,6 +1,6 @@
 """What background work and heartbeats read of the store: counts, sessions, orphans, garbage, chunk classes. Pure."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 
@@ -69,6 +69,11 @@ def not_held(txn: ReadTxn, inos: Iterable[InodeId]) -> Iterator[InodeId]:
 
 def is_orphan(txn: ReadTxn, ino: InodeId) -> bool:
     return txn.get(keys.orphan(ino)) is not None
+
+
+def whole_orphans(txn: BulkTxn, inos: Sequence[InodeId]) -> list[InodeId]:
+    """Return those of the inodes that are orphans, and not partly removed."""
+    return [ino for ino, row in zip(inos, txn.get_many(list(map(keys.orphan, inos))), strict=True) if row == b""]
 
 
 def cut_off(txn: ReadTxn, count: int) -> list[InodeId]:

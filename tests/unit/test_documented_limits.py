@@ -117,7 +117,10 @@ STATED = {
         f"| leases | {fair_share.LEASES_MAX:,} in all; {b.LEASES_PER_SESSION_MAX:,} of each kind",
         f"| heartbeats and session renewals | {HEARTBEATS_PER_S} and {peer_pace.RENEWALS_PER_S} per second",
         f"| a log entry | [{b.ENTRY_ITEMS_MAX} names",
-        f"| removing files | {background_plan._ITEMS_PER_TASK:,} files",
+        (
+            f"| removing files | {background_plan._ORPHANS_PER_ROUND:,} small files, "
+            f"and {background_plan._ITEMS_PER_TASK:,} other files"
+        ),
         f"| deleting chunks | {target_table.GARBAGE_WINDOW_MAX:,} orders",
         f"| the log in memory | {size(b.LOG_BYTES_MAX)}",
     ],

@@ -49,6 +49,7 @@ def test_what_only_the_leader_proposes():
         m.Op.NOTE_SILENCE,
         m.Op.DATE_DIRECTORY,
         m.Op.REAP,
+        m.Op.REAP_MANY,
         m.Op.TRIM,
         m.Op.ADD_GARBAGE,
         m.Op.DROP_GARBAGE,

@@ -14,7 +14,7 @@ from shoalfs.base.ids import CHUNK_SEQUENCE_BITS, CHUNK_SEQUENCE_MAX, ChunkId, S
 from shoalfs.mds.messages import Extent, Pool, Receipt
 from shoalfs.mds.model.chunk_ranges import reservation_of
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.mds.store.write_batch import KnownMap, WriteBatch
 
 
@@ -47,6 +47,24 @@ class ChunkChecks:
                 self._check_receipts(extent, of_chunk[chunk], durable=durable)
             if identity != known[chunk]:
                 raise BadMessage(f"chunk {chunk} has two lengths or two hashes")
+
+    def are_unused(self, txn: Txn, chunks: Sequence[ChunkId]) -> bool:
+        """Whether these are different chunks of the session that are neither linked nor garbage. Instead of False it
+        may raise as :meth:`check`."""
+        if min(chunks) <= CHUNK_SEQUENCE_MAX or len(set(chunks)) < len(chunks):
+            return False
+        if txn.has_any(list(map(keys.chunk_use, chunks))) or txn.has_any(list(map(keys.garbage, chunks))):
+            return False
+        for chunk in chunks:
+            if chunk & CHUNK_SEQUENCE_MAX not in self._reserved:
+                self._check_reserved(chunk)
+        return True
+
+    def stored_in(self, extent: Extent, receipts: Sequence[Receipt]) -> Pool:
+        """Return the pool of a chunk that has enough of these receipts, durable or not. Raises as :meth:`check`."""
+        chunk = extent.chunk
+        self._check_receipts(extent, [one for one in receipts if one.chunk == chunk], durable=False)
+        return self.group_of(chunk)[1]
 
     def group_of(self, chunk: ChunkId) -> tuple[tuple[TargetId, ...], Pool]:
         """Return the members and the pool of a chunk's group. Raises StaleReceipt."""

@@ -26,7 +26,7 @@ from shoalfs.base.limits import (
     INLINE_BYTES_MAX,
     TIME_NS_MIN,
 )
-from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Extent, Inode, Progress, Receipt, Storage
+from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Create, Extent, Inode, Progress, Receipt, Storage
 from shoalfs.mds.model import extents, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
@@ -149,15 +149,37 @@ def check_first(checks: ChunkChecks, pool: PoolId, placed: Sequence[Extent], rec
     and StaleReceipt also for a chunk of another pool: the directory's was closing, which the client did not know."""
     if not placed:
         return
-    if len(placed) > CREATE_EXTENTS_MAX:
-        raise BadMessage(f"a file is made with at most {CREATE_EXTENTS_MAX} extents")
-    if len(placed) > 1 and any(one.end_bytes > other.offset_bytes for one, other in pairwise(placed)):
-        raise BadMessage("the extents that a file is made with lie one behind the other")
+    _check_order(placed)
     _check_extents(placed)
     checks.check(placed, receipts, durable=False)
     for extent in placed:
         if checks.group_of(extent.chunk)[1].id != pool:
             raise StaleReceipt(f"chunk {extent.chunk} is not in pool {pool}, where the file is")
+
+
+def are_new_chunks(txn: Txn, checks: ChunkChecks, requests: Sequence[Create], files: Sequence[Inode]) -> bool:
+    """Whether :func:`check_first` accepts the extents of all these files, and each is the first to use its chunk.
+
+    Instead of False it may raise what that raises.
+    """
+    placed = [extent for request in requests for extent in request.extents]
+    _check_extents(placed)
+    if not checks.are_unused(txn, [extent.chunk for extent in placed]):
+        return False
+    for request, file in zip(requests, files, strict=True):
+        if file.extents > 1:
+            _check_order(request.extents)
+        for extent in request.extents:
+            if checks.stored_in(extent, request.receipts).id != file.pool:
+                return False
+    return True
+
+
+def _check_order(placed: Sequence[Extent]) -> None:
+    if len(placed) > CREATE_EXTENTS_MAX:
+        raise BadMessage(f"a file is made with at most {CREATE_EXTENTS_MAX} extents")
+    if len(placed) > 1 and any(one.end_bytes > other.offset_bytes for one, other in pairwise(placed)):
+        raise BadMessage("the extents that a file is made with lie one behind the other")
 
 
 def link_first(txn: Txn, context: Context, inode: Inode, placed: Sequence[Extent]) -> Inode:

@@ -1,44 +1,76 @@
 """FileRun: consecutive steps that create or remove ordinary files, applied together. Pure.
 
-CREATE stores a new inode three times, and like UNLINK it updates the directory, the counters and the usage for each
-file. A run stores each inode once, and adds up the rest until :meth:`FileRun.save`.
+A run reads each table with one call, checks all its steps, and only then writes their rows, with one call. What they do
+to directories, counters and usage is added up until :meth:`FileRun.save`.
 
-**The rows and replies are exactly those of the two operations.** A run refuses nothing: it leaves to them every step
-that would fail, that crosses a limit of a quota, or that involves a file's set-id bits or a further name.
+**The rows and replies are exactly those of CREATE and UNLINK.** So nodes may divide the same steps into different runs,
+as those of different releases do. A run refuses nothing: it leaves to these operations every step that would fail, that
+crosses a limit of a quota, or that involves set-id bits, a further name, or a chunk with a further extent.
 """
 
 import stat
 from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from shoalfs.base.errors import ShoalError
-from shoalfs.base.ids import InodeId, PoolId
-from shoalfs.base.limits import INLINE_BYTES_MAX
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import INLINE_BYTES_MAX, STEP_OUTCOMES_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.inheritance import group_in
 from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, blank_file, new_file
 from shoalfs.mds.model import dentry, extents, links, permission, scratch, trash, usage
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.quota_margins import Margins
+from shoalfs.mds.model.step import encode_reply
 from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
-from shoalfs.mds.ops.data.commit_extents import check_first
+from shoalfs.mds.ops.data.commit_extents import are_new_chunks
 from shoalfs.mds.ops.namespace.create import check_request, directory_times, times_after_late_step
 from shoalfs.mds.ops.namespace.make_entry import reserved_around
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
-from shoalfs.mds.store.txn import Txn
+from shoalfs.mds.store.records import ListingRow, TrashRow
+from shoalfs.mds.store.write_batch import WriteBatch
 
+DONE: Final = m.Outcome(0)
+
+_CREATE: Final = int(m.Op.CREATE)
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 _WRITE_AND_SEARCH: Final = permission.WRITE | permission.EXECUTE
+_create: Final = msgspec.msgpack.Decoder(m.Create).decode
+_unlink: Final = msgspec.msgpack.Decoder(m.Unlink).decode
+
+
+class _UnusualError(Exception):
+    """One of the steps is not for a run."""
+
+
+_UNUSUAL: Final = (_UnusualError, ShoalError, msgspec.DecodeError, RecursionError)
+
+
+class Progress(msgspec.Struct):
+    """What the steps of one command have done so far."""
+
+    outcomes: list[m.Outcome] = []
+    size_bytes: int = 0  # of the outcomes
+    extents: int = 0  # that were linked or replaced
+    has_name: dict[InodeId, bool] = {}  # of each inode that was changed
+    made: dict[InodeId, bool] = {}  # whether each is a directory
+
+    def is_spent(self, context: Context, more_bytes: int = 0, more_extents: int = 0) -> bool:
+        """Whether no further step is tried, now or after so much more."""
+        is_long = self.size_bytes + more_bytes > STEP_OUTCOMES_BYTES_MAX
+        return is_long or self.extents + more_extents >= context.bounds.stepped_max
 
 
 @dataclass(slots=True)
 class _Directory:
-    """What a run has done to one directory. ``inode`` is from before the run.
+    """What runs have done to one directory. ``inode`` is from before them.
 
     The last three fields are looked up when they are first needed.
     """
@@ -52,131 +84,250 @@ class _Directory:
     limited: InodeId = links.NOWHERE  # the parent of its removed files
 
 
-class FileRun:
-    """:meth:`save` must be called before anything else uses the transaction."""
+class _Kind(msgspec.Struct, gc=False):
+    """The new files that differ from ``file`` only in number, size and times."""
 
-    def __init__(self, txn: Txn, context: Context) -> None:
+    file: m.Inode
+    directory: _Directory
+    place: usage.Attribution
+    first_place: usage.Attribution  # CREATE counts a file for its creator, and then for the owner that it was given
+
+
+_New = tuple[m.Create, m.Inode, _Kind, bytes, bytes]
+"""A file that a run is about to create, with the keys of its name and its inode."""
+
+
+class FileRun:
+    """The runs of one command. :meth:`save` must be called before anything else uses the transaction."""
+
+    def __init__(self, txn: WriteBatch, context: Context, progress: Progress) -> None:
         self._txn = txn
         self._context = context
+        self._progress = progress
+        self._steps_max = m.STEPS_TOGETHER_MAX
         self._directories: dict[InodeId, _Directory] = {}
+        self._kinds: dict[tuple[Any, ...], _Kind] = {}
         self._reserved = range(0)  # inode numbers of the session; no step changes them
         self._checks: ChunkChecks | None = None
         self._margins: Margins | None = None  # None: there are no quotas
         self._usage: defaultdict[usage.Attribution, list[int]] = defaultdict([0, 0].copy)  # bytes and files
         self._inline_files = self._inline_bytes = self._orphans = 0
 
-    def _directory(self, request: m.Create | m.Unlink) -> _Directory | None:
-        """Return the request's directory, if the run may change the name there. Raises ShoalError."""
-        directory = self._directories.get(request.parent)
+    def apply(self, steps: Sequence[m.Step], times_ns: Sequence[int]) -> bool:
+        """Apply the command's next step, a CREATE or UNLINK, and some that follow. False: its operation has to decide.
+
+        A run that fails is halved, and the one after a success may be twice as long. So the work stays linear however
+        many steps are unusual.
+        """
+        at = len(self._progress.outcomes)
+        while True:
+            op, end, end_max = steps[at].op, at + 1, min(at + self._steps_max, len(steps))
+            while end < end_max and steps[end].op == op:
+                end += 1
+            same = steps[at:end]
+            if (self._create if op == _CREATE else self._unlink)(same, times_ns[at:end]):
+                self._steps_max = max(self._steps_max, 2 * len(same))
+                return True
+            self.save()  # the margins may no longer be valid
+            self._steps_max = len(same) // 2 or 1
+            if len(same) == 1:
+                return False
+
+    def _directory(self, parent: InodeId, who: m.Credentials) -> _Directory:
+        """Return a directory in which ``who`` may change names."""
+        directory = self._directories.get(parent)
         if directory is None:
-            inode = inodes.load(self._txn, request.parent)
-            if not inode.is_dir or not inode.nlink:
-                return None
+            inode = inodes.load(self._txn, parent)
+            _require(inode.is_dir and inode.nlink)
             if not self._directories:
                 self._margins = Margins(self._txn, self._context.now_ns) if usage.has_quotas(self._txn) else None
-            directory = self._directories[request.parent] = _Directory(inode, (inode.mtime_ns, inode.ctime_ns))
-        dentry.check_name(request.name)
-        is_allowed = request.who.uid == 0 or permission.permits(request.who, directory.inode, _WRITE_AND_SEARCH)
-        return directory if is_allowed and request.name not in dentry.DOTS else None
+            directory = self._directories[parent] = _Directory(inode, (inode.mtime_ns, inode.ctime_ns))
+        _require(who.uid == 0 or permission.permits(who, directory.inode, _WRITE_AND_SEARCH))
+        return directory
 
-    def create(self, request: m.Create, now_ns: int) -> m.Inode | None:
-        """The new file, whose number is in the request. None: nothing was written, and CREATE has to decide."""
-        txn, ino, name = self._txn, request.ino, request.name
+    def _count(self, place: usage.Attribution, size_bytes: int, files: int) -> None:
+        sums = self._usage[place]
+        sums[0] += size_bytes
+        sums[1] += files
+
+    # --- CREATE ------------------------------------------------------------------------------------------------------
+
+    def _create(self, steps: Sequence[m.Step], times_ns: Sequence[int]) -> bool:
+        """False: nothing was written."""
+        txn, context, progress = self._txn, self._context, self._progress
         try:
-            if (directory := self._directory(request)) is None:
-                return None
-            parent = directory.inode
-            if directory.blank is None:
-                directory.blank = blank_file(parent, inodes.pool_below(txn, parent))
-            if not self._is_ordinary(request, parent, directory.blank.pool):
-                return None
-            file = new_file(directory.blank, parent, request, now_ns, now_ns, _version(request))
-            if self._margins is not None and not _fits(self._margins, parent, request, file):
-                return None
-        except ShoalError:
-            return None
-        if len(request.extents) == 1:
-            file = extents.with_only(txn, file, request.extents[0])
-        elif request.extents:
-            edit = extents.Edit(txn, file, self._context.bounds.rows_max)
-            for extent in request.extents:
-                edit.put(extent)
-            size_bytes = request.extents[-1].end_bytes
-            file = replace(file, size_bytes=size_bytes, storage=m.Storage.EXTENTS, **edit.settle(now_ns))
-        elif request.data:
-            txn.put(keys.inline(ino), request.data)
-            self._inline_files += 1
-            self._inline_bytes += file.used_bytes
-        records.INODE.store(txn, keys.inode(ino), file)
-        dentry.put_rows(
-            txn, parent, name, file, parent.next_cookie + directory.created, with_kind=self._context.rules.listed_kinds
+            requests, files, kinds, name_keys, inode_keys = zip(*map(self._new_file, steps, times_ns), strict=True)
+            inline = {keys.inline(request.ino): request.data for request in requests if request.data}
+            _require(len({*name_keys, *inode_keys}) == 2 * len(steps))
+            _require(not (txn.has_any(name_keys) or txn.has_any(inode_keys) or (inline and txn.has_any([*inline]))))
+            if linked := sum([file.extents for file in files]):
+                self._checks = self._checks or ChunkChecks(txn, context.session)
+                _require(are_new_chunks(txn, self._checks, requests, files))
+            replies = [encode_reply(file, True) for file in files]
+            size_bytes = sum(map(len, replies))
+            _require(not progress.is_spent(context, size_bytes - len(replies[-1]), linked - files[-1].extents))
+            if self._margins is not None:
+                _require(_fit(self._margins, files, kinds))
+        except _UNUSUAL:
+            return False
+        rows: dict[bytes, bytes | None] = {}
+        listed, stored, has_name = {}, {}, progress.has_name
+        listed_kind = stat.S_IFREG if context.rules.listed_kinds else 0
+        for at, request in enumerate(requests):
+            file, kind, ino, parent = files[at], kinds[at], request.ino, request.parent
+            directory = kind.directory
+            cookie = directory.inode.next_cookie + directory.created
+            directory.created += 1
+            directory.times_ns = directory_times(request, directory.times_ns, file.btime_ns, context)
+            rows[name_keys[at]] = records.DENTRY.encode(records.Dentry(ino, stat.S_IFREG, cookie))
+            listed[keys.listing(parent, cookie)] = records.LISTING.encode(ListingRow(request.name, ino, listed_kind))
+            stored[inode_keys[at]] = records.INODE.encode(file)
+            self._count(kind.place, file.used_bytes, 1)
+            has_name[parent] = has_name[ino] = True
+            progress.made[ino] = False
+            progress.outcomes.append(m.Outcome(0, "", msgspec.Raw(replies[at])))
+        txn.write_through({**rows, **listed, **stored, **inline, **(extents.first_rows(requests) if linked else {})})
+        self._inline_files += len(inline)
+        self._inline_bytes += sum(map(len, inline.values()))
+        progress.size_bytes += size_bytes
+        progress.extents += linked
+        if context.changes is not None:
+            for request, file in zip(requests, files, strict=True):
+                context.changes.created(request, file)
+        return True
+
+    def _new_file(self, step: m.Step, at_ns: int) -> _New:
+        """Check all that needs no row of the file, its name or its chunks."""
+        request = _create(step.body)
+        ino, name, placed, size_bytes = request.ino, request.name, request.extents, len(request.data)
+        given = request.attributes or NO_ATTRIBUTES
+        atime_ns, mtime_ns, ctime_ns = given.atime_ns, given.mtime_ns, given.ctime_ns
+        alike = (
+            request.parent, request.who, request.mode, request.umask, given.mode, given.uid, given.gid,
+            given.size_bytes, atime_ns is None and mtime_ns is None, not size_bytes, len(placed),
+        )  # fmt: skip
+        if (kind := self._kinds.get(alike)) is None:
+            kind = self._kinds[alike] = self._kind(request)
+        if ino not in self._reserved:
+            self._reserved = reserved_around(self._txn, self._context, ino)
+            _require(self._reserved)
+        dentry.check_name(name)
+        atime_ns = at_ns if atime_ns is None else atime_ns
+        mtime_ns = at_ns if mtime_ns is None else mtime_ns
+        ctime_ns = at_ns if ctime_ns is None else ctime_ns
+        if not (
+            ino == step.ino
+            and name not in dentry.DOTS
+            and size_bytes <= kind.file.inline_bytes_max
+            and size_bytes <= INLINE_BYTES_MAX
+            and TIME_NS_MIN <= atime_ns <= TIME_NS_MAX
+            and TIME_NS_MIN <= mtime_ns <= TIME_NS_MAX
+            and TIME_NS_MIN <= ctime_ns <= TIME_NS_MAX
+        ):
+            raise _UnusualError
+        used_bytes = size_bytes
+        for extent in placed:
+            used_bytes += extent.length_bytes
+            size_bytes = extent.offset_bytes + extent.length_bytes
+        file = replace(
+            kind.file,
+            ino=ino,
+            size_bytes=size_bytes,
+            used_bytes=used_bytes,
+            atime_ns=atime_ns,
+            mtime_ns=mtime_ns,
+            ctime_ns=ctime_ns if ctime_ns < at_ns else at_ns,
+            btime_ns=at_ns,
         )
-        directory.created += 1
-        directory.times_ns = directory_times(request, directory.times_ns, now_ns, self._context)
-        self._count(file, 1)
-        return file
+        return request, file, kind, keys.dentry(request.parent, name), keys.inode(ino)
 
-    def _is_ordinary(self, request: m.Create, parent: m.Inode, pool: PoolId) -> bool:
-        """Whether the run can create this file, or has to leave it to CREATE. Raises ShoalError."""
-        txn, size_bytes = self._txn, len(request.data)
-        if request.mode & _SET_ID or (request.attributes or NO_ATTRIBUTES).size_bytes:
-            return False
-        if size_bytes > parent.inline_bytes_max or size_bytes > INLINE_BYTES_MAX:
-            return False
+    def _kind(self, request: m.Create) -> _Kind:
+        directory = self._directory(request.parent, request.who)
+        parent = directory.inode
+        _require(not (request.mode & _SET_ID or (request.attributes or NO_ATTRIBUTES).size_bytes))
         check_request(request)
-        if request.ino not in self._reserved:
-            self._reserved = reserved_around(txn, self._context, request.ino)
-        if request.ino not in self._reserved or txn.get(keys.inode(request.ino)) is not None:
-            return False
+        if directory.blank is None:
+            directory.blank = blank_file(parent, inodes.pool_below(self._txn, parent))
+        file = new_file(directory.blank, parent, request, 0, 0, _version(request))
         if request.extents:
-            self._checks = self._checks or ChunkChecks(txn, self._context.session)
-            check_first(self._checks, pool, request.extents, request.receipts)
-        if size_bytes and txn.get(keys.inline(request.ino)) is not None:
-            return False  # left behind in a damaged store
-        return txn.get(keys.dentry(parent.ino, request.name)) is None
+            file = replace(file, extents=len(request.extents), storage=m.Storage.EXTENTS)
+        first_place = parent.ino, request.who.uid, group_in(parent, request.who)
+        return _Kind(file, directory, (parent.ino, file.uid, file.gid), first_place)
 
-    def unlink(self, request: m.Unlink, ino: InodeId, now_ns: int, late_ns: int) -> m.Inode | None:
-        """The file ``ino`` without its only name. None: nothing was written, and UNLINK has to decide."""
-        txn = self._txn
+    # --- UNLINK ------------------------------------------------------------------------------------------------------
+
+    def _unlink(self, steps: Sequence[m.Step], times_ns: Sequence[int]) -> bool:
+        """False: nothing was written."""
+        txn, context, progress = self._txn, self._context, self._progress
         try:
-            if request.stays_open or (directory := self._directory(request)) is None:
-                return None
-            parent = directory.inode
-            entry, file = dentry.require(txn, parent, request.name), inodes.load(txn, ino)
-            permission.check_sticky(request.who, parent, file)
-        except ShoalError:
-            return None
-        if entry.ino != ino or entry.kind == stat.S_IFDIR or file.is_dir or file.nlink != 1 or file.is_held:
-            return None
-        if self._margins and not self._margins.take((file.parent, file.uid, file.gid), file.counted_bytes, grows=False):
-            return None
-        if directory.is_scratch is None:
-            directory.is_scratch = scratch.covers(txn, parent.ino)
-            directory.limited = links.nearest_limited(txn, parent.ino)
-        dentry.delete_rows(txn, parent, request.name, entry)
-        directory.removed += 1
-        if now_ns < directory.times_ns[1] <= now_ns + late_ns:  # another client has changed it since
-            directory.times_ns = times_after_late_step(directory.times_ns, now_ns, self._context.rules)
-        else:
-            directory.times_ns = now_ns, now_ns
-        self._count(file, -1)
-        version, is_scratch = file.version + 1, file.is_scratch or directory.is_scratch
-        file = replace(file, nlink=0, ctime_ns=now_ns, version=version, parent=directory.limited, is_scratch=is_scratch)
-        records.INODE.store(txn, keys.inode(ino), file)
-        row = records.TrashRow(now_ns + late_ns, parent.ino, request.name, request.who.uid, request.removal)
-        if directory.is_scratch or not trash.keep(txn, self._context, file, row):
-            txn.put(keys.orphan(ino), b"")
-            self._orphans += 1
-        return file
+            requests, directories, name_keys, inode_keys = zip(*map(self._old_file, steps), strict=True)
+            _require(len(set(inode_keys)) == len(steps))
+            _require(not progress.is_spent(context, (len(steps) - 1) * len(DONE.body)))
+            entries, files = records.DENTRY.require_many(txn, name_keys), records.INODE.require_many(txn, inode_keys)
+            for at, file in enumerate(files):
+                self._check_removal(requests[at], directories[at].inode, entries[at], file)
+            has_trash = trash.retention_ms(txn)
+        except _UNUSUAL:
+            return False
+        rows: dict[bytes, bytes | None] = dict.fromkeys(name_keys)
+        stored, orphans, trashed = {}, {}, {}
+        for at, request in enumerate(requests):
+            directory, ino = directories[at], steps[at].ino
+            removed_ns = context.now_ns if context.rules.late_steps else times_ns[at]
+            file = files[at] = self._without_name(directory, files[at], times_ns[at], removed_ns)
+            rows[keys.listing(request.parent, entries[at].cookie)] = None
+            stored[inode_keys[at]] = records.INODE.encode(file)
+            if has_trash and not directory.is_scratch:
+                trashed[ino] = TrashRow(removed_ns, request.parent, request.name, request.who.uid, request.removal)
+            else:
+                orphans[keys.orphan(ino)] = b""
+            progress.has_name[request.parent], progress.has_name[ino] = True, False
+            progress.outcomes.append(DONE)
+        txn.write_through({**rows, **stored, **orphans})
+        if trashed:
+            trash.keep_unnamed(txn, context, trashed)
+        self._orphans += len(orphans)
+        progress.size_bytes += len(steps) * len(DONE.body)
+        if context.changes is not None:
+            for request, file in zip(requests, files, strict=True):
+                context.changes.applied(request, (file,))
+        return True
 
-    def _count(self, file: m.Inode, sign: int) -> None:
-        sums = self._usage[file.parent, file.uid, file.gid]
-        sums[0] += sign * file.counted_bytes
-        sums[1] += sign
+    def _old_file(self, step: m.Step) -> tuple[m.Unlink, _Directory, bytes, bytes]:
+        """Check all that needs no row of the file or its name. Returns the keys of these rows, too."""
+        request = _unlink(step.body)
+        directory = self._directory(request.parent, request.who)
+        if directory.is_scratch is None:
+            directory.is_scratch = scratch.covers(self._txn, request.parent)
+            directory.limited = links.nearest_limited(self._txn, request.parent)
+        dentry.check_name(request.name)
+        if step.ino <= 0 or request.stays_open or request.name in dentry.DOTS:
+            raise _UnusualError
+        return request, directory, keys.dentry(request.parent, request.name), keys.inode(step.ino)
+
+    def _check_removal(self, request: m.Unlink, parent: m.Inode, entry: records.Dentry, file: m.Inode) -> None:
+        if entry.ino != file.ino or entry.kind == stat.S_IFDIR or file.is_dir or file.nlink != 1 or file.is_held:
+            raise _UnusualError
+        permission.check_sticky(request.who, parent, file)
+        if self._margins is not None:
+            _require(self._margins.take((file.parent, file.uid, file.gid), file.counted_bytes, 1, grows=False))
+
+    def _without_name(self, directory: _Directory, file: m.Inode, at_ns: int, removed_ns: int) -> m.Inode:
+        directory.removed += 1
+        if at_ns < directory.times_ns[1] <= removed_ns:  # another client has changed it since
+            directory.times_ns = times_after_late_step(directory.times_ns, at_ns, self._context.rules)
+        else:
+            directory.times_ns = at_ns, at_ns
+        self._count((file.parent, file.uid, file.gid), -file.counted_bytes, -1)
+        file = replace(file, nlink=0, ctime_ns=at_ns, version=file.version + 1, parent=directory.limited)
+        return replace(file, is_scratch=True) if directory.is_scratch else file
+
+    # --- sums --------------------------------------------------------------------------------------------------------
 
     def save(self) -> None:
-        """Store what was added up, and begin a new run."""
+        """Store what was added up."""
         txn, directories, self._directories = self._txn, self._directories.values(), {}
+        self._kinds.clear()
         if not self._usage:
             return
         for directory in directories:
@@ -197,11 +348,18 @@ class FileRun:
         self._inline_files = self._inline_bytes = self._orphans = 0
 
 
-def _fits(margins: Margins, parent: m.Inode, request: m.Create, file: m.Inode) -> bool:
-    """CREATE counts the file for its creator first, and then for the owner that it was given."""
-    size_bytes = sum([extent.length_bytes for extent in request.extents]) if request.extents else file.used_bytes
-    first, last = (file.parent, request.who.uid, group_in(parent, request.who)), (file.parent, file.uid, file.gid)
-    return margins.take(first, size_bytes, grows=True) and (first == last or margins.take(last, size_bytes, grows=True))
+def _require(condition: object) -> None:
+    if not condition:
+        raise _UnusualError
+
+
+def _fit(margins: Margins, files: Iterable[m.Inode], kinds: Iterable[_Kind]) -> bool:
+    sizes: defaultdict[usage.Attribution, list[int]] = defaultdict(list)
+    for file, kind in zip(files, kinds, strict=True):
+        sizes[kind.place].append(file.used_bytes)
+        if kind.first_place != kind.place:
+            sizes[kind.first_place].append(file.used_bytes)
+    return all(margins.take(place, sum(some), len(some), grows=True) for place, some in sizes.items())
 
 
 def _version(request: m.Create) -> int:

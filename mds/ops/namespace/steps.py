@@ -11,6 +11,7 @@ decide the outcome, so a step is refused only if they were lost, or if the chunk
 """
 
 import errno
+from collections.abc import Sequence
 from itertools import compress, filterfalse
 from typing import Any, Final
 
@@ -18,15 +19,15 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import STEP_COMMANDS_MAX, STEP_LINKS_MAX, STEP_OUTCOMES_BYTES_MAX
+from shoalfs.base.limits import STEP_COMMANDS_MAX, STEP_LINKS_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load, store
-from shoalfs.mds.model.step import request_of
+from shoalfs.mds.model.step import encode_reply, request_of
 from shoalfs.mds.ops.data.commit_extents import commit_extents
 from shoalfs.mds.ops.data.commit_inline import commit_inline
 from shoalfs.mds.ops.namespace.create import create, times_after_late_step
-from shoalfs.mds.ops.namespace.file_run import FileRun
+from shoalfs.mds.ops.namespace.file_run import DONE, FileRun, Progress
 from shoalfs.mds.ops.namespace.link import link
 from shoalfs.mds.ops.namespace.make_entry import is_reserved
 from shoalfs.mds.ops.namespace.mkdir import mkdir
@@ -49,14 +50,8 @@ _MAKES_DIRECTORY: Final[dict[int, bool]] = {m.Op.CREATE: False, m.Op.MKDIR: True
 _CREATE: Final = int(m.Op.CREATE)
 _COMMIT_EXTENTS: Final = int(m.Op.COMMIT_EXTENTS)
 _LINKING: Final = (_CREATE, _COMMIT_EXTENTS)
+_IN_RUNS: Final = (_CREATE, int(m.Op.UNLINK))
 _progress_of: Final = msgspec.msgpack.Decoder(m.Progress).decode
-_DONE: Final = m.Outcome(0)
-_encode: Final = msgspec.msgpack.Encoder().encode
-
-
-class _Progress(msgspec.Struct):
-    has_name: dict[InodeId, bool]  # of each inode that was changed
-    extents: int = 0  # that were linked or replaced
 
 
 def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
@@ -69,19 +64,20 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     if request.after and context.rules.chained_steps and not _are_applied(txn, context, *request.after):
         return m.Stepped((), (), (), ())
     context = msgspec.structs.replace(context, quotas=Quotas.PROMISED)
-    outcomes: list[m.Outcome] = []
-    has_name: dict[InodeId, bool] = {}
-    made: dict[InodeId, bool] = {}  # whether each is a directory
-    size_bytes, was_refused, files_go_on = 0, False, not context.rules.refusal_ends_steps
-    run, progress = FileRun(txn, context), _Progress(has_name)
-    for step in request.steps:
-        if size_bytes > STEP_OUTCOMES_BYTES_MAX or (was_refused and step.op != _CREATE):
+    assert isinstance(txn, WriteBatch)  # the state machine applies all commands in one
+    progress, times_ns = Progress(), _times(request.steps, context)
+    outcomes, has_name, made = progress.outcomes, progress.has_name, progress.made
+    run, was_refused, files_go_on = FileRun(txn, context, progress), False, not context.rules.refusal_ends_steps
+    while len(outcomes) < len(request.steps) and not progress.is_spent(context):
+        step = request.steps[len(outcomes)]
+        if was_refused and step.op != _CREATE:
             break
-        if progress.extents >= context.bounds.stepped_max:
-            break
-        outcome = _try(txn, context, step, run, progress)
+        if step.op in _IN_RUNS and run.apply(request.steps, times_ns):
+            continue
+        run.save()
+        outcome = _try(txn, context, step, times_ns[len(outcomes)], progress)
         outcomes.append(outcome)
-        size_bytes += len(outcome.body) + len(outcome.text.encode())
+        progress.size_bytes += len(outcome.body) + len(outcome.text.encode())
         if outcome.code:
             was_refused = True
             if step.op != _CREATE or not files_go_on:
@@ -109,30 +105,22 @@ def _are_applied(txn: ReadTxn, context: Context, slot: int, seq: int, count: int
     return len(outcomes) == count > 0 and not outcomes[-1].code
 
 
-def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, progress: _Progress) -> m.Outcome:
-    assert isinstance(txn, WriteBatch)  # the state machine applies all commands in one
-    has_name, writes, at_ns, late_ns = progress.has_name, txn.writes, context.now_ns, 0
-    if step.at_ns is not None and step.at_ns < at_ns:
-        if context.rules.late_steps:
-            at_ns = max(step.at_ns, at_ns - EARLIER_NS_MAX, 0)
-            late_ns = context.now_ns - at_ns
-        else:
-            at_ns = max(step.at_ns, at_ns - _OLD_EARLIER_NS_MAX, 0)
+def _times(steps: Sequence[m.Step], context: Context) -> list[int]:
+    """Return the time at which each step counts as made."""
+    now_ns = context.now_ns
+    oldest_ns = max(0, now_ns - (EARLIER_NS_MAX if context.rules.late_steps else _OLD_EARLIER_NS_MAX))
+    return [
+        now_ns if (at_ns := step.at_ns) is None or at_ns > now_ns else at_ns if at_ns > oldest_ns else oldest_ns
+        for step in steps
+    ]
+
+
+def _try(txn: WriteBatch, context: Context, step: m.Step, at_ns: int, progress: Progress) -> m.Outcome:
+    has_name, writes = progress.has_name, txn.writes
+    late_ns = context.now_ns - at_ns if context.rules.late_steps else 0
     try:
         request = request_of(step, context.rules)
         progress.extents += len(request.extents) if step.op in _LINKING else 0
-        if type(request) is m.Create and request.ino == step.ino and (file := run.create(request, at_ns)):
-            has_name[request.parent] = has_name[step.ino] = True
-            if context.changes is not None:
-                context.changes.created(request, file)
-            return _created(file)
-        if type(request) is m.Unlink and (file := run.unlink(request, step.ino, at_ns, late_ns)):
-            has_name[request.parent], has_name[step.ino] = True, False
-            if context.changes is not None:
-                context.changes.applied(request, (file,))
-            return _DONE
-        run.save()
-        writes = txn.writes
         if type(request) is m.CommitExtents and request.ino == step.ino:
             with_all = load(txn, step.ino).extents + len(request.extents)
             committed = commit_extents(txn, context, request)
@@ -140,7 +128,7 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, progress: _Prog
             has_name[step.ino] = bool(committed.inode.nlink)
             if context.changes is not None:
                 context.changes.applied(request, (committed.inode,))
-            return m.Outcome(0, "", msgspec.Raw(_encode(committed)))
+            return m.Outcome(0, "", msgspec.Raw(encode_reply(*msgspec.structs.astuple(committed))))
         names = m.names_of(request)
         newer = _newer_directories(txn, context, request, at_ns) if names else ()
         inodes = _apply(txn, msgspec.structs.replace(context, now_ns=at_ns, late_ns=late_ns), step, request)
@@ -158,7 +146,7 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, progress: _Prog
         has_name[directory] = True
     for inode in inodes:
         has_name[inode.ino] = bool(inode.nlink)
-    return _created(inodes[0]) if step.op == _CREATE else _DONE
+    return _created(inodes[0]) if step.op == _CREATE else DONE
 
 
 def _newer_directories(txn: ReadTxn, context: Context, request: Any, at_ns: int) -> list[m.Inode]:
@@ -172,7 +160,7 @@ def _newer_directories(txn: ReadTxn, context: Context, request: Any, at_ns: int)
 
 
 def _created(file: m.Inode) -> m.Outcome:
-    return m.Outcome(0, "", msgspec.Raw(_encode(m.Created(file, created=True))))
+    return m.Outcome(0, "", msgspec.Raw(encode_reply(file, True)))
 
 
 def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.Inode, ...]:

@@ -10,6 +10,7 @@ from random import Random
 from types import SimpleNamespace
 from unittest.mock import patch
 
+import msgspec
 import trio
 import trio.testing
 
@@ -127,6 +128,11 @@ class SpaceWorld:
             for request in proposal.requests if proposal.op is m.Op.REAP else ():
                 self.rules.reaped(request.ino)
             outcomes = self._submit(0, [m.command_of(proposal.op, request) for request in proposal.requests])
+            for request, outcome in zip(proposal.requests, outcomes, strict=True):
+                if proposal.op is m.Op.REAP_MANY:
+                    left = msgspec.msgpack.decode(outcome.body, type=m.ReapedMany).left
+                    for ino in set(request.inos).difference(left):
+                        self.rules.reaped(ino)
 
     def _submit(self, session, commands):
         return self.md.entry([(session, command) for command in commands]) if commands else []

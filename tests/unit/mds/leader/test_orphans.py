@@ -1,11 +1,16 @@
 """Files without a name are removed as fast as they come, in short steps, whichever of them are open."""
 
+import pytest
+from msgspec.structs import replace
+
 from harness.in_process.invented import InventedCluster
 from harness.in_process.metadata import ROOT, Metadata, command
+from shoalfs.base.versions import BULK_REAPING
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import background_plan
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import scans
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import BOUNDS
 
 
@@ -23,7 +28,8 @@ def orphans(cluster):
         return scans.orphans(txn, 1 << 20)
 
 
-def test_open_orphans_hide_no_others():
+def test_open_orphans_hide_no_others(monkeypatch):
+    monkeypatch.setattr(background_plan, "_ORPHANS_PER_ROUND", 4_000)
     cluster, session = with_orphans(4_200)
     kept = orphans(cluster)[:4_100]
     for ino in kept:
@@ -33,8 +39,18 @@ def test_open_orphans_hide_no_others():
     assert orphans(cluster) == kept
 
 
-def test_each_pass_removes_thousands_in_small_entries():
+def test_each_pass_removes_thousands_with_few_commands():
     cluster, _ = with_orphans(8_000)
+    assert [cluster.decide(cluster.rounds.reap_orphans()) for _ in range(2)] == [0, 32]
+    assert (orphans(cluster), cluster.state.reaping) == ([], set())
+
+
+def test_each_orphan_has_a_command_until_the_upgrade_is_finished():
+    cluster, _ = with_orphans(8_000)
+    with cluster.store.write() as txn:
+        older = replace(records.FORMAT.require(txn, keys.FORMAT), cluster_version=BULK_REAPING.version - 1)
+        records.FORMAT.store(txn, keys.FORMAT, older)
+    cluster.machine = Machine(cluster.store, OnDamage.STOP)
     before = cluster.machine.applied_index
     assert [cluster.decide(cluster.rounds.reap_orphans()) for _ in range(3)] == [0, 4_000, 4_000]
     assert cluster.machine.applied_index - before >= 8_000 // 200
@@ -49,13 +65,26 @@ def test_large_orphan_takes_several_passes_and_cannot_be_opened(monkeypatch):
     for first in (0, 2_000):
         md.commit(ino, *(md.extent(chunk, first + at, 1) for at in range(BOUNDS.reaped_max)))
     cluster.machine = Machine(cluster.store, OnDamage.STOP)
-    assert [cluster.decide(cluster.rounds.reap_orphans()) for _ in range(2)] == [0, 1]
+    assert [cluster.decide(cluster.rounds.reap_orphans()) for _ in range(2)] == [0, 2]
     assert cluster.state.reaping == {ino}
     assert cluster.decide(cluster.rounds.reap_orphans()) == 1
     assert (orphans(cluster), cluster.state.reaping) == ([], set())
 
 
-def test_orphan_that_is_opened_during_a_pass_stays():
+def test_orphans_cannot_be_opened_while_they_are_removed_and_go_after_an_interrupted_pass():
+    cluster, _ = with_orphans(300)
+    cluster.decide(cluster.rounds.reap_orphans())
+    assert next(cluster.rounds.reap_orphans()).op is m.Op.REAP_MANY
+    assert cluster.state.reaping == set(orphans(cluster))
+    cluster.decide(cluster.rounds.reap_orphans())
+    assert (orphans(cluster), cluster.state.reaping) == ([], set())
+
+
+@pytest.mark.parametrize("are_small", [False, True])
+def test_orphan_that_is_opened_during_a_pass_stays(are_small, monkeypatch):
+    monkeypatch.setattr(background_plan, "_REAPED_TOGETHER", 100)
+    if not are_small:
+        monkeypatch.setattr(scans, "whole_orphans", lambda txn, inos: [])
     cluster, session = with_orphans(150)
     last = orphans(cluster)[-1]
     cluster.decide(cluster.rounds.reap_orphans())

@@ -166,6 +166,7 @@ def change_names(md, names, large):
     md.alone(m.PurgeOwn(ROOT, beside, deleted_ns, top))
     md.alone(m.RestoreOwn(ROOT, way[-1], top, top, b"deepest"))
     md.alone(m.PurgeTrash(inos))
+    assert md.alone(m.ReapMany(inos)).left == inos[:1]
 
 
 def change_settings(md):
