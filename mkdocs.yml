@@ -50,6 +50,7 @@ nav:
       - Services: operations/services.md
       - Your own certificates: operations/own_pki.md
       - Access control: operations/access.md
+      - Moving in from NFS: operations/moving_in.md
       - A week in a lab: operations/lab.md
       - Quotas: operations/quotas.md
       - Sharing a cluster between teams: operations/teams.md

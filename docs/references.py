@@ -469,9 +469,11 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     ),
     "shoal bench": _bench,
     "shoal du": lambda: [du.as_json("path", Usage(1, 1, 1))],
-    "shoal sync": lambda: sync.as_json(Report(failures=[("text", "text")], warnings=["text"])),
+    "shoal sync": lambda: sync.as_json(
+        Report(failures=[("text", "text")], warnings=["text"], skips=[("text", "text")])
+    ),
     "shoal rm": lambda: rm.as_json(removal.Report(print, print)),
-    "shoal clone": lambda: sync.as_json(Report(failures=[("text", "text")], warnings=["text"])),
+    "shoal clone": lambda: JSON["shoal sync"](),
     "shoal publish": lambda: Published(0, 0, ["text"])._asdict(),
     "shoal scratch get": lambda: scratch.as_json("text", _of(AccountStatus)),
     "shoal quota get": lambda: quota.as_json("text", _of(AccountStatus), 0),

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import stat
 import subprocess
 import tarfile
 
@@ -103,10 +104,10 @@ def check_clone(cluster, mnt):
 def test_clone_shares_chunks_appears_whole_and_is_independent(cluster, mnt):
     source = make(mnt / "source")
     os.truncate(source / ("n" * 200), 100_000)
-    os.mkfifo(source / "fifo")
+    os.mknod(source / "device", stat.S_IFCHR)
     failed = shoal("clone", source, mnt / "copy")
-    assert (failed.returncode, "failed: fifo" in failed.stderr, (mnt / "copy").exists()) == (1, True, False)
-    for name in ("fifo", "none"):
+    assert (failed.returncode, "failed: device" in failed.stderr, (mnt / "copy").exists()) == (1, True, False)
+    for name in ("device", "none"):
         (source / name).unlink()
     with open(source / "large", "ab", buffering=0) as large, open(source / "new", "wb", buffering=0) as new:
         for file in (large, new):

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 BYTES: Final = "bytes"
 _LINE_S: Final = 10.0
 _SAMPLES: Final = 30  # a second or more apart: the rate is that of this time
+_FILE_BYTES: Final = 64 * 1024  # for the time left, a file takes as long as this much data, besides its own
 
 
 def progress() -> "Progress":
@@ -37,7 +38,7 @@ def progress() -> "Progress":
 
 class Meter:
     """One piece of work, shown while this is entered. ``unit``: BYTES, or the plural of what is counted. ``total``
-    None: it is not known."""
+    None: it is not known. Work in bytes may count its files too, which decide the time of small ones."""
 
     def __init__(
         self, what: str, unit: str, total: int | None = None, clock_s: Callable[[], float] = time.monotonic
@@ -47,7 +48,8 @@ class Meter:
         self._clock_s = clock_s
         self.total = total
         self.done = 0
-        self._samples = deque([(clock_s(), 0)], maxlen=_SAMPLES)
+        self._files = self._total_files = 0
+        self._samples = deque([(clock_s(), 0, 0)], maxlen=_SAMPLES)
         self._line_at_s = clock_s() + _LINE_S
         self._bars: Progress | None = None
 
@@ -62,13 +64,19 @@ class Meter:
         if self._bars is not None:
             self._bars.stop()
 
+    def expect(self, total: int, files: int) -> None:
+        self.total, self._total_files = total, files
+
+    def count_files(self, count: int) -> None:
+        self._files += count
+
     def advance(self, count: int) -> None:
         """Count ``count`` more as done. Cheap enough for each row or chunk; 0 shows that the work stands."""
         self.done += count
         now_s = self._clock_s()
         if now_s - self._samples[-1][0] < 1:
             return
-        self._samples.append((now_s, self.done))
+        self._samples.append((now_s, self.done, self._files))
         if self._bars is not None:
             self._bars.update(self._task, description=self._line(), total=self.total, completed=self.done)
         elif now_s >= self._line_at_s:
@@ -79,12 +87,15 @@ class Meter:
         amount, unit = (size, "") if self._unit == BYTES else (str, f" {self._unit}")
         total = None if self.total is None else max(self.total, self.done)  # it may have grown meanwhile
         parts = [amount(self.done) + ("" if total is None else f" of {amount(total)}") + unit]
-        (since_s, before), (now_s, done) = self._samples[0], self._samples[-1]
+        if self._files or self._total_files:
+            parts.append(f"{self._files}{f' of {self._total_files}' if self._total_files else ''} files")
+        (since_s, before, files_before), (now_s, done, files) = self._samples[0], self._samples[-1]
         if now_s > since_s:
             rate = max(0, done - before) / (now_s - since_s)
             parts.append(f"{amount(round(rate))}/s")
-            if total is not None and rate:
-                parts.append(f"about {duration(round(1000 * (total - done) / rate))} left")
+            if total is not None and (speed := rate + _FILE_BYTES * (files - files_before) / (now_s - since_s)):
+                left = total - done + _FILE_BYTES * max(0, self._total_files - files)
+                parts.append(f"about {duration(round(1000 * left / speed))} left")
         return f"{self._what}: {', '.join(parts)}"
 
 

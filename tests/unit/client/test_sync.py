@@ -5,6 +5,7 @@ import gzip
 import lzma
 import os
 import random
+import stat
 import subprocess
 import tarfile
 from unittest.mock import Mock
@@ -105,7 +106,7 @@ async def test_nothing_is_deleted_for_an_empty_failing_or_nested_source(tmp_path
         await run(source, target, deletes=True)
     with pytest.raises(UserError, match="the source is in it"):
         await run(target / "d", target, deletes=True)
-    os.mkfifo(source / "fifo")
+    os.mknod(source / "device", stat.S_IFCHR)  # any user may make the device 0, 0
     assert (await run(source, target, deletes=True)).failures
     assert files(target) == {"d/stays"}
 
@@ -121,8 +122,9 @@ async def test_verify_finds_other_bytes_of_the_same_size_and_time(tmp_path):
 
 async def test_file_that_changes_while_it_is_read_fails(tmp_path, monkeypatch):
     source, read = fill(tmp_path / "source", "a"), local.read_all
-    monkeypatch.setattr(local, "read_all", lambda *arguments: (source / "a").write_text("more") and read(*arguments))
-    assert (await run(source, tmp_path / "target")).failures == [("a", "it changed while it was copied")]
+    with (source / "a").open("ab", buffering=0) as file:
+        monkeypatch.setattr(local, "read_all", lambda *arguments: file.write(b"more") and read(*arguments))
+        assert (await run(source, tmp_path / "target")).failures == [("a", "it changed while it was copied")]
     assert not files(tmp_path / "target")
 
 

@@ -34,6 +34,16 @@ def test_log_gets_a_line_every_ten_seconds_with_the_recent_rate(capsys):
         assert capsys.readouterr().err.endswith("checking: 1300 of 10000 inodes, 0/s\n")
 
 
+def test_time_left_counts_files_that_have_few_bytes(capsys):
+    clock = Clock()
+    with Meter("copying", BYTES, None, clock) as meter:
+        meter.expect(0, 10_000)
+        for _ in range(10):
+            meter.count_files(100)
+            work(meter, clock, 1, 0)
+    assert capsys.readouterr().err == "copying: 0 B of 0 B, 1000 of 10000 files, 0 B/s, about 90 s left\n"
+
+
 def test_total_that_is_unknown_or_passed_promises_nothing_wrong(capsys):
     for total, line in ((None, "10.0 KiB, 1.0 KiB/s"), (5, "10.0 KiB of 10.0 KiB, 1.0 KiB/s, about 0 s left")):
         clock = Clock()

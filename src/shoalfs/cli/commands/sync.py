@@ -3,6 +3,7 @@
 import os
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Annotated, Any, Final
 
 import trio
@@ -25,9 +26,10 @@ from shoalfs.client.transfer import places
 from shoalfs.client.transfer.clone import clone as clone_tree
 from shoalfs.client.transfer.entries import Entry
 from shoalfs.client.transfer.report import Options, Report
-from shoalfs.client.transfer.selection import Selection
+from shoalfs.client.transfer.selection import Part, Selection
 from shoalfs.client.transfer.sync import sync as sync_trees
 from shoalfs.host import mountinfo, typed_paths
+from shoalfs.host.path_list import read_paths_below
 from shoalfs.process import umask
 from shoalfs.process.progress import BYTES, Meter, say
 
@@ -35,6 +37,8 @@ _VERBS: Final = {"copied": "copy", "updated": "update", "deleted": "delete"}
 _SOURCE_HELP: Final = (
     "A directory, shoal://PATH, s3://BUCKET/PREFIX, gs:// or az://; or tar archives, with - for the standard input."
 )
+_LIST_HELP: Final = 'Take only these paths of SOURCE, one per line or ended by NUL; "-": standard input.'
+_PART_HELP: Final = "Copy only part K of N, such as 2/4, while other machines or processes copy the others."
 _CLUSTER_HELP: Final = "For shoal:// as SOURCE, another cluster: its name, a node's address, or a configuration file."
 
 
@@ -49,6 +53,9 @@ def sync(
         list[str] | None, typer.Option(metavar="PATTERN", help="Leave paths that match alone; may be repeated.")
     ] = None,
     delete: Annotated[bool, typer.Option("--delete", help="Remove from TARGET what SOURCE does not have.")] = False,
+    update: Annotated[bool, typer.Option("--update", "-u", help="Keep files that are newer in TARGET.")] = False,
+    files_from: Annotated[str | None, typer.Option(metavar="FILE", help=_LIST_HELP)] = None,
+    part: Annotated[str | None, typer.Option(metavar="K/N", help=_PART_HELP)] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="List what would change, and change nothing.")] = False,
     verify: Annotated[bool, typer.Option("--verify", help="Compare contents too, and read each copy back.")] = False,
     owners: Annotated[bool, typer.Option("--owners", help="Keep owners, groups and set-id bits; needs root.")] = False,
@@ -72,23 +79,27 @@ def sync(
     to = from_ = places.Access(
         cluster.mds, cluster.config, cluster.state, endpoint or "", region or "", credentials_file or ""
     )
+    if files_from == "-" and "-" in sources:
+        raise UserError("sync: the standard input cannot have both the list and the archive: put the list in a file")
+    listed = None if files_from is None else read_paths_below(files_from, sources[0])
     if from_cluster is not None:
         if not sources[0].startswith("shoal://"):
             raise UserError(f"sync: {sources[0]}: with --from-cluster, name the source as shoal://PATH")
         from_ = places.Access(config=from_cluster) if os.path.isfile(from_cluster) else places.Access(from_cluster)
 
     async def run(options: Options, report: Report) -> None:
+        if listed is not None and not listed:
+            report.warn(f"--files-from {files_from} names no path, so nothing is copied")
         async with places.opened(sources, from_, target, to, options, report) as trees:
             await sync_trees(*trees, options, report)
 
     with umask.for_others():
         os.umask(mask := os.umask(0o077))
-        selection = Selection(
-            include or (), exclude or (), [os.path.basename(os.path.abspath(one)) for one in (sources[0], target)]
-        )
-        options = Options(
-            selection, delete, dry_run, verify, owners, bytes_per_s, jobs, mask, follows=dereference, opens=share
-        )
+        tops = [os.path.basename(os.path.abspath(one)) for one in (sources[0], target)]
+        selection = Selection(include or (), exclude or (), tops, listed)
+        options = Options(selection, delete, dry_run, verify, owners, bytes_per_s, jobs, mask)
+        own = None if part is None else parsed("sync: --part", part, Part.parse)
+        options = replace(options, follows=dereference, opens=share, updates=update, part=own)
         _reporting(run, options, output)
 
 
@@ -120,6 +131,7 @@ def clone(
 
     async def run(options: Options, report: Report) -> None:
         async with connecting as client:
+            places.record_no_reads(client)
             await clone_tree(client, old.of_client, new.of_client, options, report)
 
     with umask.for_others():
@@ -131,11 +143,12 @@ def _reporting(run: Callable[[Options, Report], Awaitable[None]], options: Optio
 
     def on_entry(action: str, entry: Entry) -> None:
         if entry.problem:
-            say(f"failed: {os.fsdecode(entry.path)}: {entry.problem}")
+            say(f"{action}: {os.fsdecode(entry.path)}: {entry.problem}")
         elif options.is_dry and action in _VERBS and output is not Format.JSON:
             print_line(f"{_VERBS[action]} {os.fsdecode(entry.path)}")
 
     report = Report(on_entry, meter.advance, on_warning=lambda text: say(f"warning: {text}"))
+    report.on_files, report.on_total = meter.count_files, meter.expect
     counts = report.counts
     try:
         with meter:
@@ -147,12 +160,11 @@ def _reporting(run: Callable[[Options, Report], Awaitable[None]], options: Optio
     if output is Format.JSON:
         print_json(as_json(report))
     else:
-        others = ", ".join(f"{counts[key]} {key}" for key in ("updated", "unchanged", "deleted", "failed"))
+        keys = ("updated", "unchanged", "deleted", *(["skipped"] if counts["skipped"] else []), "failed")
+        others = ", ".join(f"{counts[key]} {key}" for key in keys)
         end = "dry run" if options.is_dry else duration(round(1000 * (time.monotonic() - began_s)))
         say(f"{counts['copied']} files copied ({size(counts['copied_bytes'])}), {others}; {end}")
     if counts["failed"]:
-        if options.deletes:
-            say("--delete is completed only by a run without failures")
         if options.shares:
             say("the copy appears after a run without failures; until then it is in .shoal-clone-* beside its place")
         raise typer.Exit(1)
@@ -160,4 +172,5 @@ def _reporting(run: Callable[[Options, Report], Awaitable[None]], options: Optio
 
 def as_json(report: Report) -> dict[str, Any]:
     failures = [{"path": path, "error": error} for path, error in report.failures]
-    return {**report.counts, "failures": failures, "warnings": report.warnings}
+    skips = [{"path": path, "reason": reason} for path, reason in report.skips]
+    return {**report.counts, "failures": failures, "skips": skips, "warnings": report.warnings}

@@ -75,7 +75,7 @@ class ClusterTree(Filesystem):
     async def look_up(self, path: bytes) -> Entry:
         with os_errors(path):
             inode = await self._find(path)
-        _take_inode(entry := Entry(path, 0), inode)
+        self._take_inode(entry := Entry(path, 0), inode)
         await for_each(lambda one: self._describe(one, inode.ino), [entry])
         return entry
 
@@ -125,7 +125,7 @@ class ClusterTree(Filesystem):
         page, more, numbers = [], [], {}
         for found in listing.entries:
             page.append(entry := Entry(os.path.join(path, found.name), 0))
-            _take_inode(entry, found.inode)
+            self._take_inode(entry, found.inode)
             numbers[entry.path] = found.inode.ino
             if found.damaged:
                 entry.problem = "its metadata is damaged: run `shoal fsck`"
@@ -153,11 +153,19 @@ class ClusterTree(Filesystem):
 
     @metered()
     async def _describe(self, entry: Entry, ino: InodeId) -> None:
-        _take_inode(entry, await self._vfs.attributes.getattr(ino))
+        self._take_inode(entry, await self._vfs.attributes.getattr(ino))
         if entry.is_symlink:
             entry.link = await self._vfs.readlink(ino)
         for name in filter(self.exact or is_copied, await self._vfs.xattrs.list(self._who, ino)):
             entry.xattrs[name] = await self._vfs.xattrs.get(self._who, ino, name)
+
+    def _take_inode(self, entry: Entry, inode: m.Inode) -> None:
+        entry.mode, entry.mtime_ns, entry.owner = inode.mode, inode.mtime_ns, (inode.uid, inode.gid)
+        entry.xattrs, entry.changed_ns = inode.access_lists, inode.ctime_ns
+        entry.group, entry.ino, entry.names, entry.device = inode.gid, inode.ino, inode.nlink, inode.rdev
+        entry.atime_ns = inode.atime_ns if self.exact is None else None
+        if inode.is_file:
+            entry.size_bytes, entry.identity = inode.size_bytes, b"%d" % inode.ino if inode.nlink > 1 else b""
 
     async def load(self, entries: Sequence[Entry]) -> None:
         client, top = (self._client, self._top) if self._follows else (await self._below(Entry(b"", 0)), b"")
@@ -224,7 +232,7 @@ class ClusterTree(Filesystem):
         if not _is_plain(entry, directory):
             return m.Create(self._who, directory.ino, temporary_name(), 0o600, exclusive=True, data=entry.data)
         mode = stat.S_IMODE(entry.mode)
-        given = m.NewAttributes(None, *entry.new_owner, mtime_ns=entry.mtime_ns, is_closed=True)
+        given = m.NewAttributes(None, *entry.new_owner, entry.atime_ns, entry.mtime_ns, is_closed=True)
         name = temporary_name() if replaces else entry.name
         return m.Create(self._who, directory.ino, name, mode, exclusive=True, data=entry.data, attributes=given)
 
@@ -234,8 +242,10 @@ class ClusterTree(Filesystem):
         parent = (await self._find(entry.parent)).ino
         try:
             yield parent
+            if entry.spares_newer and (there := await self._vfs.lookup_or_none(self._who, parent, entry.name)):
+                entry.check_replaces(there.mtime_ns)
             await self._vfs.rename(self._who, parent, name, parent, entry.name, 0)
-        except ShoalError:
+        except (ShoalError, OSError):
             with suppress(ShoalError):  # the next run removes it
                 await self._vfs.unlink(self._who, parent, name)
             raise
@@ -301,6 +311,7 @@ class ClusterTree(Filesystem):
         inode = await self._find(entry.path)
         if stat.S_IFMT(inode.mode) != stat.S_IFMT(entry.mode):
             raise changed_meanwhile()
+        entry.check_replaces(inode.mtime_ns)
         return inode.ino
 
     @metered(changes=1)
@@ -308,6 +319,12 @@ class ClusterTree(Filesystem):
         with os_errors():
             ino = await self._existing(entry)
             await self._vfs.attributes.setattr(m.SetAttr(self._who, ino, mode=stat.S_IMODE(entry.mode)))
+
+    @metered(changes=1)
+    async def touch(self, entry: Entry) -> None:
+        with os_errors():
+            atime_ns = m.NOW if entry.atime_ns is None else entry.atime_ns
+            await self._vfs.attributes.setattr(m.SetAttr(self._who, await self._existing(entry), atime_ns=atime_ns))
 
     @metered(changes=1)
     async def set_attributes(self, entry: Entry) -> None:
@@ -327,21 +344,13 @@ class ClusterTree(Filesystem):
         for name, value in changes:
             await (xattrs.remove(self._who, ino, name) if value is None else xattrs.set(self._who, ino, name, value))
         mode = None if entry.is_symlink else stat.S_IMODE(entry.mode)
-        await attributes.setattr(m.SetAttr(self._who, ino, mode=mode, mtime_ns=entry.mtime_ns))
+        await attributes.setattr(m.SetAttr(self._who, ino, mode=mode, atime_ns=entry.atime_ns, mtime_ns=entry.mtime_ns))
 
     @metered(changes=1)
     async def remove(self, entry: Entry) -> None:
         with suppress(FileNotFoundError), os_errors():
             parent = (await self._find(entry.parent)).ino
             await (self._vfs.rmdir if entry.is_dir else self._vfs.unlink)(self._who, parent, entry.name)
-
-
-def _take_inode(entry: Entry, inode: m.Inode) -> None:
-    entry.mode, entry.mtime_ns, entry.owner = inode.mode, inode.mtime_ns, (inode.uid, inode.gid)
-    entry.xattrs, entry.changed_ns = inode.access_lists, inode.ctime_ns
-    entry.group, entry.ino, entry.names, entry.device = inode.gid, inode.ino, inode.nlink, inode.rdev
-    if inode.is_file:
-        entry.size_bytes, entry.identity = inode.size_bytes, b"%d" % inode.ino if inode.nlink > 1 else b""
 
 
 def _is_plain(entry: Entry, directory: m.Inode) -> bool:

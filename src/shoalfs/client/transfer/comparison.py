@@ -8,6 +8,7 @@ from shoalfs.mds.messages import ACL_ACCESS
 _SECOND_NS: Final = 10**9
 _FIXED_BEFORE_NS: Final = 315_705_600 * _SECOND_NS  # 1980-01-03: tarfile writes 0, Nix 1, and zip begins in 1980
 _MIDNIGHT_NS: Final = 900 * _SECOND_NS  # divides a midnight of any time zone, as of `tar --mtime=DATE`
+_CLOCKS_APART_NS: Final = 600 * _SECOND_NS
 
 
 def looks_same(new: Entry, old: Entry) -> bool:
@@ -34,6 +35,22 @@ def has_fixed_time(entry: Entry) -> bool:
 def has_coarse_time(entry: Entry) -> bool:
     """Whether a program has set its mtime to a whole second."""
     return not entry.mtime_ns % _SECOND_NS and entry.mtime_ns != entry.changed_ns
+
+
+def was_read_since(new: Entry, old: Entry) -> bool:
+    """Whether the source has a later access time than its copy, and not from the read that made the copy.
+
+    An NFS server records that read too, whatever the client asks for. Every run reads symlinks, and files with a fixed
+    time.
+    """
+    if new.atime_ns is None or old.atime_ns is None or not new.is_file or has_fixed_time(new):
+        return False
+    return new.atime_ns > old.atime_ns and new.atime_ns > old.changed_ns + _CLOCKS_APART_NS
+
+
+def has_later_attributes(old: Entry, new: Entry) -> bool:
+    """Whether the attributes of ``old`` were changed after those of the source. An archive does not say when."""
+    return old.changed_ns > new.changed_ns > 0
 
 
 def has_changed_since(new: Entry, old: Entry) -> bool:

@@ -1,6 +1,7 @@
 """Copier: compares files of the source with those of the target, and moves the bytes of those that differ."""
 
 import errno
+import stat
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, suppress
 from typing import Final
@@ -16,15 +17,28 @@ from shoalfs.client.transfer.comparison import (
     has_changed_since,
     has_coarse_time,
     has_fixed_time,
+    has_later_attributes,
     looks_same,
+    was_read_since,
 )
-from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Filesystem, Source, Target, changed_meanwhile, for_each
+from shoalfs.client.transfer.entries import (
+    CHANGED,
+    GONE,
+    NEWER,
+    SKIPS,
+    SMALL_BYTES,
+    Entry,
+    Filesystem,
+    Pair,
+    Source,
+    Target,
+    changed_meanwhile,
+    for_each,
+)
 from shoalfs.client.transfer.report import Action, Options, Report
 
 _BATCH_BYTES: Final = 8 * MIB
-
-Pair = tuple[Entry, Entry | None]
-"""An entry of the source, and what the target has at its path."""
+_OVERWRITTEN: Final = "the target's version was newer, and is replaced: --update keeps such files"
 
 
 def batches(pairs: Sequence[Pair]) -> Iterator[list[Pair]]:
@@ -54,11 +68,61 @@ class Copier:
         self._report = report
         self._paid_until = 0.0
 
+    def is_unchanged(self, new: Entry, old: Entry) -> bool:
+        """Whether the listings alone show that a file needs nothing."""
+        if not (new.is_described and old.is_described and looks_same(new, old)) or old.problem:
+            return False
+        if new.is_file and (self._doubts(new, old) or was_read_since(new, old)):
+            return False
+        self._options.restrict(new)
+        return has_attributes(old, new)
+
     async def run(self, batch: Sequence[Pair]) -> dict[Action, list[Entry]]:
         """Copy or update the files of a batch that differ.
 
         Returns the entries by what was done, or tried if they have a problem.
         """
+        done = await self._run(batch)
+        failed = [entry for entry in done["copied"] if entry.problem and entry.problem not in SKIPS]
+        if not failed:
+            return done
+        # The listing may be hours old, so a file that has changed since gets a second try.
+        olds = {new.path: old for new, old in batch}
+        again = [(now, olds[now.path]) for entry in failed if (now := await self.look_again(entry))]
+        retried = {now.path for now, _ in again}
+        done["copied"] = [entry for entry in done["copied"] if entry.path not in retried]
+        for part in batches(again):
+            for action, entries in (await self._run(part)).items():
+                done[action] += entries
+        for now, _ in again:
+            if now.problem and now.problem not in SKIPS and await self.look_again(now):
+                now.problem = CHANGED
+        return done
+
+    async def look_again(self, entry: Entry) -> Entry | None:
+        """Find out whether a change of the source explains the problem of an entry, which then becomes GONE or CHANGED.
+
+        Returns the file's new version, if that can be copied in its place.
+        """
+        if not isinstance(self._source, Filesystem) or self._options.follows or self._options.shares:
+            return None
+        try:
+            now = await self._source.look_up(entry.path)
+        except (FileNotFoundError, NotADirectoryError):
+            entry.problem = GONE
+            return None
+        except OSError:
+            return None
+        is_same_type = stat.S_IFMT(now.mode) == stat.S_IFMT(entry.mode)
+        if now.problem or not entry.mode or (is_same_type and not entry.is_file):
+            return None
+        if is_same_type and (now.ino, now.size_bytes, now.mtime_ns) == (entry.ino, entry.size_bytes, entry.mtime_ns):
+            return None
+        entry.problem = CHANGED
+        # Other names are going to be linked to this one, so it must still be the same file.
+        return now if is_same_type and (now.ino == entry.ino or not entry.identity) else None
+
+    async def _run(self, batch: Sequence[Pair]) -> dict[Action, list[Entry]]:
         same, first = await self._find_same(batch), batch[0][0]
         if self._source.is_stream and first.size_bytes > SMALL_BYTES and self._action(first, same) != "copied":
             try:
@@ -88,6 +152,12 @@ class Copier:
         both = [(new, old) for new, old in batch if old is not None]
         await self._target.describe([old for _, old in both])
         await self._source.describe([new for new, old in both if not (looks_same(new, old) and new.mode == old.mode)])
+        for new, old in both:
+            if old.mtime_ns > new.mtime_ns and not (new.problem or old.problem):
+                if self._options.updates:
+                    new.problem = NEWER
+                elif isinstance(self._target, Filesystem):
+                    self._report.gather(_OVERWRITTEN, new.path)
         same = {new.path: old for new, old in both if looks_same(new, old) and not (new.problem or old.problem)}
         doubted = [new for new, old in both if new.path in same and new.is_file and self._doubts(new, old)]
 
@@ -106,10 +176,21 @@ class Copier:
         elif not self._source.is_stream:
             await for_each(compare_bytes, doubted)
         if isinstance(self._target, Filesystem) and not self._options.is_dry:
-            # A new ctime saves the next run this comparison. Nothing else depends on it, so it may fail.
-            equal = [one for new in _sound(doubted) if (one := same.get(new.path)) and has_changed_since(new, one)]
-            await for_each(self._target.set_attributes, [replace(one, owner=None, group=None) for one in equal])
+            await self._touch(self._target, [(new, old) for new, old in both if new.path in same and not new.problem])
         return same
+
+    async def _touch(self, target: Filesystem, equal: Sequence[tuple[Entry, Entry]]) -> None:
+        """Give equal copies the time of a later read, or a new ctime, which saves the next run a comparison.
+
+        No data depends on either, so it may fail.
+        """
+        touched = []
+        for new, old in equal:
+            if not (is_read := was_read_since(new, old)):
+                new.atime_ns = old.atime_ns
+            if is_read or (new.is_file and has_changed_since(new, old)):
+                touched.append(replace(old, atime_ns=new.atime_ns))
+        await for_each(target.touch, touched)
 
     def _doubts(self, new: Entry, old: Entry) -> bool:
         """Whether two files of equal size and mtime may have other bytes."""
@@ -124,6 +205,9 @@ class Copier:
             return "copied"
         if has_attributes(old, new):
             return "unchanged"
+        if self._options.updates and has_later_attributes(old, new):
+            new.problem = NEWER
+            return "copied"
         # With more names, an update would change other paths, too.
         return "updated" if new.is_file and not old.identity and isinstance(self._target, Filesystem) else "copied"
 
@@ -184,7 +268,7 @@ class Copier:
         for entry in entries:
             self._options.restrict(entry)
         await self._target.put_small(_sound(entries), replaces)
-        self._report.on_bytes(size_bytes)
+        self._report.on_bytes(sum(entry.size_bytes for entry in _sound(entries)))
         if self._options.verifies:
             files = [entry for entry in _sound(entries) if entry.is_file]
             await for_each(lambda entry: self._verify(entry, xxh3_128(entry.data or b"").digest()), files)

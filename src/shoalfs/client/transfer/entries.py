@@ -22,6 +22,14 @@ PAGE_ENTRIES: Final = 256
 PLAIN_DIRECTORY: Final = stat.S_IFDIR | 0o755
 LOOP: Final = "a symlink leads to a directory above itself, or to the target: leave it out"
 VANISHED: Final = "files that were removed or renamed meanwhile are left out: stop the writers for a complete copy"
+# Problems of a source that is in use. They are failures, but say nothing about its other names.
+CHANGED: Final = "it changed while it was copied"
+GONE: Final = "it was removed or renamed before it was copied"
+# Problems that are no failures: the entry is skipped, and no data is missing.
+NEWER: Final = "the target has a newer version"
+NO_DATA: Final = "sockets and fifos are not copied"
+APPEARED: Final = "not deleted, because the source has this name now"
+SKIPS: Final = (NEWER, NO_DATA, APPEARED)
 
 _TEMPORARY_PREFIX: Final = b".shoal-sync-"
 _TEMPORARY: Final = re.compile(re.escape(_TEMPORARY_PREFIX) + rb"[0-9a-f]{16}")
@@ -57,6 +65,8 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     ino: int = 0
     names: int = 1
     device: int = 0  # as st_rdev
+    atime_ns: int | None = None  # None: a copy gets the present time
+    spares_newer: bool = False  # a filesystem leaves a file with a later mtime at this path alone
 
     @property
     def is_dir(self) -> bool:
@@ -110,8 +120,17 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
             raise changed_meanwhile()
         self.mode, self.size_bytes, self.mtime_ns = self.mode & mode, size_bytes, mtime_ns
 
+    def check_replaces(self, mtime_ns: int) -> None:
+        """Raise OSError if the file that the target has now, with this mtime, must stay as it is."""
+        if self.spares_newer and mtime_ns > self.mtime_ns:
+            raise OSError(errno.EEXIST, NEWER)
+
     def fail(self, error: OSError) -> None:
         self.problem = error.strerror or str(error)
+
+
+Pair = tuple[Entry, Entry | None]
+"""An entry of the source, and what the target has at its path."""
 
 
 class Source(Protocol):
@@ -185,6 +204,10 @@ class Filesystem(Target):
         """Give a directory the entry's mode, and change nothing else."""
 
     @abstractmethod
+    async def touch(self, entry: Entry) -> None:
+        """Give a file the entry's access time, and so a new ctime, and change nothing else."""
+
+    @abstractmethod
     async def follow_symlinks(self, target: Target) -> None:
         """As a source, show what symlinks lead to from now on. One that leads to ``target`` fails."""
 
@@ -246,4 +269,4 @@ def unfollowed(link: bytes, error: OSError) -> OSError:
 
 
 def changed_meanwhile() -> OSError:
-    return OSError(errno.EAGAIN, "it changed while it was copied")
+    return OSError(errno.EAGAIN, CHANGED)

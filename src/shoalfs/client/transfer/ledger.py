@@ -5,7 +5,7 @@ Nothing outlasts the run: after an interruption the next one compares with the t
 
 import errno
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import groupby, islice
 from typing import Final, Literal
@@ -13,8 +13,9 @@ from typing import Final, Literal
 import msgspec
 
 from shoalfs.base.errors import leaves
-from shoalfs.client.transfer.entries import PAGE_ENTRIES, Entry
+from shoalfs.client.transfer.entries import PAGE_ENTRIES, Entry, Pair
 
+Mark = Literal["changed", "kept", "failed"]
 Postponed = Literal[
     "link", "symlink", "directory", "skipped directory", "implied directory", "leftover",
     "removal", "opened directory", "new directory", "changed directory", "file", "attributes",
@@ -28,7 +29,10 @@ CREATE TABLE target (path BLOB PRIMARY KEY, entry BLOB, is_claimed INTEGER) WITH
 CREATE TABLE postponed (kind TEXT, path BLOB, entry BLOB, PRIMARY KEY (kind, path)) WITHOUT ROWID;
 CREATE TABLE notes (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID;
 CREATE TABLE marks (kind TEXT, path BLOB, PRIMARY KEY (kind, path)) WITHOUT ROWID;
+-- Batches that wait for a job, so that the listing need not wait for the copying.
+CREATE TABLE queue (number INTEGER PRIMARY KEY, batch BLOB);
 """
+_decode_batch: Final = msgspec.msgpack.Decoder(list[Pair]).decode
 _decode: Final = msgspec.msgpack.Decoder(Entry).decode
 
 
@@ -90,10 +94,20 @@ class Ledger:
         row = self._run("SELECT value FROM notes WHERE key = ?", (key,)).fetchone()
         return None if row is None else bytes(row[0])
 
-    def mark(self, kind: Literal["changed", "kept", "failed"], paths: Iterable[bytes]) -> None:
+    def enqueue(self, batch: Sequence[Pair]) -> None:
+        self._run("INSERT INTO queue (batch) VALUES (?)", (msgspec.msgpack.encode(batch),))
+
+    def dequeue(self) -> list[Pair]:
+        """The oldest batch; empty if none waits."""
+        if (row := self._run("SELECT number, batch FROM queue ORDER BY number LIMIT 1").fetchone()) is None:
+            return []
+        self._run("DELETE FROM queue WHERE number = ?", (row[0],))
+        return _decode_batch(row[1])
+
+    def mark(self, kind: Mark, paths: Iterable[bytes]) -> None:
         self._database.executemany("REPLACE INTO marks VALUES (?, ?)", [(kind, path) for path in paths])
 
-    def is_marked(self, kind: Literal["changed", "kept", "failed"], path: bytes) -> bool:
+    def is_marked(self, kind: Mark, path: bytes) -> bool:
         return self._run("SELECT 1 FROM marks WHERE kind = ? AND path = ?", (kind, path)).fetchone() is not None
 
     def _pages(self, rows: str, *values: object, order: str = "DESC") -> Iterator[list[Entry]]:

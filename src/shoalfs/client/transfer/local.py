@@ -14,8 +14,17 @@ from itertools import groupby, islice
 from typing import Final
 
 from shoalfs.base.buffers import Buffer
+from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.client.mounted.file import copy_some, read_all, write_all
-from shoalfs.client.mounted.system_calls import RESOLVE_NO_XDEV, closed_after, in_thread, openat2, path_of, syncfs
+from shoalfs.client.mounted.system_calls import (
+    RESOLVE_NO_XDEV,
+    closed_after,
+    in_thread,
+    openat2,
+    path_of,
+    set_times,
+    syncfs,
+)
 from shoalfs.client.transfer.entries import (
     LOOP,
     PAGE_ENTRIES,
@@ -55,7 +64,14 @@ class LocalTree(Filesystem):
             if isinstance(target, LocalTree):
                 self._avoided = ((await target.describe_top()).identity,)
 
-    def _open(self, name: bytes, directory: int, flags: int = _READ) -> int:
+    def _open_to_read(self, name: bytes, directory: int) -> int:
+        """Reads keep the access time, where Linux allows that: for the owner and for root."""
+        try:
+            return self._open(name, directory, _READ | os.O_NOATIME)
+        except PermissionError:
+            return self._open(name, directory, _READ)
+
+    def _open(self, name: bytes, directory: int, flags: int) -> int:
         if self.exact is None:
             return os.open(name, flags & ~os.O_NOFOLLOW if self._follows else flags, dir_fd=directory)
         try:
@@ -93,8 +109,12 @@ class LocalTree(Filesystem):
             with self._directory((entry := Entry(path, 0)).parent) as directory:
                 inside = os.path.join(os.fsencode(path_of(directory)), entry.name)
                 found = os.lstat(inside)
-                with _failing(entry):
+                try:
                     self._describe(entry, inside, found)
+                except FileNotFoundError:
+                    raise
+                except OSError as error:
+                    entry.fail(error)
             return entry
 
         return await in_thread(look_up)
@@ -135,16 +155,20 @@ class LocalTree(Filesystem):
             yield entry
 
     def _list(self, path: bytes) -> Iterator[Entry]:
-        with self._directory(path) as directory, os.scandir(os.fsencode(path_of(directory))) as listing:
-            for found in listing:
-                entry = Entry(path + b"/" + found.name if path else found.name, 0)
-                with _failing(entry):
-                    try:
-                        self._describe(entry, found.path, os.lstat(found.name, dir_fd=directory))
-                    except FileNotFoundError:
-                        continue
+        with self._directory(path) as found:
+            directory = self._open_to_read(b".", found)
+        with closed_after(directory), os.scandir(directory) as listing:
+            above, inside = path + b"/" if path else b"", os.fsencode(path_of(directory)) + b"/"
+            for listed in listing:
+                entry = Entry(above + (name := os.fsencode(listed.name)), 0)
+                try:
+                    self._describe(entry, inside + name, os.lstat(name, dir_fd=directory))
                     if self._follows and entry.is_symlink:
-                        self._follow(entry, found.path)
+                        self._follow(entry, inside + name)
+                except FileNotFoundError:
+                    continue
+                except OSError as error:
+                    entry.fail(error)
                 yield entry
 
     def _follow(self, entry: Entry, path: bytes) -> None:
@@ -158,6 +182,8 @@ class LocalTree(Filesystem):
         entry.mode, entry.mtime_ns, entry.owner = found.st_mode, found.st_mtime_ns, (found.st_uid, found.st_gid)
         entry.changed_ns, entry.group, entry.device = found.st_ctime_ns, found.st_gid, found.st_rdev
         entry.ino, entry.names = found.st_ino, found.st_nlink
+        if self.exact is None and TIME_NS_MIN <= found.st_atime_ns <= TIME_NS_MAX:
+            entry.atime_ns = found.st_atime_ns
         if entry.is_symlink:
             entry.link = os.readlink(path)
             if self.exact is None:
@@ -176,13 +202,13 @@ class LocalTree(Filesystem):
         for siblings in _by_parent(entries):
             with _failing(*siblings), self._directory(siblings[0].parent) as directory:
                 for entry in siblings:
-                    with _failing(entry), closed_after(self._open(entry.name, directory)) as file:
+                    with _failing(entry), closed_after(self._open_to_read(entry.name, directory)) as file:
                         entry.data = _read_piece(file, entry, 0)
 
     async def read(self, entry: Entry) -> AsyncGenerator[Buffer, None]:
         def opened() -> int:
             with self._directory(entry.parent) as directory:
-                return self._open(entry.name, directory)
+                return self._open_to_read(entry.name, directory)
 
         with closed_after(await in_thread(opened)) as file:
             for start in range(0, entry.size_bytes, PIECE_BYTES):
@@ -245,7 +271,7 @@ class LocalTree(Filesystem):
     def _put_clone(self, source: "LocalTree", path: bytes, entry: Entry) -> None:
         try:
             with source._directory(os.path.dirname(path)) as directory:
-                old = os.open(os.path.basename(path), _READ, dir_fd=directory)
+                old = source._open_to_read(os.path.basename(path), directory)
         except FileNotFoundError:
             entry.warning = VANISHED
             return
@@ -291,6 +317,13 @@ class LocalTree(Filesystem):
 
         await in_thread(change)
 
+    async def touch(self, entry: Entry) -> None:
+        def change() -> None:
+            with self._found(entry.path) as file:
+                set_times(_if_same_type(file, entry), _access_time_ns(entry), None)
+
+        await in_thread(change)
+
     async def set_attributes(self, entry: Entry) -> None:
         def change() -> None:
             with self._found(entry.path) as file:
@@ -311,7 +344,7 @@ class LocalTree(Filesystem):
             os.removexattr(file, name) if value is None else os.setxattr(file, name, value)
         if not entry.is_symlink:
             os.chmod(file, stat.S_IMODE(entry.mode))
-        os.utime(file, ns=(time.time_ns(), entry.mtime_ns))
+        os.utime(file, ns=(_access_time_ns(entry), entry.mtime_ns))
 
     async def remove(self, entry: Entry) -> None:
         def remove() -> None:
@@ -357,6 +390,10 @@ def _removed_on_failure(directory: int, name: bytes) -> Iterator[None]:
         raise
 
 
+def _access_time_ns(entry: Entry) -> int:
+    return time.time_ns() if entry.atime_ns is None else entry.atime_ns
+
+
 def _identity(found: os.stat_result) -> bytes:
     return b"%d:%d" % (found.st_dev, found.st_ino)
 
@@ -382,8 +419,9 @@ def _chown(file: int | str, entry: Entry) -> None:
 
 def _if_same_type(file: int, entry: Entry) -> str:
     """A path to the open file."""
-    if stat.S_IFMT(os.fstat(file).st_mode) != stat.S_IFMT(entry.mode):
+    if stat.S_IFMT((found := os.fstat(file)).st_mode) != stat.S_IFMT(entry.mode):
         raise changed_meanwhile()
+    entry.check_replaces(found.st_mtime_ns)
     return path_of(file)
 
 
@@ -417,4 +455,7 @@ def _sync(directory: int, name: bytes, entry: Entry) -> None:
 
 
 def _rename(directory: int, name: bytes, entry: Entry) -> None:
+    if entry.spares_newer:
+        with suppress(FileNotFoundError):
+            entry.check_replaces(os.lstat(entry.name, dir_fd=directory).st_mtime_ns)
     os.rename(name, entry.name, src_dir_fd=directory, dst_dir_fd=directory)

@@ -74,6 +74,8 @@ async def opened(
     async with AsyncExitStack() as stack:
         source: Source
         if all(map(is_archive, sources)):
+            if options.part is not None:
+                raise UserError(f"sync: {sources[0]}: --part cannot divide an archive: give each run other archives")
             source, names = (
                 Archives(sources),
                 {_local_name(path) for path in sources if path != "-" and options.deletes},
@@ -204,8 +206,15 @@ async def _open(stack: AsyncExitStack, text: str, access: Access) -> Place:
             return Place(LocalTree(text), names, text)
         path = real.removeprefix(mount.point)
         connecting = connect_async(mount.point, label="sync")
-    place = await place_of(await stack.enter_async_context(connecting), path)
+    record_no_reads(client := await stack.enter_async_context(connecting))
+    place = await place_of(client, path)
     return place._replace(names=names | place.names)
+
+
+def record_no_reads(client: AsyncClient) -> None:
+    """For a client that only copies: its reads keep the access times. Through a mount, LocalTree sees to that."""
+    if not isinstance(client, MountClient):
+        client.shared.vfs.attributes.access_times = None
 
 
 async def place_of(client: AsyncClient, path: str) -> Place:

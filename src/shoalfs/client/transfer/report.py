@@ -6,9 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from shoalfs.base.errors import UserError
 from shoalfs.client.transfer import rights
-from shoalfs.client.transfer.entries import Entry
-from shoalfs.client.transfer.selection import Selection
+from shoalfs.client.transfer.entries import SKIPS, Entry
+from shoalfs.client.transfer.selection import Part, Selection
 
 FAILURES_KEPT_MAX: Final = 1_000
 
@@ -24,7 +25,7 @@ class Options:
     """The options of a sync.
 
     ``umask``: for directories that the source does not list. ``jobs``: large files, or batches of small ones, that are
-    under way at a time.
+    under way at a time. The constructor raises UserError.
     """
 
     selection: Selection = field(default_factory=Selection)
@@ -40,9 +41,19 @@ class Options:
     opens: bool = False  # the target may admit users whom the source's own directory shuts out
     groups: frozenset[int] = field(default_factory=_own_groups)  # of the user
     is_root: bool = field(default_factory=lambda: not os.geteuid())  # and so may give any group to a file
+    updates: bool = False  # what is newer in the target stays
+    part: Part | None = None  # other runs copy the other parts, perhaps at the same time
+
+    def __post_init__(self) -> None:
+        if self.deletes and self.updates:
+            raise UserError("sync: --delete would remove the new files of a target in use: give it or --update")
+        if self.deletes and self.part is not None:
+            remedy = "when all parts have ended, run it once without --part"
+            raise UserError(f"sync: --delete cannot know whether another part has failed: {remedy}")
 
     def restrict(self, entry: Entry) -> None:
         """Drop the attributes that are not copied. Set-id bits would give away the rights of the user who copies."""
+        entry.spares_newer = self.updates and not entry.is_dir
         if entry.is_symlink:
             entry.mode, entry.xattrs = stat.S_IFLNK | 0o777, {}
         if not self.keeps_owners or entry.owner is None:
@@ -62,19 +73,23 @@ class Options:
 class Report:
     """Counts what a sync does, and passes it on.
 
-    ``on_entry`` is called with each action, or "failed". ``on_bytes`` with each amount that was copied.
+    ``on_entry`` is called with each action, "skipped" or "failed". ``on_bytes`` with each amount that was copied or
+    compared, and ``on_files`` with each number of files. ``on_total`` gets the sums of both, once the source is listed.
     """
 
     on_entry: Callable[[str, Entry], None] = lambda action, entry: None
     on_bytes: Callable[[int], None] = lambda size_bytes: None
     counts: dict[str, int] = field(
         default_factory=lambda: dict.fromkeys(
-            ("copied", "copied_bytes", "updated", "unchanged", "deleted", "failed"), 0
+            ("copied", "copied_bytes", "updated", "unchanged", "deleted", "skipped", "failed"), 0
         )
     )
     failures: list[tuple[str, str]] = field(default_factory=list)
     on_warning: Callable[[str], None] = lambda text: None
     warnings: list[str] = field(default_factory=list)
+    skips: list[tuple[str, str]] = field(default_factory=list)
+    on_files: Callable[[int], None] = lambda count: None
+    on_total: Callable[[int, int], None] = lambda size_bytes, files: None
     _gathered: dict[str, tuple[bytes, int]] = field(default_factory=dict, init=False)
 
     def warn(self, text: str) -> None:
@@ -92,12 +107,12 @@ class Report:
         self._gathered.clear()
 
     def note(self, action: Action, entry: Entry) -> None:
-        outcome = "failed" if entry.problem else action
+        outcome = action if not entry.problem else "skipped" if entry.problem in SKIPS else "failed"
         self.counts[outcome] += 1
         if outcome == "copied" and not entry.link:
             self.counts["copied_bytes"] += entry.size_bytes
-        if entry.problem and len(self.failures) < FAILURES_KEPT_MAX:
-            self.failures.append((os.fsdecode(entry.path), entry.problem))
+        if entry.problem and len(named := self.failures if outcome == "failed" else self.skips) < FAILURES_KEPT_MAX:
+            named.append((os.fsdecode(entry.path), entry.problem))
         if entry.warning:
             self.gather(entry.warning, entry.path)
         self.on_entry(outcome, entry)

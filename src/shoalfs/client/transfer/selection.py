@@ -1,11 +1,13 @@
-"""Which paths `--include` and `--exclude` leave, and where a pattern may not do what was meant."""
+"""Which paths the patterns, the list and `--part` leave, and where they may not do what was meant."""
 
 import errno
 import fnmatch
 import os
 import re
-from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from xxhash import xxh3_64_intdigest
 
 from shoalfs.base.errors import UserError
 from shoalfs.client.transfer.entries import Entry, ancestors
@@ -57,13 +59,45 @@ class Pattern:
         return bool(self.find(entry.path, is_file=entry.is_file))
 
 
+class Part(NamedTuple):
+    """One of the runs that share a copy. ``number`` counts from 1."""
+
+    number: int
+    of: int
+
+    @classmethod
+    def parse(cls, text: str) -> "Part":
+        """Raises ValueError."""
+        found = re.fullmatch(r"([0-9]{1,6})/([0-9]{1,6})", text.strip())
+        if found is None or not 1 <= int(found[1]) <= int(found[2]):
+            raise ValueError(f"expected K/N with K from 1 to N, such as 2/4, got {text!r}")
+        return cls(int(found[1]), int(found[2]))
+
+    def has(self, entry: Entry) -> bool:
+        """Whether this run copies the file. Every machine and every release must find the same answer.
+
+        The names of one file belong to one part. Inode numbers would not do: they may differ between machines.
+        """
+        key = b"%d %d" % (entry.size_bytes, entry.mtime_ns) if entry.identity else entry.path
+        return xxh3_64_intdigest(key) % self.of == self.number - 1
+
+
 class Selection:
     """Decides which entries a sync takes.
 
-    ``tops``: the names of the source's and the target's directory. The constructor raises UserError.
+    ``tops``: the names of the source's and the target's directory. ``listed``: only these paths are taken, with all
+    below them. The constructor raises UserError.
     """
 
-    def __init__(self, include: Sequence[str] = (), exclude: Sequence[str] = (), tops: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        include: Sequence[str] = (),
+        exclude: Sequence[str] = (),
+        tops: Sequence[str] = (),
+        listed: Collection[bytes] | None = None,
+    ) -> None:
+        self.listed = None if listed is None else frozenset(listed)
+        self._above_listed = {above for path in listed or () for above in ancestors(path)}
         self.include = [Pattern("--include", text) for text in include]
         self.exclude = [Pattern("--exclude", text) for text in exclude]
         self.tops = tops
@@ -73,18 +107,27 @@ class Selection:
         if len(include) > 1 and "*/" in include:
             raise UserError("--include '*/': it takes all files of all directories: leave it out")
 
+    def is_listed(self, path: bytes) -> bool:
+        """Whether the list has the path or a directory above it. Without a list, all paths count as listed."""
+        return self.listed is None or path in self.listed or not self.listed.isdisjoint(ancestors(path))
+
     def enters(self, directory: bytes) -> bool:
-        return not any(one.find(directory, is_file=False) for one in self.exclude)
+        is_on_the_way = directory in self._above_listed or self.is_listed(directory)
+        return is_on_the_way and not any(one.find(directory, is_file=False) for one in self.exclude)
 
     def excludes(self, entry: Entry) -> bool:
-        return any(one.matches(entry) for one in self.exclude)
+        if not (self.is_listed(entry.path) or (entry.is_dir and entry.path in self._above_listed)):
+            return True
+        return bool(self.exclude) and any(one.matches(entry) for one in self.exclude)
 
     def takes(self, entry: Entry) -> bool:
-        return not self.excludes(entry) and (not self.include or any(one.matches(entry) for one in self.include))
+        if self.excludes(entry) or not self.is_listed(entry.path):
+            return False
+        return not self.include or any(one.matches(entry) for one in self.include)
 
 
 class PatternCheck:
-    """Watches the patterns during one run. ``warn`` gets each message once."""
+    """Watches the patterns and the list during one run. ``warn`` gets each message once."""
 
     def __init__(self, selection: Selection, warn: Callable[[str], None]) -> None:
         self._selection = selection
@@ -92,6 +135,8 @@ class PatternCheck:
         patterns = [*selection.include, *selection.exclude]
         self._unmatched = list(patterns)
         self._reported = set[Pattern]()
+        self._unseen = set(selection.listed or ())
+        self._empty = set(self._unseen)  # listed paths below which the source has shown nothing
         # As rsync and rclone read them.
         floating = [one for one in patterns if one.is_for_paths and not one.is_anchored]
         self._deeper = {one: Pattern("", f"**/{one.text}") for one in floating if not one.text.startswith("*")}
@@ -108,10 +153,14 @@ class PatternCheck:
         ]
 
     def see_target(self, entry: Entry) -> None:
-        self._count(entry, self._selection.exclude)
+        if self._unmatched:
+            self._count(entry, self._selection.exclude)
 
     def see_source(self, entry: Entry) -> None:
         selection = self._selection
+        if self._empty or self._unseen:
+            self._empty.difference_update(above := list(ancestors(entry.path)))
+            self._unseen.difference_update((entry.path, *above))
         if self._unmatched:
             self._count(entry, selection.exclude if selection.excludes(entry) else selection.include)
         for one, deeper in list(self._unwarned_deeper.items()):
@@ -132,6 +181,19 @@ class PatternCheck:
                 self._reported.add(one)
                 what = "matches nothing" if one in self._selection.exclude else "selects nothing in the source"
                 self._warn(f"{one.label} {what}{'' if is_final else ' so far'}: check its spelling")
+
+    def missing(self) -> list[Entry]:
+        """An entry with a problem for each listed path that the source lacks, unless it is excluded."""
+        problem = "--files-from names it, but the source has no such path: write it from the top of the source"
+        return [Entry(path, 0, problem=problem) for path in sorted(self._unseen) if self._selection.enters(path)]
+
+    def check_emptied(self, entries: Iterable[Entry]) -> None:
+        """Raise OSError if one of them is in a listed directory that is empty in the source, as a mount point is."""
+        for entry in entries if self._empty else ():
+            listed = [above for above in ancestors(entry.path) if above in (self._selection.listed or ())]
+            if listed and listed[-1] in self._empty and self._selection.takes(entry):
+                problem = f"{os.fsdecode(listed[-1])} is empty in the source, so --delete has stopped"
+                raise OSError(errno.ENOENT, f"{problem}: mount it, or list the directory above it")
 
     def check_deletion(self, entries: Iterable[Entry]) -> None:
         """Raise OSError if an --exclude was probably meant to protect one of them."""

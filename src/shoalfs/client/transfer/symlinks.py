@@ -24,7 +24,7 @@ def warn_of_symlinks(ledger: Ledger, source: Source, report: Report) -> None:
                 if is_outside:
                     report.gather(f"--include does not search where symlinks lead: {remedy}", entry.path)
             elif not is_copied:
-                report.gather(f"symlinks lead to what was not copied: {remedy}", entry.path)
+                report.gather(f"symlinks lead to what was not copied: if the copy needs that, {remedy}", entry.path)
 
 
 def _resolve(ledger: Ledger, symlink: Entry) -> tuple[bool, bool]:

@@ -1,10 +1,14 @@
 """Makes a target like a source: which names to create, replace and remove, and in which order.
 
 1. List the target into the ledger.
-2. For each page of the source: create its directories, and hand its files to concurrent jobs (`copier.py`).
+2. For each page of the source: create its directories, and queue its files for concurrent jobs (`copier.py`).
 3. Make hard links. Warn of patterns that match nothing, and of symlinks to what was not copied.
-4. Remove temporary files of killed runs. If asked to, and nothing has failed, remove what the source lacks.
+4. Remove temporary files of killed runs. If asked to, remove what the source lacks: only if nothing has failed but
+   files that were changing, and only names that the source still lacks when it is asked again.
 5. Give directories their attributes, the deepest first.
+
+Runs that share a copy do not communicate. Each lists both trees, makes all directories and copies its own files. The
+last one that writes to a directory also gives it its attributes last. None of them removes anything.
 """
 
 import errno
@@ -12,19 +16,28 @@ import stat
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from itertools import chain, groupby
+from typing import Final
 
 import trio
 from msgspec.structs import replace
 
+from shoalfs.client.errors import try_each
 from shoalfs.client.transfer import rights
-from shoalfs.client.transfer.comparison import has_attributes
-from shoalfs.client.transfer.copier import Copier, Pair, batches
+from shoalfs.client.transfer.comparison import has_attributes, has_later_attributes
+from shoalfs.client.transfer.copier import Copier, batches
 from shoalfs.client.transfer.entries import (
+    APPEARED,
+    CHANGED,
+    GONE,
+    NEWER,
+    NO_DATA,
     PAGE_ENTRIES,
     PLAIN_DIRECTORY,
+    SKIPS,
     SMALL_BYTES,
     Entry,
     Filesystem,
+    Pair,
     Source,
     Target,
     ancestors,
@@ -34,6 +47,8 @@ from shoalfs.client.transfer.ledger import Ledger, new_ledger
 from shoalfs.client.transfer.report import FAILURES_KEPT_MAX, Action, Options, Report
 from shoalfs.client.transfer.selection import PatternCheck
 from shoalfs.client.transfer.symlinks import warn_of_symlinks
+
+_HARMLESS: Final = ("", CHANGED, GONE, *SKIPS)  # problems that neither stop a run nor its deletions
 
 
 async def sync(source: Source, target: Target, options: Options, report: Report) -> None:
@@ -62,10 +77,15 @@ class _Run:
         self._last_parent = b""
         self._listed = 0
         self._selected = 0
+        self._queued_files = self._queued_bytes = 0
         self._failed_in_a_row = 0
+        self._has_failed = False
         self._fatal: OSError | None = None
+        self._top: Entry | None = None
 
     async def run(self) -> None:
+        if self._options.deletes and isinstance(self._source, Filesystem):
+            self._top = await self._source.describe_top()
         with suppress(FileNotFoundError):  # a dry run does not create the top
             await self._list_target()
         async with trio.open_nursery() as self._jobs:
@@ -114,7 +134,9 @@ class _Run:
                 for entry in page:
                     self._patterns.see_target(entry)
                     if entry.is_temporary:
-                        self._ledger.postpone("leftover", entry)
+                        # Another part, or a run with another list, may be writing it.
+                        if self._options.part is None and selection.is_listed(entry.path):
+                            self._ledger.postpone("leftover", entry)
                     elif entry.is_described or not entry.is_dir:
                         recorded.append(entry)
                 self._ledger.record(recorded, is_claimed=False)
@@ -127,12 +149,15 @@ class _Run:
         async with aclosing(self._source.scan(selection.enters)) as pages:
             async for page in pages:
                 self._listed += len(page)
+                self._report.on_bytes(0)
                 for entry in page:
                     self._patterns.see_source(entry)
                     if entry.is_temporary or selection.excludes(entry):
                         continue
                     try:
-                        if not entry.problem:
+                        if entry.problem:
+                            await self._copier.look_again(entry)
+                        else:
                             await (self._plan if selection.takes(entry) else self._skip)(entry)
                     except OSError as error:
                         entry.fail(error)
@@ -141,6 +166,9 @@ class _Run:
                 if self._source.is_stream or len(self._files) + len(self._directories) >= PAGE_ENTRIES:
                     await self._start()
         await self._start()
+        if not self._source.is_stream:
+            self._report.on_total(self._queued_bytes, self._queued_files)
+        self._note("copied", self._patterns.missing())
         if not self._listed and (self._options.deletes or not isinstance(self._source, Filesystem)):
             raise OSError(errno.ENOENT, "the source is empty, so nothing was changed: check its path")
 
@@ -158,8 +186,12 @@ class _Run:
 
     async def _plan(self, entry: Entry) -> None:
         self._selected += 1
+        if (part := self._options.part) is not None and not entry.is_dir and not part.has(entry):
+            self._ledger.record([entry], is_claimed=True)  # symlinks of this part may lead to it
+            return
         if not (entry.is_file or entry.is_dir or entry.is_symlink):
-            raise OSError(errno.EOPNOTSUPP, "devices, fifos and sockets are not copied: exclude it")
+            has_no_data = entry.is_socket or stat.S_ISFIFO(entry.mode)
+            raise OSError(errno.EOPNOTSUPP, NO_DATA if has_no_data else "devices are not copied: exclude it")
         if self._filesystem is None and entry.is_hardlink:
             raise OSError(errno.EOPNOTSUPP, "a bucket has no hard links: pack it with tar --hard-dereference")
         if entry.parent != self._last_parent:
@@ -196,6 +228,10 @@ class _Run:
             raise OSError(errno.EIO, f"in the target: {old.problem}")
         if listed is not None:
             self._options.restrict(listed)
+            self._leave_writable(listed)
+        if old is not None and listed is not None and not is_claimed and self._stays(old, listed):
+            await self._keep_directory(old, listed)
+            return
         if old is None:
             implied = PLAIN_DIRECTORY if self._filesystem is None else stat.S_IFDIR | 0o777 & ~self._options.umask
             old = Entry(path, (listed.mode if listed else implied) | stat.S_IRWXU)
@@ -217,6 +253,30 @@ class _Run:
             self._ledger.postpone("directory", listed)
             if old.mtime_ns != listed.mtime_ns or not has_attributes(old, listed):
                 self._ledger.mark("changed", [path])
+
+    def _leave_writable(self, directory: Entry) -> None:
+        """The first part that ends must not lock the others out."""
+        is_shared = self._options.part is not None and self._filesystem is not None
+        if is_shared and not self._options.is_root and ~directory.mode & stat.S_IRWXU:
+            directory.mode |= stat.S_IRWXU
+            directory.warning = "read-only directories stay writable for the other parts: run once more without --part"
+
+    def _stays(self, old: Entry, listed: Entry) -> bool:
+        """Whether --update leaves a directory its attributes. It does not if they admit more users than the source's,
+        or if the owner is another, as an interrupted run leaves it."""
+        if not self._options.updates or self._filesystem is None or not has_later_attributes(old, listed):
+            return False
+        has_owner = listed.owner is None or old.owner is None or listed.owner[0] == old.owner[0]
+        return has_owner and old.permissions.is_within(listed.permissions)
+
+    async def _keep_directory(self, old: Entry, listed: Entry) -> None:
+        self._ledger.record([old], is_claimed=True)
+        if not has_attributes(old, listed):
+            self._report.note("updated", replace(listed, problem=NEWER))
+        if not old.mode & stat.S_IWUSR:
+            await self._open_up([old])
+            self._leave_writable(kept := replace(old, owner=None, group=None))
+            self._ledger.postpone("directory", kept)
 
     async def _close(self, old: Entry, listed: Entry) -> None:
         """Make a directory that exists as private as its source, before anything is copied into it. Raises OSError."""
@@ -250,21 +310,35 @@ class _Run:
                 raise OSError(errno.ENOENT, "a hard link to a file that is not copied")
             entry.link = linked.link if linked.is_hardlink else entry.link
             entry.identity = old.identity if old else b""
+            entry.spares_newer = self._options.updates
+            if self._options.updates and old is not None and old.mtime_ns > entry.mtime_ns:
+                raise OSError(errno.EEXIST, NEWER)
             self._ledger.postpone("link", entry)
+        elif old is not None and not self._source.is_stream and self._copier.is_unchanged(entry, old):
+            self._report.note("unchanged", entry)
+            if entry.is_symlink:
+                self._ledger.postpone("symlink", entry)
         else:
             self._files.append((entry, old))
         self._ledger.record([entry], is_claimed=True)
 
     def _first_name(self, entry: Entry) -> bytes:
-        """The path at which a file with several names was first met."""
-        if (first := self._ledger.noted(entry.identity)) is None:
-            self._ledger.note(entry.identity, first := entry.path)
+        """The path at which a file with several names was first met.
+
+        Other filesystems than shoalfs give the number of a removed file to a new one, also during the listing.
+        """
+        key = (
+            entry.identity if self._options.shares else b"%b %d %d" % (entry.identity, entry.size_bytes, entry.mtime_ns)
+        )
+        if (first := self._ledger.noted(key)) is None:
+            self._ledger.note(key, first := entry.path)
         return first
 
     async def _make_way(self, old: Entry) -> None:
         if not self._options.deletes:
             kinds = "a directory in place of this file" if old.is_dir else "a symlink or a file in place of a directory"
-            raise OSError(errno.EEXIST, f"the target has {kinds}: remove it, or use --delete")
+            remedy = "rename one of them" if self._options.updates else "remove it, or use --delete"
+            raise OSError(errno.EEXIST, f"the target has {kinds}: {remedy}")
         self._patterns.report_unmatched(is_final=False)
         self._patterns.check_deletion([old])
         if self._options.selection.excludes(old):
@@ -285,6 +359,11 @@ class _Run:
         for batch in batches(files):
             if self._fatal is not None:
                 raise self._fatal
+            self._queued_files += len(batch)
+            self._queued_bytes += sum(new.size_bytes for new, _ in batch)
+            if not self._source.is_stream and not self._slots.value:
+                self._ledger.enqueue(batch)
+                continue
             await self._slots.acquire()
             if self._source.is_stream and batch[0][0].size_bytes > SMALL_BYTES:
                 await self._job(batch)
@@ -292,18 +371,30 @@ class _Run:
                 self._jobs.start_soon(self._job, batch)
 
     async def _job(self, batch: Sequence[Pair]) -> None:
+        """Copy the batch, and then queued ones. A slot is free only while the queue is empty."""
         try:
-            for action, entries in (await self._copier.run(batch)).items():
-                self._note(action, entries)
-            for new, _ in batch:  # of an object this is known only now
-                if new.is_symlink and not new.problem:
-                    self._ledger.postpone("symlink", new)
-                    self._ledger.record([new], is_claimed=True)
+            while batch and self._fatal is None:
+                await self._copy_batch(batch)
+                batch = self._ledger.dequeue()
         except OSError as error:
             self._fatal = error
         finally:
             self._slots.release()
-        self._failed_in_a_row = self._failed_in_a_row + len(batch) if all(new.problem for new, _ in batch) else 0
+
+    async def _copy_batch(self, batch: Sequence[Pair]) -> None:
+        done = await self._copier.run(batch)
+        for action, entries in done.items():
+            self._note(action, entries)
+        news = list(chain.from_iterable(done.values()))
+        for new in news:  # of an object this is known only now
+            if new.is_symlink and not new.problem:
+                self._ledger.postpone("symlink", new)
+                self._ledger.record([new], is_claimed=True)
+        moved = [] if self._options.is_dry else [new for new in done["copied"] if not new.problem]
+        self._report.on_bytes(sum(new.size_bytes for new in news) - sum(new.size_bytes for new in moved))
+        self._report.on_files(len(news))
+        has_failed = all(new.problem not in _HARMLESS for new in news)
+        self._failed_in_a_row = self._failed_in_a_row + len(news) if has_failed else 0
         if self._failed_in_a_row >= FAILURES_KEPT_MAX:
             self._fatal = OSError(errno.EIO, f"stopped, because {FAILURES_KEPT_MAX} files in a row have failed")
 
@@ -323,7 +414,8 @@ class _Run:
         assert self._filesystem is not None
         self._ledger.take("link", entry.path)
         if self._ledger.is_marked("failed", entry.link):
-            raise OSError(errno.ENOENT, "a hard link to a file that has failed")
+            problem = (self._ledger.noted(b"problem " + entry.link) or b"").decode()
+            raise OSError(errno.ENOENT, problem or "a hard link to a file that has failed")
         is_new = not entry.identity if self._options.is_dry else await self._filesystem.put_link(entry)
         self._note("copied" if is_new else "unchanged", [entry])
 
@@ -331,7 +423,9 @@ class _Run:
         for page in self._ledger.postponed("leftover"):
             await self._change(self._target.remove, page)
             self._ledger.mark("changed", {entry.parent for entry in page})
-        if self._options.deletes and not self._report.counts["failed"]:
+        if self._options.deletes and self._has_failed:
+            self._report.warn("--delete was not completed, because files have failed: correct or exclude them")
+        elif self._options.deletes:
             if self._source.is_partial:
                 text = (
                     "an incremental archive lacks the unchanged files, so --delete has stopped: leave that option out"
@@ -343,6 +437,7 @@ class _Run:
                 raise OSError(
                     errno.ENOENT, "the patterns leave nothing of the source, so --delete has stopped: check them"
                 )
+            self._patterns.check_emptied(chain.from_iterable(self._ledger.unclaimed()))
             await self._delete_below(b"")
 
     async def _delete_below(self, path: bytes) -> None:
@@ -351,15 +446,37 @@ class _Run:
         for page in self._ledger.unclaimed(path):
             await self._open_up([entry for entry in page if self._options.selection.takes(entry)])
         for page in self._ledger.unclaimed(path):
-            going = []
-            for entry in page:
-                if self._options.selection.takes(entry) and not self._ledger.is_marked("kept", entry.path):
-                    going.append(replace(entry, problem=""))
-                    self._ledger.forget(entry.path)
-                else:
-                    self._ledger.mark("kept", ancestors(entry.path))
+            going = await self._still_missing([replace(entry, problem="") for entry in page if self._may_go(entry)])
+            for kept in {entry.path for entry in page}.difference(entry.path for entry in going):
+                self._ledger.mark("kept", ancestors(kept))
+            for entry in going:
+                self._ledger.forget(entry.path)
             await self._change(self._target.remove, going)
             self._note("deleted", [entry for entry in going if not entry.problem])
+
+    def _may_go(self, entry: Entry) -> bool:
+        """What is at or below a name that could not be copied stays: the listing does not say what that has."""
+        if not self._options.selection.takes(entry) or self._ledger.is_marked("kept", entry.path):
+            return False
+        return not any(self._ledger.is_marked("failed", path) for path in (entry.path, *ancestors(entry.path)))
+
+    async def _still_missing(self, entries: list[Entry]) -> list[Entry]:
+        """Those that the source lacks now, too. A listing misses a name that is replaced while it lasts, as by an
+        editor. Raises OSError if the source is no longer the same directory."""
+        if not isinstance(source := self._source, Filesystem) or not entries:
+            return entries
+        for entry, found in zip(entries, await try_each(lambda one: source.look_up(one.path), entries), strict=True):
+            if isinstance(found, Entry):
+                entry.problem = APPEARED
+            elif not isinstance(found, FileNotFoundError | NotADirectoryError):
+                entry.problem = f"not deleted, because the source cannot say whether it has it: {found.strerror}"
+        before, now = self._top, await source.describe_top()
+        assert before is not None
+        if now is None or (now.ino, now.identity) != (before.ino, before.identity):
+            text = "the source was unmounted or replaced meanwhile, so --delete has stopped: check it, and run again"
+            raise OSError(errno.ESTALE, text)
+        self._note("deleted", [entry for entry in entries if entry.problem])
+        return [entry for entry in entries if not entry.problem]
 
     async def _open_up(self, entries: Sequence[Entry]) -> None:
         """Let the owner write to those that are read-only directories."""
@@ -377,9 +494,13 @@ class _Run:
     def _note(self, action: Action, entries: Sequence[Entry]) -> None:
         for entry in entries:
             self._report.note(action, entry)
+            if entry.problem not in _HARMLESS:
+                self._has_failed = True
+            elif entry.problem:  # its hard links have the same
+                self._ledger.note(b"problem " + entry.path, entry.problem.encode())
         self._ledger.mark("failed", [entry.path for entry in entries if entry.problem])
         if action != "unchanged":
-            self._ledger.mark("changed", {entry.parent for entry in entries})
+            self._ledger.mark("changed", {entry.parent for entry in entries if entry.problem != NO_DATA})
 
 
 def _depth(entry: Entry) -> int:

@@ -21,17 +21,23 @@ async def must_close(top: Entry, target: Target, text: str, above: Sequence[Perm
     ``above``: the directories that lead to it. Raises OSError, and UserError if others may depend on it as it is:
     if it has files, is a root, or has the sticky bit.
     """
+    # In this order, because another part of the same copy closes the target first, and then fills it.
+    has_files = await _has_files(target)
     old, source = await target.describe_top(), top.permissions
     assert old is not None
     if any(one.is_within(source) for one in (old.permissions, *(one.for_contents() for one in above))):
         return False
+    if has_files or not above or old.mode & stat.S_ISVTX:
+        raise too_open(text)
+    return True
+
+
+async def _has_files(target: Target) -> bool:
     async with aclosing(target.scan(lambda _: False)) as pages:
         async for page in pages:
             if page:
-                raise too_open(text)
-    if not above or old.mode & stat.S_ISVTX:
-        raise too_open(text)
-    return True
+                return True
+    return False
 
 
 def too_open(text: str) -> UserError:

@@ -18,10 +18,10 @@ from shoalfs.cli.readable import size
 from shoalfs.client.tiers import Tiers
 from shoalfs.host import cache_warmup, mountinfo, typed_paths, usable_mounts
 from shoalfs.host.mount_attributes import places_below
+from shoalfs.host.path_list import read_paths
 from shoalfs.process.progress import BYTES, Meter, say
 from shoalfs.tiers.cluster import ConnectedCluster, with_cluster
 from shoalfs.tiers.movement import Movement, MoveResult, places, warm_pool
-from shoalfs.tiers.path_list import read_paths
 from shoalfs.tiers.records import Pin, Records
 from shoalfs.tiers.throttle import Throttle
 from shoalfs.tiers.tree import SkippedLinks, files_below

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from shoalfs.base.errors import UserError
-from shoalfs.tiers.path_list import read_paths
+from shoalfs.host.path_list import read_paths
 
 
 @pytest.fixture
@@ -68,6 +68,6 @@ def test_list_past_its_limits_is_refused(tmp_path, monkeypatch):
         read_paths(str(tmp_path / "large"))
     with pytest.raises(UserError, match="more than 4,000,000 lines"):
         read(tmp_path, b"/\n" * 4_000_001)
-    monkeypatch.setattr("shoalfs.tiers.path_list.LIST_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr("shoalfs.host.path_list.LIST_BYTES_MAX", 1 << 20)
     with pytest.raises(UserError, match="larger than 1 MiB"):
         read_paths("/dev/zero")
