@@ -46,10 +46,10 @@ def rsync_s(cluster: Cluster, source: Path, name: str) -> float:
     return time.monotonic() - began_s
 
 
-def sync_s(cluster: Cluster, source: Path, name: str, parts: int) -> float:
+def sync_s(cluster: Cluster, source: Path, name: str) -> float:
     command = [sys.executable, "-m", "shoalfs", "sync", source, f"shoal://{name}", "--state", cluster.state, "--owners"]
     began_s = time.monotonic()
-    run_all([[*command, f"--part={number + 1}/{parts}"] for number in range(parts)] if parts > 1 else [command])
+    run_all([command])
     return time.monotonic() - began_s
 
 
@@ -57,18 +57,21 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--files", type=int, default=20_000)
     parser.add_argument("--turns", type=int, default=3)
+    parser.add_argument("--unchanged", action="store_true", help="only second passes, all over one copy")
     given, times = parser.parse_args(), defaultdict(list)
     with TemporaryDirectory(dir="/var/tmp") as root, Cluster() as cluster:
         fill(source := Path(root), given.files)
         cluster.up()
+        if given.unchanged:
+            sync_s(cluster, source, "copy")
         for turn in range(given.turns):
-            for which in ("first", "unchanged"):
-                times[which, "4 x rsync -aHAX"].append(rsync_s(cluster, source, f"rsync-{turn}"))
-                times[which, "shoal sync"].append(sync_s(cluster, source, f"sync-{turn}", 1))
-                times[which, "2 x shoal sync --part"].append(sync_s(cluster, source, f"parts-{turn}", 2))
+            for which in ("unchanged",) if given.unchanged else ("first", "unchanged"):
+                for program, copy in (("rsync", rsync_s), ("shoal sync", sync_s)):
+                    name = "copy" if given.unchanged else f"{program}-{turn}"
+                    times[which, program].append(copy(cluster, source, name))
     for (which, program), seconds in times.items():
         each = " ".join(f"{one:.2f}" for one in seconds)
-        print(f"{which:<10} {program:<22} {statistics.median(seconds):6.2f} s  ({each})")
+        print(f"{which:<10} {program:<12} {statistics.median(seconds):6.2f} s  ({each})")
 
 
 if __name__ == "__main__":

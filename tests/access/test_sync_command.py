@@ -11,7 +11,7 @@ import pytest
 
 import shoalfs
 from harness.cluster import shoal
-from harness.syncing import packed
+from harness.syncing import files, fill, packed
 from harness.users import NOBODY, run_as
 from harness.workloads.varied_tree import kept, make
 from shoalfs.__main__ import main
@@ -81,6 +81,31 @@ def test_ordinary_user_syncs_and_publishes_through_the_mount(mnt, monkeypatch):
     assert sorted(os.listdir(mnt)) == [".publish-lock", "latest", "source", "v1"]
     (mnt / "v1/.publish-manifest").unlink()
     assert kept(mnt / "v1") == kept(mnt / "source")
+
+
+def test_copies_in_and_out_of_a_cluster_keep_all_access_times(cluster, mnt, tmp_path):
+    source, names, long_ago_ns = make(tmp_path / "source"), ("a/inline", "linked", "large"), 10**18
+    for name in names:
+        os.utime(source / name, ns=(long_ago_ns, long_ago_ns + 1))
+    changes(source, mnt / "copy", "--verify")
+    changes(mnt / "copy", tmp_path / "back", "--verify")
+    cluster.run("clone", mnt / "copy", mnt / "clone")
+    found = [(top / name).stat().st_atime_ns for top in (source, tmp_path / "back") for name in names]
+    with shoalfs.connect(str(mnt)) as client:  # the mount may have cached older times
+        found += [client.stat(f"/{top}/{name}").atime_ns for top in ("copy", "clone") for name in names]
+    assert found == [long_ago_ns] * 12
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_ordinary_user_copies_files_of_another_in_parts(mnt, monkeypatch):
+    monkeypatch.setenv("HOME", "/nonexistent")
+    assert main(["sync", "--help"]) == 0
+    (fill(mnt / "source", *(f"d/{number}" for number in range(10))) / "d").chmod(0o555)
+    os.chown(mnt, NOBODY, NOBODY)
+    arguments = ["sync", str(mnt / "source"), str(mnt / "copy")]
+    assert run_as(lambda: [main([*arguments, "--part", part]) for part in ("1/2", "2/2")]) == [0, 0]
+    assert files(mnt / "copy") == files(mnt / "source")
+    assert (run_as(lambda: main(arguments)), (mnt / "copy/d").stat().st_mode) == (0, 0o40555)
 
 
 def chunks_of(cluster, path):

@@ -15,7 +15,7 @@ from harness.syncing import files, fill, packed, run
 from harness.waits import wait_until
 from harness.workloads.varied_tree import kept, make
 from shoalfs.base.errors import UserError
-from shoalfs.client.transfer import local, places
+from shoalfs.client.transfer import local
 from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.client.transfer.entries import APPEARED, CHANGED, GONE, NEWER, NO_DATA, SMALL_BYTES
 from shoalfs.client.transfer.report import Options, Report
@@ -322,10 +322,8 @@ async def test_copy_and_source_keep_access_times(tmp_path, source, target):
     for name in names:
         os.utime(source / name, ns=(1_000, OLD_NS))
     async with cluster_client(tmp_path) as client:
-        places.record_no_reads(client)
         await sync(local.LocalTree(str(source)), ClusterTree(client, "/d"), Options(verifies=True), Report())
         await run(source, target, verifies=True)
-        await sync(ClusterTree(client, "/d"), local.LocalTree(str(target)), Options(verifies=True), Report())
         assert [(await client.stat(f"/d/{name}")).atime_ns for name in names] == [1_000] * 4
     assert [(top / name).stat().st_atime_ns for top in (source, target) for name in names] == [1_000] * 8
 

@@ -56,6 +56,9 @@ class Ledger:
         rows = [(entry.path, _encode(entry), is_claimed) for entry in entries]
         self._database.executemany("REPLACE INTO target VALUES (?, ?, ?)", rows)
 
+    def claim(self, path: bytes) -> None:
+        self._run("UPDATE target SET is_claimed = 1 WHERE path = ?", (path,))
+
     def find(self, path: bytes) -> tuple[Entry | None, bool]:
         """What the target has there, and whether that is claimed."""
         row = self._run("SELECT entry, is_claimed FROM target WHERE path = ?", (path,)).fetchone()

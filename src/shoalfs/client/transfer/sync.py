@@ -318,6 +318,8 @@ class _Run:
             self._report.note("unchanged", entry)
             if entry.is_symlink:
                 self._ledger.postpone("symlink", entry)
+            self._ledger.claim(entry.path)
+            return
         else:
             self._files.append((entry, old))
         self._ledger.record([entry], is_claimed=True)
