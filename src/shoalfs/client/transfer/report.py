@@ -46,7 +46,7 @@ class Options:
 
     def __post_init__(self) -> None:
         if self.deletes and self.updates:
-            raise UserError("sync: --delete would remove the new files of a target in use: give it or --update")
+            raise UserError("sync: with --update, --delete would remove files that are new in the target: choose one")
         if self.deletes and self.part is not None:
             remedy = "when all parts have ended, run it once without --part"
             raise UserError(f"sync: --delete cannot know whether another part has failed: {remedy}")
