@@ -24,10 +24,10 @@ class ShimHook(BuildHookInterface[Any]):
     _made: TemporaryDirectory[str] | None = None
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        if sys.version_info < (3, 11):  # noqa: UP036 - pip builds first, and reads requires-python afterwards
+        if sys.version_info < (3, 14):  # noqa: UP036 - pip builds first, and reads requires-python afterwards
             self.app.abort(
-                f"shoalfs: needs Python 3.11 or newer, and {sys.executable} is {sys.version.split()[0]}: make an "
-                "environment with `uv venv --python 3.12` or `conda create -n shoalfs python=3.12 pip`"
+                f"shoalfs: needs Python 3.14 or newer, and {sys.executable} is {sys.version.split()[0]}: make an "
+                "environment with `uv venv --python 3.14` or `conda create -n shoalfs python=3.14 pip`"
             )
         if self.target_name != "wheel" or os.environ.get(WITHOUT):
             return

@@ -22,13 +22,13 @@ since() { # seconds since $1, with one decimal
 # is_usable PYTHON: it is new enough, and can make a virtual environment and compile extensions.
 is_usable() {
     "$1" -c 'import ensurepip, os, sysconfig, sys
-sys.exit(sys.version_info < (3, 11) or not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' 2>/dev/null
+sys.exit(sys.version_info < (3, 14) or not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' 2>/dev/null
 }
 
-# find_python: sets PYTHON to the first usable interpreter, or fails. The distribution's comes first: it is built with
-# optimisations that pyenv leaves out, and runs the tests in two thirds of the time. For another, make .venv yourself.
+# find_python: sets PYTHON to the first usable interpreter, or fails. That of .python-version comes first, because all
+# libraries of the tests are built for it. For another, make .venv yourself.
 find_python() {
-    for PYTHON in "$VENV/bin/python" /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do
+    for PYTHON in "$VENV/bin/python" "python$(cat "$ROOT/.python-version")" python3 python3.15; do
         is_usable "$PYTHON" && return
     done
 }
@@ -42,9 +42,7 @@ something_is_missing() {
     for file in "${FILES[@]}"; do
         [ -e "$file" ] || return 0
     done
-    ! pkg-config --exists fuse3 libssl libxxhash ||
-        ! python3 -c 'import ctypes; ctypes.CDLL("libisal.so.2")' 2>/dev/null ||
-        ! find_python
+    ! pkg-config --exists fuse3 libssl libxxhash || ! "$PYTHON" -c 'import ctypes; ctypes.CDLL("libisal.so.2")' 2>/dev/null
 }
 
 # apt_patiently LOG ARGUMENT...: apt-get, which waits up to ten minutes while another one runs, as after a boot. Its own
@@ -80,8 +78,7 @@ install_debian() {
 # install_python EXTRAS: EXTRAS is "", "[dev]" or "[dev,clients]". A stamp holds what was installed, so that a second run is
 # quick.
 install_python() {
-    local extras=$1 log="$WORK/pip.log" wanted compile=--no-compile stamp="$VENV/installed"
-    find_python || fail "python: no Python 3.11 or newer with venv and headers: install python3-venv and python3-dev"
+    local extras=$1 log="$WORK/pip.log" real wanted compile=--no-compile stamp="$VENV/installed"
     # With PYTHONDONTWRITEBYTECODE each of thousands of processes would compile the source again. A module with a
     # syntax error is reported by whatever imports it.
     "$PYTHON" -m compileall -qq "$ROOT"/src/shoalfs/{,*/} || true
@@ -90,8 +87,11 @@ install_python() {
         return 0
     fi
     say "installing Python packages into .venv"
-    [ -x "$VENV/bin/python" ] || "$PYTHON" -m venv "$VENV" >"$log" 2>&1 ||
-        fail "venv: cannot be made: read $log"
+    if [ "$PYTHON" != "$VENV/bin/python" ]; then
+        # By its real path: tests run it as other users, who may be unable to follow a link in root's home.
+        real=$("$PYTHON" -c 'import os, sys; print(os.path.realpath(sys.executable))')
+        "$real" -m venv --clear "$VENV" >"$log" 2>&1 || fail "venv: cannot be made: read $log"
+    fi
     # Compiling all of PyTorch and TensorFlow takes minutes, and the tests import a small part.
     [[ $extras == *clients* ]] || compile=--compile
     # If only the extras are new, the native extensions in the checkout are current.
@@ -103,8 +103,9 @@ install_python() {
     [ -z "$extras" ] || printf '%s %s\n' "$wanted" "$extras" "$wanted" "[dev]" >>"$stamp"
 }
 
-COMMANDS=(gcc pkg-config fusermount3 python3)
+COMMANDS=(gcc pkg-config fusermount3)
 FILES=()
-PACKAGES=(python3-venv python3-dev gcc libc6-dev pkg-config libfuse3-dev libssl-dev libxxhash-dev fuse3 libisal2)
+PACKAGES=(gcc libc6-dev pkg-config libfuse3-dev libssl-dev libxxhash-dev fuse3 libisal2)
 { mkdir -p "$WORK" 2>/dev/null && [ -w "$WORK" ]; } ||
     fail "$WORK: cannot be written: run this as its owner, or in a checkout of your own"
+find_python || fail "python: no Python 3.14 or newer with venv and headers on PATH: see docs/guide/install.md"

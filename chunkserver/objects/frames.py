@@ -13,7 +13,7 @@ from typing import Final
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import KIB
-from shoalfs.base.zstd import zstd
+from compression import zstd
 
 FRAME_BYTES: Final = 256 * KIB
 MAGIC: Final = b"\x28\xb5\x2f\xfd"  # of every zstd frame

@@ -19,7 +19,7 @@ from harness.frozen import freeze
 @pytest.fixture(scope="module")
 def file_dataset():
     if importlib.util.find_spec("tensorflow") is None:
-        is_offered = platform.machine() == "x86_64" and sys.version_info < (3, 14)
+        is_offered = platform.machine() == "x86_64" and sys.version_info < (3, 15)
         (pytest.fail if is_offered and os.environ.get("CI") else pytest.skip)("NOT TESTED: tensorflow is not installed")
     from shoalfs.tensorflow import file_dataset
 

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept
 from shoalfs.base.limits import MIB
-from shoalfs.base.zstd import zstd
+from compression import zstd
 from shoalfs.client.transfer.compression import Damaged, decompressed
 from shoalfs.client.transfer.tar_format import TarReader
 

@@ -16,7 +16,7 @@ import trio
 from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept, make
 from shoalfs.base.errors import UserError
-from shoalfs.base.zstd import zstd
+from compression import zstd
 from shoalfs.client.permissions import Permissions
 from shoalfs.client.transfer import local, places
 from shoalfs.client.transfer.selection import Selection

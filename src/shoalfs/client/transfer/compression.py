@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final, Protocol
 
 from shoalfs.base.limits import MIB
-from shoalfs.base.zstd import zstd
+from compression import zstd
 
 _WINDOW_LOG_MAX: Final = 31  # that of `zstd --long=31`; xz writes dictionaries of up to 1.5 GiB
 _MAGIC_BYTES: Final = 10

@@ -12,7 +12,7 @@ from harness.in_process.object_targets import content, get, put
 from shoalfs.base.errors import ChunkCorrupt
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import BLOCK_BYTES, MIB
-from shoalfs.base.zstd import zstd
+from compression import zstd
 from shoalfs.chunkserver.objects import frames, heads
 from shoalfs.chunkserver.store import record
 
