@@ -10,14 +10,12 @@ import msgspec
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.mds import messages as m
+from shoalfs.mds.model.later_fields import decoder_of
 from shoalfs.mds.store.replay import RULES, Rules
 
-_DECODERS: Final = {
-    int(op): msgspec.msgpack.Decoder(footprint.request) for op, footprint in m.FOOTPRINTS.items() if footprint.is_step
-}
-_FIELDS_IN_REPLY: Final = m.Inode.__struct_fields__.index("counts_xattrs")
-_encode: Final = msgspec.msgpack.Encoder().encode
+_REQUESTS: Final = {int(op): footprint.request for op, footprint in m.FOOTPRINTS.items() if footprint.is_step}
 _OF_NO_NAME: Final = frozenset({int(m.Op.COMMIT_INLINE), int(m.Op.COMMIT_EXTENTS)})
 _OF_ONE_NAME: Final = frozenset({int(m.Op.CREATE), int(m.Op.UNLINK)})
 
@@ -52,25 +50,15 @@ def changed_by(steps: Sequence[m.Step]) -> tuple[list[tuple[InodeId, bytes]], li
     return names, inos
 
 
-def request_of(step: m.Step, rules: Rules = RULES) -> Any:
+def request_of(step: m.Step, rules: Rules = RULES, cluster_version: int = NEWEST_VERSION) -> Any:
     """Decode the request in a step. Raises BadMessage."""
-    decoder = _DECODERS.get(step.op)
-    if decoder is None or step.ino <= 0 or step.op in rules.unknown_steps:
+    request = _REQUESTS.get(step.op)
+    if request is None or step.ino <= 0 or step.op in rules.unknown_steps:
         raise BadMessage("a step is of another operation, or names no inode")
     try:
-        return decoder.decode(step.body)
+        return decoder_of(request, cluster_version)(step.body)
     except msgspec.DecodeError as error:
         raise BadMessage(f"a step does not decode: {error}") from error
-
-
-def encode_reply(inode: m.Inode, *others: object) -> bytes:
-    """Encode the reply to a step from its fields, of which the first is an inode.
-
-    The length of the replies decides how many steps of a command are applied. So it must be the same in all releases,
-    and fields that the inode has got since cluster version 15 are left out unless they are set.
-    """
-    fields = msgspec.structs.astuple(inode)
-    return _encode((fields if inode.counts_xattrs else fields[:_FIELDS_IN_REPLY], *others))
 
 
 class _First(Message, frozen=True):

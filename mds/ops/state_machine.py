@@ -37,6 +37,7 @@ from shoalfs.mds.model.changes.names import Place, load_state
 from shoalfs.mds.model.changes.writer import ChangeWriter
 from shoalfs.mds.model.history import recorder
 from shoalfs.mds.model.history.coverage import History, all_snapshots
+from shoalfs.mds.model.later_fields import decoder_of, encode_reply
 from shoalfs.mds.model.store_format import check_format, load_applied
 from shoalfs.mds.ops.history import refusals
 from shoalfs.mds.ops.log_entry import cluster_version_of, decode_entry
@@ -50,11 +51,9 @@ from shoalfs.mds.store.write_batch import KnownMap, WriteBatch
 
 _OPS: Final = {int(op): op for op in Op}
 _FEATURES: Final = {int(op): row.feature for op, row in OPERATIONS.items() if row.feature is not None}
-_DECODERS: Final = {op: msgspec.msgpack.Decoder(row.request) for op, row in OPERATIONS.items()}
 _COMMITS: Final = (Op.COMMIT_INLINE, Op.COMMIT_EXTENTS)
 _LEAST_STEP_NS: Final = 1_000  # leaves room for mounts, which add a nanosecond for each change
 _SET_CHANGE_LOG: Final = int(Op.SET_CHANGE_LOG)
-_encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class OnDamage(enum.Enum):
@@ -233,7 +232,7 @@ def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw
     if op is None:
         return _outcome_of(BadMessage("there is no such operation"))
     try:
-        request: Any = _DECODERS[op].decode(body)
+        request: Any = decoder_of(OPERATIONS[op].request, context.cluster_version)(body)
     except msgspec.DecodeError as error:
         return _outcome_of(BadMessage(f"{op.name} does not decode: {error}"))
     writes = txn.writes
@@ -252,7 +251,7 @@ def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw
     if type(context.changes) is ChangeWriter:
         context.changes.replied(request, reply)
         context.changes.save()
-    return Outcome(0, "", msgspec.Raw(_encode(reply)))
+    return Outcome(0, "", msgspec.Raw(encode_reply(reply)))
 
 
 def _time_of(proposed_ns: int, last_ns: int, cluster_version: int) -> int:

@@ -26,8 +26,8 @@ from shoalfs.mds.messages.inheritance import group_in
 from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, blank_file, new_file
 from shoalfs.mds.model import dentry, extents, links, permission, scratch, trash, usage
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.later_fields import encode_reply
 from shoalfs.mds.model.quota_margins import Margins
-from shoalfs.mds.model.step import encode_reply
 from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
 from shoalfs.mds.ops.data.commit_extents import are_new_chunks
 from shoalfs.mds.ops.namespace.create import check_request, directory_times, times_after_late_step
@@ -163,7 +163,7 @@ class FileRun:
             if linked := sum([file.extents for file in files]):
                 self._checks = self._checks or ChunkChecks(txn, context.session)
                 _require(are_new_chunks(txn, self._checks, requests, files))
-            replies = [encode_reply(file, True) for file in files]
+            replies = [encode_reply(m.Created(file, True)) for file in files]
             size_bytes = sum(map(len, replies))
             _require(not progress.is_spent(context, size_bytes - len(replies[-1]), linked - files[-1].extents))
             if self._margins is not None:

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.limits import TRASH_LIST_MAX
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import REMOVALS
 from shoalfs.mds.messages import PurgeCause, PurgeOwn, PurgeTrash, TrashKind
 from shoalfs.mds.model import dentry, trash
 from shoalfs.mds.model import inode as inodes
@@ -18,8 +17,6 @@ from shoalfs.mds.store.txn import Txn
 
 
 def purge_trash(txn: Txn, context: Context, request: PurgeTrash) -> Nothing:
-    if not REMOVALS.is_in(context.cluster_version):
-        request = PurgeTrash(request.inos)
     if len(request.inos) + len(request.entries) > TRASH_LIST_MAX:
         raise BadMessage(f"at most {TRASH_LIST_MAX} are purged at a time")
     for position in (*((0, ino) for ino in request.inos), *request.entries):

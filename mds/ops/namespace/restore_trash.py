@@ -37,7 +37,7 @@ def restore_trash(txn: Txn, context: Context, request: RestoreTrash) -> Entry:
     Raises ENOENT if the inode is not in the trash or its directory no longer exists, and what mkdir(2) or link(2)
     raises for the name, and EDQUOT.
     """
-    if (entry := _entry(txn, context, request)) is None:
+    if (entry := _entry(txn, request)) is None:
         raise PosixError(errno.ENOENT, f"inode {request.ino} is not in the trash")
     place = (request.parent, request.name) if request.parent else (entry.row.parent, entry.row.name)
     try:
@@ -55,7 +55,7 @@ def restore_own(txn: Txn, context: Context, request: RestoreOwn) -> Created:
     who = replace(request.who, is_checked=False)
     inodes.check_credentials(who)
     dentry.check_name(request.name)
-    origin, entry = dentry.search(txn, who, request.origin), _entry(txn, context, request)
+    origin, entry = dentry.search(txn, who, request.origin), _entry(txn, request)
     present = dentry.find(txn, dentry.search(txn, who, request.parent), request.name)
     if present is not None and present.ino == request.ino:
         return Created(inodes.load(txn, request.ino), False)
@@ -74,9 +74,9 @@ def restore_own(txn: Txn, context: Context, request: RestoreOwn) -> Created:
     return Created(_restored(txn, context, who, entry, parent, request.name), True)
 
 
-def _entry(txn: ReadTxn, context: Context, request: RestoreTrash | RestoreOwn) -> TrashEntry | None:
+def _entry(txn: ReadTxn, request: RestoreTrash | RestoreOwn) -> TrashEntry | None:
     """The entry that the request names, if its inode can still get a name."""
-    entry = trash.find(txn, request.deleted_ns if REMOVALS.is_in(context.cluster_version) else 0, request.ino)
+    entry = trash.find(txn, request.deleted_ns, request.ino)
     if entry is None or entry.kind is TrashKind.INODE:
         return entry
     file = records.INODE.load(txn, keys.inode(request.ino)) if entry.kind is TrashKind.LINK else None

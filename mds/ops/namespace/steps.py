@@ -23,7 +23,8 @@ from shoalfs.base.limits import STEP_COMMANDS_MAX, STEP_LINKS_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load, store
-from shoalfs.mds.model.step import encode_reply, request_of
+from shoalfs.mds.model.later_fields import encode_reply
+from shoalfs.mds.model.step import request_of
 from shoalfs.mds.ops.data.commit_extents import commit_extents
 from shoalfs.mds.ops.data.commit_inline import commit_inline
 from shoalfs.mds.ops.namespace.create import create, times_after_late_step
@@ -119,7 +120,7 @@ def _try(txn: WriteBatch, context: Context, step: m.Step, at_ns: int, progress: 
     has_name, writes = progress.has_name, txn.writes
     late_ns = context.now_ns - at_ns if context.rules.late_steps else 0
     try:
-        request = request_of(step, context.rules)
+        request = request_of(step, context.rules, context.cluster_version)
         progress.extents += len(request.extents) if step.op in _LINKING else 0
         if type(request) is m.CommitExtents and request.ino == step.ino:
             with_all = load(txn, step.ino).extents + len(request.extents)
@@ -128,7 +129,7 @@ def _try(txn: WriteBatch, context: Context, step: m.Step, at_ns: int, progress: 
             has_name[step.ino] = bool(committed.inode.nlink)
             if context.changes is not None:
                 context.changes.applied(request, (committed.inode,))
-            return m.Outcome(0, "", msgspec.Raw(encode_reply(*msgspec.structs.astuple(committed))))
+            return m.Outcome(0, "", msgspec.Raw(encode_reply(committed)))
         names = m.names_of(request)
         newer = _newer_directories(txn, context, request, at_ns) if names else ()
         inodes = _apply(txn, msgspec.structs.replace(context, now_ns=at_ns, late_ns=late_ns), step, request)
@@ -160,7 +161,7 @@ def _newer_directories(txn: ReadTxn, context: Context, request: Any, at_ns: int)
 
 
 def _created(file: m.Inode) -> m.Outcome:
-    return m.Outcome(0, "", msgspec.Raw(encode_reply(file, True)))
+    return m.Outcome(0, "", msgspec.Raw(encode_reply(m.Created(file, True))))
 
 
 def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.Inode, ...]:

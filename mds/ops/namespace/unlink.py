@@ -9,7 +9,6 @@ import errno
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError
-from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.mds.messages import Unlink, Unlinked
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
@@ -26,6 +25,6 @@ def unlink(txn: Txn, context: Context, request: Unlink) -> Unlinked:
     child = inodes.load(txn, entry.ino)
     dentry.check_remove(request.who, parent, child, directory=False)
     inodes.store(txn, dentry.remove(txn, parent, request.name, entry, context.now_ns))
-    if request.stays_open and child.is_file and child.nlink == 1 and STRICT_QUOTAS.is_in(context.cluster_version):
+    if request.stays_open and child.is_file and child.nlink == 1:
         child = replace(child, is_held=True)
     return Unlinked(inodes.unlinked(txn, context, request.who, child, parent.ino, request.name, request.removal))

@@ -21,7 +21,7 @@ def count_open(txn: Txn, context: Context, request: CountOpen) -> Nothing:
     ino, is_strict = request.ino, STRICT_QUOTAS.is_in(context.cluster_version)
     if not 0 < ino <= keys.U64_MAX:
         return Nothing()
-    if is_strict and request.is_closed:
+    if request.is_closed:
         if (inode := records.INODE.load(txn, keys.inode(ino))) is not None and inode.is_held:
             inodes.store(txn, replace(inode, is_held=False), context.now_ns)
         txn.delete(keys.held(ino))
