@@ -151,7 +151,7 @@ class MdsOptions:
 
 
 async def run(
-    options: MdsOptions, carriers: Carriers, *, task_status: "trio.TaskStatus[str]" = trio.TASK_STATUS_IGNORED
+    options: MdsOptions, carriers: Carriers, *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Serve until cancelled; reports its address when it listens. Raises UserError if it cannot start, and what makes a
     node unfit to continue (its disk failed, an invariant broke)."""
@@ -173,7 +173,7 @@ async def run(
             log.info("restarting with the received snapshot")
 
 
-async def _open_and_serve(directory: Path, options: MdsOptions, carriers: Carriers, status: "_StartedOnce") -> None:
+async def _open_and_serve(directory: Path, options: MdsOptions, carriers: Carriers, status: _StartedOnce) -> None:
     with ExitStack() as files:
         finish(directory)
         store = LmdbStore.open(str(directory / STORE), bytes_max=int(options.table.store_bytes_max))
@@ -310,7 +310,7 @@ def _cluster_id(store: LmdbStore, options: MdsOptions) -> bytes:
 class _StartedOnce:
     """Reports only once that the node serves, although it may start again within the same process."""
 
-    def __init__(self, task_status: "trio.TaskStatus[str]") -> None:
+    def __init__(self, task_status: trio.TaskStatus[str]) -> None:
         self._task_status: trio.TaskStatus[str] | None = task_status
 
     def started(self, address: str) -> None:

@@ -4,13 +4,10 @@ import tarfile
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from release import inputs
 from release.inputs import Processor
 from release.steps import JOBS, WORK, emptied, run
-
-T = TypeVar("T")
 
 
 class Toolchain:
@@ -53,6 +50,6 @@ def unpack(archive: Path, place: Path) -> Path:
     return place / top
 
 
-def in_parallel(function: Callable[[T], object], items: Iterable[T]) -> None:
+def in_parallel[T](function: Callable[[T], object], items: Iterable[T]) -> None:
     with ThreadPoolExecutor(JOBS) as pool:
         list(pool.map(function, items))

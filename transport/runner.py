@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
 from math import inf
-from typing import Any, Final, Literal, Never, TypeAlias, TypeVar
+from typing import Any, Final, Literal, Never
 
 import trio
 from outcome import Error, Value
@@ -29,8 +29,7 @@ from trio.lowlevel import Abort, Task, enable_ki_protection
 
 from shoalfs.base.private_names import require
 
-T = TypeVar("T")
-Parked: TypeAlias = dict[Task, None]
+type Parked = dict[Task, None]
 """Those that wait for one thing, oldest first."""
 
 PASSES_MAX: Final = 64  # of a round: coroutines that keep waking each other then wait for a turn of trio
@@ -118,7 +117,7 @@ def wake(parked: Parked, count: int | None = None) -> None:
 
 
 @enable_ki_protection
-def run_round(event: Callable[..., T], *arguments: object) -> T:
+def run_round[T](event: Callable[..., T], *arguments: object) -> T:
     """Call ``event``, then resume all that it wakes, and all that these wake."""
     assert not _round.is_open, "rounds do not nest"
     woken, last, _round.is_open = _round.woken, _round.last, True
@@ -314,7 +313,7 @@ class IdleTrio(trio.abc.Instrument):
         self._timers = _timers.get(None) or _Timers()
 
     @staticmethod
-    def current() -> "IdleTrio":
+    def current() -> IdleTrio:
         if (idle := _idle.get(None)) is None:
             _idle.set(idle := IdleTrio())
             trio.lowlevel.add_instrument(idle)

@@ -77,7 +77,7 @@ class Line:
     def us(self, system: str, process: str, kind: str = "cpu") -> str:
         return _cell(self.figure(system, lambda turn: turn["us"][process][kind]))
 
-    def ratio(self, system: str, other: str, of: "Line | None" = None) -> float | None:
+    def ratio(self, system: str, other: str, of: Line | None = None) -> float | None:
         """How many times as fast ``system`` is here as ``other`` in the line ``of``, by default this one."""
         ours, theirs = self.figure(system), (of or self).figure(other)
         return times_as_fast(self.unit, ours, theirs) if ours and theirs else None

@@ -71,7 +71,7 @@ class Host:
     def ip(self, arguments: str) -> None:
         run("ip", "-n", self.namespace, *arguments.split())
 
-    def limit(self, switch: "Host", mbit: float) -> None:
+    def limit(self, switch: Host, mbit: float) -> None:
         """Limit the link to the bridge on ``switch``, in both directions. 0: no limit."""
         rule = (f"root tbf rate {mbit}mbit burst 128kb limit 2mb" if mbit else "root pfifo limit 10000").split()
         run("tc", "-n", self.namespace, "qdisc", "replace", "dev", "eth0", *rule)

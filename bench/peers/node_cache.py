@@ -19,7 +19,7 @@ _WAYS = {
 }
 
 
-def rows(write: "Row", epoch: "Row", save: "Row") -> Iterator[tuple[str, "Row", str]]:
+def rows(write: Row, epoch: Row, save: Row) -> Iterator[tuple[str, Row, str]]:
     """The key, the row and the mount options of each. Each round writes new files, which no cache has."""
     load = save._replace(program=read_large, needs=("save",), is_cold=True)
     yield "write", write, ""

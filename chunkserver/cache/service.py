@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from itertools import filterfalse, islice, takewhile
 from typing import Final
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
@@ -41,7 +42,7 @@ from shoalfs.base.limits import (
     GET_MANY_CHUNKS_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
-from shoalfs.base.method import A, Method, Nothing, Q
+from shoalfs.base.method import Method, Nothing
 from shoalfs.chunkserver.cache.peers import ranked, seed_of
 from shoalfs.chunkserver.cache.rights import PeerRights
 from shoalfs.chunkserver.cache.store import CacheStore
@@ -372,7 +373,7 @@ class CacheService:
         self._counts["from_peers"] += len(blocks.data)
         return blocks
 
-    async def _fetch(
+    async def _fetch[Q: msgspec.Struct, A: msgspec.Struct](
         self, target: TargetId, method: Method[Q, A], request: Q, timeout_ms: int = REQUEST_TIMEOUT_MS_DEFAULT
     ) -> Reply[A]:
         address = await self._targets.of(target)

@@ -43,7 +43,7 @@ def is_locked(path: str) -> bool:
     return bool(_FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
 
 
-def keep_running(paths: CachePaths, start: Callable[[], "subprocess.Popen[bytes]"], tried: threading.Event) -> None:
+def keep_running(paths: CachePaths, start: Callable[[], subprocess.Popen[bytes]], tried: threading.Event) -> None:
     """Start the cache server whenever none runs.
 
     Call this in a thread that ends with its process: the disk may hang. ``start`` returns a server that is ready.
@@ -66,11 +66,11 @@ def keep_running(paths: CachePaths, start: Callable[[], "subprocess.Popen[bytes]
             pause_s = min(2 * pause_s, _RETRY_S_MAX)
 
 
-def _started(paths: CachePaths, start: Callable[[], "subprocess.Popen[bytes]"]) -> "subprocess.Popen[bytes] | None":
+def _started(paths: CachePaths, start: Callable[[], subprocess.Popen[bytes]]) -> subprocess.Popen[bytes] | None:
     """Start the cache server, and return its process; None if another mount was quicker."""
     try:
         return start()
-    except (ShoalError, UserError):
+    except ShoalError, UserError:
         if not is_locked(paths.server_lock):
             raise
         return None

@@ -6,7 +6,7 @@ one. So a chain that breaks somewhere still reaches all targets behind the break
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from shoalfs.base.errors import (
     ChunkCorrupt,
@@ -18,7 +18,6 @@ from shoalfs.base.errors import (
 from shoalfs.base.ids import TargetId
 from shoalfs.chunkserver.client.messages import ChainLink, PutChain
 
-T = TypeVar("T")
 _PATH_CODES = range(1000, 2000)  # errors of the transport, which say nothing about the target
 
 
@@ -33,7 +32,7 @@ class Passed(NamedTuple):
     asked: frozenset[TargetId]
 
 
-async def pass_on(
+async def pass_on[T](
     targets: Sequence[tuple[TargetId, T]],
     send: Callable[[T, Sequence[TargetId]], Awaitable[Sequence[ChainLink]]],
 ) -> Passed:

@@ -38,7 +38,7 @@ from shoalfs.base.limits import (
     PUT_LARGE_BYTES_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
-from shoalfs.base.method import A, Method, Q
+from shoalfs.base.method import Method
 from shoalfs.chunkserver.client.chain import checked, error_of
 from shoalfs.chunkserver.client.messages import (
     FETCH_MANY,
@@ -134,7 +134,7 @@ class ChunkClient:
     def dial_for_reads(self, address: str, path: PathState | None = None) -> AbstractAsyncContextManager[Bare | None]:
         return self._network.dial_for_reads(address, path, for_chunks=True)
 
-    async def call(
+    async def call[Q: msgspec.Struct, A: msgspec.Struct](
         self,
         address: str,
         method: Method[Q, A],
@@ -189,7 +189,7 @@ class ChunkClient:
         if permit := self._permits.of(request.chunk):
             request = msgspec.structs.replace(request, permit=permit)
 
-        def answered(reply: "Reply[ChunkStored] | ShoalError") -> None:
+        def answered(reply: Reply[ChunkStored] | ShoalError) -> None:
             end()
             if isinstance(reply, ShoalError):
                 return done(reply)

@@ -19,12 +19,13 @@ from functools import partial
 from typing import Final, NamedTuple, Never, Protocol
 from weakref import WeakSet
 
+import msgspec
 import trio
 
 from shoalfs.base.errors import ChunkMissing, NotAllowed, ProtocolViolation
 from shoalfs.base.ids import ChunkId, TargetId
 from shoalfs.base.limits import DIRECT_BYTES_MIN
-from shoalfs.base.method import A, Method, Q
+from shoalfs.base.method import Method
 from shoalfs.chunkserver.client.local_messages import LOCATE, OPEN_SEGMENT, LocateChunks, OpenSegment
 from shoalfs.mds.messages import Target
 from shoalfs.transport.carriers.descriptors import Taker
@@ -39,7 +40,9 @@ _log: Final = logging.getLogger("shoal.chunkserver.local_reads")
 
 
 class Call(Protocol):
-    def __call__(self, address: str, method: Method[Q, A], request: Q) -> Awaitable[Reply[A]]: ...
+    def __call__[Q: msgspec.Struct, A: msgspec.Struct](
+        self, address: str, method: Method[Q, A], request: Q
+    ) -> Awaitable[Reply[A]]: ...
 
 
 class SegmentReader(Protocol):

@@ -50,7 +50,7 @@ class Part(NamedTuple):
     stop: int
 
     @classmethod
-    def whole(cls, wanted: Wanted) -> "Part":
+    def whole(cls, wanted: Wanted) -> Part:
         return cls(wanted, 0, wanted.chunk_bytes)
 
 

@@ -198,6 +198,6 @@ async def _is_here(target: Target, order: CopyOrder) -> bool:
     """Whether the target has the chunk; if ordered, every byte was read. Raises TargetDown."""
     try:
         row = await target.verify(order.chunk, deep=order.deep)
-    except (ChunkMissing, ChunkCorrupt):
+    except ChunkMissing, ChunkCorrupt:
         return False
     return (row.chunk_bytes, row.chunk_hash) == (order.chunk_bytes, order.chunk_hash)

@@ -79,7 +79,7 @@ class Catalogue:
         try:
             with open(f"{self._path}/state", encoding="ascii") as file:
                 return file.read()
-        except (OSError, UnicodeDecodeError):
+        except OSError, UnicodeDecodeError:
             return ""
 
     def _write_state(self, state: str) -> None:
@@ -151,7 +151,7 @@ class Catalogue:
         try:
             with self._watch.call("reading heads"), open(path, "rb") as file:
                 found = heads.decode(file.read(), number=number, cluster_id=self._cluster_id)
-        except (OSError, ChunkCorrupt):
+        except OSError, ChunkCorrupt:
             data = self._bucket.read(heads.heads_name(number))
             found = heads.decode(data, number=number, cluster_id=self._cluster_id)
             self.keep(number, data)
@@ -169,7 +169,7 @@ class Catalogue:
             with self._watch.call("reading heads"), open(self._cached(number), "rb") as file:
                 data = file.read()
             heads.decode(data, number=number, cluster_id=self._cluster_id)
-        except (OSError, ChunkCorrupt):
+        except OSError, ChunkCorrupt:
             return False
         self._bucket.replace(heads.heads_name(number), data)
         return True

@@ -145,7 +145,7 @@ def _of_container(url: str, environment: Mapping[str, str]) -> Keys:
     if path := environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"):
         try:
             token = read_text(path).strip().encode("ascii").decode()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise StoreAway(f"{path}: the token for the container's credentials cannot be read") from None
     return _decoded(url, _ask("GET", url, {"Authorization": token} if token else {}))
 
@@ -162,7 +162,7 @@ def _of_instance(endpoint: str) -> Keys:
 def _decoded(url: str, answer: bytes) -> Keys:
     try:
         found = msgspec.json.decode(answer, type=_Answer)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise StoreAway(f"{url}: answered with something else than credentials") from None
     return _keys(found.access_key_id, found.secret_access_key, found.token, found.expiration)
 

@@ -9,11 +9,11 @@ No decompression yields more bytes than its caller allows, whatever a frame says
 
 import io
 from collections.abc import Sequence
+from compression import zstd
 from typing import Final
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import KIB
-from compression import zstd
 
 FRAME_BYTES: Final = 256 * KIB
 MAGIC: Final = b"\x28\xb5\x2f\xfd"  # of every zstd frame
@@ -45,5 +45,5 @@ def plain_range(stored: Buffer, start: int, length: int) -> memoryview:
     try:
         with zstd.ZstdFile(io.BytesIO(stored), options=options) as reader:
             return memoryview(reader.read(skipped + length))[skipped:]
-    except (zstd.ZstdError, EOFError):
+    except zstd.ZstdError, EOFError:
         return memoryview(b"")

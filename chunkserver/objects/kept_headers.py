@@ -44,5 +44,5 @@ def _read(path: str, number: int, cluster_id: bytes) -> Mapping[int, Head]:
     try:
         with open(f"{path}/objects/heads/{number:08x}", "rb") as file:
             return heads.decode(file.read(), number=number, cluster_id=cluster_id)
-    except (OSError, ChunkCorrupt):
+    except OSError, ChunkCorrupt:
         return {}

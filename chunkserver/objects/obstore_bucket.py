@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
@@ -44,7 +44,6 @@ _TRIED_BYTES_MAX: Final = 64 * KIB  # small objects, such as that of each term, 
 _PIECE_BYTES: Final = 512 * KIB  # of a stream, at least: obstore clears and fills each, best in the processor's cache
 _FILE_PIECE_BYTES: Final = 4 * MIB
 _LISTED_AT_ONCE: Final = 1_000
-_T = TypeVar("_T")
 _STATUS: Final = re.compile(r"status code: (\d+)")
 _CODE: Final = re.compile(r"<Code>(\w+)</Code>")
 _CLOCK: Final = "this machine's clock is wrong: set it, for example with `timedatectl set-ntp true`"
@@ -170,7 +169,7 @@ class ObstoreBucket:
             yield memoryview(data)
 
     def listed(self, folder: str) -> list[Listed]:
-        def ask(store: "ObjectStore") -> list[Listed]:
+        def ask(store: ObjectStore) -> list[Listed]:
             pages = self._api.list(store, folder or None, chunk_size=_LISTED_AT_ONCE)
             return [Listed(one["path"], one["size"]) for page in pages for one in page]
 
@@ -181,7 +180,7 @@ class ObstoreBucket:
     def folders(self, folder: str) -> list[str]:
         self._count("list")
 
-        def ask(store: "ObjectStore") -> list[str]:
+        def ask(store: ObjectStore) -> list[str]:
             return sorted(self._api.list_with_delimiter(store, folder or None)["common_prefixes"])
 
         return self.call("read", ask)
@@ -203,7 +202,7 @@ class ObstoreBucket:
             self.counters["object_sent_bytes"] += sent
             self.counters["object_received_bytes"] += received
 
-    def call(self, kind: str, work: Callable[["ObjectStore"], _T]) -> _T:
+    def call[T](self, kind: str, work: Callable[[ObjectStore], T]) -> T:
         """As :meth:`call_once`, and again until the time limit while the store throttles."""
         deadline_s = time.monotonic() + self._limits_s[kind]
         while True:
@@ -213,7 +212,7 @@ class ObstoreBucket:
                 if time.monotonic() >= deadline_s:
                     raise
 
-    def call_once(self, kind: str, work: Callable[["ObjectStore"], _T]) -> _T:
+    def call_once[T](self, kind: str, work: Callable[[ObjectStore], T]) -> T:
         """Make any request. obstore repeats a "read" or "write" ten times, which takes a few seconds, and a "patient"
         one until the time limit of writes. Raises StoreAway, NoSuchObject, ObjectExists."""
         store = self._store(kind)
@@ -282,7 +281,7 @@ class ObstoreBucket:
 
     # --- the client --------------------------------------------------------------------------------------------------
 
-    def _store(self, kind: str) -> "ObjectStore":
+    def _store(self, kind: str) -> ObjectStore:
         """One for each kind of request, because their limits differ."""
         with self._lock:
             if kind not in self._stores:
@@ -290,11 +289,11 @@ class ObstoreBucket:
                     self._stores[kind] = self._open(self._limits_s[kind], is_patient=kind == "patient")
                 except OSError as error:
                     raise StoreAway(f"{self.url}: {error.strerror}") from None
-                except (self._api.exceptions.BaseError, ValueError, msgspec.DecodeError):  # may quote credentials
+                except self._api.exceptions.BaseError, ValueError, msgspec.DecodeError:  # may quote credentials
                     raise StoreAway(f"{self.url}: credentials or endpoint are malformed: correct them") from None
             return self._stores[kind]
 
-    def _open(self, limit_s: float, *, is_patient: bool) -> "ObjectStore":
+    def _open(self, limit_s: float, *, is_patient: bool) -> ObjectStore:
         """Make obstore's client for the bucket.
 
         Raises StoreAway if there are no credentials: obstore would ask the network for some.

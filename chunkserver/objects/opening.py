@@ -148,7 +148,7 @@ def _holder(path: str) -> str:
     try:
         with open(f"{path}/objects/holder", encoding="ascii") as file:
             return file.read()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""
 
 

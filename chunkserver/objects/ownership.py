@@ -132,7 +132,7 @@ class Ownership:
     def _owner(self, term: int) -> _Term:
         try:
             return msgspec.json.decode(self._bucket.read(_name(term)), type=_Term)
-        except (NoSuchObject, msgspec.DecodeError):
+        except NoSuchObject, msgspec.DecodeError:
             return _Term("", "a chunkserver", "")
 
     def _read_beat(self, term: int) -> bytes:

@@ -8,14 +8,12 @@ still serves reads. While reads fail, those of data fail at once, and hold no th
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, ParamSpec, TypeVar
+from typing import Final
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.chunkserver.objects.bucket import Bucket, Listed, StoreAway
 
 AWAY_S: Final = 15.0
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
 class WatchedBucket:
@@ -46,7 +44,7 @@ class WatchedBucket:
     def counters(self) -> Counter[str]:
         return self._bucket.counters
 
-    def _noted(self, kind: str, call: Callable[_P, _T], *arguments: _P.args, **options: _P.kwargs) -> _T:
+    def _noted[**P, T](self, kind: str, call: Callable[P, T], *arguments: P.args, **options: P.kwargs) -> T:
         began = self._clock_s()
         try:
             answer = call(*arguments, **options)

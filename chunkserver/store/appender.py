@@ -79,7 +79,7 @@ class Appender:
             rows = self._write(chunks, place)
             watermark = self.segments.watermarks()[place.segment]
             earlier = self.index.add(Addition(place.segment, rows, place.size_bytes, watermark, replaces))
-        except (OSError, IndexDamaged):
+        except OSError, IndexDamaged:
             self.withdraw(place)
             raise
         if not earlier:

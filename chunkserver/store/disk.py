@@ -36,7 +36,7 @@ class Space(NamedTuple):
     free_bytes: int
 
     @property
-    def for_chunks(self) -> "Space":
+    def for_chunks(self) -> Space:
         """The space for chunks. They leave some for a metadata store on the same filesystem, which refuses new files
         below its reserve: so small files can be created when there is no space for chunks. On a large disk the target's
         reserve (TARGET_FULL_PERCENT) is enough for both."""

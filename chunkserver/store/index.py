@@ -135,7 +135,7 @@ class Changes:
         self._account(segment, live_bytes, live_records)
         return there
 
-    def enter(self, addition: "Addition") -> None:
+    def enter(self, addition: Addition) -> None:
         """Enter new records, and set ``earlier``."""
         rows, size_bytes, old = addition.rows, addition.size_bytes, addition.replaces
         if old is not None and self.get(chunk := _CHUNK_KEY.unpack(rows[0][0])[0]) == old:

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Final, TypeVar
+from typing import Final
 
 import outcome
 import trio
@@ -24,7 +24,6 @@ from shoalfs.base.metrics.timings import Timing, Timings
 from shoalfs.chunkserver.store.disk import Disk, Space
 from shoalfs.chunkserver.store.faults import Meaning, meaning
 
-_T = TypeVar("_T")
 NO_ANSWER: Final = "its disk does not answer"
 _LOOKS_PER_LIMIT: Final = 16
 
@@ -35,7 +34,7 @@ class Call:
 
     __slots__ = ("_name", "_outer", "_thread", "_watch")
 
-    def __init__(self, watch: "Watch", name: str) -> None:
+    def __init__(self, watch: Watch, name: str) -> None:
         self._watch = watch
         self._name = name
 
@@ -104,10 +103,10 @@ class DiskHangs(TargetDown):
         self.watch = watch
 
 
-async def in_time(watch: Watch, what: str, work: Callable[[], _T]) -> _T:
+async def in_time[T](watch: Watch, what: str, work: Callable[[], T]) -> T:
     """Run ``work()`` in a thread. Raises what it raises, and DiskHangs with ``what`` if one of its calls to the disk
     hangs. The thread is left behind then, or after a cancellation."""
-    found: outcome.Outcome[_T] | None = None
+    found: outcome.Outcome[T] | None = None
     async with trio.open_nursery() as nursery:
 
         async def look() -> None:

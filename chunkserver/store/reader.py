@@ -190,12 +190,12 @@ class Reader:
             raise self._explain(chunk, row, reason)
         return self._blocks(row, span, header)
 
-    def _blocks(self, row: Row, span: "_Span", header: record.Header) -> Blocks:
+    def _blocks(self, row: Row, span: _Span, header: record.Header) -> Blocks:
         self._counters["gets"] += 1
         hashes = record.block_hashes_in(span.head, row.chunk_bytes)
         return Blocks(span.start_bytes, row.chunk_bytes, hashes, span.data, header.ino, header.offset_bytes)
 
-    def _judge(self, chunk: ChunkId, row: Row, span: "_Span") -> tuple[record.Header | None, str]:
+    def _judge(self, chunk: ChunkId, row: Row, span: _Span) -> tuple[record.Header | None, str]:
         """The record's header, and what is wrong with the bytes; empty if nothing is."""
         hashes = record.block_hashes_in(span.head, row.chunk_bytes)
         try:

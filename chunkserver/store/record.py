@@ -76,7 +76,7 @@ class Header(msgspec.Struct, frozen=True):
     def record_bytes(self) -> int:
         return record_bytes(self.chunk_bytes)
 
-    def dead(self) -> "Header":
+    def dead(self) -> Header:
         return replace(self, state=State.DEAD)
 
 

@@ -25,7 +25,7 @@ A directory that other users can change does not become a target. No write here 
 
 import errno
 import logging
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 import msgspec
 import xxhash
@@ -82,9 +82,6 @@ class ScrubFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     chunks: int = 0
     bytes: int = 0
     damaged: int = 0
-
-
-_S = TypeVar("_S", bound=msgspec.Struct)
 
 
 def target_in(disk: Disk, path: str) -> TargetFile | None:
@@ -187,7 +184,7 @@ class TargetDirectory:
         try:
             line = _read_line(self._disk, self.path, _STATE_FILE)
             state = msgspec.json.decode(line, type=StateFile)
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
         self.logs_deletions = line.endswith(_LOGS_DELETIONS)
         self.keeps_checkpoint = line.endswith(_KEEPS_CHECKPOINT)
@@ -201,7 +198,7 @@ class TargetDirectory:
         """The progress that was saved last. If it cannot be read, nothing counts as verified."""
         try:
             return _read_file(self._disk, self.path, _SCRUB_FILE, ScrubFile)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return ScrubFile()
 
     def write_scrub(self, scrub: ScrubFile) -> None:
@@ -247,7 +244,7 @@ def read_target_file(disk: Disk, path: str) -> TargetFile:
     return target
 
 
-def _read_file(disk: Disk, directory: str, name: str, kind: type[_S]) -> _S:
+def _read_file[S: msgspec.Struct](disk: Disk, directory: str, name: str, kind: type[S]) -> S:
     """Read and decode one of the directory's small files.
 
     Raises FileNotFoundError, and ValueError if the contents do not match their checksum or schema.

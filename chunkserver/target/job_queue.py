@@ -7,7 +7,7 @@ If more wait than one visit takes, each client gets an equal share of it.
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, Final, Never, TypeVar
+from typing import Any, Final, Never
 
 import outcome
 import trio
@@ -15,7 +15,6 @@ import trio
 from shoalfs.base.fair_queue import FairQueue
 from shoalfs.transport.rpc.threads import ON_BEHALF
 
-_T = TypeVar("_T")
 _JOBS_PER_VISIT: Final = 64  # so that the first callers do not wait for many later jobs
 
 
@@ -35,7 +34,7 @@ class JobQueue:
         self._refusal: Exception | None = None
         self._work_came = trio.Event()
 
-    async def run(self, work: Callable[[], _T]) -> _T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Do ``work`` in the thread; returns or raises what it does. If cancelled, it may still be done."""
         if self._refusal is not None:
             raise self._refusal
@@ -48,7 +47,7 @@ class JobQueue:
             if job.result is None:  # or cancelled jobs would pile up while a disk hangs
                 self._jobs.discard(job)
         assert job.result is not None
-        value: _T = job.result.unwrap()
+        value: T = job.result.unwrap()
         return value
 
     def refuse(self, error: Exception) -> None:

@@ -18,7 +18,7 @@ def media_of(path: str, devices: str = _DEVICES) -> str:
             found = os.path.dirname(found)  # it is a partition
         with open(os.path.join(found, "queue", "rotational"), encoding="ascii") as file:
             rotational = file.read().strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     if os.path.basename(found).startswith("nvme"):
         return "nvme"

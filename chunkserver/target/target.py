@@ -31,7 +31,7 @@ from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Never, TypeVar
+from typing import Final, Never
 
 import trio
 
@@ -76,7 +76,6 @@ DIRECT_PUT_THREADS: Final = 2  # of one target, beside the others: one verifies 
 READ_INLINE_BYTES_MAX: Final = 256 * KIB  # read in the event loop if the page cache has it
 
 _log: Final = logging.getLogger("shoal.chunkserver.target")
-_T = TypeVar("_T")
 
 
 _IDLE_POLL_S: Final = 0.002
@@ -415,7 +414,7 @@ class Target:
         self._check_changing()
         return Receipt(chunk, self.id, self.epoch, durable, chunk_hash)
 
-    async def _in_thread(self, work: Callable[..., _T], *arguments: object, threads: Threads | None = None) -> _T:
+    async def _in_thread[T](self, work: Callable[..., T], *arguments: object, threads: Threads | None = None) -> T:
         """Run ``work`` in one of the target's threads.
 
         Raises what ``work`` raises, and TargetDown as soon as the disk hangs. After that, or a cancellation, ``work``
@@ -428,7 +427,7 @@ class Target:
             raise TargetDown(f"{self.path}: {late}")
         return await self._visit(partial(work, *arguments), threads or self._threads)
 
-    async def _visit(self, work: Callable[[], _T], threads: Threads) -> _T:
+    async def _visit[T](self, work: Callable[[], T], threads: Threads) -> T:
         try:
             return await threads.run(work)
         except (OSError, IndexDamaged) as error:
@@ -478,7 +477,7 @@ class Target:
         """Store queued small chunks until cancelled."""
         await self._small_puts.serve(self._run_small)
 
-    async def _run_small(self, visit: Callable[[], _T]) -> _T | None:
+    async def _run_small[T](self, visit: Callable[[], T]) -> T | None:
         try:
             return await self._visit(visit, self._small_thread)
         except TargetDown:  # the requests that wait for it have the error already

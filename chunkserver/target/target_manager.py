@@ -33,7 +33,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -63,7 +63,6 @@ from shoalfs.mds.messages import BEING_OPENED
 from shoalfs.transport.rpc.service import Call
 
 _log: Final = logging.getLogger("shoal.chunkserver.target_manager")
-_T = TypeVar("_T")
 _REGISTER_S: Final = 15.0  # how long a request to add a target waits for the target's number
 _SEARCH_S: Final = 3.0  # between two searches for a missing target
 _CALM_S: Final = 2.0  # a disk that hung has to answer for this long; twice as long after each further hang
@@ -194,7 +193,7 @@ class TargetManager:
             path, reason = next(iter(self.targets.dead.items()))
             raise UserError(f"no target can be opened; the first: {path}: {reason}")
 
-    async def _open_at_start(self, start: "_Start", done: "trio.MemorySendChannel[_Start]") -> None:
+    async def _open_at_start(self, start: _Start, done: trio.MemorySendChannel[_Start]) -> None:
         """Open a configured target. This raises nothing: a failure is shown, or stored in ``start``."""
         options = start.options
         try:
@@ -220,11 +219,11 @@ class TargetManager:
             start.target = target
         done.send_nowait(start)
 
-    async def _in_time(self, path: str, work: Callable[[], _T]) -> _T:
+    async def _in_time[T](self, path: str, work: Callable[[], T]) -> T:
         """Do ``work`` on a disk that may hang. Raises what ``work`` raises, and TargetDown if the disk hangs."""
         watch = Watch(self._call_ms_max)
 
-        def watched() -> _T:
+        def watched() -> T:
             with watch.call("reading its directory"):
                 return work()
 

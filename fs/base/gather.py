@@ -1,16 +1,13 @@
 """Run several calls concurrently, and collect their results and errors when all have ended."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 import trio
 
 from shoalfs.base.errors import ShoalError
 
-T = TypeVar("T")
 
-
-async def settle_all(calls: Sequence[Callable[[], Awaitable[T]]], at_a_time: int = 0) -> list[T | ShoalError]:
+async def settle_all[T](calls: Sequence[Callable[[], Awaitable[T]]], at_a_time: int = 0) -> list[T | ShoalError]:
     """Run all ``calls`` concurrently. Returns the result of each, or the ShoalError it raised, in their order.
 
     An error of one call does not affect the others. ``at_a_time`` bounds how many run at once; without it the caller
@@ -38,14 +35,14 @@ async def settle_all(calls: Sequence[Callable[[], Awaitable[T]]], at_a_time: int
     return [results[index] for index in range(len(calls))]
 
 
-async def _settled(call: Callable[[], Awaitable[T]]) -> T | ShoalError:
+async def _settled[T](call: Callable[[], Awaitable[T]]) -> T | ShoalError:
     try:
         return await call()
     except ShoalError as error:
         return error
 
 
-async def all_of(calls: Sequence[Callable[[], Awaitable[T]]], at_a_time: int = 0) -> list[T]:
+async def all_of[T](calls: Sequence[Callable[[], Awaitable[T]]], at_a_time: int = 0) -> list[T]:
     """As :func:`settle_all`, but raise the first error, in the order of ``calls``, once all have ended."""
     if len(calls) == 1:
         return [await calls[0]()]

@@ -8,7 +8,7 @@ implement them over a dictionary and over the real state machine. Both interface
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from operator import attrgetter
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -16,13 +16,10 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import NO_SESSION, ChunkId, InodeId, SessionId, TargetId
-from shoalfs.base.method import A, Message, Method, Q
+from shoalfs.base.method import Message, Method
 from shoalfs.chunkserver.client.messages import ChainLink, Put, PutChain, Wanted
 from shoalfs.mds.client.outages import Outages
 from shoalfs.mds.messages import ClusterMap, Extent, Inode, Op, Receipt, Room, Target
-
-BodyT = TypeVar("BodyT", bound=msgspec.Struct, covariant=True)
-M = TypeVar("M", bound=Message)
 
 
 class Stored(NamedTuple):
@@ -51,7 +48,7 @@ class Stored(NamedTuple):
         return all(epochs.get(receipt.target) == receipt.target_epoch for receipt in self.receipts)
 
 
-class Answer(Protocol[BodyT]):
+class Answer[BodyT: msgspec.Struct](Protocol):
     """The reply to a read request: the message, and the raw bytes that came with it."""
 
     @property
@@ -88,10 +85,10 @@ class Metadata(Protocol):
     async def refresh_map(self) -> ClusterMap:
         """Fetch the current cluster map."""
 
-    async def read(self, method: Method[Q, A], request: Q) -> Answer[A]:
+    async def read[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q) -> Answer[A]:
         """Ask the leader, again until it answers or the session's timeout ends."""
 
-    async def mutate(self, op: Op, request: Message, reply: type[M], session: SessionId = NO_SESSION) -> M:
+    async def mutate[M: Message](self, op: Op, request: Message, reply: type[M], session: SessionId = NO_SESSION) -> M:
         """Apply a change at most once, even if the leader changes meanwhile. ``session``: under this one, or never.
 
         Raises the error of the change; SessionGone if the session has ended; PeerUnreachable or DeadlineExceeded if no

@@ -50,17 +50,17 @@ class Place(Message, frozen=True):
     closed: tuple[Inode, ...] = ()
 
     @classmethod
-    def found_in(cls, directory: Inode, name: bytes) -> "Place":
+    def found_in(cls, directory: Inode, name: bytes) -> Place:
         is_open = directory.mode & 0o555 == 0o555 and not directory.acl
         return cls((directory.ino,), (name,), 1, () if is_open else (directory,))
 
-    def within(self, outer: "Place") -> "Place":
+    def within(self, outer: Place) -> Place:
         """Return this path prefixed with ``outer``, the path of the inode at which it begins; unchanged if too long."""
         inos, names = (*outer.inos[: len(outer.names)], *self.inos), (*outer.names, *self.names)
         joined = Place(inos, names, outer.found + self.found, (*outer.closed, *self.closed))
         return joined if sum(map(len, joined.names)) + len(joined.names) <= _PATH_BYTES_MAX else self
 
-    def seen_by(self, who: Credentials, directory: InodeId) -> "Place":
+    def seen_by(self, who: Credentials, directory: InodeId) -> Place:
         """Return this path without the names that the user, who is in ``directory``, could not list.
 
         Behind a directory that they may not enter, only the names from their own call remain.

@@ -75,7 +75,7 @@ class Budget:
             return 0
         return min(room_bytes // 16, _EXTRA_CACHE_BYTES_MAX)
 
-    def within(self, total_bytes: int, *, outside_bytes: int = 0) -> "Budget":
+    def within(self, total_bytes: int, *, outside_bytes: int = 0) -> Budget:
         """The budget of a mount without a ceiling, in a container or on a machine with so much memory.
 
         A cache of another size than the default is the user's choice, and stays.
@@ -86,7 +86,7 @@ class Budget:
         is_default = self.cache_bytes == READ_CACHE_BYTES_DEFAULT
         return lowered if is_default else replace(lowered, cache_bytes=self.cache_bytes)
 
-    def under(self, ceiling_bytes: int, *, outside_bytes: int = 0) -> "Budget":
+    def under(self, ceiling_bytes: int, *, outside_bytes: int = 0) -> Budget:
         """This budget, lowered to fit the ceiling. ``outside_bytes``: memory that is used outside of this process."""
         ceiling_bytes -= outside_bytes
         free_bytes = ceiling_bytes - _PROGRAM_BYTES

@@ -73,14 +73,14 @@ class Sources(msgspec.Struct, frozen=True):
     metadata: int = 0  # inline data
 
     @classmethod
-    def counted(cls, counters: Counter[str], inline_bytes: int = 0) -> "Sources":
+    def counted(cls, counters: Counter[str], inline_bytes: int = 0) -> Sources:
         return cls(counters["node_cache_bytes"], counters["fetched_bytes"], counters["cold_bytes"], inline_bytes)
 
     @property
     def chunk_bytes(self) -> int:
         return self.node_cache + self.chunkservers + self.cold_tier
 
-    def since(self, before: "Sources") -> "Sources":
+    def since(self, before: Sources) -> Sources:
         return Sources(*(max(0, getattr(self, name) - getattr(before, name)) for name in self.__struct_fields__))
 
 

@@ -18,12 +18,10 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from shoalfs.fs.base.interfaces import ThreadState
 from shoalfs.transport.rpc.threads import Threads
-
-T = TypeVar("T")
 
 ENDED: Final = ThreadState("X", 0)
 UNKNOWN: Final = ThreadState("?", 0)
@@ -70,7 +68,7 @@ _CALLS: Final = {
 }.get(os.uname().machine)
 
 
-async def off_loop(read: Callable[[], T]) -> T:
+async def off_loop[T](read: Callable[[], T]) -> T:
     """Call a function that reads /proc in another thread. It counts against no limit, because it must not use up the
     threads of the requests for which it may wait. Cancelled: that thread is left to end by itself."""
     return await Threads(1).run(read)

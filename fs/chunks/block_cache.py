@@ -1,11 +1,11 @@
 """The cache for verified bytes of chunks, as Python uses it. The read engine has it (fs/engine/cache.c). Pure."""
 
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol
 
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import BLOCK_BYTES
 
-PieceId: TypeAlias = ChunkId | tuple[ChunkId, int]
+type PieceId = ChunkId | tuple[ChunkId, int]
 """A whole chunk, or the fragment of a chunk at a place."""
 
 WRITTEN_SHARE: Final = 4  # what the mount has written takes at most this part of the cache

@@ -15,7 +15,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from itertools import repeat, takewhile
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 
@@ -54,7 +54,7 @@ GET_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT  # a request costs as much as moving 
 # Batches to one target: its disk reads one while it sends another, and a third is verified here.
 _BATCHES_IN_FLIGHT: Final = 3
 
-_Block: TypeAlias = tuple[PieceId, int]
+type _Block = tuple[PieceId, int]
 
 _FETCH_BLOCKS = GET_BYTES_MAX // BLOCK_BYTES
 

@@ -182,7 +182,7 @@ class ChunkWriter:
         self._batch_parts: dict[PoolId, BatchParts] = {}
 
     @cached_property
-    def in_reserves(self) -> "ChunkWriter":
+    def in_reserves(self) -> ChunkWriter:
         """A writer of promised bytes (`fs/data/reservation.py`). For it a target is full only with its reserve."""
         writer = copy.copy(self)
         writer._is_promised, writer._full, writer._was_full = True, FailedTargets(), set()

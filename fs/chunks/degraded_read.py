@@ -8,7 +8,7 @@ blocks are computed, and checked with one more fragment. Computed and fetched bl
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import trio
 
@@ -48,11 +48,11 @@ class Piece(NamedTuple):
         return [(self.id, block) for block in range(-(-self.piece_bytes // BLOCK_BYTES))]
 
 
-Ask: TypeAlias = Callable[[Target, Piece, int, int], Awaitable[memoryview]]
+type Ask = Callable[[Target, Piece, int, int], Awaitable[memoryview]]
 """Fetches a range of a piece from a target, verified. Raises ShoalError, which is already recorded and reported."""
 
-_Found: TypeAlias = dict[int, memoryview]  # fragments by place
-_Span: TypeAlias = tuple[int, int]  # the bytes [start, end) of a fragment
+type _Found = dict[int, memoryview]  # fragments by place
+type _Span = tuple[int, int]  # the bytes [start, end) of a fragment
 
 
 def fragment(extent: Extent, place: int, data: int) -> Piece:
@@ -98,7 +98,7 @@ class DegradedReads:
         Raises a target's error if too few fragments are available: at once if the missing ones are lost or corrupt,
         after retries if their targets do not respond. Cancelling it loses nothing.
         """
-        chunk, found = _Chunk(extent, pool, set(wanted)), _Found()
+        chunk, found = _Chunk(extent, pool, set(wanted)), dict[int, memoryview]()
         # From here on, the rest of the chunk costs little more, or a stream will read it anyway.
         large_bytes = min(chunk.whole[1] // 2, READAHEAD_STEP_BYTES if is_ahead else extent.chunk_bytes)
         is_small = all(end - start < large_bytes for start, end in wanted.values())

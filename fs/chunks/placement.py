@@ -26,7 +26,7 @@ _GOLDEN: Final = 0x9E3779B97F4A7C15  # 2^64 over the golden ratio: Fibonacci has
 class Placement:
     """An index of the cluster map, made for one epoch of it. It keeps the schedules of ``before`` that still fit."""
 
-    def __init__(self, cluster_map: ClusterMap, before: "Placement | None" = None) -> None:
+    def __init__(self, cluster_map: ClusterMap, before: Placement | None = None) -> None:
         self.epoch = cluster_map.epoch
         self._targets: dict[TargetId, Target] = {target.id: target for target in cluster_map.targets}
         self._up = {target.id for target in cluster_map.targets if target.state in _UP}

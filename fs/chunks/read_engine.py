@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import count
-from typing import Final, Never, TypeAlias, cast
+from typing import Final, Never, cast
 
 import trio
 
@@ -53,9 +53,9 @@ _LOOK_S: Final = 1.0
 _REVIEW_S: Final = 0.025
 _NO_CHUNK: Final = (0, 0, 0, 0, 0, 0, b"", b"")
 
-_Server: TypeAlias = tuple[str, PathState | None]  # an address, and one of its paths or any
+type _Server = tuple[str, PathState | None]  # an address, and one of its paths or any
 
-Span: TypeAlias = tuple[Piece, int, int]
+type Span = tuple[Piece, int, int]
 """The bytes [start, end) of a chunk or a fragment."""
 
 

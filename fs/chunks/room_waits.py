@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import trio
@@ -25,8 +25,6 @@ _POLL_S: Final = 0.1
 _ASK_AGAIN_S: Final = 0.5
 _RESERVES_RETRY_S: Final = 1.0
 _FORGOTTEN_S: Final = 10.0
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -69,14 +67,16 @@ class RoomWaits:
             await trio.sleep(_ASK_AGAIN_S)
         return False
 
-    async def run(self, pool: PoolId, size_bytes: int, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, pool: PoolId, size_bytes: int, attempt: Callable[[], Awaitable[T]]) -> T:
         """As :meth:`retry`, with the first attempt."""
         try:
             return await attempt()
         except ShoalError as error:
             return await self.retry(pool, size_bytes, error, attempt)
 
-    async def retry(self, pool: PoolId, size_bytes: int, refusal: ShoalError, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry[T](
+        self, pool: PoolId, size_bytes: int, refusal: ShoalError, attempt: Callable[[], Awaitable[T]]
+    ) -> T:
         """Repeat an attempt that has ended with ``refusal``, if that is ENOSPC, whenever there may be room for so many
         bytes. Raises its last error, or SessionGone.
 

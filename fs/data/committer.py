@@ -37,7 +37,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import trio
@@ -78,9 +78,6 @@ from shoalfs.mds.messages import (
 )
 
 COMMIT_ATTEMPTS_MAX: Final = 8  # a flush fails after so many refusals that no other client's change explains
-
-T = TypeVar("T")
-R = TypeVar("R", Committed, Progress)
 
 
 @dataclass(slots=True)
@@ -183,7 +180,7 @@ class Committer:
         """Store a unit that was just taken in the background, without a sync. ``ended`` gets the error, if any."""
         self._in_flight[unit] = landed = trio.Event()
 
-        def done(result: "Stored | Exception | None") -> None:
+        def done(result: Stored | Exception | None) -> None:
             del self._in_flight[unit]
             landed.set()
             if isinstance(result, ShoalError) and result.errno == errno.ENOSPC:
@@ -277,7 +274,7 @@ class Committer:
 
         return await self._until_current(attempt, lambda: units)
 
-    async def _until_current(self, attempt: Callable[[], Awaitable[T]], units: Callable[[], Iterable[Unit]]) -> T:
+    async def _until_current[T](self, attempt: Callable[[], Awaitable[T]], units: Callable[[], Iterable[Unit]]) -> T:
         """Repeat a commit that is rejected because its view of the file or of the targets was outdated. An attempt that
         has lost against another client's change does not count: the leader lets a later one win
         (`mds/leases/layout_turns.py`)."""
@@ -363,12 +360,12 @@ class Committer:
         self._writer.discards.add_units(units)
         self._backlog.drop(units)
 
-    async def _land(self, commit: Awaitable[T]) -> T:
+    async def _land[T](self, commit: Awaitable[T]) -> T:
         """Await the commit of an append, and record whether it may have been applied."""
         self.may_have_landed = self.is_landing = True
         try:
             return await commit
-        except (PosixError, LayoutConflict, StaleReceipt, ChunkNotReserved):
+        except PosixError, LayoutConflict, StaleReceipt, ChunkNotReserved:
             self.may_have_landed = False
             raise
         finally:
@@ -467,7 +464,9 @@ class Committer:
                 return result.offset_bytes
             request = result.rest
 
-    def _send(self, op: Op, request: CommitInline | CommitExtents, reply: type[R], units: int = 0) -> Awaitable[R]:
+    def _send[R: (Committed, Progress)](
+        self, op: Op, request: CommitInline | CommitExtents, reply: type[R], units: int = 0
+    ) -> Awaitable[R]:
         """Send a commit of so many ``units`` of the backlog, under the session in which its bytes were written."""
         self._sent_units = units
         request = msgspec.structs.replace(request, is_promised=self.is_promised, writer=self.opener.uid)

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 from weakref import ref
 
 from shoalfs.base.buffers import Buffer
@@ -40,11 +40,9 @@ from shoalfs.transport.waiting import Lock
 
 log = logging.getLogger("shoal.fs.file_data")
 
-F_contra = TypeVar("F_contra", contravariant=True)
-
 
 @dataclass(frozen=True, slots=True)
-class FileServices(Generic[F_contra]):
+class FileServices[F]:
     """What the files of one mount share. Callbacks: ``wrote`` after each write; ``cleaned`` when a file has no dirty
     bytes left; ``inline_kept`` with the change in bytes held of small files; ``read_ahead`` as
     :meth:`Readahead.note`; ``merge`` with a range that may have many small extents; ``watch_tail``
@@ -58,17 +56,17 @@ class FileServices(Generic[F_contra]):
     reservation: Reservation
     growth: ChunkGrowth
     counters: Counter[str]
-    wrote: Callable[[F_contra], None]
-    cleaned: Callable[[F_contra], None]
+    wrote: Callable[[F], None]
+    cleaned: Callable[[F], None]
     inline_kept: Callable[[int], None]
-    read_ahead: Callable[[F_contra, int, int, int, int], None]
-    merge: Callable[[F_contra, int, int], None]
-    watch_tail: Callable[[F_contra], bool]
+    read_ahead: Callable[[F, int, int, int, int], None]
+    merge: Callable[[F, int, int], None]
+    watch_tail: Callable[[F], bool]
     discard: Callable[[Iterable[ChunkId]], None]
-    lost: Callable[[F_contra], None]  # is called when writes that have returned are lost
+    lost: Callable[[F], None]  # is called when writes that have returned are lost
 
 
-def _watch_tail(services: FileServices[F_contra], weak: "ref[F_contra]") -> bool:
+def _watch_tail[F](services: FileServices[F], weak: ref[F]) -> bool:
     """Have a file's tail watched, if the file still exists.
 
     With a strong reference, a file that is gone would stay in memory until the next full garbage collection.

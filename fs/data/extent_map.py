@@ -5,7 +5,7 @@ that it has is of one version of the file; `fs/data/committed_state.py` ensures 
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.base.range_map import RangeMap
@@ -19,7 +19,7 @@ class Hole(NamedTuple):
     end_bytes: int
 
 
-Span: TypeAlias = Extent | Hole
+type Span = Extent | Hole
 
 
 def cut(extent: Extent, start: int, end: int) -> Extent:

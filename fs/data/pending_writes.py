@@ -184,7 +184,7 @@ class Backlog:
         for part in unit.parts:
             self._visible.set(part.offset_bytes, part.end_bytes, (unit, part))
 
-    def streamed(self, unit: Unit, stored: "Stored") -> None:
+    def streamed(self, unit: Unit, stored: Stored) -> None:
         """Call this at most once for a unit."""
         unit.stored = stored
         if unit in self._units:

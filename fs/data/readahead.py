@@ -8,7 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NoReturn, TypeAlias
+from typing import Final, NoReturn
 
 import trio
 
@@ -24,7 +24,7 @@ _IN_FLIGHT_MIN: Final = 8
 _FOLLOWED_MAX: Final = 64  # the files that are followed at a time
 _COLD_IN_FLIGHT: Final = COLD_READAHEAD_BYTES_MAX // CHUNK_BYTES_DEFAULT
 
-_Range: TypeAlias = tuple[FileData, int, int]
+type _Range = tuple[FileData, int, int]
 
 
 class Readahead:
@@ -86,7 +86,7 @@ class Readahead:
         raise AssertionError("the queues are never closed")
 
     async def _dispatch(
-        self, queue: "trio.MemoryReceiveChannel[_Range]", slots: trio.CapacityLimiter, nursery: trio.Nursery
+        self, queue: trio.MemoryReceiveChannel[_Range], slots: trio.CapacityLimiter, nursery: trio.Nursery
     ) -> None:
         """One in each turn of the event loop, because the tasks of one turn run in any order, and servers send in the
         order in which they were asked."""

@@ -1,7 +1,7 @@
 """What the read engine and Python say to each other. Pure."""
 
 import struct
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 RANGE: Final = struct.Struct("=QIIIBB16s34s")
 """struct range of api.h: chunk, its size, offset, length, fragment, the permit's size, hash, permit."""
@@ -22,7 +22,7 @@ COUNTERS: Final = (
     "node_cache_skipped_bytes",
 )
 
-Result: TypeAlias = list[list[memoryview]]
+type Result = list[list[memoryview]]
 """The verified bytes of each range. If they are fewer than the range has, the engine has failed to read it."""
 
 

@@ -13,7 +13,7 @@ import functools
 import mmap
 import os
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import trio
 
@@ -42,25 +42,22 @@ from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.host import trash_attribute
 from shoalfs.mds.messages import NOW, Credentials, Inode, SetAttr
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 _LONG_WRITE_BYTES = 256 << 10
 _MOVED_S = 4.0  # how long a rename waits for a thread that has yet to install the old name
 _PROC_S = 0.2
 _DOTS = (b".", b"..")
 
 
-def _handler(
-    function: Callable[Concatenate["Operations", P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate["Operations", P], Coroutine[Any, Any, T]]:
+def _handler[**P, T](
+    function: Callable[Concatenate[Operations, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Operations, P], Coroutine[Any, Any, T]]:
     """Wrap a handler so that each failure becomes an errno, and only its own request fails.
 
     That includes the cancellation at the end of the mount: programs, and threads that wait for a page, need an answer.
     """
 
     @functools.wraps(function)
-    async def handle(self: "Operations", /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def handle(self: Operations, /, *args: P.args, **kwargs: P.kwargs) -> T:
         try:
             return await function(self, *args, **kwargs)
         except Exception as error:

@@ -44,7 +44,7 @@ class Job(NamedTuple):
     name: str
 
     @classmethod
-    def all_of(cls, uid: int) -> "Job":
+    def all_of(cls, uid: int) -> Job:
         return cls(uid, ALL_USERS if uid == ANY_USER else job_of(b"", uid))
 
     @property
@@ -239,7 +239,7 @@ def _read_caller(process: object) -> Caller:
     """Return the job and the container of a process; nothing for one that has ended. Raises OSError."""
     try:
         cgroup = Path(f"/proc/{process}/cgroup").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return Caller()
     return Caller(job_of(cgroup, ANY_USER), container_of(cgroup))
 

@@ -202,7 +202,7 @@ async def run(
     report: Callable[[str], None] = log.warning,
     inheritance: Inheritance | None = None,
     *,
-    task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
+    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Mount, serve until unmounted or cancelled, unmount. Reports when the filesystem can be used; ``report`` gets what
     the start waits for. ``inheritance``: from the holder, if it has one. Raises UserError if it cannot mount
@@ -258,7 +258,7 @@ async def run(
 
 
 def _inherit_losses(
-    options: MountOptions, held: Succession | None, losses: LossReport, end: "_End", report: Callable[[str], None]
+    options: MountOptions, held: Succession | None, losses: LossReport, end: _End, report: Callable[[str], None]
 ) -> None:
     """Take over what the previous process of this mount has lost, or report that of the previous mount."""
     if held is not None and held.inheritance.takeovers:
@@ -339,7 +339,7 @@ class _Mount:
     kept: Succession | KeptCloses | None
     end: _End
     losses: LossReport
-    task_status: "trio.TaskStatus[None]"
+    task_status: trio.TaskStatus[None]
 
     @property
     def held(self) -> Succession | None:

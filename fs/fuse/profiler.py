@@ -21,7 +21,7 @@ import trio
 
 from shoalfs.base.errors import Overloaded
 from shoalfs.base.ids import InodeId
-from shoalfs.base.method import A, Method, Nothing, Q
+from shoalfs.base.method import Method, Nothing
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.fs.base.profile import (
     ATTRIBUTE,
@@ -83,7 +83,7 @@ class _Totals:
     main_s: float = field(default_factory=thread_time)
 
     @classmethod
-    def now(cls, core: Core, load: JobLoad) -> "_Totals":
+    def now(cls, core: Core, load: JobLoad) -> _Totals:
         load.exchange()
         shim = loader.shim
         native = shim.opened() + shim.looked_up() + shim.created() + shim.found_bare() + shim.read_counts()[0]
@@ -269,7 +269,7 @@ class Profiler:
         found = await self._paths({above for above, _ in places.values()})
         return {ino: (found[at] + b"/" + name).strip(b"/") for ino, (at, name) in places.items() if at in found}
 
-    async def _ask(self, method: Method[Q, A], request: Q) -> A:
+    async def _ask[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q) -> A:
         return (await self._core.session.read(method, request)).body
 
     async def _paths(self, wanted: set[int]) -> dict[int, bytes]:

@@ -116,7 +116,7 @@ class NativeOps:
         return self._handlers
 
     @asynccontextmanager
-    async def running(self, prompt: "PromptOps | None" = None) -> AsyncIterator[None]:
+    async def running(self, prompt: PromptOps | None = None) -> AsyncIterator[None]:
         """Accept requests while the block runs. Those that are open at its end are answered with EIO, also if it is
         cancelled. ``prompt`` is tried first."""
         self._prompt = prompt

@@ -53,14 +53,14 @@ class Reading:
 
     __slots__ = ("_all", "_ended", "_ino", "is_late", "span")
 
-    def __init__(self, all_reads: "dict[InodeId, dict[Reading, None]]", ino: InodeId, span: range) -> None:
+    def __init__(self, all_reads: dict[InodeId, dict[Reading, None]], ino: InodeId, span: range) -> None:
         self._all = all_reads
         self.span = span
         self._ino = ino
         self._ended: trio.Event | None = None  # set if a task waits
         self.is_late = False  # a recall of the file could not wait for it
 
-    def __enter__(self) -> "Reading":
+    def __enter__(self) -> Reading:
         self._all.setdefault(self._ino, {})[self] = None
         return self
 

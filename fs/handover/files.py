@@ -54,7 +54,7 @@ class KeptFiles:
         for inode in self.unsynced.read().values():
             self.inherited(table, inode).restore()
 
-    def inherited(self, table: FileTable, recorded: Inode) -> "KeptFile":
+    def inherited(self, table: FileTable, recorded: Inode) -> KeptFile:
         """The file of which the predecessor has recorded these attributes, which may be old. They go without set-id
         bits: a write would clear those by setting the whole old mode, and its commit clears them anyway."""
         file = table.file(msgspec.structs.replace(recorded, mode=recorded.mode & ~(stat.S_ISUID | stat.S_ISGID)))

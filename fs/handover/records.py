@@ -15,7 +15,7 @@ import mmap
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import lmdb
 import msgspec
@@ -24,8 +24,6 @@ FORMAT: Final = 6
 """Of all that a successor inherits. Code with a lower one cannot take over."""
 OLDEST_FORMAT: Final = 5  # that of OLDEST_RELEASE; it has no log
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 _MAP_BYTES: Final = 1 << 30  # address space; a million open files take a third of it
 LOG_BYTES: Final = 2 << 20
@@ -123,7 +121,7 @@ class Records:
         self._memory.close()
 
 
-class Table(Generic[K, V]):
+class Table[K, V]:
     """The rows of one kind. ``key_type`` and ``value_type`` are K and V, for decoding."""
 
     def __init__(self, records: Records, name: str, key_type: Any, value_type: Any) -> None:

@@ -79,7 +79,7 @@ class Memory(NamedTuple):
     opens: int
 
     @classmethod
-    def make(cls) -> "Memory":
+    def make(cls) -> Memory:
         return cls(*(system.memory_file(f"shoal-{name}") for name in cls._fields))
 
 

@@ -52,7 +52,7 @@ def read(path: str) -> Status | None:
             if os.fstat(file.fileno()).st_uid != os.geteuid():
                 return None
             return msgspec.json.decode(file.read(), type=Status)
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return None
 
 

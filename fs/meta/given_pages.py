@@ -17,7 +17,7 @@ import mmap
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import count
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import ChunkId
@@ -34,7 +34,6 @@ _DOUBTFUL_MAX: Final = 1_024  # ranges; beyond that, the whole file is
 _OUTDATED: Final = -1
 _ALL: Final = (0, FILE_SIZE_BYTES_MAX + mmap.PAGESIZE)
 
-T = TypeVar("T")
 Range = tuple[int, int]
 
 
@@ -44,7 +43,7 @@ class Copy(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Record(Generic[T]):
+class _Record[T]:
     foreign_changes: int  # the counter of the file at the time
     serial: int
     content: T
@@ -121,7 +120,7 @@ class GivenPages:
         for low, high, copy in list(self._copies.pieces(start, end)):
             self._copies.set(low, high, replace(copy, foreign_changes=_OUTDATED))
 
-    def _record(self, content: T) -> _Record[T]:
+    def _record[T](self, content: T) -> _Record[T]:
         return _Record(self.file.foreign_changes, next(self._serials), content)
 
     def _note_committed(self, start: int, end: int) -> bool:
@@ -238,7 +237,7 @@ def _joined(ranges: Iterable[Range]) -> list[Range]:
     return joined
 
 
-def _since(records: RangeMap[_Record[T]], mark: int) -> RangeMap[_Record[T]]:
+def _since[T](records: RangeMap[_Record[T]], mark: int) -> RangeMap[_Record[T]]:
     kept = RangeMap[_Record[T]]()
     for piece in records.pieces(*_ALL):
         if piece.value.serial > mark:

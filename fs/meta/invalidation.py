@@ -29,7 +29,7 @@ class _Handles(Protocol):
     """What this module needs of :class:`OpenHandles`."""
 
     native: Tables
-    invalidator: "Invalidator"
+    invalidator: Invalidator
 
     @property
     def node_of(self) -> Callable[[InodeId], int]: ...

@@ -47,14 +47,14 @@ class Asking(Struct, eq=False):
     """One request in progress, with what must not be cached from its reply. It is answered at the end of its ``with``
     block."""
 
-    among: set["Asking"] = field(default_factory=set)
+    among: set[Asking] = field(default_factory=set)
     names: set[Name] = field(default_factory=set)
     inodes: set[InodeId] = field(default_factory=set)
     directories: set[InodeId] = field(default_factory=set)
     writes: set[InodeId] = field(default_factory=set)
     everything: bool = False
 
-    def __enter__(self) -> "Asking":
+    def __enter__(self) -> Asking:
         return self
 
     def __exit__(self, *_: object) -> None:

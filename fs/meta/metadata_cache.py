@@ -19,7 +19,7 @@ import secrets
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from functools import cached_property
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -29,7 +29,7 @@ from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.forwarding import forwarded
 from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
-from shoalfs.base.method import A, Message, Method, Q
+from shoalfs.base.method import Message, Method
 from shoalfs.base.snapshot_numbers import is_list
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.changing_files import ChangingFiles
@@ -53,7 +53,6 @@ from shoalfs.transport.rpc.server import Reply
 
 log = logging.getLogger("shoal.fs.metadata_cache")
 
-M = TypeVar("M", bound=Message)
 
 LEASES_MANY: Final = LEASES_PER_SESSION_MAX // 2  # with fewer leases, none is recalled for being old
 _USED_MAX: Final = 10_000  # inodes in one renewal, about 60 KB
@@ -92,7 +91,7 @@ class Listener(Protocol):
     async def settle(self, request: object, /) -> None:
         """Commit those that matter to the request. Raises ShoalError."""
 
-    async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
+    async def mutate[M: Message](self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         """Apply the mutation with :meth:`MetadataCache.mutate_together`, after those that must precede it."""
 
     def may_exist(self, directory: InodeId, name: bytes, /) -> None:
@@ -216,7 +215,7 @@ class MetadataCache:
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
-    async def read(self, method: Method[Q, A], request: Q) -> Reply[A]:
+    async def read[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q) -> Reply[A]:
         """Send a request to the leader, whatever is cached. As :meth:`MdsClient.read`."""
         await self._listener.settle(request)
         return await self._session.read(method, request)
@@ -392,7 +391,7 @@ class MetadataCache:
 
     async def list_all(
         self, who: m.Credentials, directory: InodeId, count_max: int, start: int = 0
-    ) -> AsyncGenerator[m.Listing, None]:
+    ) -> AsyncGenerator[m.Listing]:
         """Yield the pages of a listing from the cookie ``start``, up to ``count_max`` entries. Raises ShoalError.
 
         If that is the whole directory, and it was leased all the time, all its names are known afterwards.
@@ -503,7 +502,7 @@ class MetadataCache:
         if self._cache.has_quotas:
             self.contended.discard(ino)
 
-    async def read_in_session(self, method: Method[Q, A], request: Q) -> Reply[A]:
+    async def read_in_session[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q) -> Reply[A]:
         """Send a read request, to a reader if possible. If the session has ended meanwhile, the request is sent again
         under the new session, which does no harm."""
         reading, key = self.replies.names.reading, object()
@@ -564,7 +563,9 @@ class MetadataCache:
 
     # --- changing ----------------------------------------------------------------------------------------------------
 
-    async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId = NO_SESSION) -> M:
+    async def mutate[M: Message](
+        self, op: m.Op, request: Message, reply: type[M], session: SessionId = NO_SESSION
+    ) -> M:
         """Have the leader apply one mutation, after the uncommitted changes that must precede it; return its reply.
 
         The cache is corrected before this returns or raises. :meth:`Metadata.mutate` describes the errors.
@@ -576,7 +577,7 @@ class MetadataCache:
             return answer
         return await self._listener.mutate(op, request, reply, session)
 
-    async def mutate_together(
+    async def mutate_together[M: Message](
         self, op: m.Op, requests: Sequence[Message], reply: type[M], session: SessionId = NO_SESSION
     ) -> list[M | ShoalError]:
         """Apply mutations of different names and inodes in one request, at most CHANGES_TOGETHER_MAX. Returns for each

@@ -59,7 +59,7 @@ class FileHandle(Struct):
     foreign_changes: int | None = None  # the file's counter at the open
 
     @classmethod
-    def opened(cls, file: FileData, flags: int, losses_seen: int) -> "FileHandle":
+    def opened(cls, file: FileData, flags: int, losses_seen: int) -> FileHandle:
         """Make a handle for a file that was opened with these flags of open(2)."""
         access = flags & os.O_ACCMODE
         is_append, is_sync = bool(flags & os.O_APPEND), bool(flags & (os.O_SYNC | os.O_DSYNC))

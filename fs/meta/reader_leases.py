@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 import trio
@@ -40,7 +40,7 @@ _REFUSED_S: Final = 300.0  # the time after which a restricted client asks again
 _NOT_STORED: Final = frozenset({b".", b"..", SNAPSHOTS_NAME})
 _NO_PAYLOAD: Final = memoryview(b"")
 
-MissedReply: TypeAlias = Callable[[InodeId, bytes], tuple[object, bytes, bytes] | None]
+type MissedReply = Callable[[InodeId, bytes], tuple[object, bytes, bytes] | None]
 
 
 class ReaderLeases:

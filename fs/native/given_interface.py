@@ -1,13 +1,13 @@
 """The names that the kernel has lately got (cache/given.h). All inodes have the kernel's numbers. Pure."""
 
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from shoalfs.mds.messages import Inode
 
-Described: TypeAlias = tuple[int, int, int, int, int, int]
+type Described = tuple[int, int, int, int, int, int]
 """An inode's number, mode, owner, group, mtime and ctime, the latter in nanoseconds."""
 
-FormerName: TypeAlias = tuple[int, bytes, int, bool]
+type FormerName = tuple[int, bytes, int, bool]
 """A directory and a name in it; its age, in the ticks of expiring names; and whether the kernel has since got another
 inode under it."""
 

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Collection, Sequence
 from enum import IntFlag
 from mmap import mmap
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -15,21 +15,21 @@ from shoalfs.fs.native.miss_interface import Misses, ReaderLinks
 from shoalfs.fs.native.read_interface import Reads
 from shoalfs.mds import messages as m
 
-Shown: TypeAlias = tuple[bytes, m.Inode, int, bool, bool]
+type Shown = tuple[bytes, m.Inode, int, bool, bool]
 """An entry as the kernel receives it: the name, the inode as programs here see it, the cookie, and whether the kernel
 may keep the name and the attributes while leases last."""
 
-OpenedFile: TypeAlias = tuple[int | None, int, int, int, int]
+type OpenedFile = tuple[int | None, int, int, int, int]
 """Of a loaded file: its data version if the kernel's pages are current, seconds and nanoseconds of its access time, its
 extents, and ``in_cache``."""
 
-RawRequest: TypeAlias = tuple[int, int, int, int, int, int, bytes]
+type RawRequest = tuple[int, int, int, int, int, int, bytes]
 """The opcode, the request's number, the node, user, group and thread, and the body."""
 
-NodeNames: TypeAlias = Sequence[tuple[int, bytes | None]]
+type NodeNames = Sequence[tuple[int, bytes | None]]
 """Names, each with the kernel's number of its directory. None: all names in it."""
 
-Copies: TypeAlias = tuple[list[tuple[int, int, bytes, int]], list[tuple[int, bytes, int, bool]]]
+type Copies = tuple[list[tuple[int, int, bytes, int]], list[tuple[int, bytes, int, bool]]]
 """Of inodes: the node, its parts, a struct fuse_attr, and the size that goes with the extents. Of names: the directory,
 the name, its node or 0, and whether that is loaded with it."""
 

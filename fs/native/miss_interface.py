@@ -1,14 +1,14 @@
 """The interface between Python and ``known.c``, ``misses.c`` and ``reader_links.c``. Pure."""
 
 from collections.abc import Container, Mapping
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol
 
 from shoalfs.base.ids import InodeId
 
 READER_LINKS_MAX: Final = 4
 UNOPENED_MAX: Final = 64  # lookups in a row that fetch a content although nothing is opened
 
-Miss: TypeAlias = tuple[InodeId, InodeId, int]
+type Miss = tuple[InodeId, InodeId, int]
 """A directory, the file that was loaded from it, and the number of its inline bytes."""
 
 

@@ -1,7 +1,7 @@
 """CacheListener: keeps the requests of the metadata cache in order with the changes that are not committed yet."""
 
 import errno
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from shoalfs.base.errors import PosixError, ShoalError, StaleReceipt
 from shoalfs.base.ids import InodeId, SessionId
@@ -17,8 +17,6 @@ from shoalfs.fs.pending.ownership.ownership import Ownership
 from shoalfs.fs.pending.queue.commits import Commits
 from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
-
-M = TypeVar("M", bound=Message)
 
 _MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
 
@@ -88,7 +86,7 @@ class CacheListener:
     async def settle(self, request: object) -> None:
         await self._commits.settle(request)
 
-    async def mutate(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
+    async def mutate[M: Message](self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         with self._at_leader(request):
             if isinstance(request, m.CommitInline | m.CommitExtents):
                 request = self._times.with_kept_time(request)
@@ -129,7 +127,7 @@ class CacheListener:
             for directory in dict(m.names_of(request)):
                 self._directories.made(directory)
 
-    async def _send(self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
+    async def _send[M: Message](self, op: m.Op, request: Message, reply: type[M], session: SessionId) -> M:
         """A removed file counts in quotas until the leader hears of its close. So a change that a quota refuses is sent
         again if closes were on their way."""
         batches = self._releases.batches

@@ -36,7 +36,7 @@ from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 @dataclass(frozen=True, slots=True)
 class Connection:
     parts: Parts
-    calls: "Dispatcher"
+    calls: Dispatcher
     meters: Meters  # the caller runs them
 
 

@@ -67,7 +67,7 @@ class _Whole(NamedTuple):
 class Listing:
     """One opendir(3). Only one task at a time may use it; the kernel ensures that."""
 
-    def __init__(self, listings: "DirectoryStreams", who: m.Credentials, ino: InodeId, losses_seen: int) -> None:
+    def __init__(self, listings: DirectoryStreams, who: m.Credentials, ino: InodeId, losses_seen: int) -> None:
         self.ino = ino
         self.losses_seen = losses_seen  # see `fs/pending/queue/losses.py`
         self._listings = listings
@@ -102,7 +102,7 @@ class Listing:
         self._rewind(found[1])
         return found[0], self._page.entries
 
-    def rewind_like(self, other: "Listing") -> bool:
+    def rewind_like(self, other: Listing) -> bool:
         """The same, if ``other`` has just done that for this user and directory, and nothing has changed since."""
         if is_same := self.ino == other.ino and self.who == other.who:
             self._rewind(other._page)
@@ -330,7 +330,9 @@ class DirectoryStreams:
         if not self._walks.has_predicted(ino):
             self._pending.listed(whole.directory)
         self._walk(who, self._walks.listed(ino, whole.directory.parent, whole.subdirectories, trio.current_time()))
-        return whole.directory, m.Listing(tuple(map(m.DirEntry, whole.cookies, whole.names, inodes)), eof=True)
+        return whole.directory, m.Listing(
+            tuple(map(m.DirEntry, whole.cookies, whole.names, inodes, strict=False)), eof=True
+        )
 
     def _keep(self, who: m.Credentials, directory: m.Inode, listing: m.Listing) -> _Whole | None:
         self._pending.listed(directory)

@@ -41,7 +41,7 @@ class Locks(Protocol):
 
 
 class _LastClose(msgspec.Struct, eq=False):
-    among: dict["_LastClose", None]
+    among: dict[_LastClose, None]
     ino: InodeId
     parked: Parked
 

@@ -1,20 +1,18 @@
 """The commit at the end of a mount or client. Giving up loses data, so it goes on for as long as it makes progress."""
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
 from shoalfs.fs.vfs.parts import Parts
-
-T = TypeVar("T")
 
 STALL_S: Final = 60.0
 STALLED: Final = f"writes are lost unless they were synced: the cluster took none for {STALL_S:g} s"
 _LOOK_S: Final = 1.0
 
 
-async def until_stalled(
+async def until_stalled[T](
     work: Callable[[], Awaitable[T]],
     backlog: Callable[[], tuple[int, ...]],
     progressed: Callable[[], None] = lambda: None,
@@ -28,7 +26,7 @@ async def until_stalled(
     async def extend(limit: trio.CancelScope, least: tuple[int, ...]) -> None:
         while True:
             await trio.sleep(_LOOK_S)
-            if (now := tuple(map(min, least, backlog()))) != least:
+            if (now := tuple(map(min, least, backlog(), strict=True))) != least:
                 least, limit.deadline = now, trio.current_time() + STALL_S
                 progressed()
 

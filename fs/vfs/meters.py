@@ -70,7 +70,7 @@ class Meter:
         "written_bytes",
     )
 
-    def __init__(self, meters: "Meters", job: str, uid: int) -> None:
+    def __init__(self, meters: Meters, job: str, uid: int) -> None:
         self._meters, self.job, self.uid = meters, job, uid
         self._prepaid = OrderedDict[int, int]()  # bytes by inode; the oldest first
         self.is_muted = False  # its calls are made for other jobs, and count for those

@@ -11,7 +11,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from itertools import accumulate
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from shoalfs.base.ids import InodeId
 
@@ -29,7 +29,7 @@ class Rest(NamedTuple):
     cookie: int
 
 
-Expected: TypeAlias = InodeId | Rest
+type Expected = InodeId | Rest
 
 
 class TreeWalks:

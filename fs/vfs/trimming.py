@@ -6,7 +6,7 @@ no room for them, or the other writers there would be refused meanwhile.
 
 import errno
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -16,10 +16,8 @@ from shoalfs.mds.messages import NOT_CUT_OFF, Inode
 TRIM_WAIT_S: Final = 30.0  # then the refusal stands; the kernel keeps the call's directories locked meanwhile
 _LOOK_S: Final = 0.1
 
-T = TypeVar("T")
 
-
-async def again_after_trim(move: Callable[[], Awaitable[T]], *moved: Callable[[], Awaitable[Inode | None]]) -> T:
+async def again_after_trim[T](move: Callable[[], Awaitable[T]], *moved: Callable[[], Awaitable[Inode | None]]) -> T:
     """Run ``move``; after EDQUOT, wait until the inodes are trimmed and run it once more. Each of ``moved`` returns the
     present attributes of one. Raises ShoalError."""
     try:

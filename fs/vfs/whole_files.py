@@ -82,7 +82,7 @@ class WholeFiles:
             request = stored
         try:
             reply = await self._core.metadata.mutate(m.Op.PUT_FILE, request, m.Renamed)
-        except (PosixError, BadMessage, ChunkNotReserved, LayoutConflict, StaleReceipt):
+        except PosixError, BadMessage, ChunkNotReserved, LayoutConflict, StaleReceipt:
             await discard(self._core.metadata, [extent.chunk for extent in request.extents])
             return None
         self._committed(request)

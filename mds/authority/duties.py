@@ -57,7 +57,7 @@ async def _leave_unix_socket(raft: RaftNode, listen: str) -> None:
         moved = replace(members[0], peer_address=listen, client_address=listen)
         try:
             await raft.change_members(lambda group: replace(group, members=(moved,)))  # noqa: B023 - called at once
-        except (NotLeader, Overloaded, PeerUnreachable):
+        except NotLeader, Overloaded, PeerUnreachable:
             await trio.sleep(_RETRY_S)
         else:
             log.info("this node's address is now %s", listen)

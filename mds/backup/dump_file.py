@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final
 
 import msgspec
 import outcome
@@ -30,8 +30,6 @@ from shoalfs.process import large_files
 _DATE: Final = "%Y%m%dT%H%M%SZ"
 _LOOK_MS: Final = 200
 _SYNCED_BYTES: Final = 8 * MIB  # gigabytes at once would delay the log's syncs, and take the store's memory
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -90,7 +88,7 @@ class Source:
         return None
 
 
-async def in_thread(store: LmdbStore, scratch: Path, work: Callable[[Source], T]) -> T:
+async def in_thread[T](store: LmdbStore, scratch: Path, work: Callable[[Source], T]) -> T:
     """Call ``work`` with the present state, which is kept in a new directory below ``scratch`` meanwhile. Raises
     OSError, StorageFailed, and what ``work`` raises."""
     store.commit()  # the process must see all that was acknowledged

@@ -20,7 +20,7 @@ import codecs
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import xxhash
@@ -38,7 +38,6 @@ from shoalfs.mds.store.txn import ReadTxn
 
 VERSION: Final = 1
 LINE_BYTES_MAX: Final = 1 << 20
-T = TypeVar("T")
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -277,7 +276,7 @@ def _record(record: type[Message], value: dict[str, Any] | str) -> Message:
     return msgspec.convert(ordered, record)
 
 
-def _decoded(line: bytes, type_: type[T], number: int) -> T:
+def _decoded[T](line: bytes, type_: type[T], number: int) -> T:
     try:
         return msgspec.json.decode(line, type=type_)
     except (msgspec.DecodeError, RecursionError) as error:

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -49,7 +49,6 @@ _INTERIM_S_MIN: Final = 60.0
 _REST_FACTOR: Final = 4  # interim dumps of a large store must not follow each other without a pause
 _LOOKED_AT_MAX: Final = 1_000  # rows of garbage that are searched for a replaced chunk
 _HEADER_BYTES_MAX: Final = 4_096
-T = TypeVar("T")
 
 
 class Backups:
@@ -136,7 +135,7 @@ class Backups:
                         return True
         return False
 
-    async def _attempt(self, work: Awaitable[T]) -> T:
+    async def _attempt[T](self, work: Awaitable[T]) -> T:
         """Await work on the directory, and have :meth:`status` report it if it hangs, as on a remote filesystem."""
         self._late_at = time.monotonic() + max(_LATE_S, 2 * self._table.backup_interval_ms / 1000)
         try:

@@ -99,7 +99,7 @@ class EarlierState:
 class _Rows:
     """One state of the store, with the rows of ``earlier`` put back. None: nothing has changed."""
 
-    def __init__(self, present: "lmdb.Transaction[bytes]", earlier: "lmdb.Transaction[bytes] | None") -> None:
+    def __init__(self, present: lmdb.Transaction[bytes], earlier: lmdb.Transaction[bytes] | None) -> None:
         self._present = present
         self._earlier = earlier
 
@@ -133,9 +133,7 @@ def _first_of_each(rows: Iterator[tuple[bytes, bytes | None]]) -> Iterator[tuple
             yield row
 
 
-def _between(
-    txn: "lmdb.Transaction[bytes]", first: bytes, end: bytes, *, reverse: bool
-) -> Iterator[tuple[bytes, bytes]]:
+def _between(txn: lmdb.Transaction[bytes], first: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
     cursor = txn.cursor()
     if (cursor.prev() if cursor.set_range(end) else cursor.last()) if reverse else cursor.set_range(first):
         for row in cursor.iterprev() if reverse else cursor.iternext():

@@ -63,5 +63,5 @@ class Buckets:
             yield from self._records(block)
         yield from self._records(self._filling[bucket])
 
-    def _records(self, numbers: "array[int]") -> Iterator[tuple[int, ...]]:
+    def _records(self, numbers: array[int]) -> Iterator[tuple[int, ...]]:
         return zip(*(iter(numbers),) * self._width, strict=True)

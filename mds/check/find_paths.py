@@ -43,7 +43,7 @@ def find(txn: ReadTxn, inos: Sequence[InodeId]) -> Iterator[FoundPaths | None]:
     yield FoundPaths(tuple(page), True)
 
 
-def _read_names(txn: ReadTxn, wanted: set[InodeId], names: Links) -> Generator[None, None, None]:
+def _read_names(txn: ReadTxn, wanted: set[InodeId], names: Links) -> Generator[None]:
     damage = Findings()
     for number, (key, value) in enumerate(damage.rows(txn, *keys.all_of(b"D")), 1):
         entry = damage.decoded(records.DENTRY, key, value, InodeId(0))

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from typing import IO, Final, TypeVar
+from typing import IO, Final
 
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import InodeId
@@ -10,8 +10,6 @@ from shoalfs.base.method import Message
 from shoalfs.mds.messages import Finding
 from shoalfs.mds.store.records import Codec
 from shoalfs.mds.store.txn import ReadTxn, readable_rows
-
-T = TypeVar("T", bound=Message)
 
 FINDINGS_MAX: Final = 1_000  # in one reply: at most 450 KiB, with their keys
 TICK_ROWS: Final = 400  # a check yields after this many rows, so that its caller can do other work
@@ -75,7 +73,7 @@ class Findings:
             self.add_damage(error, ino)
             return None
 
-    def decoded(self, codec: Codec[T], key: bytes, value: bytes, ino: InodeId) -> T | None:
+    def decoded[T: Message](self, codec: Codec[T], key: bytes, value: bytes, ino: InodeId) -> T | None:
         """The record; None if it does not decode."""
         try:
             return codec.decode(key, value)
@@ -83,7 +81,7 @@ class Findings:
             self.add_damage(error, ino)
             return None
 
-    def load(self, codec: Codec[T], txn: ReadTxn, key: bytes, ino: InodeId) -> T | None:
+    def load[T: Message](self, codec: Codec[T], txn: ReadTxn, key: bytes, ino: InodeId) -> T | None:
         """The record; None if it does not exist or is damaged."""
         value = self.get(txn, key, ino)
         return None if value is None else self.decoded(codec, key, value, ino)

@@ -33,7 +33,7 @@ _INODES_PER_RANGE = 100_000
 Names = dict[InodeId, list[InodeId]]
 """For each inode of a range, the directories that have a name for it, once for each name."""
 
-Steps = Generator[None, None, None]
+Steps = Generator[None]
 """Work that pauses every TICK_ROWS rows."""
 
 

@@ -67,7 +67,7 @@ def main() -> None:
                 turns.answer(page)
                 page = _step(pages) or nothing
             _write(sys.stdout.buffer, LAST + msgspec.msgpack.encode(page))
-    except (BrokenPipeError, EOFError):
+    except BrokenPipeError, EOFError:
         return  # the service has ended
     except (BadMessage, StorageFailed, OSError) as error:
         _write(sys.stdout.buffer, ERROR + str(error).encode())

@@ -86,7 +86,7 @@ class _Running:
             if not 0 < length <= 2 * CONTROL_BYTES_MAX:
                 raise EOFError
             answer = await _exactly(self.process.stdout, length)
-        except (trio.BrokenResourceError, trio.ClosedResourceError, EOFError):
+        except trio.BrokenResourceError, trio.ClosedResourceError, EOFError:
             raise PosixError(errno.EIO, "the process that checks the metadata has ended: see the log") from None
         if answer.startswith(ERROR):
             raise PosixError(errno.EIO, answer[1:].decode(errors="replace"))
@@ -97,7 +97,7 @@ class _Running:
         return answer[1:], answer.startswith(LAST)
 
 
-async def _exactly(stream: "trio.abc.ReceiveStream", size_bytes: int) -> bytes:
+async def _exactly(stream: trio.abc.ReceiveStream, size_bytes: int) -> bytes:
     """Receive exactly ``size_bytes``. Raises EOFError."""
     parts = bytearray()
     while len(parts) < size_bytes:

@@ -8,9 +8,11 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+import msgspec
+
 from shoalfs.base.errors import DeadlineExceeded, NotAllowed, Overloaded, PeerUnreachable, UserError
 from shoalfs.base.limits import DIAL_TIMEOUT_MS
-from shoalfs.base.method import A, AnyMethod, Method, Nothing, Q
+from shoalfs.base.method import AnyMethod, Method, Nothing
 from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.messages import CLIENT, MDS
 from shoalfs.mds.messages.roster import (
@@ -103,7 +105,9 @@ async def depart(files: MachineFiles, is_trial: bool) -> None:
     await _ask_as_member(files, DEPART, Depart(_proof(files, DEPART), is_trial))
 
 
-async def _ask_as_member(files: MachineFiles, method: Method[Q, A], request: Q) -> A:
+async def _ask_as_member[Q: msgspec.Struct, A: msgspec.Struct](
+    files: MachineFiles, method: Method[Q, A], request: Q
+) -> A:
     return (await _ask(files.read_lines(files.nodes), files.read(files.ca), method, request, files.known_hosts()))[1]
 
 
@@ -114,7 +118,7 @@ def _proof(files: MachineFiles, method: AnyMethod) -> Proof:
         raise UserError(f"{files.key}: {error}: `shoal cluster leave --force`, then join again") from error
 
 
-async def _ask(
+async def _ask[Q: msgspec.Struct, A: msgspec.Struct](
     nodes: Sequence[str], authority: bytes | None, method: Method[Q, A], request: Q, known: KnownHosts | None = None
 ) -> tuple[str, A]:
     """The first node that answers, and its answer. Raises what it answers, or PeerUnreachable."""

@@ -11,7 +11,7 @@ The grants come with a renewal. The leader holds the leases back that depend on 
 import stat
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
@@ -23,8 +23,6 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import NOBODY, Grant
 from shoalfs.mds.model import permission
 from shoalfs.mds.model.access import ids
-
-R = TypeVar("R", bound=Message)
 
 _CHANGE_NAMES: Final = permission.WRITE | permission.EXECUTE
 _GROUPS_MAX: Final = 4  # in a step: mapped ids may be longer, and its command must not outgrow COMMAND_BYTES_MAX
@@ -178,7 +176,7 @@ class IdMapping:
         allowed = self.allowed(request, lambda ino: directory, lambda name: None)
         return None if allowed is None else allowed.who
 
-    def allowed(
+    def allowed[R: Message](
         self,
         request: R,
         find: Callable[[InodeId], m.Inode | None],

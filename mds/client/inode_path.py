@@ -8,24 +8,24 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from itertools import count
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 import msgspec
 
 from shoalfs.base.ids import ROOT_INODE, InodeId
-from shoalfs.base.method import A, Method, Q
+from shoalfs.base.method import Method
 from shoalfs.mds import messages as m
 
 _PAGE_ENTRIES: Final = 250
 _ENTRIES_MAX: Final = 2_000  # of one directory
 _DEPTH_MAX: Final = 32
 
-Links: TypeAlias = dict[InodeId, tuple[InodeId, bytes]]
+type Links = dict[InodeId, tuple[InodeId, bytes]]
 """The directory and the name of each inode; for a file with several names, one of them."""
 
 
 class Ask(Protocol):
-    def __call__(self, method: Method[Q, A], request: Q, /) -> Awaitable[A]: ...
+    def __call__[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q, /) -> Awaitable[A]: ...
 
 
 async def find_links(

@@ -20,7 +20,7 @@ import itertools
 import random
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 import trio
@@ -31,9 +31,6 @@ from shoalfs.mds.client.heard_members import heard_members
 from shoalfs.mds.messages.membership import WHO_LEADS, LeaderIs, WhoLeads
 from shoalfs.transport.carriers.tcp import is_everywhere
 from shoalfs.transport.rpc.server import Reply
-
-Q = TypeVar("Q", bound=msgspec.Struct)
-A = TypeVar("A", bound=msgspec.Struct)
 
 RETRY_MS = 120_000  # a call fails after this time without a leader, except on a mount
 _ATTEMPT_MS = 10_000
@@ -106,7 +103,9 @@ class LeaderFinder:
         """A leader has renewed the session. Calls that it has not answered are waiting for other clients."""
         self._contact_at = trio.current_time()
 
-    async def call(self, method: Method[Q, A], request: Q, attempt_ms: int | None = None) -> Reply[A]:
+    async def call[Q: msgspec.Struct, A: msgspec.Struct](
+        self, method: Method[Q, A], request: Q, attempt_ms: int | None = None
+    ) -> Reply[A]:
         """Send a request to the leader. Repeat it while there is none, and after ``attempt_ms`` without a reply, until
         ``retry_ms`` is over since the call began, and since :meth:`note_contact`. Each member is asked at least once:
         one that is silent must not use up the time of the others.
@@ -151,7 +150,7 @@ class LeaderFinder:
                 await trio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - spreads retries, no secret
             asked_at = trio.current_time()
 
-    async def ask(self, method: Method[Q, A], request: Q) -> A:
+    async def ask[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q) -> A:
         """As :meth:`call`, for a reply without a payload."""
         return (await self.call(method, request)).body
 

@@ -25,7 +25,7 @@ def with_upkeep(serve: Serve, files: MachineFiles | None) -> Serve:
         return serve
     from shoalfs.mds.client import renewal  # cryptography takes a tenth of a second to load
 
-    async def both(*, task_status: "trio.TaskStatus[Any]") -> None:
+    async def both(*, task_status: trio.TaskStatus[Any]) -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(renewal.run, files)
             await serve(task_status=task_status)
@@ -35,7 +35,7 @@ def with_upkeep(serve: Serve, files: MachineFiles | None) -> Serve:
 
 
 async def follow_revocations(
-    files: MachineFiles, leader: LeaderFinder, service: Service, *, task_status: "trio.TaskStatus[None]"
+    files: MachineFiles, leader: LeaderFinder, service: Service, *, task_status: trio.TaskStatus[None]
 ) -> None:
     """Have ``service`` refuse revoked certificates, until cancelled. While no leader answers, the last list received
     stays in force, also across a restart. Raises UserError if the saved list cannot be read."""

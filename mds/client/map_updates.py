@@ -1,11 +1,8 @@
 """Brings a client's cluster map up to date with the reply to GET_MAP. Pure."""
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from shoalfs.mds.messages import ClusterMap, MapUpdate, PlacementGroup, Target
-
-Row = TypeVar("Row", Target, PlacementGroup)
 
 
 def whole(update: MapUpdate) -> ClusterMap:
@@ -25,7 +22,7 @@ def updated(known: ClusterMap, update: MapUpdate) -> ClusterMap:
     return ClusterMap(update.cluster_id, update.epoch, update.pools, targets, groups)
 
 
-def _with(known: tuple[Row, ...], changed: Sequence[Row]) -> tuple[Row, ...]:
+def _with[Row: (Target, PlacementGroup)](known: tuple[Row, ...], changed: Sequence[Row]) -> tuple[Row, ...]:
     """Return the known rows with the changed ones. All are in the order of their numbers: new rows have the highest."""
     if not changed:
         return known

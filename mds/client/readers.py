@@ -6,10 +6,11 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Final
 
+import msgspec
 import trio
 
 from shoalfs.base.errors import Declined, PosixError, ShoalError, UserError
-from shoalfs.base.method import A, Method, Q
+from shoalfs.base.method import Method
 from shoalfs.transport.carriers.bare_link import Bare
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.connection import Reply
@@ -74,7 +75,7 @@ class Readers:
         """As :meth:`Network.dial_for_reads`."""
         return self._network.dial_for_reads(address)
 
-    async def call(self, method: Method[Q, A], request: Q) -> Reply[A] | None:
+    async def call[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q) -> Reply[A] | None:
         """Send a read to the best readers in turn.
 
         Returns None if the leader has to be asked, which reports any error.

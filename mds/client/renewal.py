@@ -83,7 +83,7 @@ async def check_accepted(files: MachineFiles) -> None:
                     return
 
 
-async def run(files: MachineFiles, *, task_status: "trio.TaskStatus[None]") -> None:
+async def run(files: MachineFiles, *, task_status: trio.TaskStatus[None]) -> None:
     """Renew the certificate whenever that is due, until cancelled.
 
     It has started once the certificate is valid; until then it raises as :func:`renew`.

@@ -22,7 +22,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Final, Protocol, TypeVar, cast
+from typing import Final, Protocol, cast
 
 import msgspec
 import trio
@@ -102,9 +102,6 @@ from shoalfs.transport.wire.session import UPGRADE_FIRST
 
 log = logging.getLogger("shoal.mds.client")
 
-Q = TypeVar("Q", bound=msgspec.Struct)
-A = TypeVar("A", bound=msgspec.Struct)
-M = TypeVar("M", bound=Message)
 
 _LAST: Final = (SLOTS_PER_SESSION - 1, (1 << 64) - 1)
 """The slot and sequence number of the last command that a session can have, whatever it has sent."""
@@ -243,7 +240,7 @@ class MdsClient:
         self.map = map_updates.updated(self.map, reply.body)
         return self.map
 
-    async def read(self, method: Method[Q, A], request: Q) -> Reply[A]:
+    async def read[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q) -> Reply[A]:
         """Send a read request to the leader, and return the reply.
 
         Raises ShoalError: what the service answers, or a transport error after ``retry_ms``; SessionGone if the session
@@ -264,7 +261,7 @@ class MdsClient:
         self.permits.learn(reply.body)
         return reply
 
-    async def ask(self, method: Method[Q, A], request: Q) -> A:
+    async def ask[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q) -> A:
         """Read under this session: a request without one would end silent sessions that may be about to return."""
         with suppress(SessionGone):
             await self.wait_leased()
@@ -286,14 +283,14 @@ class MdsClient:
         self.lost_locks.add(locks, reason)
         self._owner.on_locks_lost({lock.ino for lock in locks})
 
-    async def mutate(self, op: Op, request: Message, reply: type[M]) -> M:
+    async def mutate[M: Message](self, op: Op, request: Message, reply: type[M]) -> M:
         """Have one mutation applied, and return its reply, for a caller that caches nothing. Raises ShoalError."""
         ((answer, _),), _ = await self.change(op, (request,), reply)
         if isinstance(answer, ShoalError):
             raise answer
         return answer
 
-    async def change(
+    async def change[M: Message](
         self,
         op: Op,
         requests: Sequence[Message],
@@ -602,7 +599,7 @@ class MdsClient:
                 log.error("the metadata were restored from a backup: what was changed since then is not there")
 
 
-def _answer(outcome: Outcome, reply: type[M]) -> M | ShoalError:
+def _answer[M: Message](outcome: Outcome, reply: type[M]) -> M | ShoalError:
     """Decode an outcome into the operation's reply, or its error."""
     if outcome.code:
         return from_wire(outcome.code, outcome.text)

@@ -1,24 +1,22 @@
 """TreeWalk: lists a directory, and those below it that its caller wants, page by page."""
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
 from shoalfs.base.ids import InodeId
 from shoalfs.mds import messages as m
 
-D = TypeVar("D")
 
-
-class Page(NamedTuple, Generic[D]):
+class Page[D](NamedTuple):
     """A page that is still to be read. ``directory``: what the caller knows of the directory."""
 
     directory: D
     request: m.ReadDir
 
 
-class TreeWalk(Generic[D]):
+class TreeWalk[D]:
     """Hands out the pages that are left, the deepest first, so that the tree's depth bounds its memory.
 
     ``first`` asks for the first page of ``top``; those of other directories are asked for likewise. A listing leaves

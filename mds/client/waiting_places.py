@@ -9,11 +9,12 @@ only if that fails does it queue here, where it holds nothing.
 from contextlib import suppress
 from typing import Final
 
+import msgspec
 import trio
 
 from shoalfs.base.errors import DeadlineExceeded
 from shoalfs.base.limits import CREDITS_DEFAULT
-from shoalfs.base.method import A, Method, Q
+from shoalfs.base.method import Method
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.waiting import Lock
@@ -30,7 +31,9 @@ class WaitingPlaces(Lock):
         self._leader = leader
         self._brief = trio.Semaphore(_BRIEF_READS_MAX)
 
-    async def read_briefly(self, method: Method[Q, A], request: Q) -> Reply[A] | None:
+    async def read_briefly[Q: msgspec.Struct, A: msgspec.Struct](
+        self, method: Method[Q, A], request: Q
+    ) -> Reply[A] | None:
         """As :meth:`LeaderFinder.call`, without a place. None: it needs one, or one has become free."""
         async with self._brief:
             if not self.free:

@@ -9,7 +9,7 @@ The few other rows that each renewal, heartbeat or request of a client needs are
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from itertools import takewhile
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -25,8 +25,6 @@ _TARGET, _GROUP = b"TG"
 _OF_MAP: Final = frozenset(b"TGP")
 _OF_SETTINGS: Final = frozenset({keys.FORMAT, keys.GRANT_POLICY, keys.MAP_EPOCH, keys.MEMBERS, keys.UPKEEP})
 _UPDATES_KEPT_MAX: Final = 8
-
-T = TypeVar("T")
 
 
 def index_in(txn: ReadTxn) -> MapIndex:
@@ -68,7 +66,7 @@ class MapCache:
         """A transaction has failed, and the index may contain its changes."""
         self._index = None
 
-    def written(self, noting: "_Noting") -> None:
+    def written(self, noting: _Noting) -> None:
         """A transaction has changed the map or settings."""
         with self.read() as txn:
             epoch = map_store.load_epoch(txn) if noting.written else 0
@@ -83,14 +81,14 @@ class MapCache:
         if self.on_grants is not None and keys.GRANT_POLICY in noting.settings:
             self.on_grants()
 
-    def setting(self, txn: ReadTxn, load: Callable[[ReadTxn], T]) -> T:
+    def setting[T](self, txn: ReadTxn, load: Callable[[ReadTxn], T]) -> T:
         """What ``load`` returns, which reads no rows but those of _OF_SETTINGS. Not within a write transaction."""
         if load not in self._settings:
             self._settings[load] = load(txn)
         found: T = self._settings[load]
         return found
 
-    def known_setting(self, load: Callable[[ReadTxn], T]) -> T | None:
+    def known_setting[T](self, load: Callable[[ReadTxn], T]) -> T | None:
         """As :meth:`setting`, if that is in memory."""
         return self._settings.get(load)
 

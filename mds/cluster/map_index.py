@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import chain
-from typing import TypeVar
 
 import msgspec
 
@@ -20,8 +19,6 @@ from shoalfs.mds.cluster.placement import TAKES_NEW_DATA, Roster, coming, stuck
 from shoalfs.mds.messages import ClusterMap, PlacementGroup, Pool, StuckGroups, Target, TargetState
 from shoalfs.mds.store.records import ChunkUse
 
-K = TypeVar("K", bound=int)
-V = TypeVar("V")
 _GROUP_BITS = PG_MAX.bit_length()
 
 
@@ -60,7 +57,7 @@ class MapIndex:
         pools: Mapping[PoolId, Pool | None],
         targets: Mapping[TargetId, Target | None],
         groups: Mapping[PgId, PlacementGroup | None],
-    ) -> "MapIndex":
+    ) -> MapIndex:
         """The index of a later epoch, with these changes (None: removed)."""
         later = copy.copy(self)
         for cached in ("map", "encoded_map"):
@@ -194,7 +191,7 @@ class MapIndex:
         sizes = self._sizes.items()
         return sum(count for (pool, size), count in sizes if pool in self.pools and size != self.pools[pool].replicas)
 
-    def rosters(self) -> "Rosters":
+    def rosters(self) -> Rosters:
         """The targets that take new data, to decide on moves."""
         return Rosters(self)
 
@@ -304,7 +301,7 @@ def _is_unusual(target: Target) -> bool:
     return target.state is not TargetState.UP or target.leaves
 
 
-def _with(before: dict[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
+def _with[K: int, V](before: dict[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
     """Apply the changes (None: removed), and keep the order of the numbers, in which rows are read."""
     if not changes:
         return before

@@ -66,10 +66,10 @@ class Roster:
             self._racks.setdefault(rack, {})[node] = None
 
     @classmethod
-    def of(cls, map_: ClusterMap, pool: Pool) -> "Roster":
+    def of(cls, map_: ClusterMap, pool: Pool) -> Roster:
         return cls({target.id: target for target in map_.targets}, memberships(map_.groups), pool)
 
-    def counting(self, memberships: Mapping[TargetId, int]) -> "Roster":
+    def counting(self, memberships: Mapping[TargetId, int]) -> Roster:
         """Another roster of the same targets, at a tenth of the cost."""
         other = copy.copy(self)
         other._count(memberships)

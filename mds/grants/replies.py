@@ -117,7 +117,7 @@ def _outcome(
         return outcome
     try:
         reply = msgspec.msgpack.decode(outcome.body, type=OPERATIONS[m.Op(command.op)].reply)
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return outcome  # of an earlier command with this slot and sequence number
     if isinstance(reply, m.ChunksReserved):
         if not _is_reserved(reach, session, reply):

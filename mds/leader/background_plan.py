@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -78,7 +78,7 @@ class Proposal(NamedTuple):
 PAUSE: Final = Proposal(m.Op.SET_UPKEEP, ())
 """No commands: other tasks of the thread get their turn."""
 
-Steps: TypeAlias = Generator[Proposal, Sequence[m.Outcome], None]
+type Steps = Generator[Proposal, Sequence[m.Outcome]]
 
 
 def _with_pauses(planning: map_planner.Planning) -> Generator[Proposal, Sequence[m.Outcome], list[Change]]:

@@ -10,7 +10,7 @@ an inode, and a large one passes none. Each entry has room for both lines.
 
 from collections import Counter, deque
 from collections.abc import Collection, Hashable, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -20,10 +20,8 @@ from shoalfs.mds.messages import Command
 
 SMALL_ITEMS_MAX: Final = 32  # of a request that may pass others
 
-T = TypeVar("T")
 
-
-class Waiting(msgspec.Struct, Generic[T], eq=False):
+class Waiting[T](msgspec.Struct, eq=False):
     session: SessionId
     command: Command
     size_bytes: int
@@ -34,7 +32,7 @@ class Waiting(msgspec.Struct, Generic[T], eq=False):
     subjects: Collection[Hashable] = ()  # only the last command of a request in the line of large ones has them
 
 
-class CommandQueue(Generic[T]):
+class CommandQueue[T]:
     def __init__(self) -> None:
         self.small: deque[Waiting[T]] = deque()
         self.large: deque[Waiting[T]] = deque()

@@ -158,7 +158,7 @@ class Comparers:
                 work.compared(txn, at, None)
 
 
-async def _receive(stream: "trio.abc.ReceiveStream") -> bytearray:
+async def _receive(stream: trio.abc.ReceiveStream) -> bytearray:
     """The one message that is on its way. Raises EOFError."""
     frame = bytearray()
     while len(frame) < LENGTH_BYTES + int.from_bytes(frame[:LENGTH_BYTES], "big"):

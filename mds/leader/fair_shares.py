@@ -121,7 +121,7 @@ class FairShares:
             for command in request.commands:
                 try:
                     steps = len(_split_steps(command.body).steps) if command.op == _STEPS else 1
-                except (msgspec.DecodeError, RecursionError):  # the state machine refuses it
+                except msgspec.DecodeError, RecursionError:  # the state machine refuses it
                     steps = 1
                 cost += steps * STEP_COST + len(command.body) // _BYTES_PER_COST
         self._costs[client] += cost

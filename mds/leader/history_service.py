@@ -18,7 +18,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import trio
@@ -43,7 +43,6 @@ from shoalfs.transport.rpc.service import Call, Service
 
 log = logging.getLogger("shoal.mds.history_service")
 
-A = TypeVar("A", bound=Message)
 
 _ROUND_S: Final = 1.0
 _RETRY_S: Final = 10.0  # after a schedule has failed
@@ -95,7 +94,7 @@ class HistoryService:
             except ShoalError as error:
                 log.warning("work on snapshots was interrupted, the next pass repeats it: %s", error)
 
-    async def _propose(self, op: m.Op, request: Message, reply: type[A]) -> A:
+    async def _propose[A: Message](self, op: m.Op, request: Message, reply: type[A]) -> A:
         _, (outcome,) = await self._batcher.submit(SessionId(0), [m.command_of(op, request)])
         if outcome.code:
             raise from_wire(outcome.code, outcome.text)

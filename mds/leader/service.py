@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import trio
@@ -71,10 +71,6 @@ from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 from shoalfs.transport.rpc.connection import Connection
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.runner import Parked, park, wake
-
-Q = TypeVar("Q", bound=msgspec.Struct)
-A = TypeVar("A", bound=msgspec.Struct)
-
 
 LATE_READS_PER_TURN: Final = 8
 
@@ -283,7 +279,9 @@ class MdsService:
 
     # --- answering with and without waiting --------------------------------------------------------------------------
 
-    async def _answer(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Q, _: memoryview) -> Any:
+    async def _answer[Q: msgspec.Struct](
+        self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Q, _: memoryview
+    ) -> Any:
         """Answer a read by ``function``, once the store has all that was acknowledged, and what others keep of it."""
         if type(request) in _RECALLING and self._writes.needs_recall(request):
             await self._writes.recall_first(call, request)
@@ -308,7 +306,9 @@ class MdsService:
         """Recall the leases of other sessions that are in the way of a request's answer."""
         await self._writes.recall_first(call, request)
 
-    async def _look(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Any, ino: InodeId) -> Any:
+    async def _look[Q: msgspec.Struct](
+        self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Any, ino: InodeId
+    ) -> Any:
         """Answer a read of a directory without ending another session's write lease; None if that is not possible."""
         if type(request) not in _LOOKING or not request.session or not getattr(_find(self._txn, ino), "is_dir", False):
             return None
@@ -351,7 +351,9 @@ class MdsService:
                 if self._log.term_as_leader() != term:
                     await self.leading()
 
-    def _read(self, function: Callable[[BulkTxn, Q], Any], txn: BulkTxn, call: Call, request: Q) -> Any:
+    def _read[Q: msgspec.Struct](
+        self, function: Callable[[BulkTxn, Q], Any], txn: BulkTxn, call: Call, request: Q
+    ) -> Any:
         """Count a read, check its sender, and run ``function``. This does not wait."""
         self.counters["reads"] += 1
         if type(request) in _PERIODIC:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import msgspec
 
@@ -35,8 +35,6 @@ from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 CARRIED_BYTES_MAX: Final = CONTROL_BYTES_MAX // 2  # of the map's changes in the reply to a renewal
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -93,7 +91,7 @@ class LeaderState:
             self._index = MapIndex(map_store.load_map(txn))
         return self._index
 
-    def setting(self, txn: ReadTxn, load: Callable[[ReadTxn], T]) -> T:
+    def setting[T](self, txn: ReadTxn, load: Callable[[ReadTxn], T]) -> T:
         """As :meth:`MapCache.setting`."""
         return load(txn) if self.map_rows is None else self.map_rows.setting(txn, load)
 

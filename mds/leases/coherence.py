@@ -123,7 +123,7 @@ def _created_before(txn: ReadTxn, session: SessionId, command: m.Command) -> Ino
 class Admission(msgspec.Struct):
     """A mutation that was admitted, on its way through Raft. :meth:`end` must follow."""
 
-    _coherence: "Coherence"
+    _coherence: Coherence
     _change: Change | None
     _commands: Sequence[m.Command]
     is_valid: Callable[[], bool]  # whether the leadership that admitted it still lasts, just before it is proposed

@@ -39,7 +39,7 @@ more take no place (:meth:`LeaseTable.removed`).
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Sequence, Set
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct, field
 
@@ -51,8 +51,6 @@ from shoalfs.mds.leases.directory_leases import DirectoryLeases, NoTree, Tree
 from shoalfs.mds.leases.older_names import OlderNames
 from shoalfs.mds.ops.write_set import Name, WriteSet
 from shoalfs.mds.store.txn import ReadTxn
-
-T = TypeVar("T")
 
 _MANY: Final = 4  # inodes or names: from here on, operations on sets cost less than a look at each
 _UNHELD: Final[frozenset[SessionId]] = frozenset()
@@ -554,12 +552,12 @@ def _discard(holders: dict[InodeId, set[SessionId]], ino: InodeId, session: Sess
         del holders[ino]
 
 
-def _put(marks: dict[T, int], marked: Iterable[T]) -> None:
+def _put[T](marks: dict[T, int], marked: Iterable[T]) -> None:
     for each in marked:
         marks[each] = marks.get(each, 0) + 1
 
 
-def _take(marks: dict[T, int], marked: Iterable[T]) -> None:
+def _take[T](marks: dict[T, int], marked: Iterable[T]) -> None:
     for each in marked:
         if left := marks.pop(each) - 1:
             marks[each] = left

@@ -13,7 +13,7 @@ class Need(Struct, eq=False):
     ``waiter`` is 0 for an operator. ``holders`` is called only while some session is silent.
     """
 
-    among: dict["Need", None]
+    among: dict[Need, None]
     waiter: SessionId
     holders: Callable[[], Iterable[SessionId]]
 

@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Generic
+from typing import Any, Final
 
 import trio
 from msgspec import Struct, field
@@ -36,7 +36,7 @@ from shoalfs.base.limits import (
     WRITE_BACK_ATTEMPT_TTLS,
     WRITE_BACK_STALL_TTLS,
 )
-from shoalfs.base.method import A, Method, Q
+from shoalfs.base.method import Method
 from shoalfs.mds.leases.lease_table import Change
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import (
@@ -85,7 +85,7 @@ class _Line(Struct):
     sent: list[_Recall] = field(default_factory=list)  # those of the message in flight
 
 
-class _Asked(Struct, Generic[Q, A], eq=False):
+class _Asked[Q: Struct, A: Struct](Struct, eq=False):
     """A request to a session that awaits its answer.
 
     ``on_answer`` is called before any later request of the session is carried out.
@@ -335,7 +335,7 @@ class Recalls:
         Returns None if it is not connected or the request fails: the caller must then recall the lease."""
         link, answered, seen = self._links.get(session), trio.Event(), None
 
-        def done(reply: "Reply[WrittenBack] | ShoalError") -> None:
+        def done(reply: Reply[WrittenBack] | ShoalError) -> None:
             nonlocal seen
             if isinstance(reply, ShoalError):
                 log.debug("session %d did not report on directory %d: %s", session, directory, reply)
@@ -356,7 +356,7 @@ class Recalls:
         """Notify the session that a quota was set, with one attempt. If that fails, its credits are bounded."""
         await self.ask_once(session, INVALIDATE, Invalidate(session, credits=True))
 
-    async def ask_once(
+    async def ask_once[Q: Struct, A: Struct](
         self, session: SessionId, method: Method[Q, A], request: Q, timeout_ms: int = RECALL_ATTEMPT_MS
     ) -> A | None:
         """Send a request on which no lease depends. None: the session's client has not answered, or has refused it."""
@@ -369,7 +369,7 @@ class Recalls:
             log.debug("session %d has not answered %s: %s", session, method.name, error)
             return None
 
-    def _begin(self, asked: _Asked[Q, A], ended: Callable[[A | None], None]) -> None:
+    def _begin[Q: Struct, A: Struct](self, asked: _Asked[Q, A], ended: Callable[[A | None], None]) -> None:
         """As :meth:`_call`. ``ended`` gets the result later."""
         session, sessions, link = asked.session, self._sessions, self._links.get(asked.session)
         is_live = self._is_current() and sessions.knows(session) and session not in sessions.silent
@@ -382,7 +382,7 @@ class Recalls:
             if self._attempts.pop(asked, None) is not None:
                 self._start(repeat)
 
-        def answered(reply: "Reply[A] | ShoalError") -> None:
+        def answered(reply: Reply[A] | ShoalError) -> None:
             if isinstance(reply, ShoalError):
                 log.debug("session %d did not acknowledge: %s", session, reply)
                 give_up()
@@ -401,7 +401,7 @@ class Recalls:
         with suppress(RuntimeError):  # the nursery is closed: a node that ends closes its connections last
             self._nursery.start_soon(function)
 
-    async def _call(self, asked: _Asked[Q, A], since_ms: int | None = None) -> A | None:
+    async def _call[Q: Struct, A: Struct](self, asked: _Asked[Q, A], since_ms: int | None = None) -> A | None:
         """Send the request until the session answers; None if the session or the leadership has ended, or, with
         ``until_silent``, once the session is silent. An attempt lasts until the session would be fenced, at least
         ``attempt_ms``: the next would make the client begin again."""

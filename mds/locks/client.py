@@ -16,7 +16,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from itertools import count
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -52,8 +52,6 @@ LOCK_GRACE_RETRY_MS: Final = 200  # pause between attempts while a new leader do
 
 log = logging.getLogger("shoal.mds.locks.client")
 
-Q = TypeVar("Q", bound=msgspec.Struct)
-A = TypeVar("A", bound=msgspec.Struct)
 
 _ME = SessionId(0)  # the only session in the table of this client's own locks
 _LOCAL_MAX = 1_024  # locks of a session, beyond which the leader decides all, because it has a limit
@@ -91,7 +89,7 @@ class MetadataSession(Protocol):
     @property
     def session(self) -> SessionId: ...
 
-    async def read(self, method: Method[Q, A], request: Q) -> Reply[A]: ...
+    async def read[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q) -> Reply[A]: ...
 
     async def wait_leased(self) -> None: ...
 
@@ -247,7 +245,7 @@ class LockClient:
         if lock.kind == LockKind.UNLOCK:
             self._doubtful.discard((lock.ino, lock.owner, lock.flock))
 
-    async def _ask(self, method: Method[Q, LockAnswer], request: Callable[[], Q]) -> LockAnswer:
+    async def _ask[Q: msgspec.Struct](self, method: Method[Q, LockAnswer], request: Callable[[], Q]) -> LockAnswer:
         """The reply of a leadership that knows our locks. ``request`` makes the request again for each attempt."""
         while True:
             session = self._client.session

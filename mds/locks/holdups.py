@@ -35,7 +35,7 @@ class Waiting(Struct, eq=False):
 
 
 class _Ending(Struct):
-    holdups: "Holdups"
+    holdups: Holdups
     wait: Waiting
     holder: SessionId
 

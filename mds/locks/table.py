@@ -10,18 +10,15 @@ The leader has a table for all sessions; each client has one for its own locks, 
 import enum
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.messages import Lock, LockKind
 
-Owner: TypeAlias = tuple[SessionId, int]
-_Place: TypeAlias = tuple[InodeId, bool]  # (inode, of flock)
-
-K = TypeVar("K")
-L = TypeVar("L")
+type Owner = tuple[SessionId, int]
+type _Place = tuple[InodeId, bool]  # (inode, of flock)
 
 
 class Held(NamedTuple):
@@ -265,7 +262,7 @@ class LockTable:
         return [held.owner for held in self._conflicts(wait.owner, wait.lock)]
 
 
-def _put(table: dict[K, dict[L, list[Held]]], outer: K, inner: L, locks: list[Held]) -> None:
+def _put[K, L](table: dict[K, dict[L, list[Held]]], outer: K, inner: L, locks: list[Held]) -> None:
     if locks:
         table.setdefault(outer, {})[inner] = locks
     elif outer in table:

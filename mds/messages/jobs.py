@@ -31,7 +31,7 @@ class Load(Message, frozen=True, gc=False):
     written_bytes: _Amount = 0
     waited_s: _Amount = 0
 
-    def plus(self, other: "Load", factor: float = 1) -> "Load":
+    def plus(self, other: Load, factor: float = 1) -> Load:
         return Load(
             self.calls + factor * other.calls,
             self.changes + factor * other.changes,

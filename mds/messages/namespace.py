@@ -405,7 +405,7 @@ class CloneRange(Message, frozen=True):
     length_bytes: int
     writer: int | None = None  # as in CommitInline
 
-    def after(self, done_bytes: int) -> "CloneRange":
+    def after(self, done_bytes: int) -> CloneRange:
         """The request for the rest of the range."""
         return msgspec.structs.replace(
             self,

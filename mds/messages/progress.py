@@ -6,7 +6,6 @@ A command changes a bounded number of rows, so "no error" does not mean "done". 
 """
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
@@ -16,14 +15,12 @@ from shoalfs.mds.messages.records import Extent, Inode
 
 __all__ = ["InPart", "Progress"]
 
-_Request = TypeVar("_Request", CommitExtents, Allocate)
-
 
 @dataclass(frozen=True, slots=True)
-class InPart(Generic[_Request]):
+class InPart[R: (CommitExtents, Allocate)]:
     """The request is not done before ``rest`` is."""
 
-    rest: _Request
+    rest: R
 
 
 class Progress(Message, frozen=True):
@@ -43,7 +40,7 @@ class Progress(Message, frozen=True):
     def is_done(self) -> bool:
         return not self.left
 
-    def result(self, request: _Request) -> Committed | InPart[_Request]:
+    def result[R: (CommitExtents, Allocate)](self, request: R) -> Committed | InPart[R]:
         """Return the reply to the whole request if it is done, or else what has to be sent next."""
         if self.is_done:
             return Committed(self.inode, self.offset_bytes, self.previous_data_version)

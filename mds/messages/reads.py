@@ -174,7 +174,7 @@ class ReadDir(Message, frozen=True):
     end_cookie: int = 0  # set: only entries before it
     is_as_stored: bool = False  # as in GetAttr
 
-    def after(self, page: "Listing") -> "ReadDir":
+    def after(self, page: Listing) -> ReadDir:
         """The request for the page after this one, which has entries."""
         return msgspec.structs.replace(self, cookie=page.entries[-1].cookie, end_cookie=page.end_cookie)
 

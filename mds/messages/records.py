@@ -181,11 +181,11 @@ class Extent(Message, frozen=True, gc=False):
     def is_inline(self) -> bool:
         return not self.chunk
 
-    def without_data(self) -> "Extent":
+    def without_data(self) -> Extent:
         """Enough to recognise the extent: the hash stands for the bytes."""
         return msgspec.structs.replace(self, data=b"") if self.data else self
 
-    def part(self, first_bytes: int, end_bytes: int) -> "Extent":
+    def part(self, first_bytes: int, end_bytes: int) -> Extent:
         """The part of the extent that covers [first_bytes, end_bytes) of the file."""
         return msgspec.structs.replace(
             self,

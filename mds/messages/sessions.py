@@ -395,7 +395,7 @@ class OwedNames(Message, frozen=True):
     changed_ns: int
 
     @classmethod
-    def of(cls, names: Iterable[bytes], changed_ns: int) -> "OwedNames":
+    def of(cls, names: Iterable[bytes], changed_ns: int) -> OwedNames:
         return cls(frozenset(map(zlib.crc32, names)), changed_ns)
 
     def has(self, name: bytes) -> bool:

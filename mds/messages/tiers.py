@@ -21,7 +21,7 @@ class ChunkedFile(Message, frozen=True, gc=False):
     data_version: int
 
     @classmethod
-    def of(cls, inode: Inode) -> "ChunkedFile | None":
+    def of(cls, inode: Inode) -> ChunkedFile | None:
         """Return what policies need of an inode, or None if it has no chunks."""
         if inode.storage is not Storage.EXTENTS:
             return None
@@ -40,7 +40,7 @@ class NameAt(Message, frozen=True, gc=False):
     file: ChunkedFile | None = None
 
     @classmethod
-    def of(cls, parent: InodeId, cookie: int, name: bytes, inode: Inode) -> "NameAt":
+    def of(cls, parent: InodeId, cookie: int, name: bytes, inode: Inode) -> NameAt:
         return cls(parent, cookie, name, inode.ino, inode.is_dir, ChunkedFile.of(inode))
 
 

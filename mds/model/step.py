@@ -78,6 +78,6 @@ def is_removal(command: m.Command) -> bool:
     """Whether these are the unlinks of `client/removal.py`, which has no leases. A mount's unlinks carry a time."""
     try:
         first = _beginning(command.body).steps.step if command.op == m.Op.STEPS else None
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False
     return first is not None and first.op == m.Op.UNLINK and first.at_ns is None

@@ -39,7 +39,7 @@ def items_of(txn: ReadTxn, bounds: Bounds, command: m.Command | m.Step) -> int:
     decode, count = _COUNTED[command.op]
     try:
         return count(txn, bounds, decode(command.body)) or 1
-    except (msgspec.DecodeError, RecursionError, DamagedRecord):
+    except msgspec.DecodeError, RecursionError, DamagedRecord:
         return 1
 
 

@@ -51,7 +51,7 @@ class WriteSet(Struct):
         """The inode by which reports name it: a directory with a name in it, or else the oldest inode; 0 if empty."""
         return min({parent for parent, _ in self.names} or self.directories or self.inodes, default=InodeId(0))
 
-    def add(self, other: "WriteSet") -> None:
+    def add(self, other: WriteSet) -> None:
         self.names |= other.names
         self.inodes |= other.inodes
         self.directories |= other.directories

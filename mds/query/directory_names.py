@@ -7,15 +7,12 @@ is checked before it is used, so nothing here has to be invalidated.
 
 import stat
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 _NAMES_MAX: Final = 50_000  # in each of the two tables: at most 20 MB
 _SEARCHES_MAX: Final = 1_000
@@ -80,7 +77,7 @@ class DirectoryNames:
         return None
 
 
-def _put(table: dict[K, V], key: K, value: V, count_max: int) -> None:
+def _put[K, V](table: dict[K, V], key: K, value: V, count_max: int) -> None:
     if len(table) >= count_max and key not in table:
         table.clear()
     table[key] = value

@@ -44,8 +44,8 @@ def with_attributes(txn: BulkTxn, directory: m.Inode, request: m.ReadDir) -> Sto
     if not all(found):
         stored = [one or _substitute(txn, directory, name) for one, name in zip(found, page.names, strict=True)]
         damaged = [not one for one in found]
-    count = _fitting(list(map(add, map(len, page.names), map(len, stored))))
-    entries = map(StoredEntry, page.cookies[:count], page.names, map(msgspec.Raw, stored), damaged)
+    count = _fitting(list(map(add, map(len, page.names), map(len, stored), strict=False)))
+    entries = map(StoredEntry, page.cookies[:count], page.names, map(msgspec.Raw, stored), damaged, strict=False)
     return StoredListing(tuple(entries), page.eof and count == len(stored), end_cookie=_end(directory, request))
 
 

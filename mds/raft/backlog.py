@@ -28,7 +28,7 @@ class EntryRun(NamedTuple):
     size_bytes: int
 
     @classmethod
-    def of(cls, before_term: int, entries: Sequence[Entry], size_bytes: int) -> "EntryRun":
+    def of(cls, before_term: int, entries: Sequence[Entry], size_bytes: int) -> EntryRun:
         after = entries[0][1] - 1
         firsts = (next(same)[1:] for _, same in groupby(entries, lambda entry: entry[2]))
         return cls(after, entries[-1][1], ((after, before_term), *firsts), size_bytes)

@@ -13,7 +13,7 @@ incarnation is a seed, which stands for the filesystem that this node would foun
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -24,8 +24,6 @@ from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft.incarnations import INCARNATION_BYTES, made_of
 
 MEMBERS_MAX: Final = 15  # of the metadata group, with learners and readers; more voters only make it slower
-
-V = TypeVar("V", int, float)
 
 
 def founders(members: Iterable[Member], incarnation: bytes = b"") -> Members:
@@ -113,7 +111,7 @@ def is_step(old: Members, new: Members) -> bool:
     return len(old.voters ^ new.voters) <= 1 and bool(new.voters) and new.next_node >= old.next_node
 
 
-def of_majority(values: Sequence[V]) -> V:
+def of_majority[V: (int, float)](values: Sequence[V]) -> V:
     """The value that more than half of the voters have reached: the middle one of their values, or the one below it."""
     return sorted(values, reverse=True)[len(values) // 2]
 

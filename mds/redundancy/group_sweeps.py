@@ -23,7 +23,7 @@ class Detour:
     swept_bytes: Counter[PgId] = field(default_factory=Counter)
 
     @classmethod
-    def of(cls, group: PgId) -> "Detour":
+    def of(cls, group: PgId) -> Detour:
         return cls(group, group << CHUNK_SEQUENCE_BITS)  # no chunk has the sequence number 0
 
     @property

@@ -16,7 +16,7 @@ class Change(NamedTuple):
     text: str
 
     @classmethod
-    def of_members(cls, group: PlacementGroup, members: tuple[TargetId, ...], why: str) -> "Change":
+    def of_members(cls, group: PlacementGroup, members: tuple[TargetId, ...], why: str) -> Change:
         went = [target for target in group.targets if target not in members]
         text = f"group {group.id} moves from {list(group.targets)} to {list(members)}: {went} {why}"
         return cls(m.Op.CHANGE_GROUP, m.ChangeGroup(group.id, group.epoch, members), text)

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from shoalfs.base.ids import PgId, TargetId
 from shoalfs.mds import messages as m
@@ -49,10 +49,8 @@ REBALANCING_STEPS_MAX: Final = 1_500
 
 _RANKED_PER_STEP: Final = 10
 
-Planning: TypeAlias = Generator[int, None, list[Change]]
+type Planning = Generator[int, None, list[Change]]
 """Yields the steps that it has done since the last time, and returns what is due."""
-
-N = TypeVar("N", bound=int)
 
 
 class Incoming:
@@ -153,7 +151,7 @@ class _Turn:
     def __init__(self) -> None:
         self._after = 0
 
-    def of(self, numbers: Sequence[N]) -> Iterator[N]:
+    def of[N: int](self, numbers: Sequence[N]) -> Iterator[N]:
         """All of them once, as far as the caller goes."""
         at = bisect_right(numbers, self._after)
         for number in chain(islice(numbers, at, None), islice(numbers, at)):

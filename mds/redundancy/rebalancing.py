@@ -77,7 +77,7 @@ def evened_out(index: MapIndex, bytes_of: Mapping[PgId, int]) -> Generator[int, 
 
 def _evened_out_class(
     index: MapIndex, pool: Pool, bytes_of: Mapping[PgId, int], moves: dict[PgId, Change]
-) -> Generator[int, None, None]:
+) -> Generator[int]:
     """Add to ``moves`` what evens out the targets that ``pool`` uses."""
     up = [target for target in index.targets.values() if target.state is TargetState.UP and pool.uses(target)]
     usable = {target.id: max(1, target.capacity_bytes) for target in up}

@@ -74,7 +74,7 @@ class LmdbTxn:
 
     decoded: Final = None
 
-    def __init__(self, txn: "lmdb.Transaction[bytes] | RecordingTxn", env: lmdb.Environment | None = None) -> None:
+    def __init__(self, txn: lmdb.Transaction[bytes] | RecordingTxn, env: lmdb.Environment | None = None) -> None:
         self._txn = txn
         self._env = env
 
@@ -223,7 +223,7 @@ class LmdbView:
 class Checkpoint:
     """A checkpoint that is not durable yet. Created by :meth:`LmdbStore.checkpoint`."""
 
-    def __init__(self, store: "LmdbStore", pin: "lmdb.Transaction[bytes]", saved: SavedMeta) -> None:
+    def __init__(self, store: LmdbStore, pin: lmdb.Transaction[bytes], saved: SavedMeta) -> None:
         self._store = store
         self.pin = pin
         self.saved = saved
@@ -239,7 +239,7 @@ class Image:
     that state may hold anything. Created by :meth:`LmdbStore.image`."""
 
     path: str
-    pin: "lmdb.Transaction[bytes]"
+    pin: lmdb.Transaction[bytes]
     meta_pages: bytes
     size_bytes: int
     applied: records.Applied
@@ -277,7 +277,7 @@ class WatchedTxn(LayeredTxn):
 
 
 class _Writing(msgspec.Struct):
-    store: "LmdbStore"
+    store: LmdbStore
 
     def __enter__(self) -> Txn:
         return self.store.begin_write()
@@ -321,7 +321,7 @@ class LmdbStore:
         self.undo_logs: Final[list[UndoLog]] = []  # each gets all commits of LMDB while it is here
 
     @classmethod
-    def open(cls, path: str, *, boot_id: str | None = None, bytes_max: int = STORE_BYTES_MAX_DEFAULT) -> "LmdbStore":
+    def open(cls, path: str, *, boot_id: str | None = None, bytes_max: int = STORE_BYTES_MAX_DEFAULT) -> LmdbStore:
         """Open or create the store in the directory ``path``, in the state of its last commit or checkpoint.
 
         Raises UserError if the directory cannot be used or another process has it open, StorageFailed if its files are
@@ -330,7 +330,7 @@ class LmdbStore:
         return cls._open(path, boot_id or system.boot_id(), store_files.prepare, bytes_max)
 
     @classmethod
-    def adopt(cls, path: str) -> "LmdbStore":
+    def adopt(cls, path: str) -> LmdbStore:
         """Make a store of the bytes of an :class:`Image` in ``path``: durable, with a checkpoint. Raises as
         :meth:`open`."""
         return cls._open(path, system.boot_id(), lambda path, _fd, _boot: store_files.check_copy(path))
@@ -342,7 +342,7 @@ class LmdbStore:
         boot: str,
         prepare: Callable[[str, int, str], None],
         bytes_max: int = STORE_BYTES_MAX_DEFAULT,
-    ) -> "LmdbStore":
+    ) -> LmdbStore:
         directory = store_files.lock_directory(path)
         try:
             prepare(path, directory, boot)
@@ -359,7 +359,7 @@ class LmdbStore:
             raise
         return store
 
-    def read(self) -> "LmdbView":
+    def read(self) -> LmdbView:
         """A consistent view of the present state, for the length of the ``with`` block. For any thread."""
         return LmdbView(self._env, self._recent)
 

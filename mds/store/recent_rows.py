@@ -40,7 +40,7 @@ class RecentView:
 
     def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         are_recent = all(map(self.rows.__contains__, keys))
-        return list(map(self.rows.get, keys, repeat(None) if are_recent else self._below.get_many(keys)))
+        return list(map(self.rows.get, keys, repeat(None) if are_recent else self._below.get_many(keys), strict=False))
 
     def page(self, first: bytes, end: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
         if not _keys_in(self.rows, first, end):

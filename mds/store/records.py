@@ -6,7 +6,7 @@ value whose checksum matches but that does not decode was written by another pro
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -24,7 +24,6 @@ from shoalfs.mds.store.replay import FIRST_VERSION
 from shoalfs.mds.store.row_checksum import readable
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
-T = TypeVar("T", bound=Message)
 _NONE: Final[dict[bytes, Any]] = {}
 
 
@@ -193,7 +192,7 @@ class Applied(Message, frozen=True):
     now_ns: int
 
 
-class Codec(Generic[T]):
+class Codec[T: Message]:
     """Encoder and decoder of one record type.
 
     The fields from ``optional_from`` on are stored only if one of them is set. So until their feature is on, all
@@ -235,7 +234,7 @@ class Codec(Generic[T]):
         try:
             return list(map(self._decode, values))
         except msgspec.DecodeError:
-            return list(map(self.decode, keys, values))  # raises, with the key
+            return list(map(self.decode, keys, values, strict=True))  # raises, with the key
 
     def decode_intact(self, values: Sequence[bytes | None]) -> Sequence[T | None]:
         """Decode the result of :meth:`BulkTxn.get_many`. None also for what does not decode."""

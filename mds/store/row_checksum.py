@@ -26,8 +26,8 @@ def seal(key: bytes, value: bytes) -> bytes:
 
 def seal_all(rows: Mapping[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
     """As :func:`seal`, with the keys, and without bytecode for each row."""
-    digests = map(xxh3_64_digest, map(add, rows, rows.values()), map(len, rows))
-    return zip(rows, map(add, digests, rows.values()), strict=True)
+    digests = map(xxh3_64_digest, map(add, rows, rows.values(), strict=True), map(len, rows), strict=True)
+    return zip(rows, map(add, digests, rows.values(), strict=True), strict=True)
 
 
 def unseal(key: bytes, stored: bytes) -> bytes:
@@ -41,8 +41,8 @@ def unseal(key: bytes, stored: bytes) -> bytes:
 def unseal_all(keys: Sequence[bytes], stored: Sequence[bytes]) -> list[bytes] | None:
     """As :func:`unseal`, without bytecode for each row. None if any of them does not match."""
     values = list(map(_value_of, stored))
-    digests = map(xxh3_64_digest, map(add, keys, values), map(len, keys))
-    return values if all(map(bytes.startswith, stored, digests)) else None
+    digests = map(xxh3_64_digest, map(add, keys, values, strict=True), map(len, keys), strict=True)
+    return values if all(map(bytes.startswith, stored, digests, strict=True)) else None
 
 
 def readable(key: bytes) -> str:

@@ -33,7 +33,7 @@ Before = dict[bytes, bytes | None]
 class RecordingTxn:
     """An LMDB write transaction that notes what it overwrites."""
 
-    def __init__(self, txn: "lmdb.Transaction[bytes]") -> None:
+    def __init__(self, txn: lmdb.Transaction[bytes]) -> None:
         self._txn = txn
         self.get = txn.get
         self.cursor = txn.cursor

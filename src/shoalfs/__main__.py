@@ -112,7 +112,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             obj=readiness,
         )
         sys.stdout.flush()
-    except (typer.Abort, KeyboardInterrupt):
+    except typer.Abort, KeyboardInterrupt:
         returned = _INTERRUPTED
     except BrokenPipeError:  # the reader of our output went away; nothing may be flushed into it at the end
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -214,7 +214,7 @@ def say(path: Path, data: bytes) -> None:
             sock.shutdown(socket.SHUT_WR)
             while sock.recv(65_536):
                 pass
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             return
 
 

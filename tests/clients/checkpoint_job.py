@@ -56,7 +56,7 @@ def read(directory, loaded):
             try:
                 load(path)
                 loaded.value = step_of(path)
-            except (OSError, dcp.CheckpointException):
+            except OSError, dcp.CheckpointException:
                 if os.path.exists(path) and not os.path.exists(f"{sys.argv[4]}/outage"):
                     raise
 

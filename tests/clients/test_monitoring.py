@@ -52,7 +52,7 @@ def prometheus(folder):
 def query(expression):
     try:
         answer = json.loads(get(PROMETHEUS, f"/api/v1/query?{urlencode({'query': expression})}"))
-    except (ConnectionRefusedError, json.JSONDecodeError):  # it is starting
+    except ConnectionRefusedError, json.JSONDecodeError:  # it is starting
         return []
     assert answer["status"] == "success", answer
     return answer["data"]["result"]

@@ -42,7 +42,7 @@ PATIENT = Path(__file__).parent / "daemons/patient_mount.py"
 _LOG_LINES = 40
 _LOG_LINE_CHARS = 500
 
-running: "set[Cluster]" = set()
+running: set[Cluster] = set()
 """Clusters that are not closed: whose logs belong to a failed test."""
 
 
@@ -82,7 +82,7 @@ class Cluster:
         self._seen: set[processes.Identity] = set()
         running.add(self)
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Cluster:
         return self
 
     def __exit__(self, failure: object, *_: object) -> None:

@@ -77,7 +77,7 @@ class Commands:
         out, err, outcome = _read_all([reading for reading, _ in pipes], timeout_s, arguments)
         return subprocess.CompletedProcess(list(arguments), int(outcome), out.decode(), err.decode())
 
-    def start(self, arguments: Sequence[str], log: int, env: dict[str, str], namespaces: Sequence[str]) -> "Server":
+    def start(self, arguments: Sequence[str], log: int, env: dict[str, str], namespaces: Sequence[str]) -> Server:
         """As :meth:`run`, in a session of its own and writing to ``log``. Returns once it is in the namespaces."""
         reading, writing = os.pipe()
         try:
@@ -227,7 +227,7 @@ def start_server(
     namespaces: Sequence[str] = (),
     may_fork: bool = True,
     release: str = "",
-) -> "Server | subprocess.Popen[bytes]":
+) -> Server | subprocess.Popen[bytes]:
     """Start ``command`` in ``/``, in a session of its own: as a fork if it can be. Only a fork takes ``namespaces``."""
     may_fork = may_fork and can_fork(command, env)
     env = {**env, "PYTHONPATH": release} if release else env

@@ -50,7 +50,7 @@ def use(forker: socket.socket) -> None:
     """In the node's process."""
     from shoalfs.mds.check import worker_pool
 
-    async def open_process(command: list[str], **pipes: int) -> "_Worker | trio.Process":
+    async def open_process(command: list[str], **pipes: int) -> _Worker | trio.Process:
         try:
             worker = _Worker(forker, command[command.index("-m") + 2 :])
         except ConnectionError:  # the node has outlived the process of the test that started it

@@ -27,7 +27,7 @@ class PythonContext:
             raise ValueError(_reason(error)) from error
         self._context = context
 
-    def session(self, server_name: str | None) -> "_PythonSession":
+    def session(self, server_name: str | None) -> _PythonSession:
         return _PythonSession(self._context, server_name)
 
 

@@ -43,7 +43,7 @@ def bytes_read_by_threads(pid: int) -> Counter[str]:
     for task in Path(f"/proc/{pid}/task").iterdir():
         try:
             counts[(task / "comm").read_text().strip()] += int((task / "io").read_text().split()[1])
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue  # that of a payload
     return counts
 

@@ -12,7 +12,7 @@ import random
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -46,12 +46,12 @@ _CAPACITY_BYTES = 1 << 40
 class Mount:
     """The parts of one mount, behind a line of its own."""
 
-    def __init__(self, world: "World", number: int) -> None:
+    def __init__(self, world: World, number: int) -> None:
         self.world, self.number = world, number
         self.line = Line(random.Random(world.chance.random()))
         self.servers = world.servers  # as this mount reaches them
 
-    async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
+    async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         raise NotImplementedError
 
     @asynccontextmanager
@@ -137,7 +137,7 @@ class World:
             self.nursery.cancel_scope.cancel()
 
     async def _start_node(self, node: int) -> None:
-        async def run(*, task_status: "trio.TaskStatus[None]") -> None:
+        async def run(*, task_status: trio.TaskStatus[None]) -> None:
             with trio.CancelScope() as self._nodes[node]:
                 await serve_node(self.group, self.fabric, node, task_status=task_status)
 
@@ -203,10 +203,7 @@ class World:
         return chunk[extent.chunk_offset_bytes :][: extent.length_bytes]
 
 
-W = TypeVar("W", bound=World)
-
-
-def run_world(kind: type[W], seed: int, script: Callable[[W], Awaitable[None]], **options: Any) -> W:
+def run_world[W: World](kind: type[W], seed: int, script: Callable[[W], Awaitable[None]], **options: Any) -> W:
     """Make a world with these ``options``, and give it to ``script``, which starts it. Raises Broken."""
 
     async def main() -> W:
@@ -216,7 +213,9 @@ def run_world(kind: type[W], seed: int, script: Callable[[W], Awaitable[None]], 
     return run_history(seed, main)
 
 
-def simulate(kind: type[W], seed: int, seconds: float, kinds: Sequence[str], *, calm_s: float | None = None) -> W:
+def simulate[W: World](
+    kind: type[W], seed: int, seconds: float, kinds: Sequence[str], *, calm_s: float | None = None
+) -> W:
     """Run one random history. Raises Broken."""
 
     async def run(world: W) -> None:
@@ -227,7 +226,7 @@ def simulate(kind: type[W], seed: int, seconds: float, kinds: Sequence[str], *, 
     return run_world(kind, seed, run)
 
 
-def play(kind: type[W], script: Callable[[W], Awaitable[None]], seed: int = 0, **options: Any) -> W:
+def play[W: World](kind: type[W], script: Callable[[W], Awaitable[None]], seed: int = 0, **options: Any) -> W:
     """Run one directed history: no program runs and nothing breaks but what the script says. Raises Broken."""
 
     async def run(world: W) -> None:

@@ -28,7 +28,7 @@ class Carriers:
         self.has_tls = any(isinstance(one, TcpCarrier) and one.has_tls for one in carriers)
 
     @classmethod
-    def standard(cls, tls: TlsPaths | None = None, transport: str = "tcp", fabric: Fabric = ANY_FABRIC) -> "Carriers":
+    def standard(cls, tls: TlsPaths | None = None, transport: str = "tcp", fabric: Fabric = ANY_FABRIC) -> Carriers:
         """The carriers of a real process. ``transport`` is "auto", "rdma" or "tcp". Raises UserError if a TLS file is
         missing or wrong."""
         carriers = cls(UnixCarrier(), TcpCarrier(tls, Choice(Transport(transport), fabric=fabric)))

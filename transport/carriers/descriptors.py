@@ -63,10 +63,10 @@ class Taker:
         """
         try:
             return secrets.compare_digest(caller.recv(TICKET_BYTES, socket.MSG_PEEK), self.ticket[_NAME_BYTES:])
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return False
 
-    def __enter__(self) -> "Taker":
+    def __enter__(self) -> Taker:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:

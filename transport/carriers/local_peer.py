@@ -50,7 +50,7 @@ class End(NamedTuple):
     port: int
 
     @classmethod
-    def of(cls, name: tuple[str, int] | tuple[str, int, int, int]) -> "End":
+    def of(cls, name: tuple[str, int] | tuple[str, int, int, int]) -> End:
         """Convert the result of getsockname(2). An IPv4-mapped IPv6 address becomes the IPv4 address."""
         ip = ipaddress.ip_address(name[0].partition("%")[0])
         return cls(getattr(ip, "ipv4_mapped", None) or ip, name[1])

@@ -129,7 +129,7 @@ def read(certificate: bytes, authority: bytes) -> Certificate:
     try:
         found.verify_directly_issued_by(_load(authority))
         names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError, x509.ExtensionNotFound):
+    except InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError, x509.ExtensionNotFound:
         raise ValueError("the authority of this cluster did not issue it to a machine") from None
     (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
     addresses = [*names.get_values_for_type(x509.IPAddress), *names.get_values_for_type(x509.DNSName), ""]
@@ -187,14 +187,14 @@ def _address(host: str) -> x509.GeneralName:
 def _load(certificate: bytes) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(certificate)
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise ValueError("no certificate in PEM") from None
 
 
 def _private(key: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         found = serialization.load_pem_private_key(key, password=None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         found = None
     if not isinstance(found, ec.EllipticCurvePrivateKey):
         raise ValueError("no ECDSA key in PEM")
@@ -204,7 +204,7 @@ def _private(key: bytes) -> ec.EllipticCurvePrivateKey:
 def _public(key: bytes) -> ec.EllipticCurvePublicKey:
     try:
         found = serialization.load_pem_public_key(key)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         found = None
     if not isinstance(found, ec.EllipticCurvePublicKey) or not isinstance(found.curve, ec.SECP256R1):
         raise ValueError("no public key on P-256 in PEM")

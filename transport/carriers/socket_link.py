@@ -128,5 +128,5 @@ async def accept(sock: socket.socket) -> tuple[socket.socket, object]:
         await trio.lowlevel.wait_readable(sock)
         try:
             return sock.accept()
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             continue  # the peer closed it while it was queued

@@ -89,7 +89,7 @@ class TcpCarrier:
             return link if self._choice.transport is Transport.TCP else Dialled(link, sock, self._choice)
         raise PeerUnreachable(f"tcp:{place}: {failure.strerror if failure else 'no address'}") from failure
 
-    async def listen(self, place: str, *, may_be_absent: bool = False) -> "TcpListener":
+    async def listen(self, place: str, *, may_be_absent: bool = False) -> TcpListener:
         """Listen at an address. With ``may_be_absent`` the machine may get it later, when its port has a link."""
         host, port = host_and_port(place)
         try:
@@ -151,7 +151,7 @@ class TcpListener:
     def address(self) -> str:
         return self._address
 
-    def on_own_device(self) -> "TcpListener | None":
+    def on_own_device(self) -> TcpListener | None:
         """Return a second listener for this address's own port, if the machine has several ports in the subnet.
 
         It gets the connections that arrive at that port. Their replies leave there too, whatever the routes say. Raises
@@ -263,7 +263,7 @@ def is_everywhere(address: str) -> bool:
     scheme, _, place = address.partition(":")
     try:
         return scheme == TcpCarrier.scheme and ipaddress.ip_address(host_and_port(place)[0]).is_unspecified
-    except (ValueError, UserError):  # a name, or no address at all
+    except ValueError, UserError:  # a name, or no address at all
         return False
 
 
@@ -274,7 +274,7 @@ def is_elsewhere(address: str) -> bool:
         host = ipaddress.ip_address(host_and_port(place)[0] if scheme == TcpCarrier.scheme else "")
         with socket.socket(socket.AF_INET if host.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as sock:
             sock.bind((str(host), 0))
-    except (ValueError, UserError):
+    except ValueError, UserError:
         return False
     except OSError as error:
         return error.errno == errno.EADDRNOTAVAIL

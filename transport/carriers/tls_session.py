@@ -71,7 +71,7 @@ class Context:
             key,
         )
 
-    def session(self, server_name: str | None) -> "Session":
+    def session(self, server_name: str | None) -> Session:
         """A dialler gives the name or IP address that it has dialled, an acceptor None."""
         name = None if server_name is None else server_name.encode("idna").decode()
         return Session(extension().session(self._context, name, self._checks_name, KEY_BYTES_MAX), name)

@@ -45,7 +45,7 @@ class UnixCarrier:
         widen_buffers(sock)
         return SocketLink(sock, f"unix:{place}")
 
-    async def listen(self, place: str) -> "UnixListener":
+    async def listen(self, place: str) -> UnixListener:
         _check_path(place)
         await _remove_stale(place)
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

@@ -9,7 +9,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 import trio
 
@@ -23,8 +23,8 @@ JOB_BYTES_MIN: Final = 384 * KIB  # less work does not pay for a thread
 BUFFERS_MAX: Final = 1024  # that are sent at a time: IOV_MAX of Linux
 JOBS_MAX: Final = max(32, 2 * processors())  # of one process at a time
 
-Chunk: TypeAlias = Sequence[Buffer]
-Attributes: TypeAlias = list[tuple[int, str, str]]  # of a distinguished name: number of its part (RDN), kind, value
+type Chunk = Sequence[Buffer]
+type Attributes = list[tuple[int, str, str]]  # of a distinguished name: number of its part (RDN), kind, value
 
 _running: Final[dict[object, int]] = {}  # the socket of each job
 os.register_at_fork(after_in_child=_running.clear)

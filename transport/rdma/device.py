@@ -78,7 +78,7 @@ class Device:
         self._vector += 1
         return self._vector % max(1, int(self.context.num_comp_vectors))
 
-    def join_receives(self, pool: Pool) -> "SharedReceives | None":
+    def join_receives(self, pool: Pool) -> SharedReceives | None:
         """The receive queue for one more accepted connection, until it leaves. None: the device has no shared ones.
         Raises NoVerbs, PyverbsError."""
         receives = next((receives for receives in self._receives if receives.has_room), None)

@@ -11,7 +11,7 @@ can distinguish them after four bytes.
 """
 
 import struct
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -25,7 +25,6 @@ MAGIC: Final = b"\x89SHR"
 RDMA_VERSION: Final = 1
 _PREFIX: Final = struct.Struct("<4sH")
 PREFIX_BYTES: Final = _PREFIX.size
-_T = TypeVar("_T", bound=Message)
 _Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 
 
@@ -98,7 +97,7 @@ def setup_length(prefix: bytes) -> int:
     return int(length)
 
 
-def decode_setup(kind: type[_T], body: bytes) -> _T:
+def decode_setup[T: Message](kind: type[T], body: bytes) -> T:
     """Decode and check a message of the set-up. Raises ProtocolViolation."""
     try:
         message = msgspec.msgpack.decode(body, type=kind)

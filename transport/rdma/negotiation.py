@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from enum import Enum
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import trio
 
@@ -42,7 +42,6 @@ from shoalfs.transport.wire.link import Link, LinkInfo
 RDMA_PROBE_MS: Final = 2_000  # a verbs path on which the probe does not arrive in this time is not used
 
 log = logging.getLogger("shoal.transport.rdma")
-_T = TypeVar("_T", bound=Message)
 _NO_DATA: Final = b""
 
 
@@ -179,7 +178,7 @@ class _Switch:
         if not self._below.send_now([encode_setup(message)]):
             await self._below.drain()
 
-    async def _hear(self, kind: type[_T], have: bytes = _NO_DATA) -> _T:
+    async def _hear[T: Message](self, kind: type[T], have: bytes = _NO_DATA) -> T:
         """Receive a set-up message; ``have`` is read already. Raises PeerUnreachable at the end of the stream,
         ProtocolViolation for anything else."""
         have += await self._read(PREFIX_BYTES - len(have))

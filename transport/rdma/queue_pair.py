@@ -90,7 +90,7 @@ class Verbs:
         self._devices.clear()
         self.table.close()
 
-    def pair(self, local_ip: str, name: str, *, pulls: bool, fabric: Fabric = ANY_FABRIC) -> "VerbsPair":
+    def pair(self, local_ip: str, name: str, *, pulls: bool, fabric: Fabric = ANY_FABRIC) -> VerbsPair:
         """A queue pair, not connected yet, on the port that ``local_ip`` belongs to."""
         if not _has_descriptors_for(self.open_pairs + 1):
             raise NoVerbs("the limit of open files allows no more queue pairs")
@@ -104,7 +104,7 @@ class Verbs:
         self._ports.clear()  # the device may be back already, with other addresses
         return self._pair_on(self._port(local_ip, fabric), name, pulls, fabric)
 
-    def _pair_on(self, port: Port, name: str, pulls: bool, fabric: Fabric) -> "VerbsPair":
+    def _pair_on(self, port: Port, name: str, pulls: bool, fabric: Fabric) -> VerbsPair:
         with as_no_verbs(port.device):
             device = self._devices.get(port.device)
             if device is None or device.is_retired:

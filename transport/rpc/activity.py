@@ -23,7 +23,7 @@ _NAME_CHARS_MAX: Final = 100  # so that CONNECTIONS_MAX peers fit one frame
 
 
 def report(
-    asking: "Connection", accepted: Collection["Connection"], adopted_in_flight: int = 0, *, pauses: bool = False
+    asking: Connection, accepted: Collection[Connection], adopted_in_flight: int = 0, *, pauses: bool = False
 ) -> Activity:
     """The process times its requests from now on, until the connection ``asking`` ends or ``pauses``."""
     (REGISTRY.release if pauses else REGISTRY.time_for)(asking)
@@ -41,7 +41,7 @@ def report(
 
 
 async def disk_time(
-    timings: Callable[[], list[Timing]], call: "Call", request: Nothing, payload: memoryview
+    timings: Callable[[], list[Timing]], call: Call, request: Nothing, payload: memoryview
 ) -> ServerTime:
     """The handler of DISK_TIME, once it is given the ``timings`` of the server's disks."""
     REGISTRY.time_for(call.connection)

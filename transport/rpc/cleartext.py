@@ -25,13 +25,13 @@ class Cleartext:
         self.on_change: Callable[[], None] = lambda: None
         self._decided: WeakKeyDictionary[Connection, bool] = WeakKeyDictionary()
 
-    def allows(self, connection: "Connection") -> bool:
+    def allows(self, connection: Connection) -> bool:
         """Return whether this end would send chunks in the clear between the addresses of this connection."""
         if not self.networks or connection.ends is None or not share_one(self.networks, *connection.ends):
             return False
         return not (connection.client_name and self.is_restricted(connection.client_name))
 
-    def watch(self, connection: "Connection", was_allowed: bool) -> None:
+    def watch(self, connection: Connection, was_allowed: bool) -> None:
         """Close the connection as soon as this end would decide otherwise. Its dialler then makes a new one."""
         self._decided[connection] = was_allowed
         self._check(connection)
@@ -48,6 +48,6 @@ class Cleartext:
         for connection in [*self._decided]:
             self._check(connection)
 
-    def _check(self, connection: "Connection") -> None:
+    def _check(self, connection: Connection) -> None:
         if connection.ended is None and self.allows(connection) != self._decided[connection]:
             connection.close("the rules for cleartext have changed")

@@ -38,7 +38,7 @@ from shoalfs.base.limits import (
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
 from shoalfs.base.machine_processors import processors
-from shoalfs.base.method import A, AnyMethod, Method, Q
+from shoalfs.base.method import AnyMethod, Method
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.bare_link import Bare, bare
 from shoalfs.transport.rdma.negotiation import Dialled
@@ -72,7 +72,7 @@ def rest_ms(failures: int, chance: float) -> int:
 class _Peer:
     """The state of one address: connected, being dialled, or in backoff until ``rests_until`` (which may be past)."""
 
-    def __init__(self, address: str, first: "_Peer | None" = None, path: PathState | None = None) -> None:
+    def __init__(self, address: str, first: _Peer | None = None, path: PathState | None = None) -> None:
         self.path = path  # None: any
         self.address = address
         self.first = first  # None: this is not a further connection
@@ -117,14 +117,14 @@ class Network:
         self.router = Router(carriers, nursery, hello.role, partial(self._open, hello), read_on)
 
     @cached_property
-    def for_reads(self) -> "Network":
+    def for_reads(self) -> Network:
         """The same peers over connections that are for reads only, which their native threads serve."""
         hello = msgspec.structs.replace(self._hello, reads_only=True)
         network = Network(self._carriers, hello, self._nursery, Service(), self._chance, ())
         network.router = self.router
         return network
 
-    def call(
+    def call[Q: msgspec.Struct, A: msgspec.Struct](
         self,
         address: str,
         method: Method[Q, A],
@@ -144,7 +144,7 @@ class Network:
             return self._route(address, method, request, payload, timeout_ms)
         return peer.connection.call(method, request, payload, timeout_ms=timeout_ms)
 
-    async def _route(
+    async def _route[Q: msgspec.Struct, A: msgspec.Struct](
         self, address: str, method: Method[Q, A], request: Q, payload: Payload, timeout_ms: int
     ) -> Reply[A]:
         """A call whose connection has to be dialled or chosen."""
@@ -162,7 +162,7 @@ class Network:
             raise DeadlineExceeded(str(peer.failure or f"{method} to {address}: not connected in time"))
         return await self._call_beside(peer, peer.connection, None, method, request, payload, timeout_ms)
 
-    async def _call_beside(
+    async def _call_beside[Q: msgspec.Struct, A: msgspec.Struct](
         self,
         peer: _Peer,
         first: Connection,
@@ -184,7 +184,7 @@ class Network:
             first = self._least_busy(peer, first, path)
         return await first.call(method, request, payload, timeout_ms=timeout_ms)
 
-    def _in_the_clear(
+    def _in_the_clear[Q: msgspec.Struct, A: msgspec.Struct](
         self, peer: _Peer, first: Connection, path: PathState | None, method: Method[Q, A], request: Q
     ) -> Connection | None:
         """The connection without TLS for this request. None: it has to stay in TLS, or none is connected yet."""
@@ -195,7 +195,7 @@ class Network:
         chosen = self._least_busy(peer, first, path, is_cleartext=True)
         return None if chosen is first else chosen
 
-    async def _call_any_path(
+    async def _call_any_path[Q: msgspec.Struct, A: msgspec.Struct](
         self, server: ServerPaths, method: Method[Q, A], request: Q, payload: Payload, size_bytes: int, timeout_ms: int
     ) -> Reply[A] | None:
         """Call a server over its best path, and over another if that breaks.
@@ -216,7 +216,7 @@ class Network:
                 self.counters["calls_rerouted"] += 1
         return None
 
-    def begin_call(
+    def begin_call[Q: msgspec.Struct, A: msgspec.Struct](
         self,
         address: str,
         method: Method[Q, A],
@@ -299,7 +299,9 @@ class Network:
                 raise PeerUnreachable(connection.ended)
             yield bare(link)
 
-    def notify_now(self, address: str, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
+    def notify_now[Q: msgspec.Struct, A: msgspec.Struct](
+        self, address: str, method: Method[Q, A], request: Q, payload: Payload = b""
+    ) -> None:
         """Send a one-way message if ``address`` is connected and not backlogged. Otherwise drop and count it, and dial
         if there is no connection.
 
@@ -326,7 +328,7 @@ class Network:
         little. The caller limits the time."""
         try:
             (await self.router.dial(address)).close()
-        except (ShoalError, UserError):
+        except ShoalError, UserError:
             return False
         return True
 

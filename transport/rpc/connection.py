@@ -32,7 +32,7 @@ from shoalfs.base.limits import (
     REQUEST_TIMEOUT_MS_MAX,
     SEND_QUEUED_BYTES_MAX,
 )
-from shoalfs.base.method import A, AnyMethod, Method, Q
+from shoalfs.base.method import AnyMethod, Method
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.base.metrics.timings import Timing
 from shoalfs.transport.carriers.bare_link import Bare, bare, socket_parts, tls_ends, tls_of
@@ -150,7 +150,7 @@ class Connection:
         return self._driver.output.queued_bytes > SEND_QUEUED_BYTES_MAX
 
     # --- the calling side --------------------------------------------------------------------------------------------
-    async def call(
+    async def call[Q: msgspec.Struct, A: msgspec.Struct](
         self,
         method: Method[Q, A],
         request: Q,
@@ -184,7 +184,7 @@ class Connection:
         assert result is not None
         return result
 
-    def begin_call(
+    def begin_call[Q: msgspec.Struct, A: msgspec.Struct](
         self,
         method: Method[Q, A],
         request: Q,
@@ -201,7 +201,9 @@ class Connection:
         self._ask(Waiter(method, timeout_ms, trio.current_time(), done), request, buffers)
         return True
 
-    def notify_now(self, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
+    def notify_now[Q: msgspec.Struct, A: msgspec.Struct](
+        self, method: Method[Q, A], request: Q, payload: Payload = b""
+    ) -> None:
         """Queue a one-way message, in order with others. The caller heeds ``backlogged``.
 
         Raises PeerUnreachable if the connection is closed, BadMessage if the message is too large. A return does not

@@ -4,7 +4,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 
@@ -24,11 +24,11 @@ _LOSS_HALF_LIFE_S: Final = 1.0
 _REST_S_MIN: Final = 5.0  # a path that was not chosen for so long is measured again
 
 
-ReadOn: TypeAlias = Callable[["PathState"], Work]
+type ReadOn = Callable[["PathState"], Work]
 """Returns all that the process's read engine has done on a path, over connections of its own."""
 
 
-def nothing_read(path: "PathState") -> Work:
+def nothing_read(path: PathState) -> Work:
     """The :data:`ReadOn` of a process without a read engine."""
     return Work()
 
@@ -113,7 +113,7 @@ class PathState:
         self.waits_since = min(self.waits_since, now_s) if is_waiting else inf
         self._seen, self._seen_read, self._looked_at = seen, read, now_s
 
-    def may_lose_packets(self, others: Sequence["PathState"]) -> bool:
+    def may_lose_packets(self, others: Sequence[PathState]) -> bool:
         """Whether this path seems to lose more packets than the others.
 
         Only the sender knows of losses. Those of replies show as a low speed.
@@ -131,7 +131,7 @@ class PathState:
         self.lately = (Work(), Work()) if self.failure else (called, read)
         self.gauge.untaken = Work()
 
-    def slower_than(self, others: Sequence["PathState"]) -> int:
+    def slower_than(self, others: Sequence[PathState]) -> int:
         """How many times slower it is than the fastest; 0 if that is not worth a report."""
         return max(
             reported_factor(work, max(typical_rate([one.lately[kind]]) for one in others))

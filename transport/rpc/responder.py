@@ -55,7 +55,7 @@ class Responder:
 
     def __init__(
         self,
-        connection: "Connection",
+        connection: Connection,
         session: Session,
         driver: Driver,
         service: Service,

@@ -13,7 +13,7 @@ import msgspec
 
 from shoalfs.base.buffers import Payload
 from shoalfs.base.limits import LINKS_REPORTED_MAX
-from shoalfs.base.method import A, AnyMethod, Method, Q
+from shoalfs.base.method import AnyMethod, Method
 from shoalfs.base.metrics.families import Family, counter, gauge
 from shoalfs.transport.rpc import activity
 from shoalfs.transport.rpc.cleartext import Cleartext
@@ -33,7 +33,7 @@ class Call(msgspec.Struct, eq=False):
     peer: Hello
     arrived: float
     timeout_s: float
-    connection: "Connection"
+    connection: Connection
     moved_at: float = -inf  # see :meth:`wait_while`
 
     def wait_while(self, is_moving: Callable[[], bool]) -> None:
@@ -43,7 +43,7 @@ class Call(msgspec.Struct, eq=False):
             self.connection.progress.follow(self, is_moving)
 
 
-Handler = Callable[[Call, Q, memoryview], Awaitable[A | tuple[A, Payload]]]
+type Handler[Q, A] = Callable[[Call, Q, memoryview], Awaitable[A | tuple[A, Payload]]]
 
 
 class Adopter(Protocol):
@@ -51,7 +51,7 @@ class Adopter(Protocol):
 
     in_flight: int  # their requests without an answer, as of the last :meth:`collect`
 
-    def adopt(self, connection: "Connection") -> bool:
+    def adopt(self, connection: Connection) -> bool:
         """Take a connection over, if possible, and return whether it was taken.
 
         The adopter then takes it out of ``accepted`` when it has ended.
@@ -88,7 +88,7 @@ class Service:
     def methods(self) -> Mapping[int, AnyMethod]:
         return self._methods
 
-    def add(self, method: Method[Q, A], handler: Handler[Q, A]) -> None:
+    def add[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], handler: Handler[Q, A]) -> None:
         """Answer ``method`` with what ``await handler(call, request, payload)`` returns: the answer, or the answer and
         a payload, whose buffers must not change any more.
 
@@ -101,7 +101,7 @@ class Service:
         self._methods[method.number] = method
         self.handlers[method.number] = handler
 
-    def replace(self, method: Method[Q, A], handler: Handler[Q, A]) -> None:
+    def replace[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], handler: Handler[Q, A]) -> None:
         """As :meth:`add`, for a method that is answered already."""
         del self._methods[method.number]
         self.add(method, handler)
@@ -127,13 +127,13 @@ class Service:
             for connection in self.accepted:
                 self._close_if_older(connection)
 
-    def take_in(self, connection: "Connection") -> None:
+    def take_in(self, connection: Connection) -> None:
         """Add it to ``accepted``. The version may have been raised since it was offered one."""
         self.accepted.add(connection)
         self.by_token[connection.peer.token] = connection
         self._close_if_older(connection)
 
-    def _close_if_older(self, connection: "Connection") -> None:
+    def _close_if_older(self, connection: Connection) -> None:
         if connection.peer.version < self.oldest_version:
             connection.close(f"the cluster was upgraded to version {self.oldest_version}")
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import outcome
@@ -14,8 +14,6 @@ from shoalfs.base.limits import MIB
 from shoalfs.transport.rpc import reactor
 from shoalfs.transport.runner import Parked, is_cancelled, park, wake
 
-T = TypeVar("T")
-
 ON_BEHALF: Final = ContextVar("on_behalf", default=("", MIB))
 """The client for which this task makes blocking calls, and the cost of each in bytes. The server's own work counts as
 that of one client."""
@@ -24,7 +22,7 @@ that of one client."""
 class _Job(msgspec.Struct, eq=False):
     work: Callable[[], Any]
     caller: Parked = {}
-    result: "outcome.Outcome[Any] | None" = None
+    result: outcome.Outcome[Any] | None = None
 
 
 class Threads:
@@ -40,7 +38,7 @@ class Threads:
         """Whether a call is running, even one that no caller waits for any more."""
         return bool(self._running)
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run ``work`` in a thread.
 
         Returns or raises what ``work`` does. Cancelled: it goes on if it has begun, and else never begins.
@@ -76,7 +74,7 @@ class Threads:
         else:
             self._running[job] = None
 
-    def _ended(self, job: _Job, result: "outcome.Outcome[Any]") -> None:
+    def _ended(self, job: _Job, result: outcome.Outcome[Any]) -> None:
         del self._running[job]
         _answer(job, result)
         while self._queued.items and len(self._running) < self._count:
@@ -85,7 +83,7 @@ class Threads:
                 self._begin(job)
 
 
-def _answer(job: _Job, result: "outcome.Outcome[Any]") -> None:
+def _answer(job: _Job, result: outcome.Outcome[Any]) -> None:
     if job.result is None:
         job.result = result
         wake(job.caller)

@@ -5,13 +5,13 @@ They share one timer.
 
 from collections.abc import Callable
 from math import inf
-from typing import Any, Generic, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
 
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError
-from shoalfs.base.method import A, AnyMethod
+from shoalfs.base.method import AnyMethod
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.transport.rpc.progress import NOTICE_S, Progress
 from shoalfs.transport.rpc.responder import is_failure
@@ -20,14 +20,14 @@ from shoalfs.transport.wire.link import Link
 from shoalfs.transport.wire.session import Answered, Session
 
 
-class Reply(NamedTuple, Generic[A]):
+class Reply[A](NamedTuple):
     """The answer to a call. The payload's memory belongs to the caller."""
 
     body: A
     payload: memoryview
 
 
-Finished = Callable[[Reply[A] | ShoalError], None]
+type Finished[A] = Callable[[Reply[A] | ShoalError], None]
 
 
 class Waiter(msgspec.Struct):

@@ -4,8 +4,6 @@ It decides where a file may be created without a request, and what a step may ch
 mount's own under its write lease, and a name under the write lease of its directory or under a claim.
 """
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
@@ -18,8 +16,6 @@ from shoalfs.fs.pending.queue.change_queue import ChangeQueue
 from shoalfs.fs.pending.queue.file_record import can_be_made
 from shoalfs.fs.pending.queue.step_effects import KnownXattrs, is_small
 from shoalfs.mds import messages as m
-
-R = TypeVar("R", bound=Message)
 
 
 class LeasedView:
@@ -96,7 +92,7 @@ class LeasedView:
             return None
         return self._queue.files.dated(inode, inode.size_bytes) if ino in self._queue.files.directories else inode
 
-    def allowed(self, request: R, maker: m.Credentials | None = None) -> R | None:
+    def allowed[R: Message](self, request: R, maker: m.Credentials | None = None) -> R | None:
         """As :meth:`IdMapping.allowed`. No task may wait between this and the step."""
         if self._files.fence.is_up and self._files.fence.is_overtaken():
             return None

@@ -21,7 +21,7 @@ and one that meets an exception three times.
 
 import errno
 from collections import OrderedDict
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -34,8 +34,6 @@ from shoalfs.fs.pending.queue.change_queue import request_in
 from shoalfs.fs.pending.queue.file_record import READY, Entry
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.new_files import NO_ATTRIBUTES
-
-M = TypeVar("M", bound=Message)
 
 _RENUMBERED_MAX: Final = 65_536  # far more than the queue holds
 _INODE_FIELDS: Final = ("ino", "parent", "new_parent")
@@ -160,7 +158,7 @@ class PlainCommits:
     async def _inode(self, ino: InodeId) -> m.Inode:
         return (await self._session.read(m.GETATTR, m.GetAttr(ino, self._under))).body.inode
 
-    async def _send(self, op: m.Op, request: Message, reply: type[M]) -> M:
+    async def _send[M: Message](self, op: m.Op, request: Message, reply: type[M]) -> M:
         ((answer, _),), _ = await self._session.change(op, (request,), reply, session=self._under)
         if isinstance(answer, ShoalError):
             raise answer

@@ -4,15 +4,12 @@ Operators see and limit users by the ids that their files have. An id that the g
 """
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from msgspec.structs import replace
 
 from shoalfs.mds.messages.jobs import Load, ReportLoad, Shares
 from shoalfs.mds.model.access import grants, ids
 from shoalfs.mds.store.txn import ReadTxn
-
-T = TypeVar("T")
 
 
 def ranges_of(txn: ReadTxn, client_name: str) -> ids.Ranges:
@@ -38,7 +35,7 @@ def shown_shares(ranges: ids.Ranges, shares: Shares) -> Shares:
         possible = (*(one.first + stored - one.stored for one in ranges), stored)
         return [uid for uid in possible if _stored(ranges, uid) == stored][:1]
 
-    def shown(by_name: dict[str, T]) -> dict[str, T]:
+    def shown[T](by_name: dict[str, T]) -> dict[str, T]:
         return {one: value for name, value in by_name.items() for one in _renamed(name, local)}
 
     return replace(shares, rates=shown(shares.rates), limits=shares.limits and shown(shares.limits))

@@ -124,7 +124,7 @@ class WithSnapshots:
             return None
         originals = list(map(_original, wanted))
         seen = {key: value for key, is_seen, value in _seen(iter(kept), snapshot.generation) if is_seen}
-        values = map(seen.get, originals, self._below.get_many(originals))
+        values = map(seen.get, originals, self._below.get_many(originals), strict=True)
         return [self._shown(snapshot, key, value) for key, value in zip(wanted, values, strict=True)]
 
     # --- the rows of a snapshot --------------------------------------------------------------------------------------

@@ -156,7 +156,9 @@ class FileRun:
         """False: nothing was written."""
         txn, context, progress = self._txn, self._context, self._progress
         try:
-            requests, files, kinds, name_keys, inode_keys = zip(*map(self._new_file, steps, times_ns), strict=True)
+            requests, files, kinds, name_keys, inode_keys = zip(
+                *map(self._new_file, steps, times_ns, strict=True), strict=True
+            )
             inline = {keys.inline(request.ino): request.data for request in requests if request.data}
             _require(len({*name_keys, *inode_keys}) == 2 * len(steps))
             _require(not (txn.has_any(name_keys) or txn.has_any(inode_keys) or (inline and txn.has_any([*inline]))))

@@ -8,7 +8,6 @@ import errno
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError
-from shoalfs.base.versions import REMOVALS
 from shoalfs.mds.messages import (
     ROOT_CREDENTIALS,
     Created,

@@ -6,13 +6,13 @@ Large ones are in huge pages (huge_pages.py). All are freed as any other object.
 import ctypes
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final, TypeAlias
+from typing import Final
 
 from shoalfs.base import huge_pages
 from shoalfs.base.limits import PAGE_BYTES
 
-Buffer: TypeAlias = bytes | bytearray | memoryview
-Payload: TypeAlias = Buffer | Sequence[Buffer]
+type Buffer = bytes | bytearray | memoryview
+type Payload = Buffer | Sequence[Buffer]
 """Raw bytes that follow a message. Several buffers are sent one after the other, without joining them."""
 
 

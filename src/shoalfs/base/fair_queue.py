@@ -7,14 +7,12 @@ requests. A client that was idle continues at the place that is being served, so
 from bisect import bisect_left, insort
 from collections.abc import Hashable
 from itertools import count
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
+from typing import Final
 
 _CLIENTS_MIN: Final = 1_024  # that are remembered
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T: Hashable]:
     """The items of one client keep their order. ``items``: all that wait, in the order of their arrival."""
 
     def __init__(self) -> None:

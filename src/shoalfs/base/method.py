@@ -2,14 +2,11 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
 from shoalfs.base.limits import CONTROL_BYTES_MAX, PAYLOAD_BYTES_MAX
-
-Q = TypeVar("Q", bound=msgspec.Struct)
-A = TypeVar("A", bound=msgspec.Struct)
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=False):
@@ -25,7 +22,7 @@ class Nothing(Message, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Method(Generic[Q, A]):
+class Method[Q: msgspec.Struct, A: msgspec.Struct]:
     """One remote method.
 
     ``number`` is 1..65535 and never reused; 100.. metadata, 200.. chunkserver, 300.. Raft peers.

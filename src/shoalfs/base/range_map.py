@@ -11,12 +11,10 @@ or three lists of pointers, which takes some tens of microseconds at worst, and 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from itertools import compress
-from typing import Generic, NamedTuple, TypeVar
-
-V = TypeVar("V")
+from typing import NamedTuple
 
 
-class Piece(NamedTuple, Generic[V]):
+class Piece[V](NamedTuple):
     """A value that holds for start <= offset < end."""
 
     start: int
@@ -24,7 +22,7 @@ class Piece(NamedTuple, Generic[V]):
     value: V
 
 
-class RangeMap(Generic[V]):
+class RangeMap[V]:
     """A map from ranges of offsets to values. Invariant: starts[i] < ends[i] <= starts[i + 1]."""
 
     __slots__ = ("_ends", "_starts", "_values")

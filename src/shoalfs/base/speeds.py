@@ -27,10 +27,10 @@ class Work(msgspec.Struct, frozen=True, gc=False):
     size_bytes: float = 0.0
     seconds: float = 0.0
 
-    def plus(self, other: "Work") -> "Work":
+    def plus(self, other: Work) -> Work:
         return Work(self.size_bytes + other.size_bytes, self.seconds + other.seconds)
 
-    def times(self, share: float) -> "Work":
+    def times(self, share: float) -> Work:
         return Work(self.size_bytes * share, self.seconds * share)
 
 

@@ -1,11 +1,9 @@
 """Tally: how many calls in progress concern each key. Pure."""
 
 from collections.abc import Collection, Hashable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
-
-K = TypeVar("K", bound=Hashable)
 
 
 class Counting(Struct):
@@ -22,7 +20,7 @@ class Counting(Struct):
                 self.tally[key] = left
 
 
-class Tally(dict[K, int]):
+class Tally[K: Hashable](dict[K, int]):
     """Counts by key. It has no zero entries, so ``in`` says whether any call concerns a key."""
 
     def during(self, keys: Collection[K]) -> Counting:

@@ -163,7 +163,7 @@ def past_time(text: str, now: datetime) -> datetime:
         found = _time(text.strip() if len(text) <= _CHARS_MAX else "", now)
     except _UnclearError as error:
         raise _refused(text, expected, str(error)) from None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise _refused(text, expected) from None
     if found > now:
         raise _refused(text, "a time that is not in the future")

@@ -2,15 +2,13 @@
 
 import sys
 from collections.abc import Callable
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 
 from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.host.connection import CONFIG_ENV, ClusterChoice
-
-T = TypeVar("T")
 
 ConfigOption = Annotated[
     str | None, typer.Option("--config", envvar=CONFIG_ENV, metavar="FILE", help="Configuration file (TOML).")
@@ -44,7 +42,7 @@ def confirm(what: str) -> None:
     typer.confirm(f"{what}. Go on?", abort=True, err=True)
 
 
-def parsed(option: str, text: str, parse: Callable[[str], T]) -> T:
+def parsed[T](option: str, text: str, parse: Callable[[str], T]) -> T:
     """Parse an option's value with a function of `base/values.py`. Raises UserError, which names the option."""
     try:
         return parse(text)

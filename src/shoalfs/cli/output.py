@@ -60,7 +60,7 @@ def add_json_flag(root: Any) -> None:
             command.params.append(flag)
 
 
-def console() -> "Console":
+def console() -> Console:
     """The terminal or file at stdout."""
     from rich.console import Console
 

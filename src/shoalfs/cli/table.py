@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from functools import partial, wraps
 from importlib import import_module
-from typing import Any, Final, TypeVar, get_args
+from typing import Any, Final, get_args
 
 import typer
 from typer.core import TyperCommand
@@ -13,8 +13,6 @@ from typer.models import CommandInfo, TyperInfo
 
 from shoalfs.cli.help import Command, Group
 from shoalfs.cli.output import add_json_flag
-
-_Info = TypeVar("_Info", CommandInfo, TyperInfo)
 
 SECTIONS: Final = {
     "For all users": {
@@ -170,7 +168,7 @@ def _command(defined: CommandInfo) -> Any:
     return _only_command(parent)
 
 
-def _spread(defined: _Info) -> _Info:
+def _spread[Info: (CommandInfo, TyperInfo)](defined: Info) -> Info:
     """Return a copy, whose function is as Typer needs it.
 
     A parameter of the type ``Annotated[VALUE, {NAME: OPTION}]`` becomes those options, after all others, and the

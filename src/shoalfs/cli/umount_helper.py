@@ -26,7 +26,7 @@ def umount(arguments: Sequence[str]) -> int:
     """Unmount as the arguments of umount(8) say. Returns the exit code."""
     try:
         flags, (target,) = getopt.gnu_getopt(list(arguments), "nlfvrt:N:")
-    except (getopt.GetoptError, ValueError):
+    except getopt.GetoptError, ValueError:
         say(f"shoal: {_USAGE}")
         return _WRONG_USE
     mounted = mountinfo.mounted_at(mountpoint.absolute(target), mountinfo.mounts())

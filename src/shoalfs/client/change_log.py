@@ -9,7 +9,7 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -34,8 +34,6 @@ _CURSOR: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})(?:-([0-9]{1,18}-
 _LIKE_CURSOR: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{7}")  # a date with its time is shorter
 _POLL_S: Final = 0.5
 _CLOCKS_DIFFER_S: Final = 60
-
-_Page = TypeVar("_Page", ChangePage, ArrivalPage)
 
 
 class ChangesLostError(OSError):
@@ -72,10 +70,7 @@ class Arrival(NamedTuple):
     mtime_ns: int
 
 
-_Item = TypeVar("_Item", Change, Arrival)
-
-
-class _Reader(Iterator[_Item]):
+class _Reader[T: (Change, Arrival)](Iterator[T]):
     """Iterates over the changes below a directory.
 
     ``cursor`` is behind all that was returned, and behind the changes in other directories that were passed. After the
@@ -87,7 +82,7 @@ class _Reader(Iterator[_Item]):
         self._follow = follow
         self._get = os.getxattr if client is None else client.get_xattr
         self._cluster, self._reached = self._start(since)
-        self._left: deque[tuple[Mark, _Item]] = deque()  # each with the mark before it
+        self._left: deque[tuple[Mark, T]] = deque()  # each with the mark before it
         self._is_at_end = self.is_missing = False
         if self._cluster and self._reached.after > time.time_ns() + _CLOCKS_DIFFER_S * 10**9:
             self._refuse_future()
@@ -97,7 +92,7 @@ class _Reader(Iterator[_Item]):
     def cursor(self) -> str:
         return self._cursor(self._left[0][0] if self._left else self._reached)
 
-    def __next__(self) -> _Item:
+    def __next__(self) -> T:
         while not self._left:
             if self._is_at_end:
                 self._is_at_end = False
@@ -128,7 +123,7 @@ class _Reader(Iterator[_Item]):
         rest: tuple[int, ...] = msgspec.structs.astuple(mark)[1:] if mark.top else ()
         return "-".join([self._cluster, f"{mark.after:016x}", *map(str, rest)])
 
-    def _page(self, directory: str, attribute: str, kind: type[_Page]) -> _Page:
+    def _page[P: (ChangePage, ArrivalPage)](self, directory: str, attribute: str, kind: type[P]) -> P:
         try:
             page = msgspec.msgpack.decode(self._get(directory, attribute), type=kind)
         except OSError as error:

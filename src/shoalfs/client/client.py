@@ -72,11 +72,11 @@ class AsyncClient:
         self._meter = shared.meter
         self._remover: Process | None = None  # as the trash records it; None: this process
 
-    def as_user(self, uid: int, gid: int, groups: Iterable[int] = ()) -> "AsyncClient":
+    def as_user(self, uid: int, gid: int, groups: Iterable[int] = ()) -> AsyncClient:
         """The same client with the rights of another user."""
         return AsyncClient(self.shared, m.Credentials(uid, gid, tuple(groups)), self.umask)
 
-    def confined(self) -> "AsyncClient":
+    def confined(self) -> AsyncClient:
         """The same client, whose paths stay beneath their first component: see :class:`Walker`."""
         shared = dataclasses.replace(self.shared, walker=self.shared.walker.confined())
         return AsyncClient(shared, self.user, self.umask)
@@ -102,7 +102,7 @@ class AsyncClient:
     async def exists(self, path: Path) -> bool:
         try:
             await self.stat(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         return True
 
@@ -110,7 +110,7 @@ class AsyncClient:
         """All names in a directory, in the order in which they were made."""
         return [entry async for entry in self.scan(path)]
 
-    async def scan(self, path: Path = "/") -> AsyncGenerator[Entry, None]:
+    async def scan(self, path: Path = "/") -> AsyncGenerator[Entry]:
         """As :meth:`scandir`, page by page: names that exist all the time come exactly once."""
         async with aclosing(self.scan_pages(path)) as pages:
             async for page in pages:
@@ -119,7 +119,7 @@ class AsyncClient:
 
     async def scan_pages(
         self, path: Path = "/", *, caches: bool = True
-    ) -> AsyncGenerator[Sequence[tuple[bytes, Status]], None]:
+    ) -> AsyncGenerator[Sequence[tuple[bytes, Status]]]:
         """As :meth:`scan`, many at a time. ``caches`` False: quicker, if few of the files will be used."""
         with os_errors(path):
             for page in (walk := await _walk_of(self, path, caches=caches)):
@@ -134,13 +134,13 @@ class AsyncClient:
                         found[at] = entry.name, attributes.view(inode)
                 yield found
 
-    async def scan_names(self, path: Path = "/") -> AsyncGenerator[list[tuple[bytes, int]], None]:
+    async def scan_names(self, path: Path = "/") -> AsyncGenerator[list[tuple[bytes, int]]]:
         """As :meth:`scan`, but only names with their modes, many at a time: quicker for huge directories."""
         with os_errors(path):
             for page in (walk := await _walk_of(self, path, caches=True)):
                 yield [(entry.name, entry.inode.mode) for entry in (await walk.read(page)).entries]
 
-    async def walk(self, path: Path = "/") -> AsyncGenerator[tuple[bytes, list[Entry]], None]:
+    async def walk(self, path: Path = "/") -> AsyncGenerator[tuple[bytes, list[Entry]]]:
         """Every directory below ``path`` with its entries, from the top; symlinks are not followed. Directories that
         vanish meanwhile are left out."""
         left = [os.fsencode(path).rstrip(b"/")]

@@ -4,7 +4,7 @@ import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from shoalfs.base.errors import PosixError, ShoalError, UserError
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, check_name, path_of
@@ -20,7 +20,7 @@ from shoalfs.host import joined, mountinfo, usable_mounts
 from shoalfs.host.connection import locate
 from shoalfs.mds.messages import Credentials
 
-Target: TypeAlias = str | os.PathLike[str] | Sequence[str] | None
+type Target = str | os.PathLike[str] | Sequence[str] | None
 """Which cluster: a path in a mount, whose cluster it is, and then the directory is the root of the client's paths; the
 address of a metadata node, or several; a name, for the file NAME.toml in ~/.config/shoalfs or /etc/shoalfs;
 None: the path in SHOAL_MOUNT, else the one that ``config`` names, that `shoal up` started here, that this machine has

@@ -3,16 +3,12 @@
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from typing import TypeVar
 
 import trio
 
 from shoalfs.base.errors import ShoalError, leaves
 from shoalfs.client.paths import Path
 from shoalfs.fs.base.gather import all_of
-
-T = TypeVar("T")
-A = TypeVar("A")
 
 
 def as_os_error(error: ShoalError, path: Path | None = None, second: Path | None = None) -> OSError:
@@ -39,7 +35,9 @@ class os_errors:  # noqa: N801 - used like contextlib.suppress; as a generator i
             raise as_os_error(error, self._path, self._second) from error
 
 
-async def try_each(call: Callable[[A], Awaitable[T]], items: Iterable[A], at_a_time: int = 32) -> list[T | OSError]:
+async def try_each[A, T](
+    call: Callable[[A], Awaitable[T]], items: Iterable[A], at_a_time: int = 32
+) -> list[T | OSError]:
     """Call concurrently for all items. Returns the result or the error of each, in their order."""
 
     async def one(item: A) -> T | OSError:
@@ -52,7 +50,7 @@ async def try_each(call: Callable[[A], Awaitable[T]], items: Iterable[A], at_a_t
     return await all_of([partial(one, item) for item in items], at_a_time)
 
 
-async def do_each(call: Callable[[A], Awaitable[T]], items: Iterable[A], at_a_time: int = 32) -> list[T]:
+async def do_each[A, T](call: Callable[[A], Awaitable[T]], items: Iterable[A], at_a_time: int = 32) -> list[T]:
     """As :func:`try_each`, but raises the first error, once all calls have ended."""
     results: list[T] = []
     for result in await try_each(call, items, at_a_time):
@@ -63,7 +61,7 @@ async def do_each(call: Callable[[A], Awaitable[T]], items: Iterable[A], at_a_ti
 
 
 @asynccontextmanager
-async def ungrouped(manager: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
+async def ungrouped[T](manager: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
     """Enter ``manager``, which has tasks of its own, in a task beside the block.
 
     Errors of the block, and a single one of the manager, are raised as they are, and not in exception groups. If the
@@ -72,7 +70,7 @@ async def ungrouped(manager: AbstractAsyncContextManager[T]) -> AsyncIterator[T]
     raised: BaseException | None = None
     ended = trio.Event()
 
-    async def hold(task_status: "trio.TaskStatus[T]") -> None:
+    async def hold(task_status: trio.TaskStatus[T]) -> None:
         with trio.CancelScope() as scope:
             async with manager as value:
                 scope.shield = True

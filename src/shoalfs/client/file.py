@@ -76,7 +76,7 @@ class AsyncFile:
         self._first_session = shared.metadata.session
         self._is_open = True
 
-    async def reopen(self, client: "AsyncClient") -> "AsyncFile":
+    async def reopen(self, client: AsyncClient) -> AsyncFile:
         """The same file for the client of a forked process, also if it was renamed or replaced since it was opened."""
         flags = self._flags & (os.O_ACCMODE | os.O_APPEND)
         with os_errors(self.path):
@@ -96,7 +96,7 @@ class AsyncFile:
         await self._meter.use(read_bytes=self._meter.unpaid(self.ino, len(data)))
         return data
 
-    async def read_into(self, offset_bytes: int, buffer: "WriteableBuffer") -> int:
+    async def read_into(self, offset_bytes: int, buffer: WriteableBuffer) -> int:
         """Fill a contiguous buffer from this offset, on several threads. Returns how many bytes, fewer only at the end
         of the file. After an error or a cancellation the buffer may hold anything, but no longer changes."""
         view = writable_bytes(buffer)
@@ -125,7 +125,7 @@ class AsyncFile:
         assert file is not None, "open files are kept"
         return file
 
-    async def stream(self, start: int, end: int) -> AsyncGenerator[Buffer, None]:
+    async def stream(self, start: int, end: int) -> AsyncGenerator[Buffer]:
         """The bytes [start, end) in pieces of at most 4 MiB; fewer if the file ends before. Faster than
         :meth:`read_at`, which has to guess what follows: the bytes are fetched ahead into the cache, and none beyond
         ``end``."""
@@ -250,7 +250,7 @@ class AsyncFile:
 
     @metered(changes=1)
     async def copy_range(
-        self, source: "AsyncFile", source_offset_bytes: int, offset_bytes: int, length_bytes: int
+        self, source: AsyncFile, source_offset_bytes: int, offset_bytes: int, length_bytes: int
     ) -> int:
         """Copy from another file of this client by sharing its chunks; where that is impossible the bytes are read and
         written. Returns how many bytes, fewer than ``length_bytes`` only at the end of the source."""
@@ -271,7 +271,7 @@ class AsyncFile:
                 done += copied
         return done
 
-    async def _copy_bytes(self, source: "AsyncFile", source_offset_bytes: int, offset_bytes: int, size: int) -> int:
+    async def _copy_bytes(self, source: AsyncFile, source_offset_bytes: int, offset_bytes: int, size: int) -> int:
         data = await source.read_at(source_offset_bytes, size)
         await self.write_at(offset_bytes, data)
         return len(data)
@@ -296,7 +296,7 @@ class AsyncFile:
         if self._commit_at_close and self._shared.metadata.session != self._first_session:
             await self._shared.vfs.attributes.getattr(self.ino)  # raises if its creation was lost with the session
 
-    async def __aenter__(self) -> "AsyncFile":
+    async def __aenter__(self) -> AsyncFile:
         return self
 
     async def __aexit__(
@@ -309,7 +309,7 @@ class AsyncFile:
             raise ValueError("the file is closed")
 
 
-def writable_bytes(buffer: "WriteableBuffer") -> memoryview:
+def writable_bytes(buffer: WriteableBuffer) -> memoryview:
     """Return a writable, contiguous buffer as a view of bytes. Raises TypeError."""
     view = memoryview(buffer)
     if view.readonly or not view.c_contiguous:

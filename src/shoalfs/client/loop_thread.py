@@ -9,22 +9,17 @@ import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from queue import SimpleQueue
-from typing import Generic, ParamSpec, TypeVar
 
 import trio
 
 log = logging.getLogger("shoal.client")
-
-P = ParamSpec("P")
-T = TypeVar("T")
-ClientT = TypeVar("ClientT")
 
 
 class ClientClosed(ConnectionError):
     """The loop has ended, or cannot run any more."""
 
 
-class LoopThread(Generic[ClientT]):
+class LoopThread[ClientT]:
     """Runs a client in a trio loop of its own, and carries out calls from other threads.
 
     ``connect`` is entered in the loop, and left at the end. The constructor raises what that raises.
@@ -59,7 +54,7 @@ class LoopThread(Generic[ClientT]):
         """Whether the caller runs in the loop's thread, as finalizers do when that thread collects garbage."""
         return threading.current_thread() is self._thread
 
-    def _run(self, started: "SimpleQueue[BaseException | None]") -> None:
+    def _run(self, started: SimpleQueue[BaseException | None]) -> None:
         is_started = False
 
         async def serve() -> None:
@@ -81,7 +76,7 @@ class LoopThread(Generic[ClientT]):
                 raise  # the thread's exception hook prints it, and calls get ConnectionError from now on
             started.put(error)
 
-    def call(self, function: "Callable[P, Awaitable[T]]", /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call[**P, T](self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run an async function in the loop, and return its result. Raises ConnectionError if the loop does not run in
         this process."""
 
@@ -97,7 +92,7 @@ class LoopThread(Generic[ClientT]):
         except trio.RunFinishedError:
             raise ClientClosed("the client is closed") from None
 
-    def call_or_cancel(self, function: Callable[[], Awaitable[T]]) -> T:
+    def call_or_cancel[T](self, function: Callable[[], Awaitable[T]]) -> T:
         """As :meth:`call`, for a function that writes to the caller's memory. If a signal's handler raises, as for
         Ctrl-C, that memory may be freed next. So the function is cancelled, and the exception waits for its end."""
         scope, running, results = trio.CancelScope(), threading.RLock(), []

@@ -69,14 +69,14 @@ async def get_xattr_many(
 
 
 async def read_ranges(
-    client: "AsyncClient", ranges: Sequence[tuple[Path, int | None, int | None]]
+    client: AsyncClient, ranges: Sequence[tuple[Path, int | None, int | None]]
 ) -> list[bytes | OSError]:
     """See :meth:`AsyncClient.read_ranges`."""
     return await all_of([partial(read_alone, client, *one) for one in ranges], AT_A_TIME)
 
 
 async def read_alone(
-    client: "AsyncClient", path: Path, start: int | None = None, end: int | None = None
+    client: AsyncClient, path: Path, start: int | None = None, end: int | None = None
 ) -> bytes | OSError:
     try:
         return await client.read(path, start, end)

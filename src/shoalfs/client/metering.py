@@ -3,12 +3,10 @@
 import functools
 from collections.abc import Callable, Coroutine
 from time import perf_counter
-from typing import Any, TypeVar, cast
-
-F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
+from typing import Any, cast
 
 
-def metered(*, changes: int = 0) -> Callable[[F], F]:
+def metered[F: Callable[..., Coroutine[Any, Any, Any]]](*, changes: int = 0) -> Callable[[F], F]:
     """Decorate a method so that its calls are counted and limited. Its class must have a ``_meter``."""
 
     def decorate(method: F) -> F:

@@ -7,7 +7,7 @@ that lead into one of this machine's mounts of the cluster: they lead to the fil
 import errno
 import os
 from collections import deque
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
@@ -19,7 +19,7 @@ from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.client import permission
 from shoalfs.mds.messages import Credentials, Inode
 
-Path: TypeAlias = str | bytes | os.PathLike[str] | os.PathLike[bytes]
+type Path = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 
 _SYMLINKS_MAX: Final = 40  # MAXSYMLINKS of Linux
 
@@ -71,7 +71,7 @@ class Walker:
         self._mounts = mounts
         self.root = root
 
-    def confined(self) -> "Walker":
+    def confined(self) -> Walker:
         return Walker(self._vfs, self._core, self._watch, self.root, self._mounts, confines=True)
 
     async def current(self, who: Credentials, path: Path, *, follow: bool) -> Inode:

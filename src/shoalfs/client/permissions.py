@@ -46,11 +46,11 @@ class Permissions(NamedTuple):
         """Whether its group decides who may read or enter it."""
         return any((bits ^ self.mode) & 0o5 for entry, bits in self._granted() if entry.tag is Tag.GROUP_OBJ)
 
-    def is_within(self, limit: "Permissions") -> bool:
+    def is_within(self, limit: Permissions) -> bool:
         """Whether all users who may read, list or enter this may do the same with ``limit``."""
         return not any(bits & ~self._least(entry, limit) & self._reading for entry, bits in self._granted())
 
-    def narrowed(self, limit: "Permissions") -> "Permissions":
+    def narrowed(self, limit: Permissions) -> Permissions:
         """These permissions, without what some user would gain over ``limit``."""
         granted = dict(self._granted())
         left = {entry: bits & self._least(entry, limit) for entry, bits in granted.items()}
@@ -66,7 +66,7 @@ class Permissions(NamedTuple):
         listed = b"" if acl.is_minimal(entries) else acl.encode(entries)
         return self._replace(mode=self.mode & ~0o777 | acl.permission_bits(entries), access_list=listed)
 
-    def for_copy(self, sources: Sequence["Permissions"], groups: Container[int] | None) -> "Permissions":
+    def for_copy(self, sources: Sequence[Permissions], groups: Container[int] | None) -> Permissions:
         """The permissions of a copy that would have these, if it may admit only users whom all ``sources`` admit.
 
         It takes the group and the list of a source where that keeps its readers. ``groups``: those that the user may
@@ -80,7 +80,7 @@ class Permissions(NamedTuple):
         mode, gid = self.mode & ~0o77 | first.mode & 0o77, first.gid if takes_group else self.gid
         return reduce(Permissions.narrowed, (self, *sources), Permissions(mode, self.uid, gid, first.access_list))
 
-    def for_contents(self) -> "Permissions":
+    def for_contents(self) -> Permissions:
         """The limit that a directory sets for what is in it: none for those who may enter, and nothing for others."""
         granted = dict(self._granted())
         entries = tuple(one._replace(permissions=_ALL * (granted.get(one, _ALL) & 1)) for one in self.entries)
@@ -110,7 +110,7 @@ class Permissions(NamedTuple):
                 groups[gid] = groups.get(gid, 0) | bits
         return users, groups
 
-    def _least(self, entry: AclEntry, limit: "Permissions") -> int:
+    def _least(self, entry: AclEntry, limit: Permissions) -> int:
         """What ``limit`` grants to every user for whom this entry decides."""
         (own_users, own_groups), (users, groups) = self._named(), limit._named()
         own_groups.pop(None, None)

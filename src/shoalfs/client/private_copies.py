@@ -27,7 +27,7 @@ async def permissions_of(file: AsyncFile) -> Permissions:
     return await _with_list(await file.status(), file.get_xattr)
 
 
-async def permissions_at(client: "AsyncClient", path: Path) -> Permissions:
+async def permissions_at(client: AsyncClient, path: Path) -> Permissions:
     return await _with_list(await client.stat(path), partial(client.get_xattr, path))
 
 
@@ -58,7 +58,7 @@ async def confine(file: AsyncFile, user: Credentials, sources: Sequence[Permissi
         await _change(present, wanted, file.chgrp, file.chmod, file.set_xattr)
 
 
-async def open_copy(client: "AsyncClient", path: Path, sources: Sequence[Permissions], mode: int = 0o666) -> AsyncFile:
+async def open_copy(client: AsyncClient, path: Path, sources: Sequence[Permissions], mode: int = 0o666) -> AsyncFile:
     """Open or create the file that will get the bytes of ``sources``, for writing. It is not truncated."""
     is_closed = any(one.is_private for one in sources) and not await client.exists(path)
     file = await client.open(path, os.O_WRONLY | os.O_CREAT, mode & ~0o77 if is_closed else mode)
@@ -71,7 +71,7 @@ async def open_copy(client: "AsyncClient", path: Path, sources: Sequence[Permiss
     return file
 
 
-async def make_directory(client: "AsyncClient", path: str, sources: Sequence[Permissions]) -> None:
+async def make_directory(client: AsyncClient, path: str, sources: Sequence[Permissions]) -> None:
     """Create the copy of a directory, and the directories above it. One that exists stays as it is."""
     if not any(one.is_private for one in sources) or await client.exists(path):
         await client.makedirs(path)

@@ -4,7 +4,6 @@ import errno
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from typing import TypeVar
 
 from shoalfs.client.checkpoints import WAIT_S, Checkpoints, Published, check_arguments
 from shoalfs.client.connect import own_user
@@ -13,8 +12,6 @@ from shoalfs.client.mounted.tree import Branch, MountedTree
 from shoalfs.client.paths import Path, split
 from shoalfs.client.sync_client import Client, run_with
 from shoalfs.host import mountinfo
-
-T = TypeVar("T")
 
 
 def publish(
@@ -75,7 +72,7 @@ def latest_checkpoint(directory: Path, *, client: Client | None = None) -> str |
     return None if name is None else os.path.join(os.fsdecode(directory), name)
 
 
-def with_checkpoints(directory: str, client: Client | None, work: Callable[[Checkpoints], Awaitable[T]]) -> T:
+def with_checkpoints[T](directory: str, client: Client | None, work: Callable[[Checkpoints], Awaitable[T]]) -> T:
     """Run ``work`` on the checkpoints of a directory.
 
     Without a client it works through the mount, and so needs no key and leaves no session if it is killed.

@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import IO, TYPE_CHECKING, Any, Final, TypeVar
+from typing import IO, TYPE_CHECKING, Any, Final
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import MIB
@@ -19,14 +19,13 @@ from shoalfs.client.read_buffer import BufferedFile, RawFile
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
-T = TypeVar("T")
 
 BUFFER_BYTES: Final = MIB
 WRITE_BUFFER_BYTES: Final = 8 * MIB  # each flush of it is a commit
 _INHERITED: Final = "opened for writing by the parent process: open it again after fork, or open it to append"
 
-_writers: "Final[weakref.WeakSet[PythonFile]]" = weakref.WeakSet()
-_buffered_writers: "Final[set[PythonFile]]" = set()
+_writers: Final[weakref.WeakSet[PythonFile]] = weakref.WeakSet()
+_buffered_writers: Final[set[PythonFile]] = set()
 """Kept alive until they are closed: in a garbage cycle a file might be finalized before the buffer above it."""
 
 _FLAGS: Final = {
@@ -80,7 +79,7 @@ class PythonFile(RawFile):
             self._file, self._loop = loop.call(self._file.reopen, loop.client), loop
         return self._loop
 
-    def run_with(self, work: Callable[[AsyncFile], Awaitable[T]]) -> T:
+    def run_with[T](self, work: Callable[[AsyncFile], Awaitable[T]]) -> T:
         """Run ``work`` in the client's loop."""
         self._check()
         result: T = self._call(lambda: work(self._file))
@@ -122,7 +121,7 @@ class PythonFile(RawFile):
         self._position = base + offset
         return self._position
 
-    def readinto(self, buffer: "WriteableBuffer", /) -> int:
+    def readinto(self, buffer: WriteableBuffer, /) -> int:
         self._check()
         if not self.readable():
             raise io.UnsupportedOperation("not readable")
@@ -141,7 +140,7 @@ class PythonFile(RawFile):
         self._position += len(data)
         return data
 
-    def write(self, data: "ReadableBuffer", /) -> int:
+    def write(self, data: ReadableBuffer, /) -> int:
         self._check()
         if not self.writable():
             raise io.UnsupportedOperation("not writable")

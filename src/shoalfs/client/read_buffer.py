@@ -45,6 +45,6 @@ class BufferedFile(io.BufferedReader):
         self._file.wanted_bytes = size
         return super().read1(size)
 
-    def readinto(self, buffer: "WriteableBuffer", /) -> int:
+    def readinto(self, buffer: WriteableBuffer, /) -> int:
         self._file.wanted_bytes = memoryview(buffer).nbytes
         return super().readinto(buffer)

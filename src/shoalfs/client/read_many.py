@@ -7,7 +7,7 @@ others are writing, and those that this client has written and not committed.
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import ChunkId, InodeId
@@ -27,16 +27,16 @@ from shoalfs.mds.client import permission
 if TYPE_CHECKING:
     from shoalfs.client.client import AsyncClient
 
-Content: TypeAlias = bytes | m.Extent
+type Content = bytes | m.Extent
 """All bytes of a file, or the one extent that has them."""
 
-_Located: TypeAlias = tuple[m.Inode, Content | None]
+type _Located = tuple[m.Inode, Content | None]
 """A file as it is under its lease. Without a content it must be opened."""
 
 _PATHS_TOGETHER: Final = 4 * FETCH_BATCH_MAX  # so few that what was looked up is still cached when it is used
 
 
-async def read_many(client: "AsyncClient", paths: Sequence[Path]) -> list[bytes | OSError]:
+async def read_many(client: AsyncClient, paths: Sequence[Path]) -> list[bytes | OSError]:
     """See :meth:`AsyncClient.read_many`."""
     results: list[bytes | OSError] = []
     for start in range(0, len(paths), _PATHS_TOGETHER):
@@ -44,7 +44,7 @@ async def read_many(client: "AsyncClient", paths: Sequence[Path]) -> list[bytes 
     return results
 
 
-async def _read(client: "AsyncClient", paths: Sequence[Path]) -> list[bytes | OSError]:
+async def _read(client: AsyncClient, paths: Sequence[Path]) -> list[bytes | OSError]:
     found = await find_many(client.shared, client.user, paths, follow=True, with_data=True)
     contents = await _bytes_of(client.shared, await _locate(client, found))
     meter = client.shared.meter
@@ -58,7 +58,7 @@ async def _read(client: "AsyncClient", paths: Sequence[Path]) -> list[bytes | OS
     return [next(alone) if data is None else data for data in results]
 
 
-async def prefetch(client: "AsyncClient", paths: Sequence[Path]) -> int:
+async def prefetch(client: AsyncClient, paths: Sequence[Path]) -> int:
     """See :meth:`AsyncClient.prefetch`."""
     shared = client.shared
     found = await find_many(shared, client.user, paths, follow=True, with_data=True)
@@ -75,7 +75,7 @@ async def prefetch(client: "AsyncClient", paths: Sequence[Path]) -> int:
     return size_bytes
 
 
-async def _locate(client: "AsyncClient", found: Sequence[m.Inode | ShoalError]) -> list[_Located]:
+async def _locate(client: AsyncClient, found: Sequence[m.Inode | ShoalError]) -> list[_Located]:
     """The distinct regular files among these that the user may read and that no client is writing."""
     return [file for file in await learn(client.shared, found) if _admit(client, file[0])]
 
@@ -138,7 +138,7 @@ async def _bytes_of(shared: Shared, files: Sequence[_Located]) -> dict[InodeId, 
     return contents
 
 
-def held(client: "AsyncClient", status: FileStatus) -> bytes | None:
+def held(client: AsyncClient, status: FileStatus) -> bytes | None:
     """See :meth:`AsyncClient.held`."""
     shared, ino = client.shared, InodeId(status.ino)
     known = None if _is_written_here(shared, ino) else _known(shared, ino)
@@ -158,7 +158,7 @@ def _is_written_here(shared: Shared, ino: InodeId) -> bool:
     return ino in shared.pending or shared.files.is_dirty(ino)
 
 
-def _admit(client: "AsyncClient", inode: m.Inode) -> bool:
+def _admit(client: AsyncClient, inode: m.Inode) -> bool:
     """Whether the user may read the file; then it counts as read."""
     try:
         permission.check(client.user, inode, permission.READ)

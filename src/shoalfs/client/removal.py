@@ -110,7 +110,7 @@ def refuse_mounts(resolved: str) -> None:
 class _Directory:
     """A directory that is being emptied. ``inode`` is as it was when the directory was found."""
 
-    above: "_Directory | None"
+    above: _Directory | None
     name: bytes
     path: bytes
     inode: m.Inode

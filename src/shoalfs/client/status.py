@@ -27,7 +27,7 @@ class FileStatus(NamedTuple):
     xattr_bytes: int
 
     @classmethod
-    def of(cls, inode: "Status") -> "FileStatus":
+    def of(cls, inode: Status) -> FileStatus:
         return cls(
             inode.ino,
             inode.mode,

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from types import TracebackType
-from typing import IO, Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import IO, Any, Concatenate, Final
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.client.client import AsyncClient
@@ -26,10 +26,8 @@ from shoalfs.mds.messages import FsStat
 
 log = logging.getLogger("shoal.client")
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-_clients: "Final[weakref.WeakSet[Client]]" = weakref.WeakSet()
+_clients: Final[weakref.WeakSet[Client]] = weakref.WeakSet()
 _left_behind: Final[list[object]] = []
 """Loops of the parent process. Nothing of them may run here, not even when they are destroyed."""
 
@@ -74,7 +72,7 @@ class Client:
                     weakref.finalize(self, loop.end).atexit = False
         return loop
 
-    def _call(
+    def _call[**P, T](
         self, method: Callable[Concatenate[AsyncClient, P], Awaitable[T]], *args: P.args, **options: P.kwargs
     ) -> T:
         loop = self._running()
@@ -105,7 +103,7 @@ class Client:
             loop.end()
         return errors
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         return self
 
     def __exit__(
@@ -356,7 +354,7 @@ def connect(
     return Client(_Connect(target, options))
 
 
-def run_with(client: Client, work: Callable[[AsyncClient], Awaitable[T]]) -> T:
+def run_with[T](client: Client, work: Callable[[AsyncClient], Awaitable[T]]) -> T:
     """Run a function that is written for trio on the client's connection."""
     loop = client._running()
     return loop.call(work, loop.client)

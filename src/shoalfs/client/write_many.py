@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 async def write_many(
-    client: "AsyncClient", files: Iterable[tuple[Path, Buffer]], *, mode: int, durable: bool
+    client: AsyncClient, files: Iterable[tuple[Path, Buffer]], *, mode: int, durable: bool
 ) -> list[OSError | None]:
     """See :meth:`AsyncClient.write_many`."""
 
@@ -50,7 +50,7 @@ async def write_many(
     return results
 
 
-async def _existing(client: "AsyncClient", paths: list[Path]) -> list[bool]:
+async def _existing(client: AsyncClient, paths: list[Path]) -> list[bool]:
     with suppress(ShoalError):  # then each file is looked up by itself, and has its own error
         found = await find_many(client.shared, client.user, paths, follow=True, with_data=True)
         await learn(client.shared, found)

@@ -42,7 +42,7 @@ def bind(source: str, below: str, target: str, *, read_only: bool, replaces: boo
         for name in (source, *filter(None, below.split("/"))):
             try:
                 directory = os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 why = f"subPath {below!r}: not a directory of the volume, or behind a symlink: create it first"
                 raise Refusal(Code.FAILED_PRECONDITION, why) from None
             stack.callback(os.close, directory)

@@ -7,7 +7,7 @@ and it needs no recovery after an outage.
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -16,8 +16,6 @@ from shoalfs.client.connect import connect_direct
 from shoalfs.client.errors import ungrouped
 from shoalfs.csi.refusal import Code, Refusal
 from shoalfs.host import connection
-
-T = TypeVar("T")
 
 CALL_S: Final = 50.0  # below the time after which the manifest's sidecars give up
 
@@ -41,7 +39,7 @@ class Cluster:
         return ungrouped(connection.connect(self.reach()))
 
 
-def run(work: Callable[[], Awaitable[T]], timeout_s: float = CALL_S) -> T:
+def run[T](work: Callable[[], Awaitable[T]], timeout_s: float = CALL_S) -> T:
     """Run ``work`` in this thread, which must have no event loop. Raises what it raises, and Refusal if the cluster
     does not answer."""
 

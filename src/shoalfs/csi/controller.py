@@ -8,7 +8,7 @@ import math
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -25,7 +25,6 @@ from shoalfs.mds.messages.pool_space import space_of
 
 log: Final = logging.getLogger("shoal.csi")
 
-T = TypeVar("T")
 
 _FEATURES: Final = (
     m.ControllerFeature.CREATE_DELETE_VOLUME,
@@ -74,7 +73,7 @@ class Controller:
             *((route(m.ATTACH, self.attach), route(m.DETACH, self.detach)) if self._gives_grants else ()),
         ]
 
-    async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
+    async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Remove the files of deleted volumes, until cancelled. Raises OSError if the cluster is unreachable at the
         start."""
         async with self._volumes() as volumes:
@@ -97,7 +96,7 @@ class Controller:
         async with self._cluster.files() as files, self._cluster.operator() as operator:
             yield Volumes(files, operator, self._root)
 
-    def _with_volumes(self, work: Callable[[Volumes], Awaitable[T]], timeout_s: float = cluster.CALL_S) -> T:
+    def _with_volumes[T](self, work: Callable[[Volumes], Awaitable[T]], timeout_s: float = cluster.CALL_S) -> T:
         async def connected() -> T:
             async with self._volumes() as volumes:
                 return await work(volumes)

@@ -24,7 +24,7 @@ class Directory:
     async def status(self) -> FileStatus:
         return await self.files.stat("/")
 
-    async def child(self, name: str, *, create_mode: int | None = None) -> "Directory":
+    async def child(self, name: str, *, create_mode: int | None = None) -> Directory:
         """Return a subdirectory.
 
         Raises NotADirectoryError also for a symlink. With ``create_mode`` a missing directory is created.
@@ -37,7 +37,7 @@ class Directory:
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
         return Directory(rooted(self.files, status.ino))
 
-    async def descend(self, path: str, *, create_mode: int | None = None) -> "Directory":
+    async def descend(self, path: str, *, create_mode: int | None = None) -> Directory:
         """As :meth:`child` for each component of ``path``."""
         directory = self
         for name in filter(None, path.split("/")):
@@ -47,7 +47,7 @@ class Directory:
     async def subdirectories(self) -> list[str]:
         return [entry.name async for entry in self.files.scan() if entry.status.is_dir]
 
-    async def move(self, name: str, to: "Directory", new_name: str) -> None:
+    async def move(self, name: str, to: Directory, new_name: str) -> None:
         """Rename an entry into another directory. Raises FileExistsError if ``new_name`` is taken."""
         shared = self.files.shared
         old, new = (shared.walker.root, os.fsencode(name)), (to.files.shared.walker.root, os.fsencode(new_name))

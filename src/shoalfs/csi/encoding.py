@@ -5,15 +5,13 @@ no generated code. All whole numbers are described as int64, which reads int32 a
 """
 
 import threading
-from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 import msgspec
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
 from shoalfs.csi.messages import Message
-
-M = TypeVar("M", bound=Message)
 
 _Field: Final = descriptor_pb2.FieldDescriptorProto
 _SCALARS: Final = {str: _Field.TYPE_STRING, int: _Field.TYPE_INT64, bool: _Field.TYPE_BOOL}
@@ -28,7 +26,7 @@ def encode(message: Message) -> bytes:
     return encoded
 
 
-def decode(data: bytes, kind: type[M]) -> M:
+def decode[M: Message](data: bytes, kind: type[M]) -> M:
     """Decode a message. Raises ValueError."""
     try:
         return msgspec.convert(_values(_class_of(kind).FromString(data)), kind)

@@ -6,7 +6,7 @@ secrets, for example, never become values here. A message that has no fields of 
 
 import enum
 from dataclasses import dataclass
-from typing import Annotated, Final, Generic, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -340,12 +340,8 @@ class Mount(Message, frozen=True):
     options: Annotated[tuple[str, ...], 3] = ()
 
 
-Request = TypeVar("Request", bound=Message)
-Reply = TypeVar("Reply", bound=Message)
-
-
 @dataclass(frozen=True)
-class Call(Generic[Request, Reply]):
+class Call[Request: Message, Reply: Message]:
     service: str
     name: str
     request: type[Request]

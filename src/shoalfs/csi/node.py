@@ -132,7 +132,7 @@ class Node:
                     _mount_version(source, Reference.parse(version), target)
                 else:
                     bind_mounts.bind(point, below, target, read_only=wanted.read_only)
-            except (Refusal, OSError):
+            except Refusal, OSError:
                 self._forget(volume_id, target)
                 raise
         return m.Empty()

@@ -26,7 +26,7 @@ import trio
 from shoalfs.base.errors import UserError, leaves
 from shoalfs.base.printable import printable
 from shoalfs.csi import encoding
-from shoalfs.csi.messages import Call, Reply, Request
+from shoalfs.csi.messages import Call, Message
 from shoalfs.csi.refusal import Code, Refusal, invalid, refusal_of
 
 log: Final = logging.getLogger("shoal.csi")
@@ -44,7 +44,7 @@ class Route:
     handler: Callable[[Any], Any]
 
 
-def route(call: Call[Request, Reply], handler: Callable[[Request], Reply]) -> Route:
+def route[Request: Message, Reply: Message](call: Call[Request, Reply], handler: Callable[[Request], Reply]) -> Route:
     return Route(call, handler)
 
 
@@ -127,7 +127,9 @@ def _answer(route: Route, room: threading.Semaphore, data: bytes, context: grpc.
     return reply
 
 
-def ask(path: str, call: Call[Request, Reply], request: Request, timeout_s: float) -> Reply:
+def ask[Request: Message, Reply: Message](
+    path: str, call: Call[Request, Reply], request: Request, timeout_s: float
+) -> Reply:
     """Make one call to the server at the socket ``path``. Raises Refusal."""
     options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]  # no memory of failed attempts
     with grpc.insecure_channel(_target(path), options) as channel:

@@ -43,7 +43,7 @@ def _identity_routes(name: str) -> list[Route]:
 
 
 async def run_driver(
-    path: str, name: str, controller: Controller | None, node: Node | None, *, task_status: "trio.TaskStatus[None]"
+    path: str, name: str, controller: Controller | None, node: Node | None, *, task_status: trio.TaskStatus[None]
 ) -> None:
     """Serve until cancelled. Mounts are left as they are."""
     routes = _identity_routes(name)
@@ -58,7 +58,7 @@ async def run_driver(
             await trio.sleep_forever()
 
 
-async def run_mounter(path: str, where: Cluster, *, task_status: "trio.TaskStatus[None]") -> None:
+async def run_mounter(path: str, where: Cluster, *, task_status: trio.TaskStatus[None]) -> None:
     """Serve until cancelled, and then until the last volume is unstaged: when this process ends, its container does,
     with all mounts.
 
@@ -75,7 +75,7 @@ async def run_mounter(path: str, where: Cluster, *, task_status: "trio.TaskStatu
         await _serve_mounter(path, Mounter(where), task_status)
 
 
-async def _serve_mounter(path: str, mounter: Mounter, task_status: "trio.TaskStatus[None]") -> None:
+async def _serve_mounter(path: str, mounter: Mounter, task_status: trio.TaskStatus[None]) -> None:
     try:
         async with server.serving(path, mounter.routes()):
             task_status.started()

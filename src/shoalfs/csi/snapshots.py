@@ -7,7 +7,7 @@ import hashlib
 import os
 import re
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from shoalfs.csi import checks, cluster, volume_ids
 from shoalfs.csi import messages as m
@@ -17,8 +17,6 @@ from shoalfs.csi.server import Route, route
 from shoalfs.csi.volume_locks import VolumeLocks
 from shoalfs.mds.client.snapshots import SnapshotClient
 from shoalfs.mds.messages import Snapshot
-
-T = TypeVar("T")
 
 _OURS: Final = "csi-"
 _PLAIN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,123}")
@@ -59,7 +57,7 @@ class Snapshots:
             route(m.LIST_SNAPSHOTS, self.list_snapshots),
         ]
 
-    def _run(self, work: Callable[[SnapshotClient], Awaitable[T]]) -> T:
+    def _run[T](self, work: Callable[[SnapshotClient], Awaitable[T]]) -> T:
         async def connected() -> T:
             async with self._cluster.operator() as operator:
                 return await work(SnapshotClient(operator.leader))
@@ -78,7 +76,7 @@ class Snapshots:
             try:
                 async with self._cluster.files() as files:
                     await Directory(files).descend(volume_id)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 raise no_volume(volume_id) from None
             return await snapshots.take(os.fsencode(volume_id), snapshot_id)
 

@@ -71,7 +71,7 @@ class Volumes:
         """The directory of any volume. As for a mount, no symlink may lead there. Raises Refusal if there is none."""
         try:
             return await self._top.descend(volume_id)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise no_volume(volume_id) from None
 
     async def record(self, volume_id: str) -> VolumeRecord | None:
@@ -128,7 +128,7 @@ class Volumes:
                 await making.move(name, root, os.path.basename(volume_id))
             except FileExistsError:  # another controller was quicker
                 await self._discard(making, name)
-            except (Refusal, OSError, PosixError):
+            except Refusal, OSError, PosixError:
                 await self._discard(making, name)
                 raise
         found = await self.record_if_any(volume_id)

@@ -9,7 +9,7 @@ import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from shoalfs.base.errors import ForOperators, UserError
 from shoalfs.host import joined, mountinfo, usable_mounts
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
 
 CONFIG_ENV: Final = "SHOAL_CONFIG"
 LEADER_TIMEOUT_MS: Final = 5_000  # fail fast when there is no leader; an election takes about a second
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -49,7 +47,7 @@ class Reach:
         """Whether an ordinary user has nothing to prove an identity with. Servers with TLS would only hang up."""
         return bool(self.foreign) and not all(node.startswith("unix:") for node in self.mds)
 
-    def carriers(self) -> "Carriers":
+    def carriers(self) -> Carriers:
         """The carriers that may be used. Raises UserError for a missing or invalid TLS file, and ForOperators."""
         from shoalfs.transport.carriers.addresses import Carriers
 
@@ -66,8 +64,8 @@ class Reach:
 class Operator:
     """An open connection: ``leader`` for the metadata service, ``network`` for every other address."""
 
-    network: "Network"
-    leader: "LeaderFinder"
+    network: Network
+    leader: LeaderFinder
 
 
 @dataclass(frozen=True)
@@ -87,7 +85,7 @@ class ClusterChoice:
         return locate(self.mds, self.config, self.state, mount)
 
 
-def carriers_of(config: Config) -> "Carriers":
+def carriers_of(config: Config) -> Carriers:
     """As :meth:`Reach.carriers`, for a process with this configuration."""
     net = config.net
     return Reach((), b"", config.tls, net.transport, config.cluster.files, net.fabric, ports=net.ports).carriers()
@@ -125,7 +123,7 @@ def _only_mounted(point: str) -> ForOperators:
     return ForOperators(f"you can use the cluster only through {point}")
 
 
-def call(reach: Reach, work: "Callable[[Operator], Awaitable[T]]") -> T:
+def call[T](reach: Reach, work: Callable[[Operator], Awaitable[T]]) -> T:
     """Run ``work`` with a connection to the cluster. Raises PeerUnreachable, and what ``work`` raises."""
     import trio
 

@@ -62,7 +62,7 @@ def served_from(state: StateDir) -> str | None:
     try:
         with open(marker_of(state), encoding="utf-8", errors="surrogateescape") as file:
             return file.read()
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return None
 
 

@@ -9,15 +9,13 @@ import os
 import stat
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.method import Message
 from shoalfs.mds.messages import Account, AccountKind, ClusterMap, Inode
-
-T = TypeVar("T")
 
 ARRIVALS: Final = b"system.shoal.arrivals"  # with ".FIELD" for each of a Mark: an ArrivalPage, as msgpack
 # Reading it lifts the caller's fences: their names, and those left. With ".LAST" of a LossPage it also takes the
@@ -50,7 +48,7 @@ class Described(Message, frozen=True):
     redundancy: str | None
 
     @classmethod
-    def of(cls, inode: Inode, map_: ClusterMap) -> "Described":
+    def of(cls, inode: Inode, map_: ClusterMap) -> Described:
         pool = next((pool for pool in map_.pools if pool.id == inode.pool), None)
         inode = msgspec.structs.replace(inode, acl=b"", default_acl=b"")  # they might not fit into an attribute
         if pool is None:
@@ -126,7 +124,7 @@ def too_old(path: str) -> UserError:
     return UserError(f"{path}: its mount runs an older release: ask an operator to upgrade it")
 
 
-def read(path: str, name: bytes, kind: type[T], *, follow: bool = True) -> T:
+def read[T](path: str, name: bytes, kind: type[T], *, follow: bool = True) -> T:
     """Read and decode one of a mount's attributes.
 
     Raises OSError, and UserError if the mount does not have the attribute.

@@ -12,13 +12,11 @@ import threading
 import time
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
-from typing import Final, TypeVar
+from typing import Final
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.host import mountinfo
 from shoalfs.process import umask
-
-T = TypeVar("T")
 
 ANSWER_S: Final = 10.0  # for a mount to begin listing its root; a failover of the cluster takes a few seconds
 _POLL_S: Final = 0.05
@@ -80,7 +78,7 @@ def _first_name(point: str) -> str:
     return answer_of(point, read)
 
 
-def answer_of(point: str, access: Callable[[], T]) -> T:
+def answer_of[T](point: str, access: Callable[[], T]) -> T:
     """The result of an access to the mount at ``point``. Raises OSError, and TimeoutError after ANSWER_S.
 
     The system call that waits cannot be cancelled: it is left in a thread, which ends with this process.

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec import Struct
@@ -13,9 +13,6 @@ from shoalfs.host.connection import Operator
 from shoalfs.mds.messages import GET_GAPS, MUTATE, STATUS, Gaps, GetStatus, MdsStatus, without_session
 from shoalfs.mds.messages.roster import GET_ROSTER
 
-K = TypeVar("K")
-Q = TypeVar("Q", bound=Struct)
-A = TypeVar("A", bound=Struct)
 _ASK_MS: Final = 2_000
 
 
@@ -32,7 +29,9 @@ async def ask_gaps(operator: Operator) -> Gaps:
         return Gaps()
 
 
-async def ask_all(operator: Operator, addresses: Mapping[K, str], method: Method[Q, A], request: Q) -> dict[K, A]:
+async def ask_all[K, Q: Struct, A: Struct](
+    operator: Operator, addresses: Mapping[K, str], method: Method[Q, A], request: Q
+) -> dict[K, A]:
     """The replies of these servers, in their order. Those that fail or do not answer in time are left out."""
     replies: dict[K, A] = {}
 
@@ -53,7 +52,7 @@ async def mutate(operator: Operator, op: int, request: Message) -> None:
         raise UserError(outcome.text or f"refused with code {outcome.code}")
 
 
-async def ask_leader(method: Method[Nothing, A], operator: Operator) -> A:
+async def ask_leader[A: Struct](method: Method[Nothing, A], operator: Operator) -> A:
     return (await operator.leader.call(method, Nothing())).body
 
 

@@ -64,7 +64,7 @@ def _read_stat(pid: int) -> tuple[str, Identity] | None:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
             state, start_ticks = parse_stat(file.read())
         return state, Identity(pid, start_ticks, system.boot_id())
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
 
 
@@ -109,7 +109,7 @@ def handles(pid: int, number: signal.Signals) -> bool:
     """Whether the process has a handler for the signal."""
     try:
         caught = re.search(rb"^SigCgt:\s*(\w+)", Path(f"/proc/{pid}/status").read_bytes(), re.MULTILINE)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)
 

@@ -26,7 +26,7 @@ import stat
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -41,7 +41,6 @@ KINDS: Final = ("mds", "chunkserver", "mount", "s3", "tier", "ui")  # in the ord
 _PARTS: Final = ("run", "conf", "data", "sock", "log")
 _OF_UI: Final = "ui.record"  # not a .json like the others: earlier releases have written this name
 _OF_ROOT: Final = "/var/lib/shoalfs-root"
-T = TypeVar("T")
 
 
 class ClusterRecord(msgspec.Struct, frozen=True):
@@ -105,7 +104,7 @@ class StateDir:
         return bool(owners or directory.st_mode & stat.S_IWOTH)
 
     @property
-    def for_mounts(self) -> "StateDir":
+    def for_mounts(self) -> StateDir:
         """Where the mounts of this user keep their logs and session files."""
         return StateDir(_OF_ROOT) if self.is_foreign else self
 
@@ -198,7 +197,7 @@ class StateDir:
                 "name another directory with --state"
             )
 
-    def _read(self, path: str, kind: type[T], *, may_be_blank: bool = False) -> T | None:
+    def _read[T](self, path: str, kind: type[T], *, may_be_blank: bool = False) -> T | None:
         try:
             with open(path, "rb") as file:
                 content = file.read()

@@ -10,15 +10,13 @@ import os
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
 from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.base.method import Message
 from shoalfs.mds.messages import ListTrash, TrashListing
-
-T = TypeVar("T")
 
 PREFIX: Final = b"system.shoal.trash."  # then any text, which keeps the programs of one user apart
 ENTRIES_TOGETHER_MAX: Final = 128
@@ -112,7 +110,7 @@ class TrashAttribute:
     def purge(self, origin: bytes, entries: tuple[tuple[int, int], ...]) -> list[Result]:
         return self._ask([(origin, Purge(entries))], list[Result])
 
-    def _ask(self, requests: list[tuple[bytes, Request]], kind: type[T]) -> T:
+    def _ask[T](self, requests: list[tuple[bytes, Request]], kind: type[T]) -> T:
         """A mount forgets requests when it has too many, or is handed over. All may be repeated."""
         left = _TRIES
         while True:

@@ -188,7 +188,7 @@ def noted_loss(session_file: str) -> str:
     try:
         with open(_loss_file(session_file), "rb", opener=without_following) as file:
             return file.read(_LOSS_BYTES_MAX).decode(errors="replace")
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return ""
 
 

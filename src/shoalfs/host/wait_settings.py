@@ -35,7 +35,7 @@ def read(root: str = "/proc/sys") -> WaitSettings:
     def value(name: str) -> int:
         try:
             return int(Path(root, name).read_text(encoding="ascii"))
-        except (OSError, ValueError):  # an older kernel, or a container that hides it
+        except OSError, ValueError:  # an older kernel, or a container that hides it
             return 0
 
     return WaitSettings(

@@ -342,7 +342,7 @@ class TlsTable(_Table, frozen=True, kw_only=True):
             raise ValueError("ca, cert and key are needed together")
 
     @property
-    def paths(self) -> "TlsPaths | None":
+    def paths(self) -> TlsPaths | None:
         """The paths for the carriers; None if connections are not encrypted."""
         from shoalfs.transport.carriers.tls import TlsPaths  # imports trio, which reading a configuration does not need
 

@@ -19,7 +19,7 @@ class ByteSize(int):
     """
 
     @classmethod
-    def parse(cls, value: object) -> "ByteSize":
+    def parse(cls, value: object) -> ByteSize:
         """Parse a size. Raises ValueError, which says what is expected, unless ``value`` is a size."""
         return cls(values.size_bytes(value if isinstance(value, str) else repr(value)))
 
@@ -28,7 +28,7 @@ class Address(str):
     """Where a service listens: "unix:/path/to.sock" or "tcp:host:port" ("tcp:[::1]:7400")."""
 
     @classmethod
-    def parse(cls, value: object) -> "Address":
+    def parse(cls, value: object) -> Address:
         """Parse an address. Raises ValueError, which says what is expected, unless ``value`` is an address."""
         text = value if isinstance(value, str) else ""
         if text.startswith("unix:/"):
@@ -49,7 +49,7 @@ class HostPort(str):
     """Where HTTP is served: "127.0.0.1:9740" or "[::1]:9740". Empty: nowhere."""
 
     @classmethod
-    def parse(cls, value: object) -> "HostPort":
+    def parse(cls, value: object) -> HostPort:
         """Parse "host:port". Raises ValueError, which says what is expected."""
         match = _TCP.fullmatch(f"tcp:{value}") if isinstance(value, str) else None
         if value != "" and (match is None or int(match[2]) > 65_535):

@@ -49,7 +49,7 @@ class Readiness:
         self._fd = fd  # None: no process waits, or it has the result already
 
     @classmethod
-    def from_environment(cls) -> "Readiness":
+    def from_environment(cls) -> Readiness:
         """Take the pipe from the environment, so that child processes do not get it."""
         text, manager = os.environ.pop(READY_FD, ""), ServiceManager.from_environment()
         if not text.isdecimal():
@@ -192,7 +192,7 @@ async def _supervise(
         reactor.current().linger()
     async with trio.open_nursery() as nursery:
 
-        async def served(*, task_status: "trio.TaskStatus[Any]") -> None:
+        async def served(*, task_status: trio.TaskStatus[Any]) -> None:
             await serve(task_status=task_status)
             nursery.cancel_scope.cancel()
 
@@ -210,7 +210,7 @@ async def _supervise(
 
 
 async def _heed_signals(
-    scope: "trio.CancelScope", readiness: Readiness, settings: Settings | None, *, task_status: "trio.TaskStatus[None]"
+    scope: trio.CancelScope, readiness: Readiness, settings: Settings | None, *, task_status: trio.TaskStatus[None]
 ) -> None:
     import trio
 

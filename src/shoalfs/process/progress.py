@@ -27,7 +27,7 @@ _SAMPLES: Final = 30  # a second or more apart: the rate is that of this time
 _FILE_BYTES: Final = 64 * 1024  # for the time left, a file takes as long as this much data, besides its own
 
 
-def progress() -> "Progress":
+def progress() -> Progress:
     """A description and a bar for each task; it shows nothing unless stderr is a terminal."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn

@@ -26,7 +26,7 @@ class ServiceManager:
         self.watchdog_s = watchdog_s
 
     @classmethod
-    def from_environment(cls) -> "ServiceManager":
+    def from_environment(cls) -> ServiceManager:
         """Take the variables from the environment, so that child processes do not get them."""
         address, usec, pid = (os.environ.pop(name, "") for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"))
         is_watched = usec.isdecimal() and pid in ("", str(os.getpid()))

@@ -84,7 +84,7 @@ class AccessKeys:
         await private.write(f"{KEYS}/{key_id}", msgspec.json.encode(key), mode=0o600, durable=True)
         return key
 
-    async def list(self) -> "list[AccessKey]":
+    async def list(self) -> list[AccessKey]:
         """All keys, the oldest first."""
         private = await self._private.find()
         if private is None:
@@ -118,7 +118,7 @@ class AccessKeys:
             if not status.is_file or not is_roots_alone(status):  # root alone decides who acts as whom
                 return None
             key = msgspec.json.decode(await private.read(path), type=AccessKey)
-        except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+        except FileNotFoundError, NotADirectoryError, msgspec.DecodeError:
             self._known.pop(key_id, None)
             return None
         if key.id != key_id:

@@ -44,7 +44,7 @@ class _Upload:
         return data
 
 
-async def _download(pieces: AsyncIterator[Buffer], meter: Meter) -> AsyncGenerator[Buffer, None]:
+async def _download(pieces: AsyncIterator[Buffer], meter: Meter) -> AsyncGenerator[Buffer]:
     try:
         began_s = perf_counter()
         async for piece in pieces:

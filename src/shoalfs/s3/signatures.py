@@ -151,7 +151,7 @@ def _timestamp(headers: Mapping[str, str]) -> str:
     if "," in text:
         try:
             return parsedate_to_datetime(text).astimezone(UTC).strftime(_TIMESTAMP)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             pass
     return text
 

@@ -77,12 +77,12 @@ class Element:
 
     name: str
     text: str = ""
-    children: "list[Element]" = field(default_factory=list)
+    children: list[Element] = field(default_factory=list)
 
-    def all(self, name: str) -> "list[Element]":
+    def all(self, name: str) -> list[Element]:
         return [child for child in self.children if child.name == name]
 
-    def only(self, *names: str) -> "Element":
+    def only(self, *names: str) -> Element:
         """This element. Raises S3Error if it has a child with another name, which would be ignored."""
         for child in self.children:
             if child.name not in names:

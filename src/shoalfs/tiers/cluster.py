@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import TypeVar
 
 import trio
 
@@ -21,8 +20,6 @@ from shoalfs.host.connection import Reach, connect
 from shoalfs.host.operator_calls import ask_status
 from shoalfs.host.typed_paths import TypedPath
 from shoalfs.mds.messages import MdsStatus
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +87,7 @@ async def opened(located: ClusterPaths) -> AsyncIterator[ConnectedCluster]:
         yield ConnectedCluster(client, located.paths, located.reach)
 
 
-def with_cluster(
+def with_cluster[T](
     paths: Sequence[str], choice: connection.ClusterChoice, work: Callable[[ConnectedCluster], Awaitable[T]]
 ) -> T:
     """Run ``work`` with the cluster of these paths. Raises UserError, OSError, ShoalError."""

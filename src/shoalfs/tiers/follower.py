@@ -10,7 +10,7 @@ import logging
 import sqlite3
 from collections import deque
 from collections.abc import Callable
-from typing import Final, TypeVar, TypeVarTuple
+from typing import Final
 
 import msgspec
 import trio
@@ -26,8 +26,6 @@ from shoalfs.tiers.records import Records
 
 log = logging.getLogger("shoal.tiers")
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _LISTINGS_IN_A_ROW: Final = 32  # then the feed is read again, before it overflows
 _BUSY_S: Final = 3.0  # reports of mounts and targets are younger than this
@@ -116,7 +114,7 @@ class Follower:
         await in_index(self.index.listed, directory, names, None if page.eof else names[-1].cookie, self.now_s())
 
 
-async def in_index(method: Callable[[*Ts], T], *arguments: *Ts) -> T:
+async def in_index[*Ts, T](method: Callable[[*Ts], T], *arguments: *Ts) -> T:
     """Call a method of the index in a thread, so that the session is renewed meanwhile. Raises OSError."""
     try:
         return await trio.to_thread.run_sync(method, *arguments)

@@ -123,7 +123,7 @@ class Movement:
                     access_times.read(inode)
             await access_times.send_all()
 
-    async def _groups(self) -> AsyncGenerator[tuple[Pool, list[tuple[bytes, Inode]]], None]:
+    async def _groups(self) -> AsyncGenerator[tuple[Pool, list[tuple[bytes, Inode]]]]:
         """Files that move together, also of several directories, and where to."""
         groups: dict[Pool, list[tuple[bytes, Inode]]] = {}
         self.all_bytes = count = size_bytes = 0
@@ -140,14 +140,14 @@ class Movement:
         for group in groups.items():
             yield group
 
-    def _files(self) -> AsyncGenerator[FoundFile, None]:
+    def _files(self) -> AsyncGenerator[FoundFile]:
         if self._pool is not None:
             return self._named_files()
         linked = LinkedFiles(self._client)
         self.broken_links = linked.broken
         return linked.below(self._paths)
 
-    async def _named_files(self) -> AsyncGenerator[FoundFile, None]:
+    async def _named_files(self) -> AsyncGenerator[FoundFile]:
         self.skipped_links = SkippedLinks()
         for top in self._paths:
             async with aclosing(files_below(self._client, top, self.skipped_links.add)) as files:

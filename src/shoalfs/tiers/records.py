@@ -2,7 +2,7 @@
 all clients at once. They name directories and files by inode number, so that these can be renamed."""
 
 import errno
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -22,9 +22,6 @@ class Pin(msgspec.Struct, frozen=True):
 
     ino: int
     path: str
-
-
-RecordT = TypeVar("RecordT", Policy, Pin)
 
 
 class Records:
@@ -79,7 +76,7 @@ class Records:
         if not is_paused:
             await self._client.remove_xattr("/", _PAUSED)
 
-    async def _all(self, prefix: str, kind: type[RecordT]) -> list[RecordT]:
+    async def _all[RecordT: (Policy, Pin)](self, prefix: str, kind: type[RecordT]) -> list[RecordT]:
         found = []
         for name in await self._client.list_xattrs("/"):
             if name.startswith(prefix):

@@ -82,7 +82,7 @@ class _Move(Throttle):
         written = (await self._metadata.read(FIND_WRITTEN, InodeList(tuple(inos)))).body.inos
         return {*map(InodeId, kept), *written}
 
-    async def groups(self, wanted_bytes: Callable[[], float]) -> AsyncGenerator[list[ChunkedFile], None]:
+    async def groups(self, wanted_bytes: Callable[[], float]) -> AsyncGenerator[list[ChunkedFile]]:
         """The files that are due, the longest unused first, as long as more bytes are wanted."""
         follower, last, now_s = self._follower, None, self._follower.now_s()
         while (room_bytes := min(wanted_bytes(), GROUP_BYTES)) > 0:

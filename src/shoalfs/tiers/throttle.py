@@ -30,7 +30,7 @@ class Rates(NamedTuple):
     busy_percent: int = 0
 
     @classmethod
-    def giving_way(cls, bytes_per_s: int) -> "Rates":
+    def giving_way(cls, bytes_per_s: int) -> Rates:
         """Return rates at which programs lose less than a tenth of their reads. No limit stays none."""
         return cls(bytes_per_s, -(-bytes_per_s // 8), 7) if bytes_per_s else cls()
 

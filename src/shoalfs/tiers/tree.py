@@ -5,7 +5,7 @@ import os
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
@@ -19,7 +19,7 @@ from shoalfs.mds.client import permission
 from shoalfs.mds.client.tree_walk import TreeWalk
 from shoalfs.mds.messages import Inode, ReadDir
 
-FoundFile: TypeAlias = tuple[bytes, Inode, Inode]
+type FoundFile = tuple[bytes, Inode, Inode]
 """The path of a file, its inode, and the inode of its directory."""
 _LINKS_TOGETHER: Final = 1024
 _LEADS_NOWHERE: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE)
@@ -38,7 +38,7 @@ class SkippedLinks:
 
 async def files_below(
     client: AsyncClient, path: bytes, on_link: Callable[[bytes], None], listed: set[InodeId] | None = None
-) -> AsyncGenerator[FoundFile, None]:
+) -> AsyncGenerator[FoundFile]:
     """All regular files below a directory, or the file itself. What is removed meanwhile is left out. ``on_link``
     gets the path of each symlink. Directories in ``listed`` are left out, and the others are added to it."""
     walker = client.shared.walker
@@ -84,7 +84,7 @@ class LinkedFiles:
         self._directories: set[InodeId] = set()  # that were listed
         self._single: set[InodeId] = set()  # files that were found without listing their directory
 
-    async def below(self, paths: Sequence[bytes]) -> AsyncGenerator[FoundFile, None]:
+    async def below(self, paths: Sequence[bytes]) -> AsyncGenerator[FoundFile]:
         """As :func:`files_below` for each path, and then for each symlink. A file comes once, however many symlinks
         lead to it. Raises OSError."""
         links: list[bytes] = []

@@ -173,7 +173,7 @@ class Names(Program):
         node, there = self.tree.get(path), self.at(path, mount)
         try:
             found = there.lstat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             expect("no name", "a name" if node else "no name")
             return
         expect("a name", "a name" if node else "no name")

@@ -148,7 +148,7 @@ def expect(found: object, wanted: object) -> None:
     if found == wanted:
         return
     if isinstance(found, bytes) and isinstance(wanted, bytes):
-        at = sum(1 for _ in takewhile(bool, map(eq, found, wanted)))
+        at = sum(1 for _ in takewhile(bool, map(eq, found, wanted, strict=False)))
         sizes = f"of {len(found)} and {len(wanted)} bytes"
         raise Broken(f"wrong bytes from {at} on, {sizes}: {found[at : at + 8]!r} instead of {wanted[at : at + 8]!r}")
     if isinstance(found, set):

@@ -69,7 +69,7 @@ class Setup:
     is_patient: bool  # no timer commits anything, so that a slow machine has the queues of a quick one
 
     @classmethod
-    def of(cls, seed: int) -> "Setup":
+    def of(cls, seed: int) -> Setup:
         return cls(has_holder=seed % 2 == 1 and CAN_RESEND, is_patient=seed % 4 >= 2)
 
     def instead_of(self, fault: str) -> str:

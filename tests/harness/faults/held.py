@@ -49,7 +49,7 @@ class Held:
         self.wait_serving()
         self.holder = self.status.identity
 
-    def __enter__(self) -> "Held":
+    def __enter__(self) -> Held:
         return self
 
     def __exit__(self, failure: object, *_: object) -> None:

@@ -47,7 +47,7 @@ class Setup:
     groups: tuple[str, ...] = ()  # of shrunken.GROUPS
 
     @classmethod
-    def of(cls, seed: int) -> "Setup":
+    def of(cls, seed: int) -> Setup:
         def draw(name: str, odds: dict):
             """Each by itself, so that a seed keeps its meaning when there are more."""
             return random.Random(f"{seed} {name}").choices([*odds], [*odds.values()])[0]

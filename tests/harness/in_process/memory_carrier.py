@@ -24,7 +24,7 @@ _PIPE_BYTES_MAX: Final = 256 * KIB
 class _Queue:
     """One direction of an interface: first in, first out."""
 
-    def __init__(self, interface: "Interface") -> None:
+    def __init__(self, interface: Interface) -> None:
         self.interface = interface
         self.carried_bytes = 0
         self._free_at = -inf
@@ -150,7 +150,7 @@ class MemoryLink:
 
 
 class MemoryListener:
-    def __init__(self, fabric: "MemoryFabric", name: str) -> None:
+    def __init__(self, fabric: MemoryFabric, name: str) -> None:
         self._fabric = fabric
         self._name = name
         self._dialled = 0
@@ -169,7 +169,7 @@ class MemoryListener:
         while True:
             try:
                 waiting = self._receive.receive_nowait()
-            except (trio.WouldBlock, trio.EndOfChannel):
+            except trio.WouldBlock, trio.EndOfChannel:
                 break
             waiting.close()
         self._receive.close()

@@ -79,7 +79,7 @@ class MemoryTxn:
 
 
 class _Present(MemoryTxn):
-    def __init__(self, store: "MemoryStore") -> None:
+    def __init__(self, store: MemoryStore) -> None:
         self._store = store
 
     @property

@@ -29,7 +29,7 @@ class NoEngine:
         self._placement = Placement(session.map)
 
     @classmethod
-    def of_parts(cls, session, options) -> "NoEngine":
+    def of_parts(cls, session, options) -> NoEngine:
         return cls(session, options.budget.cache_bytes, has_page_cache=options.has_kernel)
 
     async def read(self, spans, *, is_ahead=False):

@@ -140,7 +140,7 @@ class World:
         """Start the metadata node; returns when it answers."""
         await self.nursery.start(self._run_mds)
 
-    async def _run_mds(self, task_status: "trio.TaskStatus[str]") -> None:
+    async def _run_mds(self, task_status: trio.TaskStatus[str]) -> None:
         self.mds_ended = trio.Event()
         with trio.CancelScope() as self.mds_scope:
             await run_mds(self.mds_options, self.carriers, task_status=task_status)

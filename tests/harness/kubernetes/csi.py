@@ -127,7 +127,7 @@ class Driver(Socket):
         self.process.terminate()
         assert self.process.wait(COMMAND_S) == 0, self.log.read_text()
 
-    def __enter__(self) -> "Driver":
+    def __enter__(self) -> Driver:
         try:
             self.start()
         except BaseException:
@@ -214,7 +214,7 @@ class Site:
                     os.kill(process.pid, signal.SIGKILL)
             assert all(processes.wait_end(process, 10.0) for process in doomed)
 
-    def __enter__(self) -> "Site":
+    def __enter__(self) -> Site:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -82,7 +82,7 @@ def require_hosts() -> None:
 class Host:
     """One machine. ``number`` is the last part of its address."""
 
-    def __init__(self, hosts: "Hosts", number: int) -> None:
+    def __init__(self, hosts: Hosts, number: int) -> None:
         self.number = number
         self.name = f"host-{number}"
         self.address = f"{NETWORK}.{number}"
@@ -143,7 +143,7 @@ class Host:
         return filler
 
     # --- its network -------------------------------------------------------------------------------------------------
-    def cut(self, *others: "Host", incoming: bool = True, outgoing: bool = True) -> None:
+    def cut(self, *others: Host, incoming: bool = True, outgoing: bool = True) -> None:
         """Drop all packets from or to these."""
         rules = ["add table inet cut"]
         for hook, field, wanted in (("input", "saddr", incoming), ("output", "daddr", outgoing)):

@@ -255,7 +255,7 @@ class SystemdMachine(Machine):
         commands = (path.read_bytes() for path in self.path("/proc").glob("[0-9]*/cmdline"))
         try:
             return not any(b"shoalfs" in command for command in commands)
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return False
 
     def journal(self, *options: str) -> str:

@@ -122,8 +122,8 @@ class CompiledPart:
     bare: set[int] = field(default_factory=set)
     asked: set[int] = field(default_factory=set)  # threads that have
     number: int = OPENED_NATIVELY
-    granted: dict[int, "Grant"] = field(default_factory=dict)
-    made: dict[int, "BufferedFile"] = field(default_factory=dict)
+    granted: dict[int, Grant] = field(default_factory=dict)
+    made: dict[int, BufferedFile] = field(default_factory=dict)
     made_count: int = 0
     owners: tuple[set[int], set[int]] | None = None
     limit_bytes: int = BUFFERED_BYTES_ALL_MAX
@@ -505,12 +505,12 @@ class CompiledPart:
             closed + [made for made in self.made.values() if not made.is_closed and made.made_ns < before_ns]
         )
 
-    def _hand_over(self, some: list["BufferedFile"]) -> list[tuple[Any, ...]]:
+    def _hand_over(self, some: list[BufferedFile]) -> list[tuple[Any, ...]]:
         for made in some:
             del self.made[made.node]
         return [made.handed_over() for made in sorted(some, key=lambda made: not made.is_closed)]
 
-    def create(self, parent: int, name: bytes, uid: int = 0, flags: int = os.O_RDWR) -> "BufferedFile | None":
+    def create(self, parent: int, name: bytes, uid: int = 0, flags: int = os.O_RDWR) -> BufferedFile | None:
         """A new file; None: Python has to be asked."""
         grant = self.granted.get(parent)
         numbers = self.inodes if grant is not None and grant.is_free(name) else []

@@ -140,7 +140,7 @@ def _check_names_listed(shim, asker: Asker) -> None:
     for wrong in (1, (b"a", inode, 3, True), (b"a", 9, 3, True, True), (b"a" * 256, inode, 3, True, True)):
         try:
             shim.offer_listed(1, [wrong])
-        except (TypeError, ValueError, AttributeError):
+        except TypeError, ValueError, AttributeError:
             continue
         raise AssertionError(f"taken: {wrong!r}")
     shim.invalidate(None, None, Part.ATTRIBUTES)
@@ -296,7 +296,7 @@ def check_bare(shim, session: Session) -> None:
     for wrong in ([1, -1], ["1"], 1):
         try:
             shim.offer_bare(wrong)
-        except (OverflowError, TypeError):
+        except OverflowError, TypeError:
             continue
         raise AssertionError(f"taken: {wrong!r}")
     shim.invalidate(None, (), Part.XATTRS)

@@ -53,7 +53,7 @@ class DirStream:
         if not self._stream:
             raise _failure(path)
 
-    def __enter__(self) -> "DirStream":
+    def __enter__(self) -> DirStream:
         return self
 
     def __exit__(self, *_: object) -> None:

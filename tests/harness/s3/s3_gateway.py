@@ -38,7 +38,7 @@ class Running:
     def keys(self) -> AccessKeys:
         return AccessKeys(self.files)
 
-    async def client(self, key: AccessKey, **config: object) -> "Client":
+    async def client(self, key: AccessKey, **config: object) -> Client:
         """boto3 with this access key."""
         make = partial(
             boto3.client,

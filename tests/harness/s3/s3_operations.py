@@ -93,7 +93,7 @@ class Gateway:
     files: AsyncClient
     caller: Caller = field(default_factory=lambda: Caller("root", 0, 0))
 
-    def as_user(self, uid: int) -> "Gateway":
+    def as_user(self, uid: int) -> Gateway:
         return Gateway(self.operations, self.files.as_user(uid, uid), Caller(str(uid), uid, uid))
 
     async def __call__(

@@ -54,7 +54,7 @@ def serving(cluster: Cluster, directory: Path) -> Iterator[S3Process]:
         )
     try:
 
-        def address() -> "re.Match[str] | None":
+        def address() -> re.Match[str] | None:
             assert process.poll() is None, log.read_text()
             return re.search(r"serving (http://127\.0\.0\.1:[0-9]+)", log.read_text())
 

@@ -56,7 +56,7 @@ class ScriptedS3:
         self.endpoint = f"http://127.0.0.1:{self._server.server_port}"
         self._thread = threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.02})
 
-    def __enter__(self) -> "ScriptedS3":
+    def __enter__(self) -> ScriptedS3:
         self._thread.start()
         return self
 

@@ -98,7 +98,7 @@ class Swift:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self.endpoint = f"http://127.0.0.1:{self._ports['proxy']}"
 
-    def __enter__(self) -> "Swift":
+    def __enter__(self) -> Swift:
         try:
             self._write()
             self.start()
@@ -158,7 +158,7 @@ class Swift:
         try:
             connection.request("GET", "/healthcheck")
             return connection.getresponse().status == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         finally:
             connection.close()

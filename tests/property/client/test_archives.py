@@ -8,6 +8,7 @@ import random
 import subprocess
 import tarfile
 import tempfile
+from compression import zstd
 from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
@@ -20,7 +21,6 @@ from hypothesis import strategies as st
 from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept
 from shoalfs.base.limits import MIB
-from compression import zstd
 from shoalfs.client.transfer.compression import Damaged, decompressed
 from shoalfs.client.transfer.tar_format import TarReader
 

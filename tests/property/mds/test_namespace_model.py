@@ -44,7 +44,7 @@ class Node:
     gid: int
     names: int = 0
     entries: dict = field(default_factory=dict)  # a directory's, in the order of making
-    parent: "Node | None" = None
+    parent: Node | None = None
     removed: bool = False
     target: bytes = b""
     data: list = field(default_factory=list)  # per byte: None in a hole, else where it comes from
@@ -53,7 +53,7 @@ class Node:
     xattrs: dict = field(default_factory=dict)
     inline_bytes: int = 0  # stored in the inode, with the holes between them
     held: bool = False  # it has no name, and counts
-    counts_in: "Node | None" = None  # once it has no name
+    counts_in: Node | None = None  # once it has no name
 
     @property
     def used_bytes(self):

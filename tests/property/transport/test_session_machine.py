@@ -166,7 +166,7 @@ def test_arbitrary_frames_break_nothing(dialler, greeted, received):
         header = Header(kind, method, status, request_id, len(control), payload_bytes, 10)
         try:
             (event,) = events(session, header.encoded() + control + bytes(payload_bytes))
-        except (ProtocolViolation, VersionMismatch, WrongCluster):
+        except ProtocolViolation, VersionMismatch, WrongCluster:
             return
         if isinstance(event, Refused):
             return

@@ -52,7 +52,7 @@ class Mover:
 
     node_cache = None
 
-    def __init__(self, history: "MoveHistory") -> None:
+    def __init__(self, history: MoveHistory) -> None:
         self.outages = Outages(trio.current_time)
         self.history, self.world = history, history.world
         nonce = b"mover %10d" % self.world.md.machine.applied_index

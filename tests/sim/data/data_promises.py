@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 _AWAY = (TargetState.DOWN, TargetState.OUT)
 
 
-def groups_of(world: "DataWorld") -> dict[int, m.PlacementGroup]:
+def groups_of(world: DataWorld) -> dict[int, m.PlacementGroup]:
     return {group.id: group for group in world.md.map().groups}
 
 
 # --- in every state ---------------------------------------------------------------------------------------------------
 
 
-def check_state(world: "DataWorld") -> None:
+def check_state(world: DataWorld) -> None:
     """Of every chunk of which fsync said so, and that a file uses, so many copies or fragments that it can be read are
     on disks of holders of its group (I5, I6). No file uses a chunk that is garbage, or that was ever ordered to be
     deleted as garbage (I4)."""
@@ -53,7 +53,7 @@ def check_state(world: "DataWorld") -> None:
             raise Broken(f"chunk {extent.chunk:x} is used, and its deletion was ordered")
 
 
-def _check_reserved(world: "DataWorld") -> None:
+def _check_reserved(world: DataWorld) -> None:
     """What a live client stored and has not linked yet is no garbage (I4)."""
     with world.md.store.read() as txn:
         for writer in world.writers:
@@ -67,7 +67,7 @@ def _check_reserved(world: "DataWorld") -> None:
 # --- at steps ---------------------------------------------------------------------------------------------------------
 
 
-def check_deleted(world: "DataWorld", server: Server, chunk: ChunkId) -> None:
+def check_deleted(world: DataWorld, server: Server, chunk: ChunkId) -> None:
     """``server`` just deleted the chunk: if a file uses it, it is readable from others, as it was promised; and it was
     a number that this cluster has given out (I12)."""
     if chunk in world.foreign:
@@ -78,7 +78,7 @@ def check_deleted(world: "DataWorld", server: Server, chunk: ChunkId) -> None:
             raise Broken(f"target {server.id} was told to delete the last copy of chunk {chunk:x}")
 
 
-def check_orders(world: "DataWorld", server: Server, orders: Iterable[m.TargetOrders]) -> None:
+def check_orders(world: DataWorld, server: Server, orders: Iterable[m.TargetOrders]) -> None:
     """What the leader just ordered: nothing is deleted while deletion is held; a copy that is used, not before whoever
     is to have it has it and readers had time to learn where it is (I12)."""
     deleted = {chunk for order in orders for chunk in order.delete}
@@ -103,7 +103,7 @@ def check_orders(world: "DataWorld", server: Server, orders: Iterable[m.TargetOr
             raise Broken(f"target {server.id} is to delete chunk {extent.chunk:x}, which {lacking} lack")
 
 
-def _is_unknown(world: "DataWorld", target: int) -> bool:
+def _is_unknown(world: DataWorld, target: int) -> bool:
     """Something happened to it that the leader cannot know of yet."""
     server = world.by_id(target)
     if server is None or not server.up or server.lies or target in world.hurt:
@@ -111,7 +111,7 @@ def _is_unknown(world: "DataWorld", target: int) -> bool:
     return bool(server.membership.unregistered())
 
 
-def check_linked(world: "DataWorld", chunk: ChunkId, *, durable: bool) -> None:
+def check_linked(world: DataWorld, chunk: ChunkId, *, durable: bool) -> None:
     """A commit of the chunk just succeeded: ``min_ack`` members of its group that count as present have it, on disk if
     the commit was to be durable, unless a fault that nobody could know of took it (I10)."""
     states = world.states()
@@ -134,7 +134,7 @@ def check_registered(server: Server, before: TargetState | None, after: TargetSt
         raise Broken(f"target {server.id} was away and is up at once")
 
 
-def check_proposal(world: "DataWorld", txn: ReadTxn, proposal: Proposal) -> None:
+def check_proposal(world: DataWorld, txn: ReadTxn, proposal: Proposal) -> None:
     """What the leader is about to propose."""
     for request in proposal.requests:
         match request:
@@ -150,7 +150,7 @@ def check_proposal(world: "DataWorld", txn: ReadTxn, proposal: Proposal) -> None
                 pass
 
 
-def _check_settled(world: "DataWorld", group: m.PlacementGroup, kept: Iterable[int]) -> None:
+def _check_settled(world: DataWorld, group: m.PlacementGroup, kept: Iterable[int]) -> None:
     """Who is let go has nothing that a member lacks (I5)."""
     if world.pool.min_ack < world.pool.replicas or world.is_damaged:
         return
@@ -164,7 +164,7 @@ def _check_settled(world: "DataWorld", group: m.PlacementGroup, kept: Iterable[i
                 raise Broken(f"{let_go} are let go, and target {target} lacks chunk {extent.chunk:x}")
 
 
-def _check_in_sync(world: "DataWorld", target: int) -> None:
+def _check_in_sync(world: DataWorld, target: int) -> None:
     """Who becomes up has everything that it should."""
     if world.pool.min_ack < world.pool.replicas or _is_unknown(world, target) or world.is_damaged:
         return
@@ -175,7 +175,7 @@ def _check_in_sync(world: "DataWorld", target: int) -> None:
             raise Broken(f"target {target} is to be up and lacks chunk {extent.chunk:x}")
 
 
-def _check_gone(world: "DataWorld", chunks: Iterable[ChunkId]) -> None:
+def _check_gone(world: DataWorld, chunks: Iterable[ChunkId]) -> None:
     """Garbage is forgotten when nobody who counts as present, and was told to delete it, has it any more."""
     states = world.states()
     for chunk in chunks:
@@ -186,7 +186,7 @@ def _check_gone(world: "DataWorld", chunks: Iterable[ChunkId]) -> None:
                 raise Broken(f"chunk {chunk:x} is forgotten, and target {target} has it")
 
 
-def _check_due(world: "DataWorld", txn: ReadTxn, inos: Iterable[int]) -> None:
+def _check_due(world: DataWorld, txn: ReadTxn, inos: Iterable[int]) -> None:
     """What leaves the trash has been there for as long as it is kept."""
     retention_ms = map_store.load_upkeep(txn).trash_retention_ms or 0
     for ino in inos:
@@ -195,7 +195,7 @@ def _check_due(world: "DataWorld", txn: ReadTxn, inos: Iterable[int]) -> None:
             raise Broken(f"inode {ino} is to leave the trash before its time")
 
 
-def check_condemned(world: "DataWorld", txn: ReadTxn, chunks: Iterable[ChunkId]) -> None:
+def check_condemned(world: DataWorld, txn: ReadTxn, chunks: Iterable[ChunkId]) -> None:
     """The leader has just decided to delete these as garbage: they have been it for the grace time (I12)."""
     for chunk in chunks:
         row = records.GARBAGE.load(txn, keys.garbage(chunk))

@@ -200,7 +200,7 @@ class Server:
         self.begin()
         return done
 
-    def finish_copy(self, chunk: ChunkId, peers: "Peers") -> bool:
+    def finish_copy(self, chunk: ChunkId, peers: Peers) -> bool:
         """Carry out an order to copy that was begun. Whether it was carried out; ``peers`` counts what was fetched."""
         order = self.copying.pop(chunk)
         work = replicator.carry_out, self, [order], ChunkClient(peers)

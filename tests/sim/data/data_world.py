@@ -318,7 +318,7 @@ class DataWorld:
         chunk = writer.chunk
         try:
             self.md.do(writer.commit(), session=writer.session)
-        except (StaleReceipt, ChunkNotReserved):
+        except StaleReceipt, ChunkNotReserved:
             writer.refused(self.md.map())
             return False
         except SessionGone:

@@ -69,7 +69,7 @@ class Writer:
     unsure: bool = False  # a commit was not answered: it is repeated soon
     late: tuple[tuple[TargetId, ChunkId], ...] = ()  # requests that may still arrive, though nobody waits for them
 
-    def duplicate(self) -> "Writer":
+    def duplicate(self) -> Writer:
         twin = copy.copy(self)
         twin.unit = copy.copy(self.unit)
         twin.undurable = dict(self.undurable)

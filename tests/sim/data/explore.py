@@ -9,16 +9,15 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 from sim.broken import Broken
 
-S = TypeVar("S")
-Event: TypeAlias = tuple[Any, ...]
+type Event = tuple[Any, ...]
 """A name, and what it happens to."""
 
 
-class Space(Protocol[S]):
+class Space[S](Protocol):
     """What is explored."""
 
     def initial(self) -> S: ...
@@ -58,7 +57,7 @@ class Explored:
         )
 
 
-class Explorer(Generic[S]):
+class Explorer[S]:
     """``rest_every``: one state in so many is brought to rest, chosen by its digest."""
 
     def __init__(self, space: Space[S], rest_every: int = 100) -> None:

@@ -41,7 +41,7 @@ class Page(Lock):
 
 
 class Inode:
-    def __init__(self, table: "InodeTable", attributes: Stat) -> None:
+    def __init__(self, table: InodeTable, attributes: Stat) -> None:
         self._table, self._scheduler = table, table.scheduler
         self.ino, self.attributes, self.size_bytes = attributes.ino, attributes, attributes.size_bytes
         self.attr_version = 0

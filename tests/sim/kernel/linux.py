@@ -41,7 +41,7 @@ def _stat(reply: Any) -> Stat:
 
 def _system_call(function: Any) -> Any:
     @functools.wraps(function)
-    async def call(self: "Kernel", *arguments: Any) -> Any:
+    async def call(self: Kernel, *arguments: Any) -> Any:
         thread, requests = self.scheduler.current(), self.device.requests
         thread.state = "R"
         try:

@@ -78,7 +78,7 @@ class CheckpointWorld(FileWorld):
         self.renaming: dict[CheckpointCall, float] = {}  # saves, and since when
         super().__init__(seed)
 
-    def program(self, mount: FileMount) -> "Job":
+    def program(self, mount: FileMount) -> Job:
         return Job(mount, self)
 
     def whole(self, content: bytes) -> bytes:

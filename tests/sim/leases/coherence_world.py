@@ -50,7 +50,7 @@ class _Mutation:
 
 
 class CheckedMount(Mount, Hindered):
-    def __init__(self, world: "CoherenceWorld", number: int) -> None:
+    def __init__(self, world: CoherenceWorld, number: int) -> None:
         super().__init__(world, number)
         self.linux = Kernel(Machine(is_recent=number != 1), world.chance, world.counts)
         self.metadata: MetadataCache
@@ -74,7 +74,7 @@ class CheckedMount(Mount, Hindered):
         if mutation is not None:
             self.world.finish(mutation)
 
-    async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
+    async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         handles, cache = OpenHandles(self.linux.device.native), self.linux.device.cache
         async with self.serving(handles, cache, is_held=True) as (parts, nursery):
             self.session, self.metadata = parts.core.session, parts.core.metadata

@@ -37,7 +37,7 @@ FIRST = b"0-000000"
 class FileMount(Mount, Hindered, Inside):
     """One mount with its kernel and its programs, until it is killed."""
 
-    def __init__(self, world: "FileWorld", number: int) -> None:
+    def __init__(self, world: FileWorld, number: int) -> None:
         super().__init__(world, number)
         self.linux = Kernel(world.machine(number), world.chance, world.counts)
         self.kernel = self.linux.device.cache
@@ -47,7 +47,7 @@ class FileMount(Mount, Hindered, Inside):
         self.programs: Programs
         self.scope = trio.CancelScope()
 
-    async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
+    async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         self.started: list[Running] = []
         chosen = {"ordered_names": self.world.ordered_names, "ordered_close": self.world.ordered_close}
         with self.scope:

@@ -136,7 +136,7 @@ class Log:
 
 
 # --- a node ---
-async def serve_node(group: Group, fabric: MemoryFabric, node: int, *, task_status: "trio.TaskStatus[None]") -> None:
+async def serve_node(group: Group, fabric: MemoryFabric, node: int, *, task_status: trio.TaskStatus[None]) -> None:
     """One metadata node, until cancelled, which is as a crash: what it remembers is gone."""
     log, service = Log(group, node), Service()
     hello = Hello(PROTOCOL_VERSION, CLUSTER, m.MDS, f"mds{node}")

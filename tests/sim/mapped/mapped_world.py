@@ -48,7 +48,7 @@ def row(number: int) -> bytes:
 class WaitingServers(Servers):
     """The world's chunkservers. In a full pool a PUT may wait until garbage is deleted."""
 
-    def __init__(self, world: "MappedWorld") -> None:
+    def __init__(self, world: MappedWorld) -> None:
         vars(self).update(vars(world.servers))
         self._world = world
 
@@ -58,7 +58,7 @@ class WaitingServers(Servers):
 
 
 class MappingMount(Mount):
-    def __init__(self, world: "MappedWorld", number: int) -> None:
+    def __init__(self, world: MappedWorld, number: int) -> None:
         super().__init__(world, number)
         self.servers = WaitingServers(world)
         self.pages = PageCache(world.chance, world.counts, is_recent=world.chance.random() < 0.5)

@@ -50,7 +50,7 @@ class StepWorld(FileWorld):
         self._changing.add(mount)
         return self.changer(mount)
 
-    def changer(self, mount: FileMount) -> "Changer":
+    def changer(self, mount: FileMount) -> Changer:
         return Changer(mount)
 
     def excuse(self, why: str, session: SessionId) -> None:

@@ -24,7 +24,7 @@ _ATTEMPT_SECONDS = 0.4
 class Client:
     """One session at a time, and one call at a time in each of its slots."""
 
-    def __init__(self, world: "StoreWorld", number: int, workload: Workload) -> None:
+    def __init__(self, world: StoreWorld, number: int, workload: Workload) -> None:
         self.world, self.id = world, _FIRST_ID + number
         self._workload = workload
         self._at = world.chance.choice(world.nodes)
@@ -83,7 +83,7 @@ class Client:
             else:
                 self._next(call.slot, call.session)
 
-    def ask(self, running: "_Running") -> None:
+    def ask(self, running: _Running) -> None:
         """Send it to the member where the leader is thought to be."""
         world, call, node = self.world, running.call, self._at
         attempt = running.attempt

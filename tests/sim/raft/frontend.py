@@ -49,7 +49,7 @@ _Waiting = tuple[SessionId, m.Command, Respond]
 class Frontend:
     """Of one life of one process."""
 
-    def __init__(self, process: "Process", *, has_lease: bool) -> None:
+    def __init__(self, process: Process, *, has_lease: bool) -> None:
         self._process = process
         self._has_lease = has_lease
         self._queue: deque[_Waiting] = deque()

@@ -25,7 +25,7 @@ class Node:
     nlink: int
     parent: int  # of a directory
     size: int = 0  # of a file
-    names: dict[bytes, "Node"] = field(default_factory=dict)
+    names: dict[bytes, Node] = field(default_factory=dict)
     attributes: dict[bytes, bytes] = field(default_factory=dict)
     data: bytes = b""
 

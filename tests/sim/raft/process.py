@@ -35,7 +35,7 @@ TIMES = RaftTimes()
 class Process:
     """One member: up or down, with its files."""
 
-    def __init__(self, world: "World", node: NodeId, directory: Path, log_id: bytes) -> None:
+    def __init__(self, world: World, node: NodeId, directory: Path, log_id: bytes) -> None:
         self.world, self.node, self.directory, self.log_id = world, node, directory, log_id
         self.rate = world.chance.uniform(0.96, 1.04)  # its clock runs this much faster
         self.life = 0  # counts starts; events of an earlier life are void

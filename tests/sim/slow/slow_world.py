@@ -56,7 +56,7 @@ class LinkedServers(Servers):
 
 
 class SlowMount(Mount):
-    def __init__(self, world: "SlowWorld", number: int) -> None:
+    def __init__(self, world: SlowWorld, number: int) -> None:
         super().__init__(world, number)
         self.line.interface.bytes_per_s, self.line.interface.queued_bytes = BYTES_PER_S, 8 * KIB
         self.servers = LinkedServers(world.servers, self.line)
@@ -79,7 +79,7 @@ class Program:
         self._handles: dict[str, int] = {}
         self._unsynced: dict[str, list[Call]] = {}
 
-    async def run(self, step: Callable[["Program"], Awaitable[None]], pause_s: float) -> None:
+    async def run(self, step: Callable[[Program], Awaitable[None]], pause_s: float) -> None:
         while not self.world.is_quiet:
             await trio.sleep(self.chance.expovariate(1 / pause_s))
             try:

@@ -66,7 +66,7 @@ class _Links(list):
 
 
 class Process:
-    def __init__(self, mount: "HeldMount", memory: Memory, takeovers: int) -> None:
+    def __init__(self, mount: HeldMount, memory: Memory, takeovers: int) -> None:
         self._mount, self._memory, self._takeovers = mount, memory, takeovers
         self._line, self._scope = Line(random.Random(mount.chance.random())), trio.CancelScope()
         self._line.links = _Links()

@@ -68,7 +68,7 @@ class File:
 
     def check(self, found: bytes, who: str) -> None:
         if found != self.data:
-            at = sum(takewhile(bool, map(eq, found, self.data)))
+            at = sum(takewhile(bool, map(eq, found, self.data, strict=False)))
             raise Broken(f"{who} reads {len(found)} of {len(self.data)} bytes of {self.name}, wrong from {at} on")
 
     def check_since(self, version: int, found: bytes, when: str) -> None:
@@ -92,7 +92,7 @@ async def _write_page(number: int, start: int, data: bytes, to: Process) -> None
 class Program:
     """Its public methods are what the seed draws."""
 
-    def __init__(self, world: "TakeoverWorld") -> None:
+    def __init__(self, world: TakeoverWorld) -> None:
         self._world, self._call, self._other = world, world.held.call, world.other.client
         self._chance = random.Random(world.chance.random())
         self._numbers = count()

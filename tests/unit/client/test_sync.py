@@ -8,6 +8,7 @@ import random
 import stat
 import subprocess
 import tarfile
+from compression import zstd
 from unittest.mock import Mock
 
 import pytest
@@ -16,7 +17,6 @@ import trio
 from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept, make
 from shoalfs.base.errors import UserError
-from compression import zstd
 from shoalfs.client.permissions import Permissions
 from shoalfs.client.transfer import local, places
 from shoalfs.client.transfer.selection import Selection

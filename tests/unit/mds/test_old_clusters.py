@@ -83,7 +83,7 @@ class Nodes:
             for node in nodes:
                 try:
                     await self.network.call(self.address(node), m.GETATTR, ROOT_AS_STORED)
-                except (NotLeader, PeerUnreachable):
+                except NotLeader, PeerUnreachable:
                     await trio.sleep(0.05)
                 except ShoalError as error:
                     return error

@@ -36,7 +36,7 @@ async def serve(
     port: int,
     *,
     may_be_absent: bool = False,
-    task_status: "trio.TaskStatus[int]" = trio.TASK_STATUS_IGNORED,
+    task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve until cancelled; reports the port once it listens. Raises UserError if it cannot listen.
     ``may_be_absent``: the machine may get the address later, when its port has a link."""
@@ -92,7 +92,7 @@ class _Endpoint:
         try:
             method, target, _ = lines.readline().split()
             accept = " ".join(http.client.parse_headers(lines).get("Accept", "").split())
-        except (ValueError, http.client.HTTPException):
+        except ValueError, http.client.HTTPException:
             return _response(HTTPStatus.BAD_REQUEST)
         if method != b"GET":
             return _response(HTTPStatus.METHOD_NOT_ALLOWED)

@@ -14,7 +14,7 @@ _TICK_MS: Final = 200
 
 
 class Crew:
-    def __init__(self, processes: "list[subprocess.Popen[bytes]]") -> None:
+    def __init__(self, processes: list[subprocess.Popen[bytes]]) -> None:
         self._processes = processes
 
     def ask(self, orders: Iterable[object], on_tick: Callable[[], None]) -> list[Any]:
@@ -37,7 +37,7 @@ class Crew:
         return [answers[process] for process in self._processes]
 
 
-def _answer_of(process: "subprocess.Popen[bytes]") -> Any:
+def _answer_of(process: subprocess.Popen[bytes]) -> Any:
     assert process.stdout is not None
     if not (line := process.stdout.readline()):
         code = process.wait()
@@ -60,6 +60,6 @@ def open_crew(count: int, directory: str) -> Iterator[Crew]:
         yield Crew(processes)
 
 
-def _end(process: "subprocess.Popen[bytes]") -> None:
+def _end(process: subprocess.Popen[bytes]) -> None:
     with suppress(BrokenPipeError), process:
         process.kill()

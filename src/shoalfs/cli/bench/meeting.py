@@ -24,13 +24,11 @@ import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from shoalfs.base.errors import ShoalError, UserError
-
-T = TypeVar("T")
 
 _FAILED: Final = "failed"
 _CANNOT_WRITE: Final = "another machine cannot write here: see its message"
@@ -89,7 +87,7 @@ class Meeting:
             os.mkdir(f"{self._path}/chair")
             self.is_chair = True
 
-    def share(self, value: T, kind: type[T], on_tick: Callable[[], None] = lambda: None) -> dict[str, T]:
+    def share[T](self, value: T, kind: type[T], on_tick: Callable[[], None] = lambda: None) -> dict[str, T]:
         """Return when all members have called it, with the value of each. Raises ShoalError, UserError, OSError."""
         said, news = f"said/{self._round}", f"news/{self._round}"
         if not self._round and self._list("news"):
@@ -156,7 +154,7 @@ class Meeting:
             file.write(msgspec.json.encode(value))
         os.rename(draft, f"{self._path}/{name}")
 
-    def _read(self, name: str, kind: type[T]) -> T:
+    def _read[T](self, name: str, kind: type[T]) -> T:
         with open(path := f"{self._path}/{name}", "rb") as file:
             try:
                 return msgspec.json.decode(file.read(_MESSAGE_BYTES_MAX), type=kind)

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -19,8 +19,6 @@ from shoalfs.cli.bench.report import Measured, Outcome
 from shoalfs.cli.bench.setup import Machine, this_machine
 from shoalfs.host import mount_attributes as attributes
 from shoalfs.process.progress import progress, say
-
-T = TypeVar("T")
 
 _LOCATED_MAX: Final = 1_000  # files of a member whose servers are asked for
 _UNLIMITED_S: Final = 1e9
@@ -120,7 +118,7 @@ class _Member:
             self._tick()
         return {server: size_bytes * len(paths) / len(sample) for server, size_bytes in stored.items()}
 
-    def _attribute(self, path: str, name: bytes, kind: type[T]) -> T | None:
+    def _attribute[T](self, path: str, name: bytes, kind: type[T]) -> T | None:
         """Read one of the mount's attributes. Returns None on another filesystem."""
         try:
             return attributes.read(os.path.join(self._meeting.data, path), name, kind) if self._is_shoal else None

@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
@@ -28,8 +28,7 @@ _SHAPES: Final = 1 << 16
 _REMOVERS: Final = 8
 _FILES_CHECKED: Final = 25
 
-Workload: TypeAlias = Generator[float, Sequence[float], None]
-T = TypeVar("T")
+type Workload = Generator[float, Sequence[float]]
 
 
 class WrongBytes(Exception):
@@ -43,7 +42,7 @@ class Rank(NamedTuple):
     total: int
     seconds: float
 
-    def within(self, items: Iterable[T]) -> Iterator[T]:
+    def within[T](self, items: Iterable[T]) -> Iterator[T]:
         """Yield items until the time is over, but at least the first."""
         end_s = time.monotonic() + self.seconds
         for item in items:
@@ -76,7 +75,7 @@ def check(data: bytes | memoryview, path: str, start: int, size: int) -> None:
         raise WrongBytes(f"{path}: the bytes that were read are not those that were written")
 
 
-def shuffled(items: Sequence[T], seed: int) -> list[T]:
+def shuffled[T](items: Sequence[T], seed: int) -> list[T]:
     return random.Random(seed).sample(items, len(items))  # noqa: S311
 
 

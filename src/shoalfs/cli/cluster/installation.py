@@ -59,11 +59,11 @@ class Installation:
         self.services = services_of(self.config, state)
 
     @classmethod
-    def named(cls, name: str, state: StateDir) -> "Installation":
+    def named(cls, name: str, state: StateDir) -> Installation:
         return cls(os.path.join(joined.own_directory(), f"{name}.toml"), state)
 
     @classmethod
-    def existing(cls, config: str | None, state: StateDir) -> "Installation":
+    def existing(cls, config: str | None, state: StateDir) -> Installation:
         """Return the installation of a cluster that this machine has joined. Raises UserError."""
         config = config or joined.only_config(state)
         if config is None:

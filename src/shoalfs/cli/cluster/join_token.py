@@ -67,7 +67,7 @@ def parse(text: str) -> JoinToken:
         token = msgspec.msgpack.decode(body, type=JoinToken)
         if token.role not in RIGHTS or not all(Address.parse(node).startswith("tcp:") for node in token.nodes):
             raise ValueError("role or address")
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         raise UserError("token: it is truncated or altered: copy all of it again, and nothing else") from None
     return token
 

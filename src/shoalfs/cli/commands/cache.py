@@ -109,7 +109,7 @@ def start_for_mount(table: MountTable, options: list[str]) -> None:
     paths, tried = CachePaths(table.cache), threading.Event()
     arguments = ["cache", "run", "--for-mounts", *(f"--mds={node}" for node in table.mds), *options]
 
-    def start() -> "subprocess.Popen[bytes]":
+    def start() -> subprocess.Popen[bytes]:
         starting = processes.Starting("cache", arguments, paths.log)
         starting.wait_ready(_START_S)
         return starting.process

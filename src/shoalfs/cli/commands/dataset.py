@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing
 from functools import partial
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import trio
 import typer
@@ -46,8 +46,6 @@ from shoalfs.host.usable_mounts import MOUNT_ENV
 from shoalfs.process import umask
 from shoalfs.process.progress import BYTES, Meter, say
 
-T = TypeVar("T")
-
 app = typer.Typer(rich_markup_mode=None)
 
 VersionArgument = Annotated[str, typer.Argument(metavar="VERSION", help="NAME:TAG or NAME@DIGEST.")]
@@ -78,7 +76,7 @@ def _parse(text: str) -> Reference:
         raise UserError(f"dataset: {error}") from None
 
 
-def _run(cluster: ClusterChoice, work: Callable[[AsyncClient], Awaitable[T]], target: Target = None) -> T:
+def _run[T](cluster: ClusterChoice, work: Callable[[AsyncClient], Awaitable[T]], target: Target = None) -> T:
     async def connected() -> T:
         async with connect_async(target, config=cluster.config, state=cluster.state, label="dataset") as client:
             return await work(client)
@@ -90,7 +88,7 @@ def _run(cluster: ClusterChoice, work: Callable[[AsyncClient], Awaitable[T]], ta
         return trio.run(connected)
 
 
-def _with_image(version: str, cluster: ClusterChoice, work: Callable[[Image], Awaitable[T]]) -> T:
+def _with_image[T](version: str, cluster: ClusterChoice, work: Callable[[Image], Awaitable[T]]) -> T:
     reference = _parse(version)
 
     async def opened(client: AsyncClient) -> T:

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 import trio
@@ -70,10 +70,6 @@ from shoalfs.mds.messages import (
     TargetState,
 )
 from shoalfs.process.progress import Meter
-
-Q = TypeVar("Q", bound=msgspec.Struct)
-A = TypeVar("A", bound=msgspec.Struct)
-R = TypeVar("R")
 
 FINDINGS_MAX: Final = 10_000  # kept and shown; further ones are only counted
 ATTEMPT_MS: Final = 60_000  # a page takes a second; a directory of millions of entries is one step
@@ -153,7 +149,7 @@ async def check(operator: Operator, *, deep: bool, grace_ms: int) -> Report:
     return await restarting(partial(_check, operator, deep=deep, grace_ms=grace_ms))
 
 
-async def restarting(read: Callable[[], Awaitable[R]]) -> R:
+async def restarting[R](read: Callable[[], Awaitable[R]]) -> R:
     """The result of ``read``. It is called again if the leader has changed (ESTALE), at most _TIMES_MAX times in all;
     then this raises UserError."""
     for _ in range(_TIMES_MAX):
@@ -215,7 +211,9 @@ class _Targets:
         if (await leader.call(GET_MAP, GetMap(wants_groups=False))).body.epoch != self._epoch:
             self._use((await leader.call(GET_MAP, GetMap())).body)
 
-    async def ask(self, target: TargetId, method: Method[Q, A], request: Q) -> A | None:
+    async def ask[Q: msgspec.Struct, A: msgspec.Struct](
+        self, target: TargetId, method: Method[Q, A], request: Q
+    ) -> A | None:
         """The reply, or None if the target does not respond or has left the cluster."""
         if target in self._lost or target not in self._by_id:
             return None

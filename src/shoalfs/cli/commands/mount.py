@@ -145,7 +145,7 @@ def umount(
         raise ShoalError(loss)
 
 
-def mount_options(config: Config, point: str, session_file_path: str = "", wait_s: float = 30.0) -> "MountOptions":
+def mount_options(config: Config, point: str, session_file_path: str = "", wait_s: float = 30.0) -> MountOptions:
     """The options of the mount, from its configuration."""
     from shoalfs.fs.fuse.mount import MountOptions
 
@@ -189,7 +189,7 @@ def _serve(
     daemon.run(with_upkeep(serve, config.cluster.files), readiness, settings)
 
 
-def _try_cluster(options: "MountOptions", config: Config) -> None:
+def _try_cluster(options: MountOptions, config: Config) -> None:
     """Open a session as the mount would, and end it. Raises ShoalError."""
     import trio
 

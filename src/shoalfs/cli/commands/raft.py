@@ -91,7 +91,7 @@ async def ask(operator: Operator, *, addresses: tuple[str, ...]) -> dict[int, Gr
 async def ask_one(operator: Operator, address: str) -> GroupStatus | None:
     try:
         return (await operator.network.call(address, GET_GROUP, GetGroup(), timeout_ms=_ASK_MS)).body
-    except (PeerUnreachable, DeadlineExceeded):
+    except PeerUnreachable, DeadlineExceeded:
         return None
 
 

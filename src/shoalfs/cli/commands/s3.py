@@ -3,7 +3,7 @@
 import enum
 import os
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -30,7 +30,6 @@ _COLUMNS: Final = {
     "read_only": "read only",
     "created": "created",
 }
-T = TypeVar("T")
 
 app = typer.Typer(help="Run the S3 gateway, and manage its access keys and buckets.", rich_markup_mode=None)
 key_app = typer.Typer(help="Manage the access keys of the S3 gateway.", rich_markup_mode=None)
@@ -157,7 +156,7 @@ def allow_anonymous_read(
     say(f"{bucket}: reading without a key is {switch}")
 
 
-def _call(work: "Callable[[AsyncClient], Awaitable[T]]", directory: str, cluster: ClusterChoice) -> T:
+def _call[T](work: Callable[[AsyncClient], Awaitable[T]], directory: str, cluster: ClusterChoice) -> T:
     """Run ``work`` with a client whose root is the served directory."""
     import trio
 
@@ -179,7 +178,7 @@ def _master_key(path: str | None, state: str | None) -> bytes:
     return master_key(path)
 
 
-def as_json(key: "AccessKey", secret: str = "") -> dict[str, Any]:
+def as_json(key: AccessKey, secret: str = "") -> dict[str, Any]:
     """An access key, as JSON. Keys are only ever added."""
     return {
         "access_key_id": key.id,

@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Any, Final
 
 import msgspec
 import trio
@@ -62,7 +62,7 @@ class Health:
     word: str
     reasons: tuple[str, ...]
 
-    def with_reasons(self, more: Sequence[str]) -> "Health":
+    def with_reasons(self, more: Sequence[str]) -> Health:
         """Return the health with more reasons; with any, it is at best degraded."""
         if not more:
             return self
@@ -79,7 +79,7 @@ class Nodes:
     usages: Mapping[int, NodeUsage] = field(default_factory=dict)
 
 
-_Asked: TypeAlias = tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links], Nodes]
+type _Asked = tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links], Nodes]
 
 
 def status(
@@ -230,7 +230,7 @@ async def ask_nodes(reach: Reach, operator: Operator) -> tuple[MdsStatus, dict[i
     """As :func:`ask`, with the state of each node's dumps."""
     try:
         found, members = await ask(operator)
-    except (PeerUnreachable, DeadlineExceeded):
+    except PeerUnreachable, DeadlineExceeded:
         await _raise_if_no_quorum(operator, reach.mds)
         raise
     dumps = await backups.ask(operator, {node: address for node, address in found.raft.members if members.get(node)})

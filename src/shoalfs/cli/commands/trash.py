@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from time import time_ns
-from typing import Annotated, Any, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple
 
 import trio
 import typer
@@ -25,8 +25,6 @@ from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.typed_paths import TypedPath
 from shoalfs.mds.messages import LIST_TRASH, REPLACEMENT, ListTrash, Op, Trashed, TrashKind, TrashListing, Upkeep
 from shoalfs.process.progress import say
-
-T = TypeVar("T")
 
 app = typer.Typer(rich_markup_mode=None)
 _NOTHING: Final = "the trash has nothing with this path: see `shoal trash list`"
@@ -65,7 +63,7 @@ class _Way(NamedTuple):
             raise UserError(f"trash: {typed.text}: {self.mount.point} does not show it: name a path in a mount")
         return local
 
-    def run(self, work: Callable[[Source], Awaitable[T]]) -> T:
+    def run[T](self, work: Callable[[Source], Awaitable[T]]) -> T:
         if self.mount is not None:
             return trio.run(work, MountedTrash(os.fsencode(self.mount.point)))
         assert self.reach is not None
@@ -279,7 +277,7 @@ def _last_digit_ns(text: str) -> int:
 def _uid(user: str) -> int:
     try:
         return int(user) if user.isascii() and user.isdigit() and len(user) <= 10 else pwd.getpwnam(user).pw_uid
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise UserError(f"trash: --user {user}: no such name on this machine: give the numeric id") from None
 
 

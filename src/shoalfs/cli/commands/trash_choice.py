@@ -32,7 +32,7 @@ class Entry(NamedTuple):
     kind: TrashKind
 
     @classmethod
-    def of(cls, item: Trashed) -> "Entry":
+    def of(cls, item: Trashed) -> Entry:
         inode, place = item.inode, (item.parent, item.removed_above)
         born_ns = min(inode.btime_ns, inode.mtime_ns)  # the first may be that of a later commit
         return cls(item.path, inode.ino, item.deleted_ns, *place, inode.is_dir, born_ns, item.removal, item.kind)

@@ -33,7 +33,7 @@ class _Spec(_Fields, frozen=True):
 class _Status(_Fields, frozen=True):
     observed_generation: int = 0
     desired_number_scheduled: int = 0
-    container_statuses: tuple["_Container", ...] = ()
+    container_statuses: tuple[_Container, ...] = ()
 
 
 class _Container(_Fields, frozen=True):

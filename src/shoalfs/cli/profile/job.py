@@ -132,7 +132,7 @@ async def _run(command: Sequence[str], mounts: Sequence[Mount], watched: _Mounts
     return verdict.report(waits, watched.profiles, is_complete=not watched.troubles, own=own) | ending
 
 
-def _start(command: Sequence[str]) -> "subprocess.Popen[bytes]":
+def _start(command: Sequence[str]) -> subprocess.Popen[bytes]:
     """Start the job, with the user's umask and descriptors."""
     try:
         with umask.for_others():
@@ -141,7 +141,7 @@ def _start(command: Sequence[str]) -> "subprocess.Popen[bytes]":
         raise UserError(f"profile: {command[0]}: {error.strerror}: name a program after --") from error
 
 
-def _sample_until_end(job: "subprocess.Popen[bytes]", sampler: threads.Sampler) -> tuple[int, verdict.Waits]:
+def _sample_until_end(job: subprocess.Popen[bytes], sampler: threads.Sampler) -> tuple[int, verdict.Waits]:
     while os.waitid(os.P_PID, job.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
         began_s = time.thread_time()
         sampler.sample(time.monotonic())

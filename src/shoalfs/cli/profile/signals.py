@@ -55,7 +55,7 @@ class Witness:
                 self._process.kill()
 
 
-def _start_witness() -> "subprocess.Popen[bytes] | None":
+def _start_witness() -> subprocess.Popen[bytes] | None:
     """Start a process that shows whether a signal went to the whole process group.
 
     It reads a pipe, so it also ends if this process is killed.
@@ -69,7 +69,7 @@ def _start_witness() -> "subprocess.Popen[bytes] | None":
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-async def pass_on(received: AsyncIterator[int], witness: Witness, job: "subprocess.Popen[bytes]") -> None:
+async def pass_on(received: AsyncIterator[int], witness: Witness, job: subprocess.Popen[bytes]) -> None:
     """Runs until cancelled."""
     async for number in received:
         await trio.sleep(_SETTLE_S)

@@ -57,7 +57,7 @@ class Waits:
     def percent(self) -> int:
         return round(100 * self.waited_s / self.passed_s) if self.passed_s > 0 else 0
 
-    def plus(self, lost_s: float) -> "Waits":
+    def plus(self, lost_s: float) -> Waits:
         return replace(self, waited_s=min(self.passed_s, self.waited_s + lost_s))
 
 

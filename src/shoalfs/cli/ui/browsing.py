@@ -11,7 +11,7 @@ import trio
 
 from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
-from shoalfs.base.method import A, Method, Nothing, Q
+from shoalfs.base.method import Method, Nothing
 from shoalfs.cli.commands.quotas import quota as quotas
 from shoalfs.cli.commands.quotas.accounts import Order
 from shoalfs.cli.commands.quotas.owners import Ranking
@@ -151,7 +151,7 @@ class Browsing:
     async def path(self, ino: InodeId) -> Row:
         """Return a row with an inode's path, which is None if the inode was removed."""
 
-        async def ask(method: Method[Q, A], request: Q) -> A:
+        async def ask[Q: msgspec.Struct, A: msgspec.Struct](method: Method[Q, A], request: Q) -> A:
             reply = await self._call(method, request)
             self._allowance.spend(ENTRY_S * len(reply.entries) if isinstance(reply, m.Listing) else 0)
             return reply
@@ -178,12 +178,12 @@ class Browsing:
         profile = _decoded(reply.body.profile, Profile, f"the profile of session {session}")
         return verdict.of_mount(Mount("", "/", client.split(":", 2)[-1], "", ""), profile)
 
-    async def _call(self, method: Method[Q, A], request: Q) -> A:
+    async def _call[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q) -> A:
         await self._allowance.take(REQUEST_S)
         return (await self._operator.leader.call(method, request)).body
 
 
-def _decoded(value: bytes, kind: type[A], what: str) -> A:
+def _decoded[A: msgspec.Struct](value: bytes, kind: type[A], what: str) -> A:
     try:
         return msgspec.json.decode(value, type=kind)
     except msgspec.DecodeError as error:

@@ -25,7 +25,7 @@ class Point(NamedTuple):
     data_ms: float | None = None
 
     @classmethod
-    def of(cls, at_s: float, servers: Sequence[Mapping[str, Any]], clients: Sequence[Mapping[str, Any]]) -> "Point":
+    def of(cls, at_s: float, servers: Sequence[Mapping[str, Any]], clients: Sequence[Mapping[str, Any]]) -> Point:
         """Metadata requests are those of clients, without heartbeats and Raft."""
         known = [row for row in servers if not row["trouble"]]
         data = [row for row in known if row["role"] == CHUNKSERVER]

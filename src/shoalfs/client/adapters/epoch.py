@@ -3,11 +3,11 @@
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, MutableSequence, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 _FILES_ANNOUNCED: Final = 8192  # to one worker; a client keeps 16,384 files in its memory
 
-Shuffle: TypeAlias = Callable[[MutableSequence[int]], None]
+type Shuffle = Callable[[MutableSequence[int]], None]
 
 
 class Position(NamedTuple):

@@ -7,7 +7,7 @@ import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shoalfs.base.limits import MIB
 from shoalfs.client.adapters import fsspec_copies as copies
@@ -28,7 +28,6 @@ try:
 except ImportError as error:
     raise missing("fsspec", "'shoalfs[fsspec]'") from error
 
-T = TypeVar("T")
 
 _NS: Final = 1_000_000_000
 _MISSING: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE)  # the last: removed while it was listed
@@ -424,7 +423,7 @@ class ShoalFileSystem(AbstractFileSystem):
             path, lambda: TransactionWriter(self.client, path, mode, buffer_bytes, sources, durable=self.durable)
         )
 
-    def _with_parent(self, path: str, change: Callable[[], T]) -> T:
+    def _with_parent[T](self, path: str, change: Callable[[], T]) -> T:
         """Make the change; if the directory of the path was missing, make that and repeat."""
         try:
             return change()
@@ -465,7 +464,7 @@ def _time(seconds: float) -> datetime:
     return datetime.fromtimestamp(seconds, UTC)
 
 
-def _or_raise(result: T | OSError) -> T:
+def _or_raise[T](result: T | OSError) -> T:
     if isinstance(result, OSError):
         raise result
     return result

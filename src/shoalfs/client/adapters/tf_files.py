@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain, count, repeat
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from shoalfs.client.adapters.clients import explained, missing, shared_client
 from shoalfs.client.adapters.epoch import Share, announced
@@ -25,9 +25,8 @@ try:
 except ImportError as error:
     raise missing("tensorflow", "tensorflow-cpu") from error
 
-T = TypeVar("T")
-_Found: TypeAlias = tuple[list[bytes], list[bytes], list[bytes]]  # the paths, the bytes and the errors of a batch
-_Reader: TypeAlias = "FrozenBatches | _LiveBatches"
+type _Found = tuple[list[bytes], list[bytes], list[bytes]]  # the paths, the bytes and the errors of a batch
+type _Reader = "FrozenBatches | _LiveBatches"
 
 _RETURN_S: Final = 0.2  # for TensorFlow's own Python code, which runs after a generator has yielded
 _SAME_ORDER: Final = (
@@ -46,7 +45,7 @@ class _ExitGuard:
         os.register_at_fork(after_in_child=self._running.clear)
         atexit.register(self._stop)
 
-    def guarded(self, items: Iterator[T]) -> Iterator[T]:
+    def guarded[T](self, items: Iterator[T]) -> Iterator[T]:
         self._was_used = True
         while True:
             self._running.add(items)

@@ -142,7 +142,7 @@ class _Batches:
         self._count = len(order)
         self._asked = 0
 
-    def __iter__(self) -> "_Batches":
+    def __iter__(self) -> _Batches:
         return self
 
     def __len__(self) -> int:

@@ -89,7 +89,7 @@ def _shuffled_parts(items: Sequence[int], count: int, shuffle: Shuffle) -> Itera
         yield part
 
 
-def _slice_of_rank(items: "array[int]", share: Share) -> "array[int]":
+def _slice_of_rank(items: array[int], share: Share) -> array[int]:
     """The last ranks repeat items if there are too few."""
     first = share.rank * share.size % max(1, len(items))
     return items[first : first + share.size] + items[: max(0, first + share.size - len(items))]

@@ -58,7 +58,7 @@ class Reference(NamedTuple):
         """The path of the version's image. The reference must have a whole digest."""
         return f"{self.directory}/{self.digest}{SUFFIX}"
 
-    def at(self, digest: str) -> "Reference":
+    def at(self, digest: str) -> Reference:
         return Reference(self.directory, "", digest)
 
     def __str__(self) -> str:

@@ -52,7 +52,7 @@ CREATE TABLE contents (sha256 BLOB PRIMARY KEY, block) WITHOUT ROWID;
 
 
 @contextmanager
-def open_entries() -> Iterator["Entries"]:
+def open_entries() -> Iterator[Entries]:
     """SQLite unlinks the file at once, so a crash leaves nothing. One thread at a time may use it."""
     try:
         with closing(sqlite3.connect("", check_same_thread=False)) as database:
@@ -173,7 +173,11 @@ class Entries:
             else:
                 keys, modes, sizes, sha256s, blocks, stamps = zip(*part, strict=True)
                 ends = islice(accumulate(map(len, keys), initial=keys_bytes), 1, None)
-                columns = map(CONTENT.pack, ends, modes, sizes, sha256s), keys, map(PLACE.pack, blocks, stamps)
+                columns = (
+                    map(CONTENT.pack, ends, modes, sizes, sha256s, strict=False),
+                    keys,
+                    map(PLACE.pack, blocks, stamps, strict=False),
+                )
                 packed = Packed(*map(b"".join, columns))
             keys_bytes += len(packed.keys)
             yield packed

@@ -127,7 +127,7 @@ class _Index:
     def _block(self, names: list[bytes], entries: list[int]) -> bytes:
         offsets = accumulate(map(len, names), initial=_DIRENT.size * len(names))
         slots, types = [self._slots[one] for one in entries], [self._types[one] for one in entries]
-        return b"".join([*map(_DIRENT.pack, slots, offsets, types), *names])
+        return b"".join([*map(_DIRENT.pack, slots, offsets, types, strict=False), *names])
 
     def _inodes(self, directories: Iterator[int]) -> Iterator[bytes]:
         yield bytes(ROOT_SLOT * _COMPACT.size)

@@ -35,7 +35,7 @@ def _by_name(manifest: Manifest) -> Iterator[list[int]]:
 
 async def _members(
     image: Image, *, by_name: bool = False
-) -> AsyncGenerator[tuple[tarfile.TarInfo, AsyncGenerator[Buffer, None]], None]:
+) -> AsyncGenerator[tuple[tarfile.TarInfo, AsyncGenerator[Buffer]]]:
     """Yield the members of the archive with their bytes. Each directory comes before what is in it."""
     manifest, groups = image.manifest, await image.groups()  # which checks the manifest
     if by_name:

@@ -121,14 +121,14 @@ class Image:
             await in_thread(self.manifest.check)
             return (await in_thread(partial(Groups, map(self.manifest.row, self.manifest.numbers)))).in_image_order()
 
-    async def contents(self, numbers: Sequence[int]) -> list[tuple[int, AsyncGenerator[Buffer, None]]]:
+    async def contents(self, numbers: Sequence[int]) -> list[tuple[int, AsyncGenerator[Buffer]]]:
         """Each entry with its bytes, which end with an error unless they have their SHA-256. Those of all but large
         files are in memory when this returns."""
         small = {number: row for number in numbers if (row := self.manifest.row(number)).size_bytes <= LARGE_BYTES}
         found = dict(zip(small, await read_rows(self.file, list(small.values())), strict=True))
         return [(number, self._verified(number, found.get(number))) for number in numbers]
 
-    async def _verified(self, number: int, data: bytes | OSError | None) -> AsyncGenerator[Buffer, None]:
+    async def _verified(self, number: int, data: bytes | OSError | None) -> AsyncGenerator[Buffer]:
         row, hasher = self.manifest.row(number), hashlib.sha256()
         if isinstance(data, OSError):
             raise data

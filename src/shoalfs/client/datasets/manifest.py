@@ -216,7 +216,7 @@ class Manifest:
     def keys(self, page: range) -> list[bytes]:
         """As :meth:`key` of each."""
         ends = [0] * (not page.start) + [*_fields(self._data, 0, "Q42x", range(max(0, page.start - 1), page.stop))]
-        lengths = list(map(sub, ends[1:], ends))
+        lengths = list(map(sub, ends[1:], ends, strict=False))
         formats = {length: f"{length}s" for length in set(lengths)}
         if not page or min(formats) < 0 or max(formats) > PATH_BYTES_MAX or ends[-1] > self.header.keys_bytes:
             return list(map(self.key, page))
@@ -264,14 +264,14 @@ class Manifest:
         first = bisect_left(self.numbers, path + b"\0", key=self.key)
         return range(first, bisect_left(self.numbers, path + b"\1", first, key=self.key))
 
-    def check(self) -> "array[int]":
+    def check(self) -> array[int]:
         """Raise BadImage unless the entries are a tree. Returns the number of each entry's directory."""
         if self.key(0) or self.row(0).mode != DIRECTORY:
             raise BadImage("the image has no root")
         parents, before = array("I", [0]), b""
         for page in pages_of(self.numbers[1:]):
             keys, start = self.keys(page), 0
-            if not all(map(lt, [before, *keys], keys)):
+            if not all(map(lt, [before, *keys], keys, strict=False)):
                 raise BadImage(f"a name among the entries {page[0]} to {page[-1]} is out of order")
             while start < len(keys):
                 above, _, name = keys[start].partition(b"\0")

@@ -35,7 +35,7 @@ class Mirrored(NamedTuple):
 
 async def mirror(
     source: AsyncClient, target: AsyncClient, reference: Reference, advance: Callable[[int], None]
-) -> AsyncGenerator[Mirrored, None]:
+) -> AsyncGenerator[Mirrored]:
     """Copy one version, or all tagged ones of a data set, the oldest first. Yields each for which the target has
     changed. A tag moves when its version is complete."""
     if reference.tag or reference.digest:
@@ -134,7 +134,7 @@ class _Transfer:
             self._writer.entries.add(self._image.manifest.path(number), row._replace(block=block, stamp=0))
         return block is not None
 
-    async def _counted(self, pieces: AsyncGenerator[Buffer, None]) -> AsyncGenerator[Buffer, None]:
+    async def _counted(self, pieces: AsyncGenerator[Buffer]) -> AsyncGenerator[Buffer]:
         async with aclosing(pieces):
             async for piece in pieces:
                 self.sent_bytes += len(piece)

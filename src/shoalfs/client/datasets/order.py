@@ -40,13 +40,13 @@ class Groups:
         return (self.members[group] for group in sorted(range(len(self.members)), key=self._pieces.__getitem__))
 
     @cached_property
-    def file_at(self) -> "array[int]":
+    def file_at(self) -> array[int]:
         """All files, in the order of the image."""
         block_of = self._blocks.__getitem__
         return array("I", (file for group in self.in_image_order() for file in sorted(group, key=block_of)))
 
     @cached_property
-    def place_of(self) -> "array[int]":
+    def place_of(self) -> array[int]:
         """The index of each file in ``file_at``."""
         places = array("I", self.file_at)
         for place, file in enumerate(self.file_at):

@@ -7,7 +7,7 @@ always read.
 import os
 import time
 from collections.abc import Callable, Iterable
-from typing import Final, TypeAlias
+from typing import Final
 
 import xxhash
 
@@ -17,7 +17,7 @@ from shoalfs.client.status import Status
 from shoalfs.client.transfer.entries import Entry
 from shoalfs.host import mountinfo
 
-Stamper: TypeAlias = Callable[[Entry], int]
+type Stamper = Callable[[Entry], int]
 
 _SECOND_NS: Final = 10**9
 # These change the ctime at each write, and at the first store into a clean mapped page. tmpfs does not; FAT and most

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 def open_dataset(
     version: str, target: Target = None, *, root: str = "", config: str | None = None, state: str | None = None
-) -> "Version":
+) -> Version:
     """Open a frozen version of a data set, named NAME:TAG or NAME@DIGEST.
 
     The other arguments are those of :func:`shoalfs.connect`. Raises ValueError for a text of another form, and OSError.
@@ -102,7 +102,7 @@ class Version:
         row = self.manifest.row(self._file_number(path))
         return BufferedFile(_File(self, row), max(1, min(MIB, row.size_bytes)))
 
-    def files(self, pattern: str = "*") -> "Files":
+    def files(self, pattern: str = "*") -> Files:
         """The files, and the symlinks to files, whose paths match: as in fnmatch, ``*`` also matches slashes. They are
         sorted by directory and name. Warns of other symlinks behind which files might match."""
         matches = re.compile(fnmatch.translate(pattern)).match
@@ -128,7 +128,7 @@ class Version:
             raise FileNotFoundError(errno.ENOENT, f"{self}: no file matches {pattern!r}")
         return Files(self, names, numbers)
 
-    def select(self, paths: Iterable[Path]) -> "Files":
+    def select(self, paths: Iterable[Path]) -> Files:
         """Return these files, in this order."""
         names, numbers = array("I"), array("I")
         for path in paths:
@@ -165,7 +165,7 @@ class Files(Sequence[str]):
     """Paths of a version, which FileDataset and file_dataset take instead of a list. ``names`` are their entries,
     ``numbers`` those to which symlinks lead."""
 
-    def __init__(self, version: Version, names: "array[int]", numbers: "array[int]") -> None:
+    def __init__(self, version: Version, names: array[int], numbers: array[int]) -> None:
         self.version = version
         self._names = names
         self._numbers = numbers
@@ -176,8 +176,8 @@ class Files(Sequence[str]):
     @overload
     def __getitem__(self, index: int) -> str: ...
     @overload
-    def __getitem__(self, index: slice) -> "Files": ...
-    def __getitem__(self, index: int | slice) -> "str | Files":
+    def __getitem__(self, index: slice) -> Files: ...
+    def __getitem__(self, index: int | slice) -> str | Files:
         if isinstance(index, slice):
             return Files(self.version, self._names[index], self._numbers[index])
         return os.fsdecode(self.version.manifest.path(self._names[index]))
@@ -218,7 +218,7 @@ class _File(RawFile):
         self._position = base + offset
         return self._position
 
-    def readinto(self, buffer: "WriteableBuffer", /) -> int:
+    def readinto(self, buffer: WriteableBuffer, /) -> int:
         view = memoryview(buffer).cast("B")[: self.fill_bytes(start := self._position)]
         data = self._take(start + len(view))
         self.filled(start, len(data))

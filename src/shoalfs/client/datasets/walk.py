@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 
@@ -12,7 +12,7 @@ from shoalfs.client.status import Status
 
 _AHEAD: Final = 4  # directories, of each of which up to two pages wait
 
-Page: TypeAlias = Sequence[tuple[bytes, Status]]
+type Page = Sequence[tuple[bytes, Status]]
 
 
 class Walk:

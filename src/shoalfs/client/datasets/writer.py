@@ -45,7 +45,7 @@ class Written(NamedTuple):
 @asynccontextmanager
 async def open_writer(
     client: AsyncClient, dataset: Reference, base: Reference | None = None, *, full: bool = False
-) -> AsyncIterator["Writer"]:
+) -> AsyncIterator[Writer]:
     """Yield a writer for a new version of a data set, which shares unchanged files with ``base``.
 
     By default that is the user's newest version of the data set. With ``full`` there is no base.
@@ -142,7 +142,7 @@ class Writer:
             self._pad()
         self.entries.add(path, Row(mode, len(data), sha256, block, stamp))
 
-    async def add_stream(self, path: bytes, mode: int, pieces: AsyncGenerator[Buffer, None], stamp: int = 0) -> None:
+    async def add_stream(self, path: bytes, mode: int, pieces: AsyncGenerator[Buffer], stamp: int = 0) -> None:
         start, hasher = self._end_bytes, hashlib.sha256()
         async with aclosing(pieces):
             async for piece in pieces:

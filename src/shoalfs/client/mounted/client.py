@@ -10,7 +10,7 @@ import stat
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import UserError
@@ -29,8 +29,6 @@ from shoalfs.host import mount_attributes
 from shoalfs.host.mount_attributes import INODE, Described
 from shoalfs.mds import messages as m
 
-T = TypeVar("T")
-
 _THREADS: Final = 32  # of one call for many files; trio has 40 for all
 
 
@@ -42,11 +40,11 @@ class MountClient(AsyncClient):
         self.umask = None  # the kernel applies that of the process
         self._tree = tree
 
-    async def _call(self, call: Callable[[], T], path: Path, second: Path | None = None) -> T:
+    async def _call[T](self, call: Callable[[], T], path: Path, second: Path | None = None) -> T:
         with errors_of(path, second):
             return await in_thread(call, abandon=True)
 
-    async def _at(self, path: Path, call: Callable[[str], T]) -> T:
+    async def _at[T](self, path: Path, call: Callable[[str], T]) -> T:
         """Call a function of the module os with a path to the file."""
 
         def run() -> T:
@@ -102,7 +100,7 @@ class MountClient(AsyncClient):
 
         return await self._at(path, check)
 
-    async def scan_pages(self, path: Path = "/", *, caches: bool = True) -> AsyncGenerator[list[Entry], None]:
+    async def scan_pages(self, path: Path = "/", *, caches: bool = True) -> AsyncGenerator[list[Entry]]:
         entries = self._entries(path)  # if the caller stops early, its collection closes the directory
         while page := await self._call(lambda: list(islice(entries, READDIR_ENTRIES_MAX)), path):
             yield page
@@ -116,7 +114,7 @@ class MountClient(AsyncClient):
                     continue  # it was removed meanwhile
                 yield Entry(os.fsencode(entry.name), status_of(found))
 
-    async def scan_names(self, path: Path = "/") -> AsyncGenerator[list[tuple[bytes, int]], None]:
+    async def scan_names(self, path: Path = "/") -> AsyncGenerator[list[tuple[bytes, int]]]:
         entries = self._entries(path)
         while page := await self._call(lambda: list(islice(entries, READDIR_ENTRIES_MAX)), path):
             yield [(entry.raw_name, entry.status.mode) for entry in page]
@@ -204,7 +202,7 @@ class MountClient(AsyncClient):
                 os.pread(descriptor, min(PIECE_BYTES, found.st_size - start), start)
         return found.st_size
 
-    async def _each_fetched(self, paths: Sequence[Path], read: Callable[[Path], T]) -> list[T | OSError]:
+    async def _each_fetched[T](self, paths: Sequence[Path], read: Callable[[Path], T]) -> list[T | OSError]:
         results: list[T | OSError] = []
         for start in range(0, len(paths), FETCH_BATCH_MAX):
             batch = paths[start : start + FETCH_BATCH_MAX]
@@ -280,7 +278,7 @@ def local_path(client: MountClient, path: Path) -> str:
     return client._tree.local_path(path)
 
 
-async def _each(calls: Sequence[tuple[Path, Callable[[], T]]]) -> list[T | OSError]:
+async def _each[T](calls: Sequence[tuple[Path, Callable[[], T]]]) -> list[T | OSError]:
     """The result or the error of each, in their order. A thread makes several, because handing one over takes longer
     than reading a cached file."""
 

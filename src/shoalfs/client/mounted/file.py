@@ -8,7 +8,7 @@ import struct
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -27,7 +27,6 @@ from shoalfs.mds.messages import LOCK_END
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
-T = TypeVar("T")
 
 PIECE_BYTES: Final = 4 * MIB
 _LOCK_AGAIN_S: Final = 0.05  # a thread that waited in the kernel could not be cancelled
@@ -117,7 +116,7 @@ class MountFile(AsyncFile):
         self._calls = 0  # in threads now. Closed before their end, the descriptor could name another file
         self._call_ended = trio.lowlevel.ParkingLot()
 
-    async def reopen(self, client: AsyncClient) -> "MountFile":
+    async def reopen(self, client: AsyncClient) -> MountFile:
         """A forked process has inherited the descriptor, but not the threads that were using it."""
         self._calls, self._call_ended = 0, trio.lowlevel.ParkingLot()
         return self
@@ -132,7 +131,7 @@ class MountFile(AsyncFile):
             self._calls -= 1
             self._call_ended.unpark_all()
 
-    async def _call(self, call: Callable[[int], T], path: Path | None = None) -> T:
+    async def _call[T](self, call: Callable[[int], T], path: Path | None = None) -> T:
         with self._in_use() as descriptor, errors_of(path or self.path):
             return await in_thread(partial(call, descriptor))
 
@@ -142,7 +141,7 @@ class MountFile(AsyncFile):
     async def read_at(self, offset_bytes: int, size_bytes: int) -> Buffer:
         return await self._call(lambda file: read_all(file, offset_bytes, size_bytes))
 
-    async def read_into(self, offset_bytes: int, buffer: "WriteableBuffer") -> int:
+    async def read_into(self, offset_bytes: int, buffer: WriteableBuffer) -> int:
         """The mount's threads fetch ahead. A piece at a time, so that a cancellation need not wait for all."""
         view, done = writable_bytes(buffer), 0
         while True:
@@ -152,7 +151,7 @@ class MountFile(AsyncFile):
             if count < PIECE_BYTES or done == len(view):
                 return done
 
-    async def stream(self, start: int, end: int) -> AsyncGenerator[Buffer, None]:
+    async def stream(self, start: int, end: int) -> AsyncGenerator[Buffer]:
         while start < end and (piece := await self.read_at(start, min(PIECE_BYTES, end - start))):
             yield piece
             start += len(piece)

@@ -6,14 +6,12 @@ import os
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
 from shoalfs.client.errors import os_errors
 from shoalfs.client.paths import Path
-
-T = TypeVar("T")
 
 # linux/openat2.h
 RESOLVE_NO_XDEV: Final = 0x01
@@ -103,7 +101,7 @@ def errors_of(path: Path, second: Path | None = None) -> Iterator[None]:
         raise OSError(error.errno, error.strerror, path, None, second) from None
 
 
-async def in_thread(call: Callable[[], T], *, abandon: bool = False) -> T:
+async def in_thread[T](call: Callable[[], T], *, abandon: bool = False) -> T:
     """Run a blocking call in a thread.
 
     With ``abandon`` a task that is cancelled does not wait for it. That is only for calls that own their descriptors.

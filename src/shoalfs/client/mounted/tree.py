@@ -36,17 +36,17 @@ class MountedTree:
         self.branches = tuple(branches)
 
     @classmethod
-    def below(cls, directory: str, mount: mountinfo.Mount) -> "MountedTree":
+    def below(cls, directory: str, mount: mountinfo.Mount) -> MountedTree:
         """A directory of a mount is the root."""
         return cls([Branch((), directory, mount)])
 
     @classmethod
-    def of_cluster(cls, mounts: Sequence[mountinfo.Mount]) -> "MountedTree":
+    def of_cluster(cls, mounts: Sequence[mountinfo.Mount]) -> MountedTree:
         """Paths are those of the cluster, so that they mean the same files to every user."""
         branches = [Branch(tuple(split(mountinfo.path_inside(one.point, one))), one.point, one) for one in mounts]
         return cls(sorted(branches, key=lambda branch: (branch.mount.is_read_only, len(branch.prefix))))
 
-    def rooted(self, root: str) -> "MountedTree":
+    def rooted(self, root: str) -> MountedTree:
         """The tree whose root is this directory."""
         with system.closed_after(self.open(root, os.O_PATH | os.O_DIRECTORY)) as directory:
             return self.below(os.readlink(system.path_of(directory)), self._branch(split(root))[0].mount)

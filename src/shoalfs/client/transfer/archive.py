@@ -6,7 +6,7 @@ import re
 import stat
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -26,8 +26,6 @@ from shoalfs.client.transfer.entries import (
 )
 from shoalfs.client.transfer.tar_format import DIRECTORY, FILE, HARDLINK, SYMLINK, Member, TarReader, TrailingBytes
 from shoalfs.mds.messages import ACL_ACCESS
-
-T = TypeVar("T")
 
 _XATTR: Final = b"SCHILY.xattr."
 _KINDS: Final = {
@@ -59,12 +57,12 @@ class Archives(Source):
             self._first_page = await self._next(self._pages)
         return self._top
 
-    async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
+    async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry]]:
         while page := self._first_page or await self._next(self._pages):
             self._first_page = None
             yield page
 
-    async def read(self, entry: Entry) -> AsyncGenerator[Buffer, None]:
+    async def read(self, entry: Entry) -> AsyncGenerator[Buffer]:
         if entry.data is not None:
             yield entry.data
             return
@@ -76,7 +74,7 @@ class Archives(Source):
     async def load(self, entries: Sequence[Entry]) -> None:
         assert all(entry.data is not None for entry in entries)
 
-    async def _next(self, items: Iterator[T]) -> T | None:
+    async def _next[T](self, items: Iterator[T]) -> T | None:
         try:
             return await trio.to_thread.run_sync(lambda: next(items, None), abandon_on_cancel=True)
         except TrailingBytes as error:

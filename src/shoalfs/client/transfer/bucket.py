@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, M
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import trio
@@ -40,9 +40,6 @@ from shoalfs.client.transfer.entries import (
     is_copied,
 )
 
-T = TypeVar("T")
-
-
 _REQUESTS: Final = 64
 _REQUEST_S: Final = 180.0
 _PARTS_AT_A_TIME: Final = 4  # of one object
@@ -63,7 +60,7 @@ class BucketTree(Target):
         # A request is repeated for long only while the store answers, so a wrong endpoint fails within seconds.
         self._kind = "write"
 
-    async def _call(self, work: Callable[[Any], T], *, is_repeatable: bool = True) -> T:
+    async def _call[T](self, work: Callable[[Any], T], *, is_repeatable: bool = True) -> T:
         """Work that consumes a stream is not repeatable: it would take the rest for the whole."""
         try:
             call = partial(self._bucket.call if is_repeatable else self._bucket.call_once, self._kind, work)
@@ -99,7 +96,7 @@ class BucketTree(Target):
         _take_metadata(entry, answer)
         return entry if entry.path == path else None
 
-    async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
+    async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry]]:
         """A directory with a record comes before what is in it, so that a private one is never created open."""
         if self._kind != "patient":
             await self.describe_top()  # a listing keeps the retry limits with which it began
@@ -153,7 +150,7 @@ class BucketTree(Target):
             entry.link, entry.data, entry.size_bytes = entry.data, None, 0
             check_attributes(entry)
 
-    async def read(self, entry: Entry) -> AsyncGenerator[Buffer, None]:
+    async def read(self, entry: Entry) -> AsyncGenerator[Buffer]:
         if not entry.is_described:
             await self._describe(entry)
         starts = range(0, entry.size_bytes, PIECE_BYTES)

@@ -103,7 +103,7 @@ class ClusterTree(Filesystem):
         with os_errors():
             return rooted(self._client, (await self._find(entry.parent)).ino)
 
-    async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
+    async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry]]:
         with os_errors(self._top):
             walk = await self._walk(b"", self._avoided)
         for places in walk.batches(8):
@@ -180,7 +180,7 @@ class ClusterTree(Filesystem):
             else:
                 entry.data = data
 
-    async def read(self, entry: Entry) -> AsyncGenerator[Buffer, None]:
+    async def read(self, entry: Entry) -> AsyncGenerator[Buffer]:
         if self._follows:
             file = await self._client.open(self._top + b"/" + entry.path)
         else:
@@ -245,7 +245,7 @@ class ClusterTree(Filesystem):
             if entry.spares_newer and (there := await self._vfs.lookup_or_none(self._who, parent, entry.name)):
                 entry.check_replaces(there.mtime_ns)
             await self._vfs.rename(self._who, parent, name, parent, entry.name, 0)
-        except (ShoalError, OSError):
+        except ShoalError, OSError:
             with suppress(ShoalError):  # the next run removes it
                 await self._vfs.unlink(self._who, parent, name)
             raise

@@ -9,10 +9,10 @@ import lzma
 import re
 import zlib
 from collections.abc import Iterator
+from compression import zstd
 from typing import Final, Protocol
 
 from shoalfs.base.limits import MIB
-from compression import zstd
 
 _WINDOW_LOG_MAX: Final = 31  # that of `zstd --long=31`; xz writes dictionaries of up to 1.5 GiB
 _MAGIC_BYTES: Final = 10

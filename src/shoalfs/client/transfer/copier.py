@@ -108,7 +108,7 @@ class Copier:
             return None
         try:
             now = await self._source.look_up(entry.path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             entry.problem = GONE
             return None
         except OSError:
@@ -218,7 +218,7 @@ class Copier:
         """
         equal, equal_bytes, held = xxh3_128(), 0, bytearray()
 
-        async def joined(different: Buffer, rest: AsyncGenerator[Buffer, None]) -> AsyncGenerator[Buffer, None]:
+        async def joined(different: Buffer, rest: AsyncGenerator[Buffer]) -> AsyncGenerator[Buffer]:
             digest, left_bytes = xxh3_128(), equal_bytes
             async with aclosing(self._target.read(old)) as again:
                 while left_bytes and (part := (await anext(again, b""))[:left_bytes]):
@@ -275,10 +275,10 @@ class Copier:
         for entry in entries:
             entry.data = None
 
-    async def _copy_large(self, entry: Entry, read: AsyncGenerator[Buffer, None]) -> None:
+    async def _copy_large(self, entry: Entry, read: AsyncGenerator[Buffer]) -> None:
         digest = xxh3_128()
 
-        async def pieces() -> AsyncGenerator[Buffer, None]:
+        async def pieces() -> AsyncGenerator[Buffer]:
             async with aclosing(read):
                 async for piece in read:
                     await self._pace(len(piece))

@@ -145,10 +145,10 @@ class Source(Protocol):
     async def describe_top(self) -> Entry | None:
         """The directory that all entries are in; None if its attributes are unknown."""
 
-    def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
+    def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry]]:
         """All entries below the top, page by page, in any order."""
 
-    def read(self, entry: Entry) -> AsyncGenerator[Buffer, None]:
+    def read(self, entry: Entry) -> AsyncGenerator[Buffer]:
         """Exactly the bytes of a regular file as it was listed."""
 
     async def load(self, entries: Sequence[Entry]) -> None:

@@ -129,7 +129,7 @@ class LocalTree(Filesystem):
 
         return await in_thread(get)
 
-    async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
+    async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry]]:
         entries = self._walk(wanted)
         while page := await in_thread(lambda: list(islice(entries, PAGE_ENTRIES))):
             yield page
@@ -205,7 +205,7 @@ class LocalTree(Filesystem):
                     with _failing(entry), closed_after(self._open_to_read(entry.name, directory)) as file:
                         entry.data = _read_piece(file, entry, 0)
 
-    async def read(self, entry: Entry) -> AsyncGenerator[Buffer, None]:
+    async def read(self, entry: Entry) -> AsyncGenerator[Buffer]:
         def opened() -> int:
             with self._directory(entry.parent) as directory:
                 return self._open_to_read(entry.name, directory)
@@ -268,7 +268,7 @@ class LocalTree(Filesystem):
         assert isinstance(source, LocalTree)
         await in_thread(partial(self._put_clone, source, path, entry))
 
-    def _put_clone(self, source: "LocalTree", path: bytes, entry: Entry) -> None:
+    def _put_clone(self, source: LocalTree, path: bytes, entry: Entry) -> None:
         try:
             with source._directory(os.path.dirname(path)) as directory:
                 old = source._open_to_read(os.path.basename(path), directory)

@@ -53,7 +53,7 @@ class Member:
     mtime_ns: int = 0
     size_bytes: int = 0
     records: dict[bytes, bytes] = field(default_factory=dict)
-    extents: "array[int]" = field(default_factory=lambda: array("q"))
+    extents: array[int] = field(default_factory=lambda: array("q"))
     is_partial: bool = False
 
 

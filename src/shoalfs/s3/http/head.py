@@ -28,7 +28,7 @@ class Head(NamedTuple):
     is_http_1_0: bool
     keeps_alive: bool
     size_bytes: int | None  # of the body; None: it comes in chunks
-    chunks: "ChunkedTransfer | None"
+    chunks: ChunkedTransfer | None
 
     @property
     def has_length(self) -> bool:

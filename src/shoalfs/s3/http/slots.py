@@ -33,7 +33,7 @@ class Connections:
                     slot.scope.cancel()
 
     @contextmanager
-    def slot(self) -> "Iterator[ConnectionSlot]":
+    def slot(self) -> Iterator[ConnectionSlot]:
         """A connection is served within this block, which is left early if it has to go."""
         slot = ConnectionSlot(self)
         self._slots.add(slot)

@@ -65,7 +65,7 @@ class TlsStream(trio.abc.HalfCloseableStream):
                 size_bytes += len(piece)
         except ssl.SSLWantReadError:
             pass
-        except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+        except ssl.SSLZeroReturnError, ssl.SSLEOFError:
             self._is_ended = True
         except ssl.SSLError as error:
             raise trio.BrokenResourceError(str(error)) from error

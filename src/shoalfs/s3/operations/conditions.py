@@ -129,7 +129,7 @@ def _seconds(date: str | None) -> int | None:
     """Return an HTTP date in seconds; None if it is missing or no date, which HTTP has a server ignore."""
     try:
         return None if date is None else int(parsedate_to_datetime(date).timestamp())
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

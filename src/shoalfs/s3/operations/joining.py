@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from hashlib import md5
 from itertools import accumulate, pairwise
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -32,7 +32,6 @@ _REFUSED: Final = (errno.EACCES, errno.EPERM, errno.EDQUOT, errno.ENOSPC, errno.
 log: Final = logging.getLogger("shoal.s3.uploads")
 
 _UNDO_AT_END_S: Final = 30.0  # when the gateway is stopped
-T = TypeVar("T")
 
 
 class UploadCompletion:
@@ -107,11 +106,11 @@ class _Assembly:
             with trio.move_on_after(_UNDO_AT_END_S, shield=True):
                 await self.undo()
             raise
-        except (S3Error, OSError):
+        except S3Error, OSError:
             await self.undo()
             raise
 
-    async def _with_room(self, step: Callable[[], Awaitable[T]], appended: int) -> T:
+    async def _with_room[T](self, step: Callable[[], Awaitable[T]], appended: int) -> T:
         """Run the step. If a quota refuses it, remove the first ``appended`` parts and run it again."""
         try:
             return await step()
@@ -159,7 +158,7 @@ class _Assembly:
 async def _has_name(files: AsyncClient, path: bytes, file: AsyncFile) -> bool:
     try:
         return (await files.stat(path, follow_symlinks=False)).ino == file.ino
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return False
 
 

@@ -7,7 +7,7 @@ has the version it was read with, which the lease on the inode confirms without 
 import errno
 from collections import OrderedDict
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
@@ -16,8 +16,6 @@ from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.operations import names, record
 from shoalfs.s3.operations.record import EMPTY, Record, StoredObject
 
-T = TypeVar("T")
-
 NOWHERE: Final = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.ENXIO)
 """Errors of a path at which there is no object."""
 
@@ -25,7 +23,7 @@ _HIDDEN: Final = (*NOWHERE, errno.ESTALE, errno.ENAMETOOLONG, errno.EACCES, errn
 _KEPT_MAX: Final = 50_000  # records, most of them a few hundred bytes
 
 
-def visible(result: T | OSError) -> T | None:
+def visible[T](result: T | OSError) -> T | None:
     """One result of a call for many files. None if the file is gone or the user may not see it. Any other error is
     raised: a client would take a key that a listing leaves out for a deleted one."""
     if not isinstance(result, OSError):

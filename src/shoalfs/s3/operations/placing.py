@@ -164,7 +164,7 @@ class Publisher:
             try:
                 mode = 0o600 if is_private else 0o666
                 status = await by_inode.put_file(files, path, content, xattr_of, mode, replace=not only_new)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return False
         if status is not None:
             self._objects.keep(status, record_of(status.ino))

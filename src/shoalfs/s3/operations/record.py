@@ -55,7 +55,7 @@ def decode(value: bytes) -> Record:
     """Users can write the attribute, too: what is no record counts as an empty one."""
     try:
         return msgspec.json.decode(value, type=Record)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return EMPTY
 
 

@@ -185,7 +185,7 @@ class Walk:
         """Continue with what is in a directory. One that is gone, or that this user may not list, has nothing in it."""
         try:
             _, names = await self._directories.names(self._files, self._bucket + b"/" + key)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
         except PermissionError:
             if is_base:

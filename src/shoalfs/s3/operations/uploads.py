@@ -164,7 +164,7 @@ async def _load(home: AsyncClient, upload_id: str) -> Upload | None:
         return None
     try:
         upload = msgspec.json.decode(await home.get_xattr(upload_id, _ATTRIBUTE), type=Upload)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     except OSError as error:
         if error.errno not in (*NOWHERE, errno.ENODATA, errno.ESTALE):
@@ -218,7 +218,7 @@ class PartQuotas:
         for other in await self._uploads.all(files):
             try:
                 above = await by_inode.upwards(files, (await nearest_directory(files, other.object_path)).ino)
-            except (S3Error, PermissionError):
+            except S3Error, PermissionError:
                 continue  # it cannot be completed, or is for a bucket that this key cannot see into
             if directory in above:
                 replaced_part = number if other.id == upload.id else 0

@@ -3,6 +3,7 @@
 import json
 import tarfile
 import tracemalloc
+from compression import zstd
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,6 @@ from harness.in_process.object_targets import content, get, put
 from shoalfs.base.errors import ChunkCorrupt
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import BLOCK_BYTES, MIB
-from compression import zstd
 from shoalfs.chunkserver.objects import frames, heads
 from shoalfs.chunkserver.store import record
 

@@ -42,4 +42,4 @@ def status(nodes, disks, pool):
 def test_risks_are_those_of_losing_one_machine(nodes, disks, pool, told):
     found = risks(status(nodes, disks, pool))
     assert len(found) == len(told), found
-    assert all(map(str.startswith, found, told)), found
+    assert all(map(str.startswith, found, told, strict=False)), found

@@ -9,7 +9,7 @@ import re
 from collections.abc import Awaitable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from shoalfs.base.errors import PosixError, UserError
 from shoalfs.base.ids import InodeId
@@ -29,8 +29,6 @@ from shoalfs.mds.messages import (
     Inode,
     ReadDir,
 )
-
-T = TypeVar("T")
 
 
 class Order(enum.StrEnum):
@@ -83,7 +81,7 @@ def owner_named(command: str, user: str | None, group: str | None) -> Account:
         return Account(kind, int(text))
     try:
         return Account(kind, grp.getgrnam(text).gr_gid if user is None else pwd.getpwnam(text).pw_uid)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise UserError(f"{option}: no such name on this machine: give the numeric id") from None
 
 
@@ -115,7 +113,7 @@ async def names_of(operator: Operator, accounts: Sequence[Account]) -> dict[Acco
     return names | {one: os.fsdecode(path) for ino, one in directories.items() if (path := path_in(links, ino))}
 
 
-async def _unless_removed(asking: Awaitable[T]) -> T | None:
+async def _unless_removed[T](asking: Awaitable[T]) -> T | None:
     try:
         return await asking
     except PosixError as error:

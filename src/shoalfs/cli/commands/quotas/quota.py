@@ -4,7 +4,7 @@ import errno
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import typer
 from msgspec.structs import replace
@@ -22,7 +22,6 @@ from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.messages import AccountKind, AccountStatus, Limits
 from shoalfs.process.progress import say
 
-T = TypeVar("T")
 app = typer.Typer(rich_markup_mode=None)
 
 PathArgument = Annotated[
@@ -227,7 +226,7 @@ def remove(
         say(f"{subject.name} {'is removed' if status.account.is_default else 'has no quota'}")
 
 
-def _ask(command: str, reach: Reach, subject: Subject, work: Callable[[QuotaClient], Awaitable[T]]) -> T:
+def _ask[T](command: str, reach: Reach, subject: Subject, work: Callable[[QuotaClient], Awaitable[T]]) -> T:
     """Run ``work`` with the leader. Raises UserError if the metadata service refuses it, and transport errors."""
 
     async def asked(operator: Operator) -> T:

@@ -3,7 +3,7 @@
 import errno
 import os
 from collections.abc import Awaitable, Callable
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -11,8 +11,6 @@ from shoalfs.base.errors import ForOperators, NotAllowed, PosixError, ShoalError
 from shoalfs.host import typed_paths, usable_mounts
 from shoalfs.host.connection import ClusterChoice, Operator, Reach, call
 from shoalfs.mds.client.snapshots import SnapshotClient
-
-T = TypeVar("T")
 
 DIRECTORY_HELP = f"A directory {typed_paths.HELP}."
 DirectoryArgument = Annotated[str, typer.Argument(metavar="DIR", help=DIRECTORY_HELP)]
@@ -24,7 +22,7 @@ def find(directory: str, cluster: ClusterChoice) -> tuple[Reach, bytes]:
     return cluster.locate(found.mount), os.fsencode(os.path.normpath(found.path))
 
 
-def ask(reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T]]) -> T:
+def ask[T](reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T]]) -> T:
     """Run ``work`` with the leader, as an operator.
 
     ``what`` begins the message of a refusal. Raises UserError, and ShoalError if the cluster fails.

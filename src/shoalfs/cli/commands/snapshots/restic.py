@@ -60,7 +60,7 @@ def _environment() -> dict[str, str]:
 
 def _run(
     *arguments: str, cwd: str | None = None, prints: bool = False, also: Sequence[int] = (), **more: str
-) -> "subprocess.CompletedProcess[bytes]":
+) -> subprocess.CompletedProcess[bytes]:
     """Run restic. Its errors and questions go to the terminal. ``also``: other exit codes that are no failure here."""
     program = shutil.which("restic")
     if program is None:

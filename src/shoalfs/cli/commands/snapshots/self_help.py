@@ -4,7 +4,7 @@ import errno
 import os
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import trio
 import typer
@@ -21,7 +21,6 @@ from shoalfs.process.progress import BYTES, Meter, say
 if TYPE_CHECKING:  # the operators' commands of this group do without the client, which is slow to load
     from shoalfs.client.client import AsyncClient
 
-T = TypeVar("T")
 
 PathArgument = Annotated[
     str,
@@ -49,7 +48,7 @@ def _place(text: str, *, may_be_bare: bool = True) -> _Place:
     return _Place(_CLUSTER if found.mount is None else found.mount.point, os.path.normpath(found.of_client))
 
 
-def _run(place: _Place, cluster: ClusterChoice, work: Callable[["AsyncClient"], Awaitable[T]]) -> T:
+def _run[T](place: _Place, cluster: ClusterChoice, work: Callable[[AsyncClient], Awaitable[T]]) -> T:
     from shoalfs.client.connect import connect_async
 
     async def connected() -> T:
@@ -80,7 +79,7 @@ def versions(
 
     place = _place(path)
 
-    async def work(client: "AsyncClient") -> list[finding.Version]:
+    async def work(client: AsyncClient) -> list[finding.Version]:
         found = await finding.versions(client, place.path)
         # A mount of a subdirectory does not show the list of all snapshots.
         return [one._replace(path=(place.top if one.client is client else _CLUSTER) + one.path) for one in found]
@@ -120,7 +119,7 @@ def diff(
         if output is Format.JSON or one.change == "unreadable":
             kept.append(one)
 
-    async def work(client: "AsyncClient") -> None:
+    async def work(client: AsyncClient) -> None:
         old = await version_in(client, place.path, name)
         if not old.status.is_dir:
             raise NotADirectoryError(errno.ENOTDIR, "not a directory: `shoal snapshot versions` is for files", path)
@@ -166,7 +165,7 @@ def restore(
     meter = Meter("restoring", BYTES)
     report = Report(on_bytes=meter.advance, on_warning=lambda text: say(f"warning: {text}"))
 
-    async def work(client: "AsyncClient") -> None:
+    async def work(client: AsyncClient) -> None:
         old = await version_in(client, place.path, name)
         await restore_tree(client, old, target.path, report, replaces=replace or delete, deletes=delete)
 
