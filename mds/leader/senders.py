@@ -8,6 +8,8 @@ A mount may act as root of the filesystem, but only operators may change the ros
 """
 
 import errno
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -32,11 +34,12 @@ _OWNED: Final[dict[int, Any]] = {m.Op.OPEN_SESSION: m.OpenSession, m.Op.REGISTER
 _OF_XATTRS: Final[dict[int, Any]] = {m.Op.SETXATTR: m.SetXattr, m.Op.REMOVEXATTR: m.RemoveXattr}
 _NOBODY: Final = m.Credentials(65534, 65534)
 _encode: Final = msgspec.msgpack.Encoder().encode
-_FLAT_BYTES: Final = 800  # a shorter body cannot be nested deeper than this, which every decoder accepts
-_ROOM: Final = b"\x91" * 50  # as many lists around it, each with one element; applying is five calls deeper than this
-_BYTES: Final = frozenset({0xC4, 0xC5, 0xC6})  # the first byte of a bytes value; most long commands consist of these
-_fields_of: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
-_skip: Final = msgspec.msgpack.Decoder(msgspec.Raw).decode
+_FLAT_BYTES: Final = 800  # a shorter value cannot be nested deeper than this
+_LONG_LEVELS_MAX: Final = 60  # of longer values in each other. Nodes of 0.9.0 may decode only about 950 levels in all
+# By the first byte of a value in MessagePack. For maps: the width of the length that follows.
+_ARRAYS: Final = frozenset({*range(0x90, 0xA0), 0xDC, 0xDD})
+_MAPS: Final = {**dict.fromkeys(range(0x80, 0x90), 0), 0xDE: 2, 0xDF: 4}
+_elements_of: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 def authorised(request: m.Mutate, role: str, proved: str) -> m.Mutate:
@@ -64,20 +67,24 @@ def authorised(request: m.Mutate, role: str, proved: str) -> m.Mutate:
 
 def _check_nesting(command: m.Command) -> None:
     """Every node that applies the command must be able to decode it, also from the log after a restart. How deep a
-    decoder can go depends on its callers, so this check leaves a margin."""
-    try:
-        for field in _fields(command.body):
-            if len(field) > _FLAT_BYTES and memoryview(field)[0] not in _BYTES:
-                _skip(b"".join((_ROOM, field)))
-    except RecursionError:
-        raise BadMessage(f"{_NAMES[command.op]}: nested too deeply") from None
+    decoder can go depends on its Python and its stack, so the limit is a fixed one, below that of any node."""
+    long = [command.body]
+    with suppress(RecursionError):
+        for _ in range(_LONG_LEVELS_MAX):
+            if not (long := [part for value in long for part in _parts(value) if len(part) > _FLAT_BYTES]):
+                return
+    raise BadMessage(f"{_NAMES[command.op]}: nested too deeply")
 
 
-def _fields(body: msgspec.Raw) -> list[msgspec.Raw]:
-    try:
-        return _fields_of(body)
-    except msgspec.ValidationError:  # not a request; the state machine refuses it, too
-        return [body]
+def _parts(value: msgspec.Raw) -> Sequence[msgspec.Raw]:
+    """The elements of an array, or the keys and values of a map."""
+    view = memoryview(value)
+    if (kind := view[0]) in _ARRAYS:
+        return _elements_of(value)
+    if (width := _MAPS.get(kind)) is None:
+        return ()
+    pairs = int.from_bytes(view[1 : 1 + width]) if width else kind & 0x0F
+    return _elements_of(b"".join((b"\xdd", (2 * pairs).to_bytes(4), view[1 + width :])))
 
 
 def _kept_from_roster(command: m.Command) -> m.Command:

@@ -48,12 +48,15 @@ async def test_command_at_the_decodable_nesting_limit_ends_no_node(tmp_path):
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("begin", [b"", b"\x91", b"\x92\xc4\x01x", b"\x81\x01", b"\x92\x81\x01\xc0"])
+@pytest.mark.parametrize(
+    "begin", [b"", b"\x91", b"\x92\xc4\x01x", b"\x81\x01", b"\x92\x81\x01\xc0", b"\xde\0\1\1", b"\xdf\0\0\0\1\1"]
+)
 def test_wherever_it_is_nested(begin):
     def request(nesting):
         body = msgspec.Raw(begin + b"\x91" * nesting + b"\xc0")
         return m.Mutate(SessionId(1), (m.Command(0, 1, m.Op.COMMIT_INLINE, body),))
 
     authorised(request(850), m.CLIENT, "")
-    with pytest.raises(BadMessage, match="COMMIT_INLINE: nested too deeply"):
-        authorised(request(990), m.CLIENT, "")
+    for nesting in (870, 1_000_000):
+        with pytest.raises(BadMessage, match="COMMIT_INLINE: nested too deeply"):
+            authorised(request(nesting), m.CLIENT, "")
