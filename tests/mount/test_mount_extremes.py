@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from harness.posix import libc
+
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="owners, devices and trusted attributes take root")
 
 SECOND_NS = 10**9
@@ -144,7 +146,7 @@ def test_offsets(mnt: Path, local: Path):
         "allocate": lambda fd, offset: os.posix_fallocate(fd, offset, 1),
         "data": lambda fd, offset: os.lseek(fd, offset, os.SEEK_DATA),
         "lock": lambda fd, offset: os.lockf(fd, os.F_TLOCK, 0) or os.lseek(fd, min(offset, 1 << 40), os.SEEK_SET),
-        "copy": lambda fd, offset: os.copy_file_range(fd, fd, 2, 0, offset),
+        "copy": lambda fd, offset: libc.copy_file_range(fd, fd, 2, 0, offset),
     }
     offsets = [3, (1 << 31) - 1, 1 << 31, 1 << 32, (1 << 43) + 1, 1 << 62, (1 << 63) - 1]
     calls: dict[str, Callable[[Path], object]] = {

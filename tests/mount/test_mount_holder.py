@@ -23,6 +23,7 @@ import pytest
 from harness.cluster import Cluster, shoal
 from harness.faults.held import Held, kill_during_work, needs_resend
 from harness.faults.mirrored import mirrored
+from harness.posix import libc
 from harness.waits import wait_until, waits_for_a_mount
 from harness.written_files import WAYS, just_written, moved_times
 from shoalfs.host import processes
@@ -139,16 +140,16 @@ def test_a_request_that_comes_again_is_applied_once(held: Held, mnt: Path, switc
 
 @pytest.mark.parametrize("moment", ["reply", "command"])
 def test_a_write_that_comes_again_has_its_own_flags(held: Held, mnt: Path, switch: Path, opened, moment: str):
-    flags = os.RWF_DSYNC * (moment == "command")  # or the writes would send none
+    flags = libc.RWF_DSYNC * (moment == "command")  # or the writes would send none
     later, cleared = opened(held.point / "f"), opened(held.point / "f", os.O_WRONLY | os.O_APPEND)
     fcntl.fcntl(later, fcntl.F_SETFL, os.O_APPEND)
     fcntl.fcntl(cleared, fcntl.F_SETFL, 0)
     with open(mnt / "f", "ab", buffering=0) as other:
         other.write(b"....other")
     switch.write_text(moment)
-    os.pwritev(later, [b" one"], 0, flags)
-    os.pwritev(cleared, [b"HEAD"], 0, flags)
-    os.pwritev(later, [b" two"], 0, flags)
+    libc.write_with_flags(later, b" one", 0, flags)
+    libc.write_with_flags(cleared, b"HEAD", 0, flags)
+    libc.write_with_flags(later, b" two", 0, flags)
     switch.write_text("")
     held.wait_serving(takeovers=2)  # at least after each append
     assert os.pread(later, 99, 0) == (mnt / "f").read_bytes() == b"HEADother one two"

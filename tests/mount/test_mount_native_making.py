@@ -17,6 +17,7 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.daemons.scraping import MOUNT_METRICS, native_answers
+from harness.posix import libc
 from harness.posix.trees import assert_same
 from harness.waits import wait_until
 
@@ -170,7 +171,7 @@ class Calls:
         note(lambda: os.posix_fallocate(made("fallocate"), 0, 100))
         note(lambda: fcntl.flock(made("flock"), fcntl.LOCK_EX | fcntl.LOCK_NB))
         note(lambda: fcntl.lockf(made("lockf"), fcntl.LOCK_EX | fcntl.LOCK_NB))
-        note(lambda: os.copy_file_range(made("source"), made("target"), 5, 0, 2))
+        note(lambda: libc.copy_file_range(made("source"), made("target"), 5, 0, 2))
         note(lambda: os.write(made("again"), b"more"))
         note(lambda: os.write(made("large"), b"l" * 300_000))
         made("unlinked")

@@ -82,7 +82,7 @@ def test_file_of_many_extents_truncates_at_once_and_frees_space(mnt: Path):
 def test_one_call_copies_more_pieces_than_one_command_shares(mnt: Path):
     source, shadow = scattered(mnt / "f")
     target, size = opened(mnt / "g"), 1_024 * PITCH
-    assert os.copy_file_range(source, target, size, 0, 0) == size
+    assert libc.copy_file_range(source, target, size, 0, 0) == size
     assert os.pread(target, size + 1, 0) == shadow[:size]
     os.close(source)
     os.close(target)
@@ -225,7 +225,7 @@ def copy(source: int, target: int, length: int, at: int | None = None, to: int |
     """Until all is copied or the source has ended."""
     done = 0
     while done < length:
-        count = os.copy_file_range(
+        count = libc.copy_file_range(
             source, target, length - done, None if at is None else at + done, None if to is None else to + done
         )
         if not count:
@@ -294,7 +294,7 @@ def test_within_one_file(mnt: Path):
     fd = opened(mnt / "f")
     os.write(fd, data(3 * MIB))
     assert copy(fd, fd, MIB, 0, 2 * MIB) == MIB
-    assert failing(os.copy_file_range, fd, fd, MIB, 0, MIB // 2) == errno.EINVAL
+    assert failing(libc.copy_file_range, fd, fd, MIB, 0, MIB // 2) == errno.EINVAL
     assert os.pread(fd, MIB, 2 * MIB) == data(3 * MIB)[:MIB]
     assert os.pread(fd, MIB, MIB) == data(3 * MIB)[MIB : 2 * MIB]
     os.close(fd)

@@ -10,6 +10,7 @@ import pytest
 
 from harness.cluster import Cluster, require_fuse
 from harness.faults.held import Held, needs_resend
+from harness.posix import libc
 from harness.waits import wait_until
 
 DYING = Path(__file__).parents[1] / "harness/faults/dying_mount.py"
@@ -62,7 +63,7 @@ def test_another_mount_reads_copies_and_cuts_them_while_they_are_merged(single: 
             assert (here / "log").read_bytes() == (there / "log").read_bytes() == expected
         wait_until(lambda: info(single)["extent_count"] < 60, "the tail is merged")
         with open(there / "log", "rb") as source, open(there / "copy", "wb") as copy:
-            while os.copy_file_range(source.fileno(), copy.fileno(), len(content)):
+            while libc.copy_file_range(source.fileno(), copy.fileno(), len(content)):
                 pass
             os.fsync(copy.fileno())
         os.truncate(there / "log", len(content) - 5_000)

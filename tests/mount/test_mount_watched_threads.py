@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 from harness.daemons import audited_mount
+from harness.programs import ROOT
 from harness.waits import wait_until
 from mount.test_mount_outages import frozen, prepared, waits_in_fuse
 
@@ -56,9 +57,10 @@ def test_the_event_loop_makes_no_call_that_waits_for_another_process(fresh, tmp_
 def test_an_append_lands_once_if_a_debugger_discards_its_signal(fresh):
     fresh.up()
     (fresh.point / "log").touch()
-    append = "os.pwritev(log, [b'line'], 0, os.RWF_DSYNC)"
+    imports = f"sys.path.append({str(ROOT / 'tests')!r}); from harness.posix import libc"
+    append = "libc.write_with_flags(log, b'line', 0, libc.RWF_DSYNC)"
     ptrace = ctypes.CDLL(None).ptrace
-    with fresh.unhung(90), prepared(fresh.point, append) as program:
+    with fresh.unhung(90), prepared(fresh.point, append, imports) as program:
         assert not ptrace(PTRACE_SEIZE, program.pid, 0, 0)
         with frozen(fresh, "mds"):
             program.stdin.write(b"\n")

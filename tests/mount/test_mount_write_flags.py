@@ -18,6 +18,7 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.faults.held import needs_resend
+from harness.posix import libc
 from harness.refusals import failing
 from shoalfs.host import processes
 
@@ -67,7 +68,7 @@ def aio_write(fd: int, data: bytes, flags: int = 0, at: int = 0) -> None:
 
 
 def appended(at: Path, opened, data: bytes) -> None:
-    os.pwritev(opened(at / "f", os.O_WRONLY | os.O_APPEND), [data], 0, os.RWF_DSYNC)
+    libc.write_with_flags(opened(at / "f", os.O_WRONLY | os.O_APPEND), data, 0, libc.RWF_DSYNC)
 
 
 def in_a_burst(at: Path, opened, data: bytes) -> None:
@@ -75,7 +76,7 @@ def in_a_burst(at: Path, opened, data: bytes) -> None:
     for number in range(100):
         (at / str(number)).write_bytes(b"small")
         time.sleep(0.005 * (number < 20))  # until it has the directory, and inode numbers
-    os.pwritev(opened(at / "f", os.O_WRONLY), [data], 0, os.RWF_SYNC)
+    libc.write_with_flags(opened(at / "f", os.O_WRONLY), data, 0, libc.RWF_SYNC)
 
 
 def asynchronous(at: Path, opened, data: bytes) -> None:
@@ -84,7 +85,7 @@ def asynchronous(at: Path, opened, data: bytes) -> None:
     os.write(fd, aligned(bytes(len(data))))
     os.fsync(fd)
     os.pwrite(fd, aligned(bytes(len(data))), 0)
-    aio_write(fd, data, os.RWF_DSYNC)
+    aio_write(fd, data, libc.RWF_DSYNC)
 
 
 @pytest.mark.parametrize("write", [pytest.param(appended, marks=pytest.mark.essential), in_a_burst, asynchronous])

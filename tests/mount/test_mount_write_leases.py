@@ -13,6 +13,7 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.daemons.scraping import MOUNT_METRICS, value
+from harness.posix import libc
 from harness.refusals import failing
 
 
@@ -114,7 +115,7 @@ def test_a_copy_takes_what_was_written_elsewhere(mnt: Path, there: Path, size: i
         assert theirs.read(size) == b"." * size
         os.pwrite(ours.fileno(), b"word", size // 2)
         with open(there / "copy", "w+b", buffering=0) as copy:
-            assert os.copy_file_range(theirs.fileno(), copy.fileno(), size, 0, 0) == size
+            assert libc.copy_file_range(theirs.fileno(), copy.fileno(), size, 0, 0) == size
             assert os.pread(copy.fileno(), 6, size // 2 - 1) == b".word."
 
 

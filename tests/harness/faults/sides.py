@@ -129,7 +129,7 @@ class Side:
         fds, done = (self.fds[source], self.fds[file]), 0
         # Linux begins no copy beyond the size that it knows, and discards the reply to a stat that meets a takeover.
         os.pread(fds[0], 1, 1 << 40)
-        while done < size and (count := os.copy_file_range(*fds, size - done, first + done, offset + done)):
+        while done < size and (count := libc.copy_file_range(*fds, size - done, first + done, offset + done)):
             done += count
         os.utime(self.fds[file])
         return done

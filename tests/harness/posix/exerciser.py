@@ -23,6 +23,7 @@ from harness.posix.libc import (
     FALLOC_FL_KEEP_SIZE,
     FALLOC_FL_PUNCH_HOLE,
     FALLOC_FL_ZERO_RANGE,
+    copy_file_range,
     fallocate,
     give_name,
 )
@@ -214,7 +215,7 @@ class Exerciser:
         done = 0
         self._look()
         while done < length:
-            count = os.copy_file_range(source, target, length - done, start + done, to + done)
+            count = copy_file_range(source, target, length - done, start + done, to + done)
             assert count, f"nothing copied at {done} of {length}"
             done += count
 

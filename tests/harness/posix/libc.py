@@ -1,7 +1,8 @@
 """Calls that Python has no function for: renameat2(2), utimensat(2) with UTIME_NOW and UTIME_OMIT, fallocate(2), and
-directory streams with telldir(3) and seekdir(3)."""
+directory streams with telldir(3) and seekdir(3). conda's Pythons also lack copy_file_range(2) and pwritev2(2)."""
 
 import ctypes
+import errno
 import mmap
 import os
 import sys
@@ -100,6 +101,30 @@ def fallocate(descriptor: int, mode: int, offset_bytes: int, length_bytes: int) 
     """The system call itself; posix_fallocate(3) would write zeros where it is not supported."""
     if _libc.fallocate(descriptor, mode, offset_bytes, length_bytes) != 0:
         raise _failure(descriptor)
+
+
+_libc.copy_file_range.restype = _libc.pwritev2.restype = ctypes.c_ssize_t
+
+
+def copy_file_range(source: int, target: int, count: int, at: int | None = None, to: int | None = None) -> int:
+    """An offset of None: the position of that descriptor."""
+    at_p, to_p = (None if offset is None else ctypes.byref(ctypes.c_int64(offset)) for offset in (at, to))
+    if (done := _libc.copy_file_range(source, at_p, target, to_p, ctypes.c_size_t(count), 0)) < 0:
+        raise _failure(source)
+    return done
+
+
+RWF_DSYNC = 2
+RWF_SYNC = 4
+
+
+def write_with_flags(descriptor: int, data: bytes, offset: int, flags: int) -> int:
+    """pwritev2(2). Like Python's own calls, it is repeated after EINTR."""
+    vector = (ctypes.c_size_t * 2)(ctypes.cast(data, ctypes.c_void_p).value, len(data))
+    while (done := _libc.pwritev2(descriptor, vector, 1, ctypes.c_int64(offset), flags)) < 0:
+        if ctypes.get_errno() != errno.EINTR:
+            raise _failure(descriptor)
+    return done
 
 
 _AT_SYMLINK_FOLLOW = 0x400
