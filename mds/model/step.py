@@ -10,7 +10,7 @@ import msgspec
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
-from shoalfs.base.versions import NEWEST_VERSION
+from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.model.later_fields import decoder_of
 from shoalfs.mds.store.replay import RULES, Rules
@@ -43,7 +43,8 @@ def changed_by(steps: Sequence[m.Step]) -> tuple[list[tuple[InodeId, bytes]], li
             others = [step for step in steps if step.op not in _OF_ONE_NAME] if len(files) < len(steps) else ()
     for step in others:
         try:
-            names += () if step.op in _OF_NO_NAME and step.ino > 0 else m.names_of(request_of(step))
+            if step.op not in _OF_NO_NAME or step.ino <= 0:  # the oldest version refuses the fewest
+                names += m.names_of(request_of(step, cluster_version=OLDEST_VERSION))
         except BadMessage:
             continue  # it will be refused
         inos += (step.ino, step.replaced) if step.replaced else (step.ino,)

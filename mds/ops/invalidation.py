@@ -5,7 +5,9 @@ from typing import Any, Final
 
 import msgspec
 
+from shoalfs.base.versions import OLDEST_VERSION
 from shoalfs.mds.messages import Command, Op
+from shoalfs.mds.model.later_fields import decoder_of
 from shoalfs.mds.model.request_heads import CommitHead
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.ops.write_set import COLLECTORS, WriteSet
@@ -35,6 +37,9 @@ def touched_by(txn: ReadTxn, commands: Iterable[Command]) -> WriteSet:
         try:
             request = decoder.decode(command.body)
         except msgspec.DecodeError:
-            continue  # the state machine will refuse it
+            try:  # until the upgrade is finished, the state machine skips later fields whatever they hold
+                request = decoder_of(OPERATIONS[Op(command.op)].request, OLDEST_VERSION)(command.body)
+            except msgspec.DecodeError:
+                continue  # it will refuse it
         touch(txn, request, found)
     return found

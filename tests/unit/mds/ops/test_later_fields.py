@@ -10,6 +10,7 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants
+from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.store import keys, records
 
@@ -71,6 +72,23 @@ def test_later_fields_of_a_request_are_skipped_whatever_they_hold(asked, known, 
     outcome, rows = applied(OLDEST_VERSION, asked, fields, as_step=as_step)
     assert not outcome.code, outcome
     assert applied(OLDEST_VERSION, asked, fields + later, as_step=as_step) == (outcome, rows)
+
+
+@pytest.mark.parametrize(
+    ("asked", "known", "as_step"),
+    [*((*one, False) for one in (*REQUESTS[:2], *REQUESTS[5:7])), *((*one, True) for one in REQUESTS[:2])],
+)
+def test_request_whose_later_field_is_skipped_recalls_the_same_leases(asked, known, as_step):
+    def touched(fields):
+        sent = command(fields, op=OP_OF[type(asked)])
+        if as_step:  # the second step does not decode, so each is looked at alone
+            sent = command(m.Steps((m.Step(sent.op, sent.body, FILE), m.Step(m.Op.UNLINK, command([], op=1).body, 9))))
+        with cluster(OLDEST_VERSION).store.read() as txn:
+            return touched_by(txn, [sent])
+
+    fields = astuple(asked)[:known]
+    assert touched((*fields, "unknown")) == touched(fields)
+    assert touched(fields).names
 
 
 @pytest.mark.parametrize(("asked", "known"), REQUESTS)
