@@ -3,6 +3,7 @@
 import os
 import shutil
 import stat
+import tarfile
 import time
 from contextlib import asynccontextmanager
 
@@ -103,6 +104,30 @@ async def test_update_keeps_each_newer_name_of_a_linked_file(source, target):
         (fill(target, "saved") / "saved").rename(target / edited)
         assert not (await run(source, target, updates=True)).failures
         assert ((target / edited).read_text(), (target / other).read_text()) == ("saved", "a")
+
+
+@pytest.mark.parametrize("existed", [True, False])
+@pytest.mark.parametrize(("edited", "other"), ["ab", "ba"])
+async def test_update_copies_the_name_of_a_linked_file_that_is_not_newer(source, target, edited, other, existed):
+    os.link(aged(source, "a") / "a", source / "b")
+    fill(target, edited)
+    if existed:
+        os.utime(fill(target, other) / other, ns=(0, OLD_NS - 1))
+        (source / "a").write_text("late")
+        os.utime(source / "a", ns=(0, OLD_NS))
+    dry, report = [await run(source, target, updates=True, is_dry=is_dry) for is_dry in (True, False)]
+    assert (report.skips, report.failures, report.counts) == ([(edited, NEWER)], [], dry.counts)
+    assert ((target / edited).read_text(), (target / other).read_text()) == (edited, (source / "a").read_text())
+    assert (await run(source, target, updates=True)).counts["unchanged"] == 1
+
+
+async def test_update_fails_for_a_link_in_an_archive_whose_bytes_it_has_skipped(tmp_path, target):
+    (tmp_path / "tar").write_bytes(packed(("a", b"packed"), *((name, tarfile.LNKTYPE, "a") for name in "bc")))
+    await run(tmp_path / "tar", target)
+    (fill(target, "saved") / "saved").rename(target / "a")
+    (target / "b").unlink()
+    report = await run(tmp_path / "tar", target, updates=True)
+    assert (list(dict(report.failures)), list(dict(report.skips)), files(target)) == (["b"], ["a", "c"], {"a", "c"})
 
 
 @pytest.mark.parametrize("size_bytes", [1, SMALL_BYTES + 1])
@@ -243,6 +268,13 @@ async def test_listed_path_that_the_source_lacks_fails_and_deletes_nothing(sourc
     (fill(source, "d/a") / "link").symlink_to("d")
     report = await run(source, fill(target, "typo/a", "link/a", "d/b"), selection=listing("d", path), deletes=True)
     assert (list(dict(report.failures)), files(target)) == ([path], {"typo/a", "link/a", "d/a", "d/b"})
+
+
+async def test_listed_file_that_the_source_lacks_stays_despite_a_pattern_for_directories(source, target):
+    report = await run(
+        fill(source, "a"), fill(target, "log"), selection=listing("a", "log", exclude=["log/"]), deletes=True
+    )
+    assert (report.counts["deleted"], files(target)) == (0, {"a", "log"})
 
 
 async def test_empty_list_selects_nothing(source, target):

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from harness.s3.scripted_s3 import Fault, ScriptedS3
-from harness.syncing import files, fill, run
+from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept
 from shoalfs.chunkserver.objects import obstore_bucket
 from shoalfs.client.transfer import bucket, places
@@ -99,6 +99,20 @@ async def test_bytes_with_a_fixed_time_travel_both_ways(sync, tmp_path):
         await sync(source, URL)
         await sync(URL, tmp_path / "back")
         assert (tmp_path / "back/a").read_text() == label
+
+
+async def test_update_keeps_an_object_whose_time_it_cannot_read(server, sync, tmp_path):
+    os.utime(fill(source := tmp_path / "source", "a") / "a", (1, 1))
+    server.objects, server.faults = {"p/a": b"newer"}, [Fault("HEAD", 403, "AccessDenied", path="p/a")]
+    report = await sync(source, URL, updates=True)
+    assert (list(dict(report.failures)), server.objects["p/a"]) == (["a"], b"newer")
+
+
+async def test_update_keeps_an_object_that_an_archive_has_twice(server, sync, tmp_path):
+    (tmp_path / "tar").write_bytes(packed(("a", b"first"), ("a", b"second")))
+    server.objects = {"p/a": b"newer"}
+    report = await sync(tmp_path / "tar", URL, updates=True)
+    assert (report.failures, server.objects["p/a"]) == ([], b"newer")
 
 
 async def test_throttled_requests_are_repeated_many_times(server, access, monkeypatch):

@@ -153,11 +153,15 @@ class Copier:
         await self._target.describe([old for _, old in both])
         await self._source.describe([new for new, old in both if not (looks_same(new, old) and new.mode == old.mode)])
         for new, old in both:
-            if old.mtime_ns > new.mtime_ns and not (new.problem or old.problem):
-                if self._options.updates:
-                    new.problem = NEWER
-                elif isinstance(self._target, Filesystem):
-                    self._report.gather(_OVERWRITTEN, new.path)
+            if new.problem:
+                continue
+            is_newer = old.mtime_ns > new.mtime_ns
+            if self._options.updates and old.problem and not old.is_described:
+                new.problem = f"not replaced, because the target cannot say whether it is newer: {old.problem}"
+            elif self._options.updates and is_newer:
+                new.problem = NEWER
+            elif is_newer and not old.problem and isinstance(self._target, Filesystem):
+                self._report.gather(_OVERWRITTEN, new.path)
         same = {new.path: old for new, old in both if looks_same(new, old) and not (new.problem or old.problem)}
         doubted = [new for new, old in both if new.path in same and new.is_file and self._doubts(new, old)]
 

@@ -4,6 +4,7 @@ import errno
 import fnmatch
 import os
 import re
+import stat
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
@@ -185,7 +186,8 @@ class PatternCheck:
     def missing(self) -> list[Entry]:
         """An entry with a problem for each listed path that the source lacks, unless it is excluded."""
         problem = "--files-from names it, but the source has no such path: write it from the top of the source"
-        return [Entry(path, 0, problem=problem) for path in sorted(self._unseen) if self._selection.enters(path)]
+        files = (Entry(path, stat.S_IFREG, problem=problem) for path in sorted(self._unseen))  # fewer patterns match
+        return [entry for entry in files if not self._selection.excludes(entry)]
 
     def check_emptied(self, entries: Iterable[Entry]) -> None:
         """Raise OSError if one of them is in a listed directory that is empty in the source, as a mount point is."""

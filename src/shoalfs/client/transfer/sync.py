@@ -301,7 +301,7 @@ class _Run:
         elif old is not None and is_claimed:  # an archive has the name again, and the later one counts
             await self._finish_jobs()
             await self._make_links()
-            old.problem = "superseded"
+            old = replace(self._ledger.find(entry.path)[0] or old, problem="superseded")
         if entry.identity and self._filesystem is not None and (first := self._first_name(entry)) != entry.path:
             entry.link = first
         if entry.is_hardlink:
@@ -387,6 +387,8 @@ class _Run:
         done = await self._copier.run(batch)
         for action, entries in done.items():
             self._note(action, entries)
+        if self._filesystem is None:  # it cannot compare again when a later entry of an archive has the same name
+            self._ledger.record([old for new, old in batch if old and new.problem == NEWER], is_claimed=True)
         news = list(chain.from_iterable(done.values()))
         for new in news:  # of an object this is known only now
             if new.is_symlink and not new.problem:
@@ -415,11 +417,27 @@ class _Run:
     async def _link(self, entry: Entry) -> None:
         assert self._filesystem is not None
         self._ledger.take("link", entry.path)
-        if self._ledger.is_marked("failed", entry.link):
-            problem = (self._ledger.noted(b"problem " + entry.link) or b"").decode()
+        if not self._ledger.is_marked("failed", entry.link):
+            is_new = not entry.identity if self._options.is_dry else await self._filesystem.put_link(entry)
+            self._note("copied" if is_new else "unchanged", [entry])
+        elif (problem := (self._ledger.noted(b"problem " + entry.link) or b"").decode()) == NEWER:
+            await self._copy_unlinked(self._filesystem, entry)
+        else:
             raise OSError(errno.ENOENT, problem or "a hard link to a file that has failed")
-        is_new = not entry.identity if self._options.is_dry else await self._filesystem.put_link(entry)
-        self._note("copied" if is_new else "unchanged", [entry])
+
+    async def _copy_unlinked(self, target: Filesystem, entry: Entry) -> None:
+        """Copy a further name of a file as a file of its own, because --update has skipped the first one."""
+        try:
+            old = await target.look_up(entry.path)
+        except FileNotFoundError:
+            old = None
+        if not self._source.is_stream:
+            for action, entries in (await self._copier.run([(replace(entry, link=b"", identity=b""), old)])).items():
+                self._note(action, entries)
+        elif old is not None and old.mtime_ns >= entry.mtime_ns:
+            raise OSError(errno.EEXIST, NEWER)
+        else:
+            raise OSError(errno.ENOENT, "a hard link to a file that --update has skipped: unpack the archive elsewhere")
 
     async def _clean_up(self) -> None:
         for page in self._ledger.postponed("leftover"):
