@@ -126,6 +126,23 @@ def test_each_batch_but_a_workers_first_is_there_before_it_is_read(dataset, monk
     assert list(loader) == [number >= max(1, workers) for number in range(len(loader) - 3)]
 
 
+SCRIPT = """
+import multiprocessing, sys
+from shoalfs.torch import EpochLoader, FileDataset
+dataset = FileDataset(sys.argv[2:], lambda path, data: len(data), state=sys.argv[1])
+print(*next(iter(EpochLoader(dataset, 1, num_workers=1))).tolist())
+multiprocessing.set_start_method("spawn", force=True)
+assert EpochLoader(dataset, 1, num_workers=1).multiprocessing_context is None
+"""
+
+
+def test_script_with_workers_needs_no_guard_and_no_pickles(cluster, here, data, tmp_path):
+    (script := tmp_path / "train.py").write_text(SCRIPT)
+    command = [sys.executable, script, cluster.state, f"{here}/0"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    assert (done.returncode, done.stdout) == (0, f"{len(data[0])}\n"), done.stderr
+
+
 @pytest.mark.parametrize("workers", [0, 2])
 def test_errors_name_the_file(dataset, there, workers):
     (there / "77").unlink()
@@ -138,7 +155,7 @@ def test_errors_name_the_file(dataset, there, workers):
     dataset.paths = dataset.paths[:20]
     dataset.load = load
     with pytest.raises(ZeroDivisionError) as raised:
-        list(EpochLoader(dataset, BATCH, num_workers=workers))
+        list(EpochLoader(dataset, BATCH, num_workers=workers, multiprocessing_context="fork" if workers else None))
     assert f"{there.name}/9" in str(raised.value) + str(getattr(raised.value, "__notes__", ""))
 
 

@@ -2,6 +2,7 @@
 mid-epoch."""
 
 import hashlib
+import multiprocessing
 import os
 import random
 import warnings
@@ -242,6 +243,9 @@ class EpochLoader(DataLoader):
         len(self._order)  # raises ValueError for a wrong rank
         self._hashed: tuple[Sequence[Any], str] | None = None
         options.setdefault("persistent_workers", num_workers > 0)  # they keep their clients and caches
+        if num_workers and multiprocessing.get_start_method(allow_none=True) is None:
+            # Python's default, forkserver, runs the script again, and gives each worker a copy of all paths.
+            options.setdefault("multiprocessing_context", "fork")
         super().__init__(dataset, batch_sampler=_BatchSampler(self._order), num_workers=num_workers, **options)
         # DataLoader refuses to have these set.
         self.__dict__.update(sampler=_Sampler(self._order), batch_size=batch_size, drop_last=drop_last)
