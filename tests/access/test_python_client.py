@@ -114,7 +114,8 @@ def test_a_client_is_used_by_other_processes(mnt, client, method):
 
 def test_a_forked_process_ends_without_a_word(mnt, client):
     program = (
-        "import os, sys, shoalfs\n"
+        "import os, sys, warnings, shoalfs\n"
+        "warnings.filterwarnings('ignore', '.* is multi-threaded')\n"  # Python's own, at each fork beside a thread
         "client = shoalfs.connect(sys.argv[1])\n"
         "client.write('/f', b'parent')\n"
         "if not (child := os.fork()):\n"

@@ -126,8 +126,10 @@ log.write(b"parent")
 
 def test_forked_process_uses_inherited_files(mnt):
     done = run(FORKED, mnt)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0, done.stderr
     assert "opened for writing by the parent process" in done.stdout
+    # When the child ends, Python tries that flush again, and reports it.
+    assert (done.stderr.count("Traceback"), done.stderr.endswith(done.stdout)) == (1, True), done.stderr
     assert (mnt / "log").read_bytes() == b"child parent"
     assert (mnt / "output").read_bytes() == b"parent"
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 import zarr
-from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader, FsspecWriter
+from torch.distributed.checkpoint.fsspec_filesystem import FsspecReader, FsspecWriter
 
 from shoalfs.fsspec import ShoalFileSystem
 
@@ -63,7 +63,9 @@ def test_datasets_of_hugging_face(url, options):
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 def test_a_distributed_checkpoint(url, options, there):
     state = {"weights": torch.arange(100_000.0).reshape(100, 1000), "step": 7}
-    dcp.save(state, storage_writer=FsspecWriter(f"{url}/step-7", durable=True, **options), no_dist=True)
+    dcp.save(
+        state, storage_writer=FsspecWriter(f"{url}/step-7", durable=True, sync_files=False, **options), no_dist=True
+    )
     loaded = {"weights": torch.zeros(100, 1000), "step": 0}
     dcp.load(loaded, storage_reader=FsspecReader(f"{url}/step-7", **options), no_dist=True)
     assert loaded["step"] == 7
