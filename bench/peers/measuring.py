@@ -21,6 +21,7 @@ USER = 60_076  # an ordinary one
 # For outside programs. Their usage reports are off, and stdout is for the answers of a rank.
 OUTSIDE = (
     f"PYTHONPATH={Path(__file__).parents[2] / 'src'}",
+    "DFTRACER_ENABLE=0",  # DLIO's tracer has no build for this Python
     "DO_NOT_TRACK=1",
     "HF_HUB_DISABLE_TELEMETRY=1",
     "LMCACHE_TRACK_USAGE=false",
