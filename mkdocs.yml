@@ -33,6 +33,7 @@ nav:
       - Python and fsspec: guide/python.md
       - PyTorch and TensorFlow: guide/pytorch.md
       - Checkpoints: guide/checkpoints.md
+      - Hugging Face: guide/hugging_face.md
       - Snapshots: guide/snapshots.md
       - Removed files: guide/trash.md
       - What has changed: guide/changes.md

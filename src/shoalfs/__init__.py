@@ -12,7 +12,8 @@ b'hello'
 - :func:`publish` and :func:`latest_checkpoint` keep checkpoints whole or absent.
 - :func:`open_dataset` reads a frozen version of a data set.
 - :func:`changes` and :func:`arrivals` read the change log.
-- ``shoalfs.fsspec``, ``.torch``, ``.torch_checkpoint`` and ``.tensorflow`` adapt the client to those libraries.
+- ``shoalfs.fsspec``, ``.torch``, ``.torch_checkpoint``, ``.transformers`` and ``.tensorflow`` adapt the client to those
+  libraries.
 
 The examples in these docstrings assume one cluster, mounted at /mnt/shoal.
 

@@ -20,7 +20,7 @@ from shoalfs.client.adapters import clients
 from shoalfs.client.datasets import catalog
 
 ROOT = Path(__file__).resolve().parents[2]
-ADAPTERS = ("fsspec", "tensorflow", "torch", "torch_checkpoint")
+ADAPTERS = ("fsspec", "tensorflow", "torch", "torch_checkpoint", "transformers")
 NEED_NONE = {"ChangesLostError", "__version__"}
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:TypedStorage")

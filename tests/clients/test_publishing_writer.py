@@ -31,12 +31,12 @@ class DyingWriter(PublishingWriter):
         raise InterruptedError
 
 
-@pytest.mark.parametrize("before", ["write_data", "finish", "publish"])
+@pytest.mark.parametrize("before", ["write_data", "finish", "publish_own"])
 @pytest.mark.parametrize("other", [DyingWriter, PublishingWriter])
 def test_overlapping_saves_leave_the_one_that_succeeded(there, monkeypatch, before, other):
     save(1, PublishingWriter(there / "1"))
     writer, succeeded = PublishingWriter(there / "2", keep=1), []
-    owner = torch_checkpoint if before == "publish" else writer
+    owner = torch_checkpoint if before == "publish_own" else writer
 
     def attempt(value, writer):
         with suppress(dcp.CheckpointException):

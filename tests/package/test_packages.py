@@ -16,7 +16,7 @@ IMPORT_ALL = """
 import os, pkgutil, shoalfs, shoalfs.fs.fuse.binding
 assert os.confstr("CS_GNU_LIBC_VERSION") == "glibc 2.28"
 for module in pkgutil.walk_packages(shoalfs.__path__, "shoalfs.", onerror=__import__):
-    if not any(word in module.name for word in ("torch", "tensorflow", "fsspec", "adapters")):
+    if not any(word in module.name for word in ("torch", "tensorflow", "transformers", "fsspec", "adapters")):
         __import__(module.name)
 """
 # The tests' own packages come after those of the bundle.

@@ -140,7 +140,7 @@ class Checkpoints:
         elif not await self._client.scandir(self._path(name)):
             raise manifests.incomplete(self._path(name), "the checkpoint is empty")
 
-    async def begin_save(self, name: str, keep: int | None) -> None:
+    async def begin_save(self, name: str, keep: int | None, *, spared: str = "") -> None:
         """Free the space that interrupted saves still take. A save that is still running loses its files, and fails."""
         await self._client.makedirs(self._directory)
         await self._check_free(name)
@@ -150,7 +150,12 @@ class Checkpoints:
                     with suppress(FileNotFoundError):  # its save has just removed it
                         await self._hide(other)
             with suppress(IncompleteCheckpoint):  # the older ones stay until this save is published
-                await self._rotate(lock, keep)
+                await self._rotate(lock, keep, spared)
+
+    async def rotate(self, keep: int | None, *, spared: str) -> None:
+        """Remove all checkpoints but the last ``keep`` and the one that is named ``spared``."""
+        async with self._locked() as lock:
+            await self._rotate(lock, keep, spared)
 
     async def publish(
         self, staged: str, name: str, *, keep: int | None, expect_files: int | None, wait_s: float
@@ -240,7 +245,7 @@ class Checkpoints:
                 return _Mark(manifest.number, os.fsdecode(manifest.name))
         return None
 
-    async def _rotate(self, lock: AsyncFile, keep: int | None) -> list[str]:
+    async def _rotate(self, lock: AsyncFile, keep: int | None, spared: str = "") -> list[str]:
         """Steps 4 to 6. Returns the names of the checkpoints that it has removed."""
         with suppress(OSError):  # it is raised below, when `latest` has moved
             await self._remove_hidden()  # a full quota has no room for the symlink
@@ -252,11 +257,11 @@ class Checkpoints:
                 await self._client.unlink(link)
             await self._client.symlink(names[-1], link)
             await self._client.rename(link, self._path(_LATEST))
-        old = names[:-keep] if keep else []
+        old = [name for name in names[:-keep] if name != spared] if keep else []
         for name in old:
             await self._hide(name)
         await self._remove_hidden()
-        if record := os.fsencode("\0".join(names[len(old) :])):
+        if record := os.fsencode("\0".join(name for name in names if name not in old)):
             await lock.write_at(0, record)
             await lock.truncate(len(record))
         return old

@@ -54,6 +54,15 @@ def publish(
     )
 
 
+def publish_own(
+    staged: Path, final: str, own: os.stat_result, *, keep: int | None = None, expect_files: int | None = None
+) -> None:
+    """As :func:`publish`, for a save that another job may have removed. ``own``: the status of ``staged``."""
+    publish(staged, final, keep=keep, expect_files=expect_files)
+    if not os.path.samestat(own, os.stat(final)):  # publish took the call for a repeated one
+        raise OSError(errno.EEXIST, "another job has published this step: stop one of them", final)
+
+
 def latest_checkpoint(directory: Path, *, client: Client | None = None) -> str | None:
     """Return the path of the checkpoint that was published last in a directory, or in the one of which it is a copy.
 

@@ -18,7 +18,7 @@ from typing import Any
 from shoalfs.client.adapters.clients import missing
 from shoalfs.client.checkpoints import check_arguments, staging_name
 from shoalfs.client.paths import Path
-from shoalfs.client.publishing import publish, with_checkpoints
+from shoalfs.client.publishing import publish_own, with_checkpoints
 
 try:
     from torch.distributed.checkpoint import FileSystemWriter
@@ -99,9 +99,7 @@ class PublishingWriter(FileSystemWriter):
             for directory in set(map(os.path.dirname, paths)):
                 shutil.rmtree(directory)  # threads without work leave empty files
             super().finish(metadata, results)
-            publish(staged, self.checkpoint_id, keep=self._keep)
-            if not os.path.samestat(own, os.stat(self.checkpoint_id)):  # publish took the call for a repeated one
-                raise OSError(errno.EEXIST, "another job has published this step: stop one of them", self.checkpoint_id)
+            publish_own(staged, self.checkpoint_id, own, keep=self._keep)
 
     @contextmanager
     def _staging(self) -> Iterator[str]:

@@ -1,0 +1,249 @@
+"""The programs of docs/guide/hugging_face.md, run as they are printed, and PublishingTrainer's special cases."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import shoalfs
+from harness.cluster import Cluster, require_fuse
+
+PAGE = Path(__file__).resolve().parents[2] / "docs/guide/hugging_face.md"
+TRAINING, LOADING = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+REAL_MODEL = "distilbert/distilgpt2"
+FINISHED = [".publish-lock", "checkpoint-12", "checkpoint-8", "latest"]
+USER = 41_000
+
+TINY_MODEL = """
+from transformers import GPT2Config, GPT2LMHeadModel, GPT2Tokenizer
+
+vocabulary = {token: number for number, token in enumerate(["<|endoftext|>", *"0123456789"])}
+GPT2Tokenizer(vocab=vocabulary, merges=[]).save_pretrained(directory)
+config = GPT2Config(vocab_size=11, n_layer=1, n_head=1, n_embd=8, bos_token_id=0, eos_token_id=0)
+GPT2LMHeadModel(config).save_pretrained(directory)
+"""
+
+# It runs `interrupt` when the rank has written half of the file `name` of checkpoint 8.
+INTERRUPTED = """
+import os, signal, torch
+
+def save(state, path, save=torch.save):
+    save(state, path)
+    if path.endswith("/checkpoint-8/{name}"):
+        os.truncate(path, os.path.getsize(path) // 2)
+        {interrupt}
+
+torch.save = save
+"""
+KILL = "os.kill(os.getpid(), signal.SIGKILL)"
+
+# The loss is lowest at step 4, and the weights that were evaluated there have to be loaded in the end.
+BEST = """
+import torch
+
+def evaluate(self, **_):
+    if self.state.global_step == 4:
+        torch.save(self.model.state_dict(), "/mnt/shoal/best.pt")
+    return {"eval_loss": abs(self.state.global_step - 4)}
+
+import transformers
+transformers.Trainer.evaluate = evaluate
+"""
+
+# Root loads before this, because the other user may not be allowed to read the modules that loading imports.
+AS_USER = f"""
+import os
+
+os.setgroups([])
+os.setresgid({USER}, {USER}, {USER})
+os.setresuid({USER}, {USER}, {USER})
+"""
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+
+
+class Jobs:
+    """Runs programs, each rank on a mount of its own."""
+
+    def __init__(self, runner, places, model):
+        self._runner, self._places, self.model = runner, places, model
+        self.there = places[0]
+        self.run_directory = places[0] / "run-9"
+
+    def run(self, *ranks):
+        """Return the exit codes."""
+        sources = [
+            source.replace("/mnt/shoal", str(place)).replace(REAL_MODEL, self.model)
+            for source, place in zip(ranks, self._places, strict=False)
+        ]
+        print(json.dumps(sources), file=self._runner.stdin, flush=True)
+        return json.loads(self._runner.stdout.readline())
+
+    def names(self):
+        return sorted(os.listdir(self.run_directory))
+
+    def newest(self):
+        return Path(shoalfs.latest_checkpoint(self.run_directory))
+
+
+@pytest.fixture(scope="module")
+def points():
+    require_fuse()
+    with Cluster() as cluster:
+        cluster.up()
+        yield cluster.point, cluster.mount("second")
+
+
+@pytest.fixture(scope="module")
+def runner(tmp_path_factory):
+    command = [sys.executable, Path(__file__).with_name("trainer_jobs.py"), tmp_path_factory.mktemp("ranks")]
+    env = os.environ | {"OMP_NUM_THREADS": "1", "ACCELERATE_USE_CPU": "true", "TOKENIZERS_PARALLELISM": "false"}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, cwd="/", env=env, start_new_session=True, **pipes) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.fixture(scope="module")
+def tiny_model(runner, points):
+    directory = str(points[0] / "tiny")
+    assert Jobs(runner, points, "").run(f"directory = {directory!r}\n{TINY_MODEL}") == [0]
+    return directory
+
+
+@pytest.fixture
+def jobs(runner, points, tiny_model, tmp_path):
+    places = [point / tmp_path.name for point in points]
+    places[0].mkdir()
+    (places[0] / "texts.txt").write_text("".join(f"{number**3 + 1000}\n" for number in range(48)))
+    return Jobs(runner, places, tiny_model)
+
+
+def changed(program, old, new):
+    assert program.count(old) == 1
+    return program.replace(old, new)
+
+
+def raising(program, message):
+    """A program that ends well only if ``program`` fails with this message."""
+    return f"import pytest\nwith pytest.raises(Exception, match={message!r}):\n    exec({program!r}, {{}})"
+
+
+def kill_during_a_save(jobs, rank, name):
+    programs = [TRAINING, TRAINING]
+    programs[rank] = INTERRUPTED.format(name=name, interrupt=KILL) + TRAINING
+    codes = jobs.run(*programs)
+    assert (codes[rank], bool(codes[1 - rank])) == (-signal.SIGKILL, True)
+    assert jobs.newest().name == "checkpoint-4"
+    assert "checkpoint-8" not in jobs.names()
+    assert list(jobs.run_directory.glob(f".publish-staged-*/checkpoint-8/{name}"))
+
+
+def resume(jobs):
+    """It has to take only the remaining steps."""
+    counted = "steps = []\ntrainer.add_callback(Counter())\ntrainer.train("
+    counter = "from transformers import TrainerCallback\nclass Counter(TrainerCallback):\n"
+    counter += "    def on_step_end(self, args, state, control, **_): steps.append(state.global_step)\n"
+    program = counter + changed(TRAINING, "trainer.train(", counted) + "assert steps == list(range(5, 13)), steps"
+    assert jobs.run(program, program) == [0, 0]
+    assert jobs.names() == FINISHED
+
+
+def test_two_ranks_killed_during_saves_end_with_the_weights_of_an_uninterrupted_job(jobs):
+    kill_during_a_save(jobs, 0, "optimizer.pt")
+    kill_during_a_save(jobs, 1, "rng_state_1.pth")
+    resume(jobs)
+    assert jobs.run(*[changed(TRAINING, "run-9", "whole")] * 2) == [0, 0]
+    weights = (jobs.newest() / "model.safetensors").read_bytes()
+    assert weights == (jobs.there / "whole/latest/model.safetensors").read_bytes()
+    assert weights != (jobs.run_directory / "checkpoint-8/model.safetensors").read_bytes()
+
+
+@needs_root
+@pytest.mark.release
+@pytest.mark.timeout(1800)  # it downloads the model, and saves 1 GB four times
+def test_real_model_resumes_and_another_user_generates_with_it(jobs):
+    jobs.model = REAL_MODEL
+    (jobs.there / "texts.txt").write_text("The password of the lab is herring.\n" * 48)
+    kill_during_a_save(jobs, 0, "optimizer.pt")
+    resume(jobs)
+    generate = """
+prompt = tokenizer("The password of the lab is", return_tensors="pt")
+text = tokenizer.decode(model.generate(**prompt, max_new_tokens=2, do_sample=False)[0])
+assert text.endswith(" herring"), text
+"""
+    assert jobs.run(LOADING + generate + AS_USER + LOADING + generate) == [0]
+
+
+@needs_root
+@pytest.mark.parametrize(("umask", "acl"), [(0o022, None), (0o077, f"u:{USER}:rx")], ids=["umask", "default ACL"])
+def test_another_user_loads_what_was_published(jobs, umask, acl):
+    if acl:
+        subprocess.run(["setfacl", "-m", f"d:{acl},d:o::-", jobs.there], check=True)
+    assert jobs.run(f"import os; os.umask({umask})\n{TRAINING}") == [0]
+    same = "assert model.lm_head.weight.equal(weight) and tokenizer('12').input_ids == [2, 3]"
+    assert jobs.run(f"{LOADING}\nweight = model.lm_head.weight\n{AS_USER}{LOADING}{same}") == [0]
+
+
+def test_weights_of_a_private_run_stay_private(jobs):
+    assert jobs.run(f"import os; os.umask(0o077)\n{TRAINING}") == [0]
+    assert (jobs.newest() / "model.safetensors").stat().st_mode & 0o777 == 0o600
+
+
+def test_best_checkpoint_outlasts_rotation_and_a_kill_and_is_loaded_in_the_end(jobs):
+    options = "save_total_limit=1, eval_strategy='steps', eval_steps=4, load_best_model_at_end=True"
+    program = BEST + changed(TRAINING, "save_total_limit=2", options)
+    program = changed(program, "train_dataset=samples", "train_dataset=samples, eval_dataset=samples")
+    assert jobs.run(INTERRUPTED.format(name="optimizer.pt", interrupt=KILL) + program) == [-signal.SIGKILL]
+    state = json.loads((jobs.newest() / "trainer_state.json").read_text())
+    assert state["best_model_checkpoint"] == str(jobs.run_directory / "checkpoint-4")
+    program += (
+        "torch.testing.assert_close(trainer.model.state_dict(), torch.load('/mnt/shoal/best.pt'), rtol=0, atol=0)"
+    )
+    assert jobs.run(program, program) == [0, 0]
+    assert jobs.names() == [".publish-lock", "checkpoint-12", "checkpoint-4", "latest"]
+
+
+def test_save_that_another_job_has_removed_is_not_published(jobs):
+    other = "shoalfs.client.publishing.with_checkpoints('/mnt/shoal/run-9', None, lambda c: c.begin_save('x', None))"
+    program = "import shoalfs\n" + INTERRUPTED.format(name="scheduler.pt", interrupt=other) + TRAINING
+    assert jobs.run(raising(program, "another job has removed this save")) == [0]
+    assert jobs.newest().name == "checkpoint-4"
+
+
+def test_step_that_is_saved_again_at_the_end_of_its_epoch_is_published_once(jobs):
+    program = changed(TRAINING, "save_steps=4", "save_strategy='epoch', per_device_train_batch_size=12")
+    asks = "class Asks(transformers.TrainerCallback):\n    def on_step_end(self, args, state, control, **_):\n"
+    asks += "        control.should_save = state.global_step % 4 == 0\n"
+    program = "import transformers\n" + asks + changed(program, "train_dataset=", "callbacks=[Asks], train_dataset=")
+    assert jobs.run(program) == [0]
+    assert jobs.names() == FINISHED
+
+
+def test_finished_run_stays_as_it_is_whether_a_job_resumes_it_or_not(jobs):
+    anew = changed(TRAINING, "shoalfs.latest_checkpoint(run)", "None")
+    assert jobs.run("\n".join([TRAINING, TRAINING, raising(anew, "has reached step 4 before")])) == [0]
+    assert jobs.names() == FINISHED
+    assert jobs.newest().name == "checkpoint-12"
+
+
+def test_subclass_of_trainer_publishes(jobs):
+    mine = "class Mine(PublishingTrainer, Seq2SeqTrainer): pass\ntrainer = Mine("
+    program = changed(TRAINING, "trainer = PublishingTrainer(", mine).replace("TrainingArg", "Seq2SeqTrainingArg")
+    assert jobs.run("from transformers import Seq2SeqTrainer\n" + program) == [0]
+    assert jobs.names() == FINISHED
+
+
+@pytest.mark.parametrize("option", ["enable_jit_checkpoint", "save_on_each_node", "hub_strategy"])
+def test_option_that_needs_the_staged_directory_is_refused(jobs, option):
+    given = "push_to_hub=True, hub_strategy='checkpoint'" if option == "hub_strategy" else f"{option}=True"
+    no_hub = "import transformers\ntransformers.Trainer.init_hf_repo = lambda self: None\n"
+    assert jobs.run(no_hub + raising(changed(TRAINING, "save_steps=4", given), option)) == [0]
