@@ -212,3 +212,18 @@ def test_stop_keeps_quorum_and_last_copy_and_an_announced_server_is_awaited(make
     a.run("shoal node resume d --back-in 2s")
     eventually(lambda: of_d()["state"] == "out", "the announcement has ended by itself")
     a.refuses("shoal node resume d --back-in 1h", "is already out")
+
+
+def test_backup_dir_of_init_and_join_gets_dumps_and_is_a_new_directory_of_its_own(make_machines):
+    a, b = make_machines("a", "b")
+    init = "shoal cluster init --disk /srv/disk1 --replicas 1 --backup-dir"
+    a.refuses(f"{init} /etc", "not an empty directory")
+    for directory in ("/srv/disk1/shoal/dumps", "/var/lib/shoalfs/mds/dumps"):
+        a.refuses(f"{init} {directory}", "it overlaps with")
+    join = a.run(f"{init} /srv/disk1/dumps")
+    a.refuses(f"{init} /srv/disk1/other", "backup_dir already has another value")
+    b.refuses(f"{a.run('shoal cluster token create client')} --backup-dir /srv/disk1/dumps", "keeps no metadata")
+    b.run(f"{join} --backup-dir /srv/disk1/dumps")
+    for machine in (a, b):
+        eventually(lambda one=machine: list(one.path("/srv/disk1/dumps").glob("shoal-*.jsonl")), "there is a dump")
+    a.run(f"{init} /srv/disk1/dumps")

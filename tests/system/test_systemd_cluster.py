@@ -50,7 +50,9 @@ def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines):
     b.run(f"{join_b} --disk /srv/disk1")
     assert any("2 metadata nodes have no quorum" in risk for risk in a.json("shoal status")["risks"])
     (join_c,) = a.run("shoal cluster add-metadata").splitlines()
-    c.run(f"{join_c} --disk /srv/disk1")
+    assert any("no metadata node writes periodic dumps" in note for note in a.json("shoal status")["notes"])
+    c.run(f"{join_c} --disk /srv/disk1 --backup-dir /srv/disk1/dumps")
+    eventually(lambda: list(c.path("/srv/disk1/dumps").glob("shoal-*.jsonl")), "the servers' user has written a dump")
     join_d = a.run("shoal cluster token create storage")
     bad_input_changes_nothing(a, d, e, join_d, used=join_train1)
     half_finished_join_is_repeated(a, d, f"{join_d} --disk /srv/disk1")
@@ -59,7 +61,6 @@ def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines):
     (risk,) = status["risks"]
     assert "left on its disk" in risk, "these machines have small disks"
     assert [member["machine"] for member in status["members"]] == ["a", "b", "c"]
-    assert any("no metadata node writes periodic dumps" in note for note in status["notes"])
     files.write(train1)
     for machine in (b, c):
         machine.run("mkdir /mnt/shoal")

@@ -31,7 +31,7 @@ from shoalfs.transport.carriers.tcp import address_of, host_and_port
 Tables = dict[str, dict[str, Any]]
 
 _CHUNKSERVER_PORT_OFFSET: Final = 10
-_FIXED: Final = ("listen", "data_dir", "targets", "replicas")  # a repeated command must not mean other values
+_FIXED: Final = ("listen", "data_dir", "backup_dir", "targets", "replicas")  # a repeated command must mean the same
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +46,7 @@ class MachineOptions:
     rack: str
     is_reader: bool = False
     more_addresses: tuple[str, ...] = ()
+    backup_dir: str | None = None
 
 
 class Installation:
@@ -103,7 +104,8 @@ class Installation:
     def mds_table(self, options: MachineOptions, host: str) -> dict[str, Any]:
         data_dir = os.path.abspath(options.data_dir or self.state.at("mds"))
         reader = {"reader": True} if options.is_reader else {}
-        return {"listen": address_of(host, options.port), "data_dir": data_dir, **reader}
+        dumps = {"backup_dir": os.path.abspath(options.backup_dir)} if options.backup_dir else {}
+        return {"listen": address_of(host, options.port), "data_dir": data_dir, **reader, **dumps}
 
     def chunkserver_table(
         self, options: MachineOptions, host: str, cluster_id: str, existing: Sequence[Any] = ()
@@ -144,7 +146,18 @@ class Installation:
             data_dir = wanted[kind].get("data_dir")
             if data_dir and not takes_over and os.path.exists(data_dir) and os.listdir(data_dir):
                 raise UserError(f"{data_dir} is not empty: remove it, or choose another with --data-dir")
+            if backup_dir := wanted[kind].get("backup_dir"):
+                self._check_backup_dir(backup_dir, written | wanted)
             self.services.check(self._directories(wanted))
+
+    def _check_backup_dir(self, directory: str, tables: Tables) -> None:
+        """The servers' user gets this directory, and `shoal cluster leave --purge` deletes what is in the others."""
+        if not _is_unused(directory):
+            raise UserError(f"--backup-dir {directory}: not an empty directory: name a new one")
+        real = Path(directory).resolve()
+        for other in (Path(path).resolve() for path in self._data_directories(tables)):
+            if real.is_relative_to(other) or other.is_relative_to(real):
+                raise UserError(f"--backup-dir {directory}: it overlaps with {other}: name a directory of its own")
 
     def _check_same(self, kind: str, written: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
         if written.get("reader", False) != wanted.get("reader", False):
@@ -168,7 +181,12 @@ class Installation:
             )
 
     def _directories(self, tables: Tables) -> list[str]:
-        """Return the directories that the servers write to."""
+        """Return the directories that the servers get. One for dumps that has files may be shared, and keeps its
+        owner."""
+        dumps = tables.get("mds", {}).get("backup_dir")
+        return [*self._data_directories(tables), *([dumps] if dumps and _is_unused(dumps) else [])]
+
+    def _data_directories(self, tables: Tables) -> list[str]:
         targets = [target["path"] for target in tables.get("chunkserver", {}).get("targets", ())]
         data_dirs = [tables["mds"]["data_dir"]] if "data_dir" in tables.get("mds", {}) else []
         return [str(self.files.directory), self.state.path, *data_dirs, *targets]
@@ -230,6 +248,14 @@ def check_ports(kind: str, hosts: Sequence[str], port: int) -> None:
     for host in hosts:
         for offset in (0, ENROL_PORT_OFFSET) if kind == "mds" else (0,):
             addresses.check_free(host, port + offset)
+
+
+def _is_unused(directory: str) -> bool:
+    """Whether it is empty, or does not exist."""
+    try:
+        return not os.listdir(directory)
+    except OSError:
+        return not os.path.lexists(directory)
 
 
 def _link_helpers() -> None:

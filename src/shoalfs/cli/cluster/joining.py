@@ -102,8 +102,9 @@ def _check_options(role: str, options: MachineOptions) -> None:
         raise UserError(f"--disk: this token is for a {role}: make one with `shoal cluster token create storage`")
     if options.is_reader and role != "metadata":
         raise UserError(f"--reader: this token is for a {role}: make one with `shoal cluster token create metadata`")
-    if options.data_dir and role != "metadata":
-        raise UserError(f"--data-dir: this token is for a {role} machine, which keeps no metadata: leave it out")
+    for option, directory in (("--data-dir", options.data_dir), ("--backup-dir", options.backup_dir)):
+        if directory and role != "metadata":
+            raise UserError(f"{option}: this token is for a {role} machine, which keeps no metadata: leave it out")
 
 
 def _tables(local: Installation, role: str, options: MachineOptions, host: str, cluster_id: str) -> Tables:

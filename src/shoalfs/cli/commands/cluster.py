@@ -89,6 +89,10 @@ DataDirOption = Annotated[
         "directory.",
     ),
 ]
+BackupDirOption = Annotated[
+    str | None,
+    typer.Option(metavar="DIR", help="New directory for periodic dumps, on another disk than the metadata."),
+]
 RackOption = Annotated[
     str, typer.Option(metavar="NAME", help="Rack of this machine. Copies are placed in different racks where possible.")
 ]
@@ -123,12 +127,13 @@ def init(
     address: AddressOption = None,
     port: PortOption = _PORT,
     data_dir: DataDirOption = None,
+    backup_dir: BackupDirOption = None,
     rack: RackOption = "",
     state: StateOption = None,
 ) -> None:
     """Create a cluster on this machine: its certificate authority, configuration and services. Prints the command with
     which the next machine joins."""
-    options = _machine_options(name, address, disk, port, data_dir, rack)
+    options = replace(_machine_options(name, address, disk, port, data_dir, rack), backup_dir=backup_dir)
     life_s = _seconds("--certificate-life", certificate_life, _LIFE_S_MIN)
     local = Installation.named(check_cluster_name(cluster), StateDir(state))
     if not grow:
@@ -158,6 +163,7 @@ def join(
     address: AddressOption = None,
     port: PortOption = _PORT,
     data_dir: DataDirOption = None,
+    backup_dir: BackupDirOption = None,
     rack: RackOption = "",
     reader: Annotated[
         bool, typer.Option("--reader", help="With a token for metadata: the node answers reads, and never votes.")
@@ -170,7 +176,7 @@ def join(
     if parsed.name and name not in (None, parsed.name):
         raise UserError(f"token: it is for the name {parsed.name}: leave out --name")
     options = _machine_options(name or parsed.name, address, disk, port, data_dir, rack)
-    local = joining.join(parsed, replace(options, is_reader=reader), StateDir(state))
+    local = joining.join(parsed, replace(options, is_reader=reader, backup_dir=backup_dir), StateDir(state))
     if parsed.role == Role.METADATA:
         say(store_room.describe(local.load().mds))
     say(f"joined {local.name} as {parsed.role}: mount it with `shoal mount -d {local.name}: MNT`")
