@@ -5,6 +5,8 @@ import ipaddress
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from enum import EnumType
+from types import SimpleNamespace
 from typing import Any, Final
 
 from pyverbs.device import Context, get_device_list
@@ -13,16 +15,22 @@ from pyverbs.pyverbs_error import PyverbsError
 from shoalfs.transport.rdma.port_table import DevicePort, Gid, NoVerbs
 
 try:
-    from pyverbs import enums as verbs
+    from pyverbs import enums
 except ImportError:  # from release 59
-    from pyverbs import libibverbs_enums as verbs
+    from pyverbs import libibverbs_enums as enums
 
 __all__ = ["DeviceTable", "as_no_verbs", "release", "verbs"]
 
 log: Final = logging.getLogger("shoal.transport.rdma")
 
+# The constants by their names in C. Built with Cython 3.1 or newer, the module has only those of unnamed enums.
+_KINDS: Final[list[Any]] = [one for one in vars(enums).values() if isinstance(one, EnumType)]
+verbs: Final = SimpleNamespace(
+    vars(enums) | {name: int(member) for kind in _KINDS for name, member in kind.__members__.items()}
+)
+
 _STATES: Final = {
-    int(getattr(verbs, name)): name.removeprefix("IBV_PORT_").lower()
+    getattr(verbs, name): name.removeprefix("IBV_PORT_").lower()
     for name in ("IBV_PORT_NOP", "IBV_PORT_DOWN", "IBV_PORT_INIT", "IBV_PORT_ARMED", "IBV_PORT_ACTIVE")
 }
 
