@@ -5,24 +5,20 @@ Each function returns a directory with some of `lib`, `include`, `site-packages`
 
 import shutil
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from release import inputs
+from release import inputs, pyverbs
 from release.inputs import PYTHON
 from release.steps import JOBS, PINS, emptied, kept
-from release.toolchain import Toolchain, in_parallel, unpack
+from release.toolchain import Toolchain, unpack
 
 PROVIDERS: Final = (
     *("bnxt_re", "cxgb4", "efa", "erdma", "hfi1verbs", "hns", "ionic", "irdma"),
     *("mana", "mlx4", "mlx5", "ocrdma", "qedr", "rxe", "siw", "vmw_pvrdma"),
 )
 """The drivers of RDMA devices."""
-# Those that transport/rdma imports, and those that these import.
-_PYVERBS: Final = (
-    *("qp", "device", "cq", "cmid", "mr", "srq", "addr", "pd", "wr"),
-    *("wq", "xrcd", "base", "comp_cntr", "flow", "dmabuf", "libibverbs_enums", "librdmacm_enums"),
-)
 LICENSES: Final = {
     "fuse3": "LGPL-2.1-only",
     "libisal": "BSD-3-Clause",
@@ -157,22 +153,16 @@ def netlink(tools: Toolchain) -> Path:
     return _built(tools, "netlink", inputs.source("libnl3"), "COPYING", make)
 
 
-def _cython(tools: Toolchain, source: Path, *options: str) -> Path:
-    code = source.with_suffix(".c")
-    tools.run("python", "-m", "cython", *options, source, "-o", code)
-    return code
-
-
 def _pyverbs_code(tools: Toolchain) -> Path:
     """Generate the C of pyverbs, which is the same for all processors."""
     archive = inputs.source("rdma-core")
 
     def make(place: Path) -> None:
         source = unpack(archive, emptied(place / "source"))
-        in_parallel(lambda name: shutil.copy(_cython(tools, source / f"pyverbs/{name}.pyx"), place), _PYVERBS)
+        pyverbs.generate(source, place, partial(tools.run, "python"))
         shutil.rmtree(source.parent)
 
-    return kept("pyverbs", [archive, PINS / "tools.pip", _PYVERBS], make)
+    return kept("pyverbs", [archive, PINS / "tools.pip", Path(pyverbs.__file__)], make)
 
 
 def verbs(tools: Toolchain) -> Path:
@@ -190,20 +180,9 @@ def verbs(tools: Toolchain) -> Path:
             shutil.copy(driver, place / "lib")
         shutil.copytree(build / "include/infiniband", place / "include/infiniband")
         shutil.copytree(build / "include/rdma", place / "include/rdma")
-        package.mkdir()
-        for file in (source / "pyverbs").glob("*.py"):
-            shutil.copy(file, package)
-        (package / "__version__.py").write_text(f"__version__ = {_release(archive).rpartition('-')[2]!r}\n")
         suffix = inputs.extension_suffix(tools.processor, PYTHON)
-        flags = ("-O1", "-w", "-fno-strict-aliasing", f"-I{headers}", f"-I{build}/include", f"-I{source}/pyverbs")
-        linked = (f"-L{place}/lib", "-Wl,--as-needed", "-libverbs", "-lrdmacm")
-
-        def compile_module(name: str) -> None:
-            more = [source / "pyverbs/dmabuf_alloc_stub.c"] if name == "dmabuf" else []
-            files = [code / f"{name}.c", *more]
-            tools.shared(package / (name + suffix), *flags, *files, *linked)
-
-        in_parallel(compile_module, _PYVERBS)
+        flags = ("-O1", f"-I{headers}", f"-I{build}/include", f"-L{place}/lib")
+        pyverbs.compile_package(source, code, package, suffix, lambda to, *words: tools.shared(to, *flags, *words))
         # libibverbs would look for the drivers that /etc names. They register themselves when they are loaded.
         needed = [word for driver in drivers for word in ("--add-needed", driver.name)]
         tools.run("patchelf", *needed, package / f"device{suffix}")

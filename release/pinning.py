@@ -3,6 +3,7 @@
 import json
 import tomllib
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
 
@@ -92,9 +93,9 @@ def _pip(*wanted: str) -> list[str]:
     ]
 
 
-def private_apt(processor: Processor, suite: str, kind: str = "deb") -> tuple[str, ...]:
-    """apt-get for a release of Debian, with lists and a state of its own, until the next call."""
-    place = emptied(WORK / "apt")
+def private_apt(processor: Processor, suite: str, kind: str = "deb", place: Path = WORK / "apt") -> tuple[str, ...]:
+    """apt-get for a release of Debian, with lists and a state of its own, until the next call with that ``place``."""
+    emptied(place)
     (place / "lists/partial").mkdir(parents=True)
     (place / "status").touch()
     (place / "sources.list").write_text(f"{kind} [signed-by={_KEYS}] {DEBIAN_MIRROR} {suite} main\n")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from release import __main__ as command
-from release import steps
+from release import pyverbs, steps
 
 
 @pytest.fixture
@@ -53,3 +53,13 @@ def test_long_step_is_shown_while_it_runs(monkeypatch, capsys):
             time.sleep(0.001)
     assert text.startswith("verbs: started\n")
     assert "verbs: done in" in capsys.readouterr().out
+
+
+def test_pyverbs_is_not_built_from_the_source_of_another_release(tmp_path, monkeypatch):
+    monkeypatch.setattr("shutil.which", lambda name: name)
+    monkeypatch.setattr(pyverbs, "run", lambda *command: "1.14.44.0\n")
+    with pytest.raises(steps.Failed, match="not the source of rdma-core"):
+        pyverbs.install(tmp_path, tmp_path / "site")
+    (tmp_path / "CMakeLists.txt").write_text('set(PACKAGE_VERSION "59.0")\n')
+    with pytest.raises(steps.Failed, match=r"this is release 59\.0, but libibverbs is of 44\.0"):
+        pyverbs.install(tmp_path, tmp_path / "site")

@@ -314,14 +314,8 @@ def _rdma(machine: Machine, config: Config) -> Iterator[Line]:
     absent = Mark.NOTE if config.net.transport == "auto" and not machine.rdma_hardware() else Mark.WRONG
     trouble = machine.binding()
     if trouble:
-        yield Line(
-            absent,
-            "pyverbs",
-            trouble,
-            f"{READY_MADE}; or: apt install rdma-core ibverbs-providers python3-pyverbs libibverbs-dev; in a virtual "
-            "environment, link /usr/lib/python3/dist-packages/pyverbs into its site-packages; for another Python than "
-            "the distribution's, build pyverbs from the source of rdma-core",
-        )
+        remedy = f"{READY_MADE}; or build it for this Python: python -m release.pyverbs, see docs/operations/rdma.md"
+        yield Line(absent, "pyverbs", trouble, remedy)
         return
     yield Line(Mark.OK, "pyverbs", "loaded")
     if not machine.module("ib_uverbs"):

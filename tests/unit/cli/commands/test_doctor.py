@@ -206,7 +206,7 @@ def test_a_machine_on_which_all_is_well():
         (Fake(compiled="not built", pyfuse3="?"), "native extension", "not built", "ready-made package"),
         (Fake(pyfuse3="cannot be loaded: no libfuse3.so.3"), "pyfuse3", "no libfuse3.so.3", "install shoalfs again"),
         (Fake(certificates=UserError("tls: /ca.pem: no such file")), "tls", "/ca.pem", "[tls]"),
-        (Fake(pyverbs="cannot be loaded: No module"), "pyverbs", "No module", "python3-pyverbs"),
+        (Fake(pyverbs="cannot be loaded: No module"), "pyverbs", "No module", "release.pyverbs"),
         (Fake(modules=("fuse",)), "kernel", "ib_uverbs is not loaded", "modprobe -a ib_uverbs"),
         (Fake(uverbs="/dev/infiniband: No such file"), "kernel", "No such file", "rdma link show"),
         (Fake(table=[]), "device", "mlx5_0: the kernel has it, but libibverbs has no driver", "ibv_devinfo"),

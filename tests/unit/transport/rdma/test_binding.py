@@ -3,15 +3,14 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
+from harness.native import pyverbs_site
 from shoalfs.process.config import NetTable
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rdma.port_table import DevicePort, Fabric, Gid, NoVerbs, choose_port, gid_of, gid_text
 
-PYVERBS = Path("/usr/lib/python3/dist-packages/pyverbs")
 PROGRAM = """
 import ctypes, os, sys, weakref
 from shoalfs.transport.rdma import queue_pair
@@ -40,12 +39,18 @@ del pair
 """
 
 
-def test_address_has_the_configured_priority_and_a_forked_process_has_verbs_of_its_own(tmp_path):
-    if not any(PYVERBS.glob(f"addr.{sys.implementation.cache_tag}-*.so")):
-        pytest.skip("the package python3-pyverbs is not installed, or is for another Python")
-    (tmp_path / "pyverbs").symlink_to(PYVERBS)
-    environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
-    done = subprocess.run([sys.executable, "-c", PROGRAM], env=environment, capture_output=True, text=True, check=False)
+@pytest.mark.long
+def test_address_has_the_configured_priority_and_a_forked_process_has_verbs_of_its_own():
+    if obstacle := pyverbs_site.obstacle():
+        pytest.skip(obstacle)
+    environment = {**os.environ, "PYTHONPATH": str(pyverbs_site.site())}
+    done = subprocess.run(
+        [sys.executable, "-Werror::UserWarning", "-c", PROGRAM],
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.stdout.splitlines() == [
         "0000:0000:0000:0000:0000:ffff:0a01:0203 106 3 2",
         "new: True kept: True",

@@ -3,29 +3,26 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
+from harness.native import pyverbs_site
 from harness.programs import ROOT
-from shoalfs.transport.native.compile import LANGUAGE, VERBS, for_this_machine
+from shoalfs.transport.native.compile import LANGUAGE, VERBS
 
 pytestmark = pytest.mark.long
-
-PYVERBS = Path("/usr/lib/python3/dist-packages/pyverbs")
 
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    if VERBS not in for_this_machine() or not any(PYVERBS.glob(f"addr.{sys.implementation.cache_tag}-*.so")):
-        pytest.skip("libibverbs-dev or python3-pyverbs is not installed, or the latter is for another Python")
+    if obstacle := pyverbs_site.obstacle():
+        pytest.skip(obstacle)
     if not any((ROOT / VERBS.folder).glob(f"{VERBS.module}.*so")):  # the headers have come after the installation
         VERBS.compile()
     folder = tmp_path_factory.mktemp("verbs")
-    (folder / "pyverbs").symlink_to(PYVERBS)
     source, library = ROOT / "tests/harness/native/verbs_library.c", folder / "verbs_library.so"
     subprocess.run(["gcc", *LANGUAGE, "-Wall", "-Werror", "-fPIC", "-shared", source, "-o", library], check=True)
-    environment = {**os.environ, "PYTHONPATH": f"{folder}:{ROOT}/tests", "LD_PRELOAD": str(library)}
+    environment = {**os.environ, "PYTHONPATH": f"{pyverbs_site.site()}:{ROOT}/tests", "LD_PRELOAD": str(library)}
 
     def run(fault):
         command = [sys.executable, "-m", "harness.native.verbs_library_driver", fault]
