@@ -22,8 +22,9 @@ jobs:
       image: debian:12
       options: --privileged --init --cgroupns=host
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git python3
+      - run: apt-get update && apt-get install -y --no-install-recommends bzip2 ca-certificates curl git python3
       - uses: actions/checkout@v4
+      - uses: ./.github/actions/python
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: ${{ matrix.command }}
       - if: failure()

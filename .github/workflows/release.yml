@@ -21,10 +21,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the test of the upgrade builds the previous release
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
+      - uses: ./.github/actions/python
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: ./check release
         env:
