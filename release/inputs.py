@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 
 from release.steps import PINS, WORK, kept, run
 
-PYTHON: Final = "3.13"
+PYTHON: Final = "3.14"
 """The packages' own interpreter."""
-CLIENT_PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
+CLIENT_PYTHONS: Final = ("3.14", "3.15")
 GLIBC: Final = (2, 28)
 HOME: Final = "/usr/lib/shoalfs"
 """Where the .deb, the .rpm and the image install."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
 
-from release import inputs
+from release import inputs, pyverbs
 from release.inputs import BUILDER, CLIENT_PYTHONS, DEBIAN_MIRROR, GLIBC, PROCESSORS, PYTHON, Processor
 from release.steps import PINS, ROOT, WORK, emptied, run
 
@@ -15,8 +15,7 @@ _TOOLS: Final = (
     *(f"python={PYTHON}", "pip", "bison", "cmake", "flex", "make"),
     *("meson", "nasm", "ninja", "patchelf", "pkg-config"),
 )
-# pyverbs needs that Cython.
-_PYTHON_TOOLS: Final = ("cython<3.1", "hatchling<2", "setuptools", "setuptools-scm", "wheel")
+_PYTHON_TOOLS: Final = (pyverbs.CYTHON, "hatchling<2", "setuptools", "setuptools-scm", "wheel")
 _GCC: Final = "14"
 _EXTRAS: Final = ("s3", "objects", "csi")
 _WITHOUT_WHEELS: Final = ("pyfuse3", "pysyncobj")
@@ -69,7 +68,7 @@ def _write(name: str, lines: Iterable[str]) -> None:
 
 def _python(release: str) -> str:
     """The build with the global interpreter lock."""
-    return f"python={release}.*=*_{'cpython' if release in ('3.11', '3.12') else 'cp' + release.replace('.', '')}"
+    return f"python={release}.*=*_cp{release.replace('.', '')}"
 
 
 def _conda(processor: Processor, *wanted: str, without: str = "") -> list[str]:

@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -48,9 +49,8 @@ def home():
         yield Path(place)
 
 
-@pytest.mark.parametrize("python", CLIENT_PYTHONS)
-def test_client_needs_no_compiler(python: str, home: Path):
-    """This machine's release of Python in a venv; the newest of conda by its pip, and the others by uv."""
+@pytest.mark.parametrize(("python", "installer"), [(OWN, "venv"), *product(CLIENT_PYTHONS, ("conda", "uv"))])
+def test_client_needs_no_compiler(python: str, installer: str, home: Path):
     built = package(f"*-cp{python.replace('.', '')}-*_x86_64.whl")
     wheel = f"{shutil.copy(built, home)}[fsspec]"
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("SHOAL_", "XDG_", "MAMBA_"))}
@@ -59,10 +59,10 @@ def test_client_needs_no_compiler(python: str, home: Path):
     def run(*command):
         subprocess.run(command, cwd=home, env=env, user=USER, group=USER, extra_groups=[], check=True)
 
-    if python == OWN:
+    if installer == "venv":
         run(os.path.realpath(sys.executable), "-m", "venv", "env")
         run("env/bin/pip", "install", wheel)
-    elif python == CLIENT_PYTHONS[-1]:
+    elif installer == "conda":
         run(*CONDA, "--prefix", home / "env", f"python={python}", "pip")
         run("env/bin/pip", "install", wheel)
     else:
@@ -73,13 +73,13 @@ def test_client_needs_no_compiler(python: str, home: Path):
     subprocess.run([*namespaces, "sh", "-ec", JOB, CLIENT], cwd=home, env=env, check=True)
 
 
-@pytest.mark.parametrize("python", ["3.9", "3.10"])
+@pytest.mark.parametrize("python", ["3.10", "3.13"])
 def test_older_python_is_refused_as_the_manual_says(python: str, tmp_path: Path):
     subprocess.run([*CONDA, "--prefix", tmp_path / "env", f"python={python}", "pip"], check=True)
     manual = (CHECKOUT / "docs/guide/install.md").read_text()
     for pattern, refusal in {
-        "*-cp313-*_x86_64.whl": "is not a supported wheel on this platform",
-        f"shoalfs-{__version__}.tar.gz": "needs Python 3.11 or newer",
+        "*-cp314-*_x86_64.whl": "is not a supported wheel on this platform",
+        f"shoalfs-{__version__}.tar.gz": "needs Python 3.14 or newer",
     }.items():
         command = [tmp_path / "env/bin/pip", "install", package(pattern)]
         done = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -33,7 +33,7 @@ def built(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("words", "expected"),
-    [("deb", ["tree", "deb"]), ("image aarch64 deb", ["tree", "deb", "image"]), ("wheels", ["wheels"] * 4)],
+    [("deb", ["tree", "deb"]), ("image aarch64 deb", ["tree", "deb", "image"]), ("wheels", ["wheels"] * 2)],
 )
 def test_only_the_named_formats_are_built(built, words, expected):
     assert (command.main(words.split()), built) == (0, expected)
