@@ -47,7 +47,9 @@ class Node:
         address = f"unix:{self.root}/mds.sock"
         mds = {"listen": address, "data_dir": str(self.data_dir), "inline_bytes": 65_000, "replicas": 1}
         mds["store_bytes_max"] = store_bytes_max
-        self.config.write_text(render({"mds": mds, "mount": {"mds": [address]}}))
+        # Each file waits for its commit: a burst would overshoot so small a limit before the store is measured again.
+        mount = {"mds": [address], "names": "durable", "close": "commit"}
+        self.config.write_text(render({"mds": mds, "mount": mount}))
 
     def start(self, *arguments: object) -> None:
         name = str(arguments[0])

@@ -26,6 +26,7 @@ from harness.waits import wait_until
 from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.cli.commands import session
 from shoalfs.host import processes
+from shoalfs.host.connection import ClusterChoice
 from shoalfs.mds.client.session import SESSION_RENEWALS_PER_TTL
 
 TTL_S = 3.0
@@ -223,7 +224,7 @@ def test_evicted_mount_continues_without_its_uncommitted_writes(cluster: Cluster
     (line,) = [line for line in listed if f":{pid}:" in line]
     os.pwrite(theirs, b"lost", 0)  # it would be committed after five seconds
     # Not in a process of its own: that would close our file there, which commits.
-    session.evict(int(line.split()[0]), None, None, str(cluster.state))
+    session.evict(ClusterChoice(state=str(cluster.state)), int(line.split()[0]))
     assert failing(os.fsync, theirs) == errno.EIO
     _close(theirs)
     assert (other / "f").read_text() == ""

@@ -127,7 +127,7 @@ def test_clocks_that_jump():
             time.sleep(2)
             load.wait_progress(100)
             Nemesis(first, load, seed=2).kill_leader()
-        told = json.loads(first.command("status", "-o", "json").stdout)
+        told = json.loads(first.shoal("status", "-o", "json").stdout)
         assert told["leader"]
         check_all(first, load)
 
