@@ -162,7 +162,6 @@ def _read(fs, path):
     return fs.cat(path)
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_other_processes_read_with_it(fs, here, method):
     fs.pipe_file(f"{here}/f", b"there")

@@ -228,7 +228,6 @@ async def test_no_more_descriptors_than_the_limit(tmp_path, asked, monkeypatch):
         assert (len(shared(tmp_path)), gets(cluster)) == (2, 1), "Python's, and the engine's duplicate"
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 async def test_a_forked_process_keeps_no_segment_open(tmp_path):
     async with beside(tmp_path) as cluster:
         await get(cluster, LARGE)

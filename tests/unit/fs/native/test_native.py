@@ -37,7 +37,8 @@ def drive(driver: ModuleType, *arguments: object, **environment: str) -> str:
     prefix = ["setarch", "-R", "env", *map("=".join, environment.items())] if environment else []
     done = subprocess.run(
         [*prefix, sys.executable, "-m", driver.__name__, *map(str, arguments)],
-        env=os.environ | {"PYTHONPATH": str(Path(shim_driver.__file__).parents[2])},
+        # Python's own allocator asks for huge pages from 3.15 on, and a driver looks for those of the extension.
+        env=os.environ | {"PYTHONPATH": str(Path(shim_driver.__file__).parents[2]), "PYTHONMALLOC": "malloc"},
         capture_output=True,
         text=True,
         check=False,

@@ -167,7 +167,6 @@ def thread_names():
         return []
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 async def test_a_forked_child_leaves_the_sockets_to_its_parent(pair):
     one, other = await pair()
     async with trio.open_nursery() as nursery:
