@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "cache/reader_links.h"
 
 #include "core/lists.h"

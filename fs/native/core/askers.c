@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "core/askers.h"
 
 #include "core/lists.h"

@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "core/caps.h"
 
 #include <sys/timerfd.h>

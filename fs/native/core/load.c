@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "core/load.h"
 
 #include <sys/timerfd.h>

@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "core/receivers.h"
 
 #include <sys/epoll.h>

@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "core/reply.h"
 
 #include <errno.h>

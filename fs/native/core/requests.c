@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "core/requests.h"
 
 #include <sys/eventfd.h>

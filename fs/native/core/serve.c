@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "core/serve.h"
 
 #include <poll.h>

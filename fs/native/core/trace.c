@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "core/trace.h"
 
 #include <time.h>

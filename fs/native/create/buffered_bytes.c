@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "create/buffered_bytes.h"
 
 #include <linux/falloc.h>

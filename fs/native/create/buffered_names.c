@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "create/buffered_names.h"
 
 #include <stdio.h>

@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "create/buffered_requests.h"
 
 #include <errno.h>

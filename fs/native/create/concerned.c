@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "create/concerned.h"
 
 #include "core/session.h"

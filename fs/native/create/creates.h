@@ -14,6 +14,8 @@
  */
 #pragma once
 
+#include <Python.h>
+
 #include "core/request.h"
 #include "create/granted.h"
 #include "create/state.h"

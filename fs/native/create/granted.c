@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "create/granted.h"
 
 #include "cache/invalidate.h"

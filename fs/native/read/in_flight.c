@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "read/in_flight.h"
 
 #include <errno.h>

@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "read/reads.h"
 
 #include "core/session.h"

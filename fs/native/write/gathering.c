@@ -1,3 +1,5 @@
+#include <Python.h>
+
 #include "write/gathering.h"
 
 #include <string.h>
