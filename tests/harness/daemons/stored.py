@@ -36,7 +36,7 @@ def releases() -> list[str]:
 def unpack(release: str, parent: Path) -> dict[str, Any]:
     """Have the state in the directory ``state`` of ``parent``; returns the manifest."""
     with tarfile.open(COMPAT / release / STATE) as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # from Python 3.11.4 on
+        archive.extraction_filter = tarfile.tar_filter
         archive.extractall(parent)
     if len(nodes := sorted(parent.glob("state/data/mds-*"))) > 1:
         for node in nodes:

@@ -11,6 +11,7 @@ import random
 import select
 import struct
 import sys
+from itertools import batched
 
 from harness.native.engine_checks import until
 from harness.native.shim_driver_creates import FORGET, FSYNC, WRITE, write_body
@@ -157,8 +158,10 @@ def _reclaim_lent_memory() -> None:
 
 
 def _has_huge_mapping() -> bool:
+    """One of a huge page or more: Python 3.15 has small ones with that advice."""
     with open("/proc/self/smaps") as mappings:
-        return any(line.startswith("VmFlags:") and "hg" in line.split() for line in mappings)
+        rows = [line.split() for line in mappings if line.startswith(("Size:", "VmFlags:"))]
+    return any(int(size[1]) >= 2048 and "hg" in flags for size, flags in batched(rows, 2, strict=True))
 
 
 def _check_other_requests(writer: Writer) -> None:

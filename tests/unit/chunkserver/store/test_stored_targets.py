@@ -44,7 +44,7 @@ def test_stored_checkpoint_and_log_are_read(tmp_path, caplog, boot_id):
     """Its process was killed in the earlier boot, with chunks 25 and 26 in the log."""
     caplog.set_level("INFO")
     with tarfile.open(Path(__file__).with_name("target-with-checkpoint.tar.xz")) as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # from Python 3.11.4 on
+        archive.extraction_filter = tarfile.tar_filter
         archive.extractall(tmp_path)
     opened(tmp_path / "target", boot_id).abandon()
     with closing(opened(tmp_path / "target", "the last boot")) as store:
