@@ -27,7 +27,6 @@ _FLAGS = (
     "-fvisibility=hidden",
 )
 _LIBRARIES = ("-lssl", "-lcrypto", "-lxxhash", "-ldl")
-# Extensions are compiled in threads. In Python 3.11 sysconfig returns None to one while another makes its first call.
 _SUFFIX = sysconfig.get_config_var("EXT_SUFFIX")
 _HEADERS = Path(sysconfig.get_path("include"))
 
