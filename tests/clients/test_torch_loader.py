@@ -1,5 +1,6 @@
 """Training data in the order of the epoch: every file once, whatever the workers, ranks and restarts."""
 
+import gc
 import os
 import random
 import signal
@@ -26,6 +27,13 @@ BATCH = 16
 pytestmark = [
     pytest.mark.filterwarnings("ignore:This DataLoader will create"),
 ]
+
+
+@pytest.fixture(autouse=True)
+def collected_here():
+    """A failed DataLoader blocks its collector for 5 s per worker. In a later test that could be a client's thread."""
+    yield
+    gc.collect()
 
 
 @pytest.fixture
