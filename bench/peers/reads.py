@@ -93,15 +93,17 @@ def drawn(seed: int, scale: float) -> Job:
 
 
 def _places(number: int, offset: int, size: int) -> Iterator[tuple[int, int, int]]:
-    """Divide a range of a file. Each part has its offset in the range, its place in BLOB, and its size."""
-    for at in range(0, size, MIB):
-        yield at, (number * 7_919 + offset + at) % PERIOD_BYTES, min(MIB, size - at)
+    """Divide a range at the file's MiB. Each part has its offset in the range, its place in BLOB, and its size."""
+    for block in range(offset // MIB * MIB, offset + size, MIB):
+        start, end = max(block, offset), min(block + MIB, offset + size)
+        yield start - offset, (number * 7_919 + block) % PERIOD_BYTES + start - block, end - start
 
 
 def _check(data: bytes, path: str, number: int, offset: int, size: int) -> None:
     view = memoryview(data)
+    assert len(view) == size, f"{path}: {len(view)} bytes were read instead of {size}"
     for at, place, count in _places(number, offset, size):
-        w.check(view[at : at + MIB], path, place, count)
+        w.check(view[at : at + count], path, place, count)
 
 
 def write_data_set(me: Rank, files: list) -> Workload:
