@@ -50,8 +50,8 @@ class Permissions(NamedTuple):
         """Whether all users who may read, list or enter this may do the same with ``limit``."""
         return not any(bits & ~self._least(entry, limit) & self._reading for entry, bits in self._granted())
 
-    def narrowed(self, limit: Permissions) -> Permissions:
-        """These permissions, without what some user would gain over ``limit``."""
+    def restricted_to(self, limit: Permissions) -> Permissions:
+        """These permissions, restricted so that no user has more access than ``limit`` gives."""
         granted = dict(self._granted())
         left = {entry: bits & self._least(entry, limit) for entry, bits in granted.items()}
         if left == granted:
@@ -78,7 +78,7 @@ class Permissions(NamedTuple):
         first = closed[0]
         takes_group = first.gid is not None and first.depends_on_group and (groups is None or first.gid in groups)
         mode, gid = self.mode & ~0o77 | first.mode & 0o77, first.gid if takes_group else self.gid
-        return reduce(Permissions.narrowed, (self, *sources), Permissions(mode, self.uid, gid, first.access_list))
+        return reduce(Permissions.restricted_to, (self, *sources), Permissions(mode, self.uid, gid, first.access_list))
 
     def for_contents(self) -> Permissions:
         """The limit that a directory sets for what is in it: none for those who may enter, and nothing for others."""

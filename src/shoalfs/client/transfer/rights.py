@@ -23,7 +23,7 @@ def keep_group(entry: Entry, groups: Container[int] | None) -> bool:
     if entry.group is not None and (groups is None or entry.group in groups):
         return False
     before, entry.group = entry.permissions, None
-    after = before._replace(gid=None).narrowed(before)
+    after = before._replace(gid=None).restricted_to(before)
     if after.entries == before.entries:
         return False
     entry.mode = after.mode
