@@ -101,12 +101,14 @@ from shoalfs.transport.wire.link_status import Activity, Links, Ports
 DOCS: Final = Path(__file__).resolve().parent
 _WIDTH: Final = 118
 _SHARED_MIN: Final = 3  # a parameter that so many subcommands have is described once; so are so many that two have
+_SELECTING: Final = ("--mds", "--config", "--state")
+_PATH_FORMS: Final = re.compile(r"[,:]? in a mount, or in the cluster as shoal://a/b or /a/b")  # see "Paths"
 _PAGE: Final = re.compile(r"\(docs/(\w+)/(\w+)\.md\)")
 
 _COMMANDS_HEAD: Final = """\
 # Commands
 
-`docs/references.py` writes this page from the program. `shoal COMMAND --help` shows the same texts.
+`docs/references.py` writes this page from the program. `shoal COMMAND --help` describes one command.
 
 | exit code | meaning |
 |---|---|
@@ -140,6 +142,7 @@ is kept, `3m` is refused too: write `3min` or `90d`.
 
 ## Paths
 
+A file or directory of the cluster can be named in three ways, unless the command's description allows fewer:
 
 | typed | means |
 |---|---|
@@ -233,7 +236,7 @@ def commands() -> str:
 
 def _common(root: Any) -> dict[str, Any]:
     """Options that say where the cluster is, and how to print; by their help text, which is the same everywhere."""
-    return {p.help: p for p in root.commands["status"].params if p.param_type_name != "argument"}
+    return {p.help: p for p in root.commands["status"].params if _longest(p) in (*_SELECTING, "--output", "--json")}
 
 
 def _commands(name: str, command: Any, common: Mapping[str, Any]) -> Iterator[tuple[str, Any, list[Any]]]:
@@ -264,7 +267,8 @@ def _family(family: str, top: Any, common: Mapping[str, Any], shapes: dict[str, 
         yield f"### {' '.join([name, *places])}\n\n{_paragraph(text)}\n\n"
         if rows := [p for p in own if _row(p) not in shared]:
             yield _options(rows) + "\n"
-        also = [f"`{_longest(p)}`" for p in own if _row(p) in shared and p.param_type_name != "argument"]
+        options = [_longest(p) for p in own if _row(p) in shared and p.param_type_name != "argument"]
+        also = [f"`{option}`" for option in options if option not in _SELECTING]
         notes = [f"Also {', '.join(also)}." if also else "", "" if all_lack else _lacking(command)]
         if any(notes):
             yield " ".join(filter(None, notes)) + "\n\n"
@@ -281,7 +285,7 @@ def _longest(option: Any) -> str:
 def _lacking(command: Any) -> str:
     """Which of the options that select the cluster it does not accept."""
     accepted = {name for p in command.params for name in p.opts}
-    lacking = [f"`{name}`" for name in ("--mds", "--config", "--state") if name not in accepted]
+    lacking = [f"`{name}`" for name in _SELECTING if name not in accepted]
     return f"Takes no {', '.join(lacking)}." if lacking else ""
 
 
@@ -299,7 +303,7 @@ def _options(params: Any) -> str:
 def _row(p: Any) -> str:
     names = [_written(p)] if p.param_type_name == "argument" else _written_option(p)
     words = ", ".join(f"`{name}`" for name in names)
-    text = (p.help or "").rstrip(".")
+    text = _PATH_FORMS.sub(" in the cluster", p.help or "").rstrip(".")
     if p.default not in (None, False, "", ()) and not p.required and "Default:" not in text:
         default = getattr(p.default, "value", p.default)
         text += f"; default: {default:g}" if isinstance(default, float) else f"; default: {default}"
@@ -514,6 +518,8 @@ def _json(command: str, value: object, shapes: dict[str, str]) -> str:
     shape = _shape(value)
     if (first := shapes.setdefault(shape, command)) != command:
         return f"Its JSON is that of `{first}`.\n\n"
+    if single := shapes.get(shape[1:-1]):
+        return f"Its JSON is a list of what `{single}` prints.\n\n"
     text = shape.replace(": ", ":\0")  # no line ends between a key and its type
     return "```\n" + textwrap.fill(text, _WIDTH, subsequent_indent="  ").replace("\0", " ") + "\n```\n\n"
 

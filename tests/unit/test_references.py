@@ -40,6 +40,12 @@ def test_keys_of_json_are_shown_for_each_command_that_prints_it(references):
     assert set(commands_with_json(get_command(app))) == references.JSON.keys()
 
 
+def test_options_of_status_alone_are_not_listed_for_all_commands(references):
+    common = references.commands().partition("## Options of all commands")[2].partition("\n## ")[0]
+    assert "`--mds ADDRESS`" in common
+    assert "--wait" not in common
+
+
 def test_keys_that_are_taken_at_other_times_exist():
     tables = {field.name: field.type for field in msgspec.structs.fields(config.Config)}
     for path in config.TAKEN_ONCE | config.TAKEN_AGAIN | config.RELOADED:
