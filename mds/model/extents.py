@@ -19,12 +19,14 @@ for later:
 import errno
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice, repeat
+from typing import Final
 
 import msgspec
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
+from shoalfs.base.versions import SHARED_GARBAGE
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import NOT_CUT_OFF, Create, Extent, Inode
 from shoalfs.mds.model import inode as inodes
@@ -34,6 +36,8 @@ from shoalfs.mds.store.records import ChunkUse, GarbageRow
 from shoalfs.mds.store.replay import rules_of
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn, Txn
 from shoalfs.mds.store.write_batch import WriteBatch
+
+_NO_USE: Final = ChunkUse(0, 0)
 
 
 class ChunkDelta:
@@ -51,35 +55,45 @@ class ChunkDelta:
 
     def settle(self, txn: Txn, now_ns: int, *, merged: bool, removed: bool, scratch: bool, with_sizes: bool) -> None:
         """Update the chunks' reference counts. A chunk without extents becomes garbage as of now, with these fields
-        of a GarbageRow.
+        of a GarbageRow; but one that a removed ordinary file has shared is not that of a scratch directory.
 
         If more extents were dropped than were counted, the chunk's row is lost or wrong, which fsck repairs. Then it is
         unknown whether an extent is left, so the row is removed and the chunk does not become garbage. If it is
         unreferenced, the leader learns that from a target's inventory.
         """
-        unused = [chunk for chunk, delta in self._extents.items() if not _count_use(txn, self._chunks[chunk], delta)]
-        if unused:
+        unused: dict[tuple[bool, bool], list[ChunkId]] = {}  # by ``removed`` and ``scratch``
+        for chunk, delta in self._extents.items():
+            if (last := _count_use(txn, self._chunks[chunk], delta, removed=removed)) is not None:
+                kind = (True, False) if scratch and last.was_removed else (removed, scratch)
+                unused.setdefault(kind, []).append(chunk)
+        for (is_removed, is_scratch), chunks in unused.items():
             has_sizes = (with_sizes and removed) or _records_all_sizes(txn)
-            sizes = [self._chunks[chunk].chunk_bytes for chunk in unused] if has_sizes else ()
-            add_garbage(txn, unused, now_ns, merged=merged, removed=removed, scratch=scratch, sizes_bytes=sizes)
+            sizes = [self._chunks[chunk].chunk_bytes for chunk in chunks] if has_sizes else ()
+            add_garbage(txn, chunks, now_ns, merged=merged, removed=is_removed, scratch=is_scratch, sizes_bytes=sizes)
+
+
+def _cluster_version(txn: ReadTxn) -> int:
+    return records.FORMAT.require(txn, keys.FORMAT).cluster_version
 
 
 def _records_all_sizes(txn: ReadTxn) -> bool:
-    return rules_of(records.FORMAT.require(txn, keys.FORMAT).cluster_version).garbage_sizes
+    return rules_of(_cluster_version(txn)).garbage_sizes
 
 
-def _count_use(txn: Txn, extent: Extent, delta: int) -> int:
-    """Change the reference count of its chunk, and return it."""
-    use = records.CHUNK_USE.load(txn, key := keys.chunk_use(extent.chunk))
-    count = delta + (use.extents if use else 0)
+def _count_use(txn: Txn, extent: Extent, delta: int, *, removed: bool) -> ChunkUse | None:
+    """Change the reference count of its chunk. Returns the row that it had, if it is garbage now. ``removed``: a file
+    outside of scratch directories is being removed."""
+    use = records.CHUNK_USE.load(txn, key := keys.chunk_use(extent.chunk)) or _NO_USE
+    count = delta + use.extents
     if count <= 0:
         txn.delete(key)
     elif delta:
-        row = ChunkUse(count, extent.chunk_bytes, extent.chunk_hash, extent.fragments, use.kept if use else 0)
+        was_removed = use.was_removed or (removed and SHARED_GARBAGE.is_in(_cluster_version(txn)))
+        row = ChunkUse(count, extent.chunk_bytes, extent.chunk_hash, extent.fragments, use.kept, was_removed)
         txn.put_record(key, row, records.CHUNK_USE.encode)
-        if use is not None and use.kept:
+        if use.kept:
             count_held(txn, row.held_bytes - use.held_bytes)
-    return count
+    return None if count else use
 
 
 def first_rows(requests: Iterable[Create]) -> dict[bytes, bytes]:
@@ -98,8 +112,12 @@ def release_removed(txn: WriteBatch, linked: Sequence[tuple[Inode, Extent]], now
     uses = records.CHUNK_USE.load_many(txn, [keys.chunk_use(extent.chunk) for _, extent in linked])
     unused: dict[ChunkId, GarbageRow] = {}
     for (file, extent), use in zip(linked, uses, strict=True):
-        if (use is not None and use.extents == 1) or (extent.chunk and not _count_use(txn, extent, -1)):
-            unused[extent.chunk] = GarbageRow(now_ns, False, not file.is_scratch, file.is_scratch, extent.chunk_bytes)
+        last = use
+        if use is None or use.extents != 1:
+            last = _count_use(txn, extent, -1, removed=not file.is_scratch) if extent.chunk else None
+        if last is not None:
+            scratch = file.is_scratch and not last.was_removed
+            unused[extent.chunk] = GarbageRow(now_ns, False, not scratch, scratch, extent.chunk_bytes)
     txn.write_through({**dict.fromkeys(map(keys.chunk_use, unused)), **_garbage_rows(unused, now_ns)})
     count_garbage(txn, unused.values(), 1)
 

@@ -10,6 +10,7 @@ formats up to 18 differ. Format 19 adds these:
   refuse no promised change.
 * A create with the time of its claim gives the directory that ctime. DATE_DIRECTORY stores the times that it names. An
   entry whose time is before the last one's is a microsecond later than that. A file's first bytes may keep its ctime.
+* A chunk records that a removed file outside of scratch directories had it, and its garbage then counts as removed.
 * EXPECT_TARGET and REAP_MANY.
 
 A program that does not know a format must not apply such an entry, because it would reach another state. Older

@@ -62,6 +62,7 @@ class ChunkUse(Message, frozen=True, gc=False):
     chunk_hash: bytes = b""
     fragments: bytes = b""  # as in the extents
     kept: int = 0  # how many of ``extents`` are kept rows of snapshots
+    was_removed: bool = False  # a file outside of scratch directories had it when it was removed; from version 16 on
 
     @property
     def held_bytes(self) -> int:
@@ -292,7 +293,7 @@ LISTING: Final = Codec(ListingRow, optional_from="kind")
 LINKS: Final = Codec(Links)
 USAGE: Final = Codec(Usage)
 QUOTA: Final = Codec(Quota, optional_from="evict_above_bytes", later_from="default_ns")
-CHUNK_USE: Final = Codec(ChunkUse, optional_from="kept")
+CHUNK_USE: Final = Codec(ChunkUse, optional_from="kept", later_from="was_removed")
 GARBAGE: Final = Codec(GarbageRow, optional_from="scratch", later_from="size_bytes")
 TRASH: Final = Codec(TrashRow, optional_from="remover", later_from="removal")
 TRASH_ENTRY: Final = Codec(TrashEntry)

@@ -32,6 +32,15 @@ STRICT_QUOTAS: Final = Feature("strict-quotas", 16)
 SHOWN_TIMES: Final = Feature("shown-times", 16)
 PLANNED_STOPS: Final = Feature("planned-stops", 16)
 BULK_REAPING: Final = Feature("bulk-reaping", 16)
-FEATURES: Final[tuple[Feature, ...]] = (NODE_USAGE, REMOVALS, STRICT_QUOTAS, SHOWN_TIMES, PLANNED_STOPS, BULK_REAPING)
+SHARED_GARBAGE: Final = Feature("shared-garbage", 16)
+FEATURES: Final[tuple[Feature, ...]] = (
+    NODE_USAGE,
+    REMOVALS,
+    STRICT_QUOTAS,
+    SHOWN_TIMES,
+    PLANNED_STOPS,
+    BULK_REAPING,
+    SHARED_GARBAGE,
+)
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)
