@@ -123,7 +123,7 @@ An error is one line on stderr: what, where, what to do next. Stdout has data on
 
 **JSON**, with `-o json` or `--json`: keys are only ever added. A key's suffix gives its unit (`_bytes`, `_ms`, `_ns`
 since 1970). An unknown value is `null`. If a name is not valid UTF-8, a second key with the suffix `_base64` holds its
-exact bytes. In the lists of keys below, a key without a type has a number, and `[X]` is a list of X.
+exact bytes. Each command's keys are listed below, where `{...}` is an object and `[...]` a list.
 
 ## Values
 
@@ -168,8 +168,8 @@ Before the command:
 
 """
 _CLUSTER_OPTIONS: Final = """
-These options select the cluster and the output format. A command accepts `-o` if its JSON is shown below. It accepts
-`--mds`, `--config` and `--state` unless its description says otherwise.
+These options select the cluster and the output format. A command accepts `-o` if its JSON is shown below. Most
+commands accept `--mds`, `--config` and `--state`; `--help` shows the exceptions.
 
 """
 _COMPLETION: Final = "- `--install-completion`, `--show-completion`: Completion for the current shell\n"
@@ -255,12 +255,8 @@ def _family(family: str, top: Any, common: Mapping[str, Any], shapes: dict[str, 
     counts = Counter(_row(p) for _, _, own in members for p in own)
     least = 2 if sum(count > 1 for count in counts.values()) >= _SHARED_MIN else _SHARED_MIN
     shared = {_row(p): p for _, _, own in members for p in own if counts[_row(p)] >= least}
-    lacking = {_lacking(command) for _, command, _ in members}
-    all_lack = lacking.pop() if len(lacking) == 1 and len(members) > 1 else ""
-    if shared or all_lack:
-        yield f"### {family} ...\n\n"
-        yield f"{all_lack}\n\n" if all_lack else ""
-        yield f"Several of these commands take:\n\n{_options(shared.values())}\n" if shared else ""
+    if shared:
+        yield f"### {family} ...\n\nSeveral of these commands take:\n\n{_options(shared.values())}\n"
     for name, command, own in members:
         places = [_written(p) for p in own if p.param_type_name == "argument"]
         text = command.callback.__doc__ if getattr(command, "commands", {}) else command.help
@@ -269,9 +265,8 @@ def _family(family: str, top: Any, common: Mapping[str, Any], shapes: dict[str, 
             yield _options(rows) + "\n"
         options = [_longest(p) for p in own if _row(p) in shared and p.param_type_name != "argument"]
         also = [f"`{option}`" for option in options if option not in _SELECTING]
-        notes = [f"Also {', '.join(also)}." if also else "", "" if all_lack else _lacking(command)]
-        if any(notes):
-            yield " ".join(filter(None, notes)) + "\n\n"
+        if also:
+            yield f"Also {', '.join(also)}.\n\n"
         if name in JSON:
             yield _json(name, JSON[name](), shapes)
         if name == "shoal status":
@@ -280,13 +275,6 @@ def _family(family: str, top: Any, common: Mapping[str, Any], shapes: dict[str, 
 
 def _longest(option: Any) -> str:
     return str(max(option.opts, key=len))
-
-
-def _lacking(command: Any) -> str:
-    """Which of the options that select the cluster it does not accept."""
-    accepted = {name for p in command.params for name in p.opts}
-    lacking = [f"`{name}`" for name in _SELECTING if name not in accepted]
-    return f"Takes no {', '.join(lacking)}." if lacking else ""
 
 
 def _paragraph(text: str) -> str:
@@ -520,18 +508,18 @@ def _json(command: str, value: object, shapes: dict[str, str]) -> str:
         return f"Its JSON is that of `{first}`.\n\n"
     if single := shapes.get(shape[1:-1]):
         return f"Its JSON is a list of what `{single}` prints.\n\n"
-    text = shape.replace(": ", ":\0")  # no line ends between a key and its type
+    text = shape.replace(": ", ":\0")  # no line ends between a key and its value
     return "```\n" + textwrap.fill(text, _WIDTH, subsequent_indent="  ").replace("\0", " ") + "\n```\n\n"
 
 
 def _shape(value: object) -> str:
-    """Return the type of a value, with all its keys."""
+    """Return the keys of a value, at all depths; nothing for a number, a truth value or text."""
     if isinstance(value, (list, tuple)):
-        return f"[{_shape(value[0])}]"
+        return f"[{_shape(value[0]) or '...'}]"
     if not isinstance(value, Mapping):
-        return "bool" if isinstance(value, bool) else "number" if isinstance(value, (int, float)) else "text"
-    types = {key: f"{{{_BY_NAME[key]}, ...}}" if key in _BY_NAME else _shape(inner) for key, inner in value.items()}
-    return "{" + ", ".join(key if kind == "number" else f"{key}: {kind}" for key, kind in types.items()) + "}"
+        return ""
+    shapes = {key: f"{{{_BY_NAME[key]}, ...}}" if key in _BY_NAME else _shape(inner) for key, inner in value.items()}
+    return "{" + ", ".join(f"{key}: {shape}" if shape else key for key, shape in shapes.items()) + "}"
 
 
 # --- configuration ----------------------------------------------------------------------------------------------------
