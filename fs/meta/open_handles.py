@@ -121,13 +121,15 @@ class OpenHandles:
     def add_native_opens(self, ino: InodeId, count: int) -> None:
         self._held[ino] = self._held.get(ino, 0) + count
 
-    def offer(self, ino: InodeId, *, keep: bool = True, data: bytes | memoryview | None = None) -> bool:
+    def offer(
+        self, ino: InodeId, *, is_watched: bool, keep: bool = True, data: bytes | memoryview | None = None
+    ) -> bool:
         """Let the native extension open the file for reading, and close it. Everything that an open would fetch must be
         known, and the offer must be invalidated before that changes. ``keep``: the kernel's pages of the file, if it
         has any, are current. ``data``: all bytes of the file, so that the extension reads it, too; None: it does not,
         or no longer. Returns False if the file was not offered."""
         assert ino not in self._held, ino
-        return self.native.offer(ino, keep, data)
+        return self.native.offer(ino, keep, data, is_watched)
 
     def offer_name(self, directory: InodeId, name: bytes, attributes: bytes) -> None:
         """Let the native extension look up the name, which leads to the inode with these attributes (struct fuse_attr;

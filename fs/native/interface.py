@@ -112,13 +112,17 @@ class Records(Protocol):
     def copies(self) -> Copies:
         """All records, for `fs/vfs/cache_check.py`."""
 
-    def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, /) -> bool:
+    def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, is_watched: bool = False, /) -> bool:
         """From now on the extension opens the inode for reading, flushes and closes it. keep: the kernel's cached pages
         of it are current. data: all its contents, as bytes or a memoryview, so that the extension answers its reads
-        too; None releases earlier data. False if the file is loaded, or there is no room."""
+        too; None releases earlier data. is_watched: see :meth:`just_used`. False if the file is loaded, or there is no
+        room."""
 
     def just_opened(self) -> list[int]:
         """Inodes that the extension has opened since the last call, except with O_NOATIME; each once, in no order."""
+
+    def just_used(self) -> list[int]:
+        """As :meth:`just_opened`, the watched files that it has opened in any way, or closed. None is left out."""
 
     def any_open(self) -> bool:
         """Whether a handle that the extension has opened is still open."""
@@ -519,10 +523,13 @@ class NothingNative(Tables):
     def take_shown(self) -> list[int]:
         return []
 
-    def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, /) -> bool:
+    def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, is_watched: bool = False, /) -> bool:
         return False
 
     def just_opened(self) -> list[int]:
+        return []
+
+    def just_used(self) -> list[int]:
         return []
 
     def any_open(self) -> bool:

@@ -15,6 +15,8 @@ every hour the mount invalidates inodes that, as far as it knows, were not read 
 second which files with chunks were opened. That is a hint, which the leader only passes on.
 
 **Cache directories** evict by access time. Every read of their files is sent within seconds, on any mount.
+
+**Files that can expire** have their uses reported besides: `fs/vfs/file_uses.py`.
 """
 
 import logging
@@ -33,6 +35,7 @@ from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs.file_uses import FileUses
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.access_times")
@@ -66,6 +69,8 @@ class AccessTimes:
         self.unsent = self._unsent.keys()
         self._uncounted: set[InodeId] = set()
         self._cache_hits: set[InodeId] = set()
+        self.uses = FileUses(core)
+        self.keeps_times = False  # as if all files were opened with O_NOATIME
 
     def opened(self, inode: m.Inode, flags: int, *, keeps_pages: bool) -> None:
         """A program has opened the file. ``keeps_pages``: the kernel may read without a request. Then it does not
@@ -75,10 +80,12 @@ class AccessTimes:
 
     def read(self, inode: m.Inode) -> bool:
         """The file is read. Returns whether that was recorded."""
+        if inode.watched_ns:
+            self.uses.add((inode.ino,))
         return self._read(inode.ino, inode.atime_ns, inode.extents, inode.in_cache)
 
     def _read(self, ino: InodeId, atime_ns: int, extents: int, in_cache: bool) -> bool:
-        if is_shown(ino):  # its access time is that of its snapshot
+        if is_shown(ino) or self.keeps_times:  # the former has the access time of its snapshot
             return False
         if extents and self._notes and len(self._uncounted) < m.INODES_LISTED_MAX:
             self._uncounted.add(ino)
@@ -120,6 +127,7 @@ class AccessTimes:
     async def run(self) -> None:
         """Send recorded reads, and invalidate old inodes, until cancelled."""
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.uses.run)
             nursery.start_soon(self._ask_often)
             nursery.start_soon(self._count_often)
             nursery.start_soon(self._send_often)
@@ -134,6 +142,8 @@ class AccessTimes:
         """Record reads of files that the native extension has opened. The kernel's pages of loaded files are recorded,
         too, so that they are kept if these are unloaded."""
         native = self._handles.native
+        if used := native.just_used():
+            self.uses.add(map(InodeId, used))
         for ino in map(InodeId, native.just_opened()):
             if (loaded := native.opened_file(ino)) is not None:
                 data_version, atime_s, atime_ns, extents, in_cache = loaded
@@ -178,6 +188,7 @@ class AccessTimes:
     async def send_all(self) -> None:
         """Send all recorded reads to the leader. If that fails, they are sent later."""
         self.opened_natively()
+        await self.uses.send_all()
         with trio.move_on_after(ASK_S):  # a mount that ends does not wait long for a hint
             await self._send_counts()
             await self._send_cache_hits()
@@ -221,6 +232,8 @@ class AccessTimes:
             file = self._file_table.find(ino)
             if file is not None:
                 self.read(file.committed_inode)
+            else:
+                self.uses.add_unless_unwatched(ino, self._cache.inode(ino))
 
     def forget_old(self) -> None:
         """Invalidate inodes that, as far as this mount knows, were not read for a day."""

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from shoalfs.base.errors import PosixError
+from shoalfs.base.errors import NotAllowed, PosixError, UnknownMethod, from_wire
 from shoalfs.base.ids import InodeId, PgId, chunk_pg
 from shoalfs.base.method import AnyMethod
 from shoalfs.base.snapshot_numbers import is_shown
@@ -23,12 +23,15 @@ from shoalfs.host.mount_attributes import (
     CHANGES,
     COMMIT,
     CONTENT,
+    ENTRIES,
     FETCHED,
     INODE,
+    JOB_QUOTA,
     PAGE_WRITES,
     PLACES,
     QUOTA,
     QUOTA_KINDS,
+    SCRATCH,
     SERVERS,
     SERVERS_MAX,
     UNCOMMITTED,
@@ -51,6 +54,8 @@ from shoalfs.mds.messages.change_log import (
 _WARM_FROM: Final = re.compile(re.escape(WARM) + rb"\.([0-9]{1,18})")
 _CHANGES_AFTER: Final = re.compile(re.escape(CHANGES) + rb"\.(-1|[0-9]{1,19})")
 _ARRIVALS_AFTER: Final = re.compile(re.escape(ARRIVALS) + rb"\.((?:-1|[0-9]{1,19})(?:\.[0-9]{1,19}){5})")
+_ENTRIES_AFTER: Final = re.compile(re.escape(ENTRIES) + rb"\.([0-9]{1,18})")
+_ENTRIES_MAX: Final = 128  # so that they fit an attribute, with the longest names
 _OF_ACCOUNT: Final = re.compile(re.escape(QUOTA) + rb"\.(user|group)\.([0-9]{1,10})")
 
 
@@ -106,7 +111,45 @@ class DerivedAttributes:
             return await self._log_page(READ_CHANGE_LOG, ReadChangeLog(who, ino, int(found[1])))
         if (found := _ARRIVALS_AFTER.fullmatch(name)) and not is_shown(ino):
             return await self._log_page(READ_ARRIVALS, ReadArrivals(who, ino, _mark(found[1])))
+        return await self._of_scratch(replace(who, is_checked=False), ino, name)
+
+    async def _of_scratch(self, who: m.Credentials, ino: InodeId, name: bytes) -> bytes | None:
+        if name == SCRATCH:
+            await self._pending.commit_closed()
+            try:
+                return msgspec.json.encode((await self._metadata.read(m.GET_SCRATCH, m.GetScratch(ino))).body)
+            except UnknownMethod as error:
+                raise PosixError(errno.EPROTO, "the leader runs an older release") from error
+        if found := _ENTRIES_AFTER.fullmatch(name):
+            permission.check(who, await self._attributes.getattr(ino), permission.EXECUTE)
+            request = m.ReadDir(who, ino, int(found[1]), _ENTRIES_MAX, is_as_stored=True)
+            page = (await self._metadata.read(m.READDIR, request)).body
+            entries = (replace(one, inode=replace(one.inode, acl=b"", default_acl=b"")) for one in page.entries)
+            return msgspec.msgpack.encode(m.Listing(tuple(entries), page.eof))
+        if name.startswith(JOB_QUOTA + b"."):
+            await self._set_job_quota(who, ino, name.removeprefix(JOB_QUOTA + b"."))
+            return b""
         return None
+
+    async def _set_job_quota(self, who: m.Credentials, ino: InodeId, text: bytes) -> None:
+        """It is sent outside of the session, like an operator's, so the leader recalls this mount's leases too."""
+        try:
+            limits = msgspec.json.decode(text, type=m.Limits)
+        except msgspec.DecodeError as error:
+            raise PosixError(errno.EINVAL) from error
+        if self._core.settings.table.read_only:
+            raise PosixError(errno.EROFS)
+        if not all(0 <= (number or 0) <= m.LIMIT_MAX for number in msgspec.structs.astuple(limits)):
+            raise PosixError(errno.EINVAL)
+        await self._pending.commit_closed()
+        request = m.SetJobQuota(who, (await self._attributes.getattr(ino)).parent, ino, limits)
+        try:
+            mutation = m.without_session(m.Op.SET_JOB_QUOTA, request)
+            (outcome,) = (await self._metadata.read(m.MUTATE, mutation)).body.outcomes
+            if outcome.code:
+                raise from_wire(outcome.code, outcome.text)
+        except NotAllowed as error:
+            raise PosixError(errno.EPERM, "the cluster's version has no job quotas") from error
 
     async def _is_written(self, ino: InodeId) -> bool:
         """Publishers of all releases ask this before they remove older checkpoints, so it fails if a chunk is lost."""

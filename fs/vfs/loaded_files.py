@@ -196,7 +196,7 @@ class LoadedFiles:
             core.handles.invalidator.opens(self._unnamed.popleft())
         self._unnamed.append(ino)
         return not core.handles.holders(ino) and core.handles.offer(
-            ino, keep=False, data=None if content.extents else content.data
+            ino, is_watched=bool(inode.watched_ns), keep=False, data=None if content.extents else content.data
         )
 
     async def load_named(self, files: Sequence[NamedFile]) -> None:

@@ -44,9 +44,9 @@ class NativeOpens:
             return
         if file is None:
             if (data := self._file_table.written.share(inode, self._handles.invalidator.opens)) is not None:
-                self._handles.offer(ino, data=data)
+                self._handles.offer(ino, is_watched=bool(inode.watched_ns), data=data)
         elif not (file.is_dirty or file.is_mixed) and file.is_complete(inode):
-            self._handles.offer(ino, data=file.inline)
+            self._handles.offer(ino, is_watched=bool(inode.watched_ns), data=file.inline)
 
     def missed(self, ino: InodeId) -> None:
         """A stat or an open has needed Python. If the file was just written, others will follow. They are offered no

@@ -147,9 +147,15 @@ class OpenFiles:
             if not self._opening[ino]:
                 del self._opening[ino]
         self._attributes.watch_unless_leased(self._attributes.seen(inode))
+        if inode.watched_ns:
+            self._note_use(ino, inode)
         if keep:
             self.fresh.add(ino)
         return self._add(file, flags, keep=keep), _caching(flags, keep=keep)
+
+    def _note_use(self, ino: InodeId, known: m.Inode | None) -> None:
+        if (times := self._attributes.access_times) is not None:
+            times.uses.add_unless_unwatched(ino, known)
 
     async def _prepare_pages(self, file: FileData, flags: int, *, keep: bool, is_open: bool) -> bool:
         """Bring the kernel up to date for a new handle, and return whether it may keep its pages.
@@ -399,6 +405,8 @@ class OpenFiles:
         """
         if not self._handles.unhold(ino):
             return
+        if self._session.use_ms:
+            self._note_use(ino, self._cache.inode(ino) if file is None else file.committed_inode)
         self.fresh.discard(ino)
         self._file_table.closed(ino)
         is_outdated = self._changing.closed(ino) | self.writes.closed(ino)

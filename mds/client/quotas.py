@@ -46,6 +46,10 @@ class QuotaClient:
         ino = InodeId((await self.account(which)).id)
         await self._mutate(m.Op.SET_SCRATCH, m.SetScratch(ino, is_scratch, evict_above_bytes))
 
+    async def set_scratch_rule(self, rule: m.ScratchRule) -> None:
+        """Raises NotAllowed while the cluster's version is too old."""
+        await self._mutate(m.Op.SET_SCRATCH_RULE, rule)
+
     async def all(self) -> AsyncIterator[m.AccountStatus]:
         """The accounts with a quota: directories, then users, then groups; each default after the others."""
         after = None

@@ -227,7 +227,7 @@ class MdsClient:
         self._awaiting_lease.unpark_all()
         self.takes_steps = False  # as in Renewed
         self.steps_max = 0  # as in Mutated
-        self.voters, self.room = 0, Room()  # as in Renewed
+        self.voters, self.room, self.use_ms = 0, Room(), 0  # as in Renewed
         self.map = opened.map  # the newest that was seen
         self._slots = Slots(self._ledger.opened(opened.session))
         # Chunk numbers [next, end) are reserved for this session and not used yet; the same for inode numbers.
@@ -569,7 +569,7 @@ class MdsClient:
     def _learn_terms(self, reply: Renewed) -> None:
         self.ttl_ms, self.voters, self.room = reply.ttl_ms, reply.voters, reply.room
         self.owners.limit(reply.room.limits_owners)
-        self.takes_steps = reply.takes_steps
+        self.takes_steps, self.use_ms = reply.takes_steps, reply.use_ms
 
     def _learn_access(self, reply: Renewed) -> None:
         self.ids.learn(reply.grants)

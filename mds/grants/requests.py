@@ -231,7 +231,7 @@ def _note_reads(reach: Reach, request: m.NoteReads) -> m.NoteReads:
     """Keep only the reads whose access times this client may set.
 
     Under a read-only grant access times stay, as on a read-only filesystem. In a cache directory they decide what is
-    evicted, so there such a client may move them to the present.
+    evicted, so there such a client may move them to the present. It reports the uses of files that can expire, too.
     """
 
     def counts(read: m.ReadFile) -> bool:
@@ -240,7 +240,8 @@ def _note_reads(reach: Reach, request: m.NoteReads) -> m.NoteReads:
             return False
         return not grant.read_only or (inode.in_cache and read.at_ns == TIME_NS_MAX)
 
-    return replace(request, reads=tuple(filter(counts, request.reads[:READS_NOTED_MAX])))
+    used = tuple(ino for ino in request.used[:READS_NOTED_MAX] if reach.covering(reach.find(ino)))
+    return replace(request, reads=tuple(filter(counts, request.reads[:READS_NOTED_MAX])), used=used)
 
 
 def _statfs(reach: Reach, request: m.StatFs) -> m.StatFs:
@@ -290,6 +291,7 @@ def _covered_ones(reach: Reach, request: m.CountReads | m.InodeList | GetContent
 RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     **dict.fromkeys((m.LOOKUP, m.GETATTR, m.READDIR, m.ACCESS, m.GETXATTR, m.LISTXATTR), _covered_or_above),
     m.READLINK: _covered,
+    m.GET_SCRATCH: _covered,
     m.LOOKUP_MANY: _lookup_many,
     m.GETXATTR_MANY: _getxattr_many,
     m.FETCH_FILES: _fetch_files,

@@ -85,6 +85,7 @@ Owners = tuple[tuple[m.Account, bool], ...]
 """As in Mutated."""
 
 _written: Final = msgspec.msgpack.Decoder(_Written).decode
+_job_quota: Final = msgspec.msgpack.Decoder(m.SetJobQuota).decode
 _account: Final = msgspec.msgpack.Decoder(m.RemoveQuota).decode  # a SetQuota begins in the same way
 _asked: Final = msgspec.msgpack.Decoder(_Asked).decode
 _entry: Final = msgspec.msgpack.Decoder(m.Entry).decode  # and of their replies
@@ -287,6 +288,11 @@ class QuotaLeases:
             _account(command.body).account
             for command, outcome in zip(commands, outcomes, strict=True)
             if command.op in (m.Op.SET_QUOTA, m.Op.REMOVE_QUOTA) and not outcome.code
+        ]
+        changed += [
+            m.Account(m.AccountKind.DIRECTORY, _job_quota(command.body).ino)
+            for command, outcome in zip(commands, outcomes, strict=True)
+            if command.op == m.Op.SET_JOB_QUOTA and not outcome.code
         ]
         accounts = [one for one in changed if usage.quota_of(self._txn, keys.usage(one.kind, one.id)) is not None]
         if not accounts:

@@ -30,6 +30,7 @@ from shoalfs.mds.cluster import map_store
 from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.cache_eviction import CacheEviction
 from shoalfs.mds.leader.directory_grants import StoredTree, lease_directories
+from shoalfs.mds.leader.expiry import Expiry
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
@@ -83,7 +84,8 @@ in the reply to a LOOKUP or a listing are "not leased" instead, and the kernel r
 them."""
 _PERIODIC = {m.Renew, m.Heartbeat, m.GetStatus}
 """Requests whose number depends on time, and not on what programs do."""
-_REMEMBERED = {m.Op.CREATE, m.Op.TMPFILE, m.Op.OPEN_SESSION, m.Op.REGISTER_TARGET, m.Op.SET_SCRATCH, m.Op.END_SESSION}
+_REMEMBERED = {m.Op.CREATE, m.Op.TMPFILE, m.Op.OPEN_SESSION, m.Op.REGISTER_TARGET, m.Op.END_SESSION}
+_REMEMBERED |= {m.Op.SET_SCRATCH, m.Op.SET_SCRATCH_RULE}
 _RECALLING = {m.GetAttr, m.Claim, m.LeaseFree}
 _LOOKING = {m.Lookup, m.GetAttr, m.ReadDir}
 _REPORTING = {m.GetAttr, m.ReadDir}
@@ -205,6 +207,7 @@ class MdsService:
         self._quotas = QuotaLeases(store.now, state, now_ms)
         self._writes = WriteLeases(store.now, state, self._quotas, self.leading, self._hear, now_ms)
         self._caches = CacheEviction(store, state, self._apply, now_ms)
+        self._expiry = Expiry(store, state, self._apply, now_ms, batcher.is_full)
         self._read_ahead = ReadAhead()
         self._directory_names = DirectoryNames()
         self._reservations = Reservations()
@@ -235,6 +238,7 @@ class MdsService:
             (m.LIST_SNAPSHOTS, history.list_snapshots),
             (m.LIST_SCHEDULES, lambda txn, _: history.schedules(txn, time.time_ns(), self._state.schedule_failures)),
             (m.GET_USAGE, get_usage),
+            (m.GET_SCRATCH, self._expiry.status),
             (m.GET_CREDITS, self._quotas.account_credits),
             (m.LIST_QUOTAS, list_quotas),
             (m.LIST_OWNERS, list_owners),
@@ -253,6 +257,10 @@ class MdsService:
         ]
         for method, function in answers:
             service.add(method, partial(self._answer, function))
+        self._install_others(service)
+
+    def _install_others(self, service: Service) -> None:
+        """Add the methods that do more than read."""
         service.add(m.RELEASE, self._release_files)
         service.add(m.MUTATE, self._mutate)
         locks = LockService(
@@ -273,8 +281,9 @@ class MdsService:
         service.add(m.EVICT, self._evict)
 
     async def run(self) -> None:
-        """Send invalidations and recalls to clients, and evict from caches, until cancelled. Must be running."""
+        """Send invalidations and recalls to clients, evict from caches and let files expire, until cancelled."""
         async with trio.open_nursery() as self._pushes:
+            self._pushes.start_soon(self._expiry.run)
             await self._caches.run()
 
     # --- answering with and without waiting --------------------------------------------------------------------------
@@ -412,6 +421,7 @@ class MdsService:
             self._state.lead(self._txn, term, self._now_ms(), coherence)
             self._coherence = coherence
             self._caches.changed.set()
+            self._expiry.reload()
 
     # --- reads under leases ------------------------------------------------------------------------------------------
 
@@ -493,6 +503,7 @@ class MdsService:
         ino = opened.inode.ino
         if ino in self._state.reaping:
             raise PosixError(errno.ESTALE, "the file is being removed")
+        self._expiry.used(ino)
         if not self._state.sessions.hold(request.session, ino):
             raise PosixError(errno.ENFILE, "the session has too many files open")
         if request.check and not request.write and (shared := self._coherence.sharing.inodes.get(ino)) is not None:
@@ -532,6 +543,7 @@ class MdsService:
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
             time_ns=self._batcher.now_ns(),
+            use_ms=self._expiry.use_ms,
         )
 
     async def _release_files(self, call: Call, request: m.Release, payload: memoryview) -> Any:
@@ -558,8 +570,9 @@ class MdsService:
         await self.leading()
         self._hear(call, request.session)
         news = tuple(read for read in request.reads[:READS_NOTED_MAX] if is_news(self._txn, read))
-        if news:
-            command = m.command_of(m.Op.NOTE_READS, m.NoteReads(request.session, news))
+        used = self._expiry.new_uses(self._txn, request.used[:READS_NOTED_MAX], self._batcher.now_ns())
+        if news or used:
+            command = m.command_of(m.Op.NOTE_READS, m.NoteReads(request.session, news, used))
             await self._batcher.submit(SessionId(0), [command])
         return Nothing()
 
@@ -656,8 +669,9 @@ class MdsService:
         elif command.op == m.Op.REGISTER_TARGET:
             target = msgspec.msgpack.decode(outcome.body, type=m.TargetRegistered).target
             self._state.targets.registered(target.id, self._now_ms())
-        elif command.op == m.Op.SET_SCRATCH:
+        elif command.op in (m.Op.SET_SCRATCH, m.Op.SET_SCRATCH_RULE):
             self._caches.changed.set()
+            self._expiry.reload()
         elif command.op == m.Op.END_SESSION:
             self._state.session_ended(msgspec.msgpack.decode(command.body, type=m.EndSession).session)
 

@@ -23,8 +23,8 @@ No promise of Raft depends on any of this: the leases are lost with the leader, 
 
 import errno
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import filterfalse
 from operator import itemgetter
@@ -384,6 +384,18 @@ class Coherence:
         if change.recalls:
             self._recall(change, self.end)
         else:
+            self.end(change)
+
+    @contextmanager
+    def withholding(self, inos: Iterable[InodeId]) -> Iterator[bool]:
+        """Recall the leases on these inodes in the background, and grant none within the block. Gives whether there
+        were any."""
+        change = self.table.begin(SessionId(0), WriteSet(inodes=set(inos)))
+        try:
+            has_recalls = bool(change.recalls)
+            self._recall(change, lambda _: None)
+            yield has_recalls
+        finally:
             self.end(change)
 
     # --- written bytes -----------------------------------------------------------------------------------------------

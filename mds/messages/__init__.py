@@ -23,6 +23,7 @@ from shoalfs.mds.messages.progress import *
 from shoalfs.mds.messages.quotas import *
 from shoalfs.mds.messages.reads import *
 from shoalfs.mds.messages.records import *
+from shoalfs.mds.messages.scratch import *
 from shoalfs.mds.messages.sessions import *
 from shoalfs.mds.messages.tiers import *
 from shoalfs.mds.messages.trash import *

@@ -81,6 +81,7 @@ from shoalfs.mds.messages.reads import (
     XattrValue,
     XattrValues,
 )
+from shoalfs.mds.messages.scratch import GetScratch, ScratchStatus
 from shoalfs.mds.messages.sessions import (
     CancelLock,
     Claim,
@@ -167,6 +168,7 @@ OPEN_DUMP: Final = Method(134, "mds.open_dump", OpenDump, DumpOffer, roles=OPERA
 READ_DUMP: Final = Method(135, "mds.read_dump", ReadDump, DumpPiece, 0, _BULK, OPERATORS)
 RESOLVE: Final = Method(133, "mds.resolve", ResolvePath, Entry, roles=OPERATORS)
 GET_USAGE: Final = Method(350, "mds.get_usage", GetUsage, AccountStatus, roles=CLIENTS)
+GET_SCRATCH: Final = Method(570, "mds.get_scratch", GetScratch, ScratchStatus, roles=CLIENTS)
 GET_CREDITS: Final = Method(449, "mds.get_credits", GetCredits, AccountCredits, roles=CLIENTS)
 LIST_QUOTAS: Final = Method(351, "mds.list_quotas", ListQuotas, QuotaListing, roles=OPERATORS)
 LIST_OWNERS: Final = Method(447, "mds.list_owners", ListOwners, QuotaListing, roles=OPERATORS)

@@ -333,10 +333,12 @@ class ReadFile(Message, frozen=True):
 
 class NoteReads(Message, frozen=True):
     """Set access times, unless they were set since the mount learned them. Nothing else of the inodes changes, not even
-    their versions, and no cache is invalidated."""
+    their versions, and no cache is invalidated. ``used``: watched files that were opened or closed just now
+    (`mds/messages/scratch.py`)."""
 
     session: SessionId
     reads: tuple[ReadFile, ...]
+    used: tuple[InodeId, ...] = ()
 
 
 class MergeExtents(Message, frozen=True):

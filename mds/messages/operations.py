@@ -13,6 +13,7 @@ from shoalfs.mds.messages import namespace
 from shoalfs.mds.messages.cluster import DiscardChunks
 from shoalfs.mds.messages.quotas import Account
 from shoalfs.mds.messages.records import Inode
+from shoalfs.mds.messages.scratch import SetJobQuota
 from shoalfs.mds.messages.trash import PurgeOwn, RestoreOwn
 
 
@@ -72,6 +73,8 @@ class Op(enum.IntEnum):
     DISCARD_CHUNKS = 73
     SET_SCRATCH = 74
     EVICT_FILE = 75
+    SET_SCRATCH_RULE = 76
+    SET_JOB_QUOTA = 77
     CHANGE_GRANTS = 80
     MARK_REALM = 81
     CREATE_SNAPSHOT = 82
@@ -84,6 +87,9 @@ class Op(enum.IntEnum):
     TEND_CHANGE_LOG = 91
     FINISH_WRITES = 92
     SET_LIMIT = 93
+    COUNT_TIME = 100
+    WATCH_INODES = 101
+    EXPIRE_FILE = 102
 
 
 STEPS_TOGETHER_MAX: Final = 256
@@ -153,6 +159,7 @@ FOOTPRINTS: Final[dict[Op, Footprint]] = {
     Op.LINK: Footprint(namespace.Link, Effect.ADDS_NAMES, (_NEW_NAME,), ("ino",), is_step=True),
     Op.RESTORE_OWN: Footprint(RestoreOwn, Effect.ADDS_NAMES, (_NAME,), ("ino", "origin"), is_repeatable=True),
     Op.PURGE_OWN: Footprint(PurgeOwn, inodes=("origin",), is_repeatable=True),  # no effect: it has no name
+    Op.SET_JOB_QUOTA: Footprint(SetJobQuota, inodes=("parent", "ino"), is_repeatable=True),
     Op.UNLINK: Footprint(namespace.Unlink, Effect.REMOVES_NAMES, (_NAME,), is_step=True),
     Op.RMDIR: Footprint(namespace.Rmdir, Effect.REMOVES_NAMES, (_NAME,), is_step=True),
     Op.RENAME: Footprint(namespace.Rename, Effect.REMOVES_NAMES, (_NAME, _NEW_NAME), is_step=True),
@@ -238,7 +245,7 @@ class Mutate(Message, frozen=True):
     ``heeds_owners``: the client creates files by itself only for the owners that ``Mutated.owners`` allows.
     """
 
-    session: SessionId  # 0 only for OPEN_SESSION, RESTORE_OWN, PURGE_OWN, and commands of chunkservers and operators
+    session: SessionId  # 0 only for the operations that `mds/ops/table.py` has outside of sessions
     commands: tuple[Command, ...]
     at_once: bool = False
     heeds_owners: bool = False

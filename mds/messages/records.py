@@ -75,6 +75,8 @@ class Inode(Message, frozen=True, gc=False):
     in_cache: bool = False  # created in a cache directory, so every read sets the access time; inherited
     is_sealed: bool = False  # a regular file whose bytes and size can never change again
     counts_xattrs: bool = False  # they have grown beyond FREE_XATTR_BYTES, in cluster version 16 or later
+    # Not 0: clients report its uses, and its age counts from then at the earliest (mds/messages/scratch.py); inherited
+    watched_ns: int = 0
 
     @property
     def counted_bytes(self) -> int:
@@ -148,6 +150,7 @@ def new_inode(
         default_acl=default_acl,
         realm=directory.realm,
         in_cache=directory.in_cache,
+        watched_ns=min(directory.watched_ns, 1),  # its ctime says more
     )
 
 

@@ -159,19 +159,22 @@ def unlinked(
     parent: InodeId,
     name: bytes,
     removal: Removal | None = REPLACEMENT,
+    *,
+    has_expired: bool = False,
 ) -> Inode:
     """Remove the link ``name`` in ``parent`` (of a directory, all links), and store the inode. Without links, it goes
-    to the trash, or becomes an orphan, which keeps its bytes until the last close."""
+    to the trash, or becomes an orphan, which keeps its bytes until the last close. ``has_expired``: the trash takes it
+    also from a scratch directory."""
     nlink = 0 if inode.is_dir else inode.nlink - 1
     row = records.TrashRow(context.now_ns + context.late_ns, parent, name, who.uid, removal)
     inode = changed(inode, context.now_ns, nlink=nlink, parent=links.move(txn, inode, lost=parent))
     assert inode.nlink >= 0, inode.ino
-    is_scratch = inode.nlink == 0 and scratch.covers(txn, parent)
+    is_scratch = inode.nlink == 0 and not has_expired and scratch.covers(txn, parent)
     if is_scratch:
         inode = msgspec.structs.replace(inode, is_scratch=True)
     store(txn, inode)
     if inode.nlink:
-        if trash.keeps_links(txn, context) and not scratch.covers(txn, parent):
+        if trash.keeps_links(txn, context) and (has_expired or not scratch.covers(txn, parent)):
             trash.keep(txn, context, inode, row)
     elif is_scratch or not trash.keep(txn, context, inode, row):
         add_orphan(txn, inode)

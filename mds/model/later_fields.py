@@ -23,6 +23,7 @@ _FIRST_LATER: Final[dict[type[Message], str]] = {
     m.Rmdir: "removal",
     m.DateDirectory: "times_ns",
     m.CountOpen: "is_closed",
+    m.NoteReads: "used",
     m.PurgeTrash: "entries",
     m.RestoreTrash: "deleted_ns",
     m.RestoreOwn: "deleted_ns",
@@ -47,7 +48,9 @@ def encode_reply(reply: Message) -> bytes:
     """Encode the reply of an operation or a step. Its inodes have their later fields only if these are set."""
     return _encode(
         [
-            astuple(field)[:_EARLIER_INODE_FIELDS] if type(field) is m.Inode and not field.counts_xattrs else field
+            astuple(field)[:_EARLIER_INODE_FIELDS]
+            if type(field) is m.Inode and not (field.counts_xattrs or field.watched_ns)
+            else field
             for field in astuple(reply)
         ]
     )

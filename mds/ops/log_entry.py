@@ -11,6 +11,8 @@ formats up to 18 differ. Format 19 adds these:
 * A create with the time of its claim gives the directory that ctime. DATE_DIRECTORY stores the times that it names. An
   entry whose time is before the last one's is a microsecond later than that. A file's first bytes may keep its ctime.
 * A chunk records that a removed file outside of scratch directories had it, and its garbage then counts as removed.
+* Scratch directories have rules (row `Mscratch`), and inodes record their uses: SET_SCRATCH_RULE, SET_JOB_QUOTA,
+  COUNT_TIME, WATCH_INODES, EXPIRE_FILE.
 * EXPECT_TARGET and REAP_MANY.
 
 A program that does not know a format must not apply such an entry, because it would reach another state. Older

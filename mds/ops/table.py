@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import BULK_REAPING, PLANNED_STOPS, REMOVALS, Feature
+from shoalfs.base.versions import BULK_REAPING, PLANNED_STOPS, REMOVALS, SCRATCH_RULES, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
@@ -61,7 +61,9 @@ from shoalfs.mds.ops.namespace.symlink import symlink
 from shoalfs.mds.ops.namespace.tmpfile import tmpfile
 from shoalfs.mds.ops.namespace.unlink import unlink
 from shoalfs.mds.ops.quota.count_open import count_open
+from shoalfs.mds.ops.quota.expiry import count_time, expire_file, set_scratch_rule, watch_inodes
 from shoalfs.mds.ops.quota.remove_quota import remove_quota
+from shoalfs.mds.ops.quota.set_job_quota import set_job_quota
 from shoalfs.mds.ops.quota.set_limit import set_limit
 from shoalfs.mds.ops.quota.set_quota import set_quota
 from shoalfs.mds.ops.quota.set_scratch import set_scratch
@@ -160,6 +162,11 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.COUNT_OPEN: Row(m.CountOpen, Nothing, count_open, LEADER_ONLY, NEVER),
     m.Op.SET_SCRATCH: Row(m.SetScratch, Nothing, set_scratch, m.OPERATORS, NEVER),
     m.Op.EVICT_FILE: Row(m.EvictFile, Nothing, evict_file, LEADER_ONLY, NEVER),
+    m.Op.SET_SCRATCH_RULE: Row(m.ScratchRule, Nothing, set_scratch_rule, m.OPERATORS, NEVER, SCRATCH_RULES),
+    m.Op.SET_JOB_QUOTA: Row(m.SetJobQuota, Nothing, set_job_quota, m.CLIENTS, NEVER, SCRATCH_RULES),
+    m.Op.COUNT_TIME: Row(m.CountTime, Nothing, count_time, LEADER_ONLY, NEVER, SCRATCH_RULES),
+    m.Op.WATCH_INODES: Row(m.WatchInodes, Nothing, watch_inodes, LEADER_ONLY, NEVER, SCRATCH_RULES),
+    m.Op.EXPIRE_FILE: Row(m.ExpireFile, Nothing, expire_file, LEADER_ONLY, NEVER, SCRATCH_RULES),
     m.Op.CREATE_SNAPSHOT: Row(m.CreateSnapshot, m.Snapshot, create_snapshot, LEADER_ONLY, NEVER),
     m.Op.CONFIRM_SNAPSHOT: Row(m.ConfirmSnapshot, m.Snapshot, confirm_snapshot, LEADER_ONLY, NEVER),
     m.Op.REMOVE_SNAPSHOT: Row(m.RemoveSnapshot, Nothing, remove_snapshot, m.OPERATORS, NEVER),

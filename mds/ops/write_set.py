@@ -135,11 +135,15 @@ def mark_realm(txn: ReadTxn, request: MarkRealm, found: WriteSet) -> None:
         _add(found, child_of(txn, parent, name))
 
 
-def set_scratch(_: ReadTxn, request: m.SetScratch, found: WriteSet) -> None:
+def set_scratch(_: ReadTxn, request: m.SetScratch | m.ScratchRule, found: WriteSet) -> None:
     found.inodes.add(request.ino)
 
 
-def evict_file(txn: ReadTxn, request: m.EvictFile, found: WriteSet) -> None:
+def watch_inodes(_: ReadTxn, request: m.WatchInodes, found: WriteSet) -> None:
+    found.inodes.update(request.inos)
+
+
+def evict_file(txn: ReadTxn, request: m.EvictFile | m.ExpireFile, found: WriteSet) -> None:
     by_footprint(txn, m.Unlink(m.ROOT_CREDENTIALS, request.parent, request.name), found)
 
 
@@ -151,7 +155,10 @@ COLLECTORS: Final[dict[type[Message], Callable[[ReadTxn, Any, WriteSet], None]]]
     m.ApplyRepair: apply_repair,
     MarkRealm: mark_realm,
     m.SetScratch: set_scratch,
+    m.ScratchRule: set_scratch,
+    m.WatchInodes: watch_inodes,
     m.EvictFile: evict_file,
+    m.ExpireFile: evict_file,
 }
 """For each type of request, the function that adds its changes to a write set. All others change nothing that a client
 may cache under a lease. Of those that change inodes:

@@ -19,6 +19,7 @@ from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot
 from shoalfs.mds.messages.jobs import Limits
 from shoalfs.mds.messages.membership import Members
+from shoalfs.mds.messages.scratch import ScratchRules
 from shoalfs.mds.messages.trash import Removal, TrashKind
 from shoalfs.mds.store.replay import FIRST_VERSION
 from shoalfs.mds.store.row_checksum import readable
@@ -298,6 +299,7 @@ GARBAGE: Final = Codec(GarbageRow, optional_from="scratch", later_from="size_byt
 TRASH: Final = Codec(TrashRow, optional_from="remover", later_from="removal")
 TRASH_ENTRY: Final = Codec(TrashEntry)
 TRASH_TIMES: Final = Codec(TrashTimes)
+SCRATCH_RULES: Final = Codec(ScratchRules)
 RANGE: Final = Codec(RangeRow)
 SESSION: Final = Codec(SessionRow, optional_from="is_silent")
 RECORDED: Final = Codec(Recorded)

@@ -58,6 +58,9 @@ def test_what_only_the_leader_proposes():
         m.Op.CHANGE_GRANTS,
         m.Op.COUNT_OPEN,
         m.Op.EVICT_FILE,
+        m.Op.COUNT_TIME,
+        m.Op.WATCH_INODES,
+        m.Op.EXPIRE_FILE,
         m.Op.CREATE_SNAPSHOT,
         m.Op.CONFIRM_SNAPSHOT,
         m.Op.SWEEP_SNAPSHOT,
@@ -68,7 +71,7 @@ def test_what_only_the_leader_proposes():
 
 def test_a_mount_needs_a_session_for_all_but_to_open_one_and_to_restore():
     without = {op for op, row in OPERATIONS.items() if row.session is not ALWAYS and m.CLIENT in row.senders}
-    assert without == {m.Op.OPEN_SESSION, m.Op.END_SESSION, m.Op.RESTORE_OWN, m.Op.PURGE_OWN}
+    assert without == {m.Op.OPEN_SESSION, m.Op.END_SESSION, m.Op.RESTORE_OWN, m.Op.PURGE_OWN, m.Op.SET_JOB_QUOTA}
 
 
 def test_only_operators_see_who_is_connected():

@@ -28,6 +28,7 @@ static void publish(struct session *session, struct inode_record *file, struct n
     file->extents_count = (uint32_t)fetched->extents_count;
     file->loaded_as = name;
     file->parts = PART_LOADED | PART_OPENS | PART_ATTRIBUTES | PART_EXTENTS | (fetched->is_bare ? PART_XATTRS : 0);
+    inode_set_watched(file, fetched->is_watched);
     name->node = file->node;
     name->in_cache = fetched->in_cache;
     name->is_marked = fetched->is_marked;
@@ -152,6 +153,10 @@ static PyObject *load(PyObject *module, PyObject *args)
         file.is_marked = mark != Py_False;
         Py_DECREF(mark);
     }
+    if (!(mark = PyObject_GetAttrString(inode, "watched_ns")))
+        return NULL;
+    file.is_watched = PyObject_IsTrue(mark);
+    Py_DECREF(mark);
     file.keep = keep;
     file.is_bare = is_bare;
     file.in_cache = in_cache;

@@ -17,7 +17,7 @@ struct fetched {
     const struct extent *extents;
     size_t length, data_bytes, acl_bytes, extents_count;
     struct fuse_attr attr;
-    bool keep, is_bare, in_cache, is_marked;
+    bool keep, is_bare, in_cache, is_marked, is_watched;
 };
 
 /* For Python's thread. */

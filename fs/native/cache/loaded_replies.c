@@ -64,6 +64,12 @@ static bool parse_inode(struct unpacker *from, struct fetched *file)
     file->in_cache = take_flag(from, &at, count, INODE_FIELD_IN_CACHE);
     bool is_sealed = take_flag(from, &at, count, INODE_FIELD_IS_SEALED);
 
+    file->is_watched = false;
+    if (INODE_FIELD_WATCHED_NS < count) {
+        unpack_skip(from, INODE_FIELD_WATCHED_NS - at);
+        at = INODE_FIELD_WATCHED_NS + 1;
+        file->is_watched = unpack_uint(from) != 0;
+    }
     unpack_skip(from, count - at);
     file->data_version = of[INODE_FIELD_DATA_VERSION];
     file->attr = (struct fuse_attr){

@@ -147,9 +147,9 @@ static PyObject *offer(PyObject *module, PyObject *args)
     struct blob *data = NULL;
     PyObject *given = Py_None;
     unsigned long long node;
-    int keep;
+    int keep, is_watched = 0;
 
-    if (!PyArg_ParseTuple(args, "Kp|O", &node, &keep, &given))
+    if (!PyArg_ParseTuple(args, "Kp|Op", &node, &keep, &given, &is_watched))
         return NULL;
     if (given != Py_None && !(data = blob_share(given)))
         return NULL;
@@ -159,6 +159,7 @@ static PyObject *offer(PyObject *module, PyObject *args)
         if (!(inode->parts & PART_OPENS))
             inode->keep = keep;
         inode->parts |= PART_OPENS;
+        inode_set_watched(inode, is_watched);
         data = inode_swap_data(&session->records, inode, data);
         mutex_unlock(&session->records.lock);
         sections_wait_for(&session->replying, node); /* so that this thread has the last reference */

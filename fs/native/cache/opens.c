@@ -8,14 +8,24 @@
 #include "core/session.h"
 #include "read/reads.h"
 
-static void list_as_opened(struct opens *opens, struct inode_record *file)
+/* Returns false if the list is full. */
+static bool list_file(struct file_lists *lists, struct inode_record *file, unsigned char mark)
 {
-    struct opened_list *list = &opens->lists[opens->filling];
+    struct file_list *list = &lists->lists[lists->filling];
 
-    if (!file->is_listed && list->count < JUST_OPENED_MAX) {
-        file->is_listed = true;
-        list->nodes[list->count++] = file->node;
-    }
+    if (file->marks & mark)
+        return true;
+    if (list->count == JUST_OPENED_MAX)
+        return false;
+    file->marks |= mark;
+    list->nodes[list->count++] = file->node;
+    return true;
+}
+
+/* A use that is lost could let a file expire. False: Python has to answer, and sees it then. */
+static bool list_as_used(struct opens *opens, struct inode_record *file)
+{
+    return !(file->marks & MARK_WATCHED) || list_file(&opens->just_used, file, MARK_USED);
 }
 
 /* Whether the leader would let the caller read a loaded file, as the kernel has. The kernel takes root, and the ids
@@ -43,6 +53,8 @@ bool answer_open(struct session *session, struct request *request)
         return false;
     if (file->loaded_as && !may_read(opens, &file->attr, request->header.uid))
         return false;
+    if (!list_as_used(opens, file))
+        return false;
     if (opens->kept.buf) {
         handle = OPENED_NATIVELY | request->header.unique;
         if (request->header.unique & UNIQUE_RESENT || !keep_open(&opens->kept, handle, file->node))
@@ -54,7 +66,7 @@ bool answer_open(struct session *session, struct request *request)
     opens->held++;
     opens->opened++;
     if (!(asked.flags & O_NOATIME))
-        list_as_opened(opens, file);
+        (void)list_file(&opens->just_opened, file, MARK_OPENED);
     request->reply.open = (struct fuse_open_out){.fh = handle, .open_flags = file->keep ? FOPEN_KEEP_CACHE : 0};
     return reply_with(request, &request->reply.open, sizeof request->reply.open);
 }
@@ -80,6 +92,8 @@ bool answer_close(struct session *session, struct request *request)
     if (!file || !request_argument(request, &handle, sizeof handle) || !use_handle(session, file, handle))
         return false;
     if (request->header.opcode == FUSE_RELEASE) {
+        if (!list_as_used(opens, file))
+            return false;
         if (opens->kept.buf && !drop_kept_open(&opens->kept, handle))
             return false; /* a predecessor has released it, so it is not counted here */
         assert(opens->held >= file->opens);
@@ -125,29 +139,39 @@ void opens_end(struct opens *opens)
     opens->kept.buf = NULL;
     opens->maps_ids = false;
     opens->held = 0;
-    opens->lists[opens->filling].count = 0;
+    opens->just_opened.lists[opens->just_opened.filling].count = 0;
+    opens->just_used.lists[opens->just_used.filling].count = 0;
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static PyObject *just_opened(PyObject *module, PyObject *Py_UNUSED(args))
+static PyObject *take_files(struct session *session, struct file_lists *lists, unsigned char mark)
 {
-    struct session *session = session_of(module);
-    struct opened_list *filled = &session->opens.lists[session->opens.filling];
+    struct file_list *filled = &lists->lists[lists->filling];
     PyObject *list = PyList_New(0);
 
     mutex_lock(&session->records.lock);
-    session->opens.filling ^= 1;
+    lists->filling ^= 1;
     mutex_unlock(&session->records.lock);
     for (size_t i = 0; i < filled->count; i++) {
         struct inode_record *file = inode_find(&session->records, filled->nodes[i]);
 
         if (file)
-            file->is_listed = false;
+            file->marks &= (unsigned char)~mark;
         list_append(&list, PyLong_FromUnsignedLongLong(filled->nodes[i]));
     }
     filled->count = 0;
     return list;
+}
+
+static PyObject *just_opened(PyObject *module, PyObject *Py_UNUSED(args))
+{
+    return take_files(session_of(module), &session_of(module)->opens.just_opened, MARK_OPENED);
+}
+
+static PyObject *just_used(PyObject *module, PyObject *Py_UNUSED(args))
+{
+    return take_files(session_of(module), &session_of(module)->opens.just_used, MARK_USED);
 }
 
 static PyObject *keep_opens(PyObject *module, PyObject *args)
@@ -194,7 +218,11 @@ static PyObject *check_opens(PyObject *module, PyObject *root_uid)
 }
 
 PyMethodDef opens_methods[] = {
-    {"just_opened", just_opened, METH_NOARGS, NULL}, {"keep_opens", keep_opens, METH_VARARGS, NULL},
-    {"any_open", any_open, METH_NOARGS, NULL},       {"opened", opened, METH_NOARGS, NULL},
-    {"check_opens", check_opens, METH_O, NULL},      {0},
+    {"just_opened", just_opened, METH_NOARGS, NULL},
+    {"keep_opens", keep_opens, METH_VARARGS, NULL},
+    {"any_open", any_open, METH_NOARGS, NULL},
+    {"opened", opened, METH_NOARGS, NULL},
+    {"check_opens", check_opens, METH_O, NULL},
+    {"just_used", just_used, METH_NOARGS, NULL},
+    {0},
 };

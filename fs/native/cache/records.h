@@ -41,8 +41,23 @@ struct inode_record {
     uint8_t parts; /* what may be answered: `Part` in fs/native/interface.py */
     uint8_t ending; /* the parts that the invalidation in progress ends */
     atomic_bool keep; /* use: the kernel's pages are current */
-    atomic_bool is_listed; /* use: it is among the files that were just opened (opens.h) */
+    atomic_uchar marks; /* use: the MARK_ bits */
 };
+
+enum {
+    MARK_OPENED = 1, /* it is among the files that were just opened (opens.h) */
+    MARK_USED = 2, /* likewise, those that were just used */
+    MARK_WATCHED = 4, /* it can expire, so Python has to learn of each open and close */
+};
+
+/* Call it whenever the record gets PART_OPENS. */
+static inline void inode_set_watched(struct inode_record *file, bool is_watched)
+{
+    if (is_watched)
+        file->marks |= MARK_WATCHED;
+    else if (file->marks & MARK_WATCHED)
+        file->marks &= (unsigned char)~MARK_WATCHED;
+}
 
 _Static_assert(sizeof(struct inode_record) <= 152, "more than a million files may be loaded");
 

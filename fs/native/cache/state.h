@@ -130,7 +130,7 @@ struct misses {
 
 /* --- opens.h ------------------------------------------------------------------------------------------------------ */
 
-#define JUST_OPENED_MAX 65536 /* files recorded between two calls of just_opened(); further ones are dropped */
+#define JUST_OPENED_MAX 65536 /* files recorded between two calls of just_opened(), or of just_used() */
 
 /* What is not atomic is under the records' lock. */
 struct opens {
@@ -144,11 +144,13 @@ struct opens {
         uint32_t uids[OUTSIDERS_MAX];
     } outsiders;
     Py_buffer kept; /* kept_opens.h; buf NULL: handles are not recorded */
-    struct opened_list {
-        size_t count;
-        uint64_t nodes[JUST_OPENED_MAX];
-    } lists[2]; /* handlers fill one while Python reads the other */
-    unsigned filling;
+    struct file_lists {
+        struct file_list {
+            size_t count;
+            uint64_t nodes[JUST_OPENED_MAX];
+        } lists[2]; /* handlers fill one while Python reads the other */
+        unsigned filling;
+    } just_opened, just_used;
 };
 
 /* --- unloaded.h --------------------------------------------------------------------------------------------------- */

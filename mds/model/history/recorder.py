@@ -115,4 +115,4 @@ def _is_only_read(before: Inode | None, after: Inode | None) -> bool:
     """Snapshots have no access times, or each epoch of a job would copy every inode."""
     if before is None or after is None or before.version != after.version:
         return False
-    return replace(before, atime_ns=after.atime_ns) == after
+    return replace(before, atime_ns=after.atime_ns, watched_ns=after.watched_ns) == after

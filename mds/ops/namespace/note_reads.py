@@ -1,4 +1,4 @@
-"""NOTE_READS: update the access times of files that programs have read.
+"""NOTE_READS: update the access times of files that programs have read, and the uses of those that can expire.
 
 The leader proposes it for the mounts.
 """
@@ -6,9 +6,10 @@ The leader proposes it for the mounts.
 import msgspec
 
 from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READS_NOTED_MAX, TIME_NS_MAX
 from shoalfs.base.method import Nothing
-from shoalfs.mds.messages import NoteReads, ReadFile
+from shoalfs.mds.messages import Inode, NoteReads, ReadFile, used_ns
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -17,13 +18,26 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 
 def note_reads(txn: Txn, context: Context, request: NoteReads) -> Nothing:
     """Versions stay and leases are not recalled: a client that has cached an inode keeps the older time for a while."""
-    if len(request.reads) > READS_NOTED_MAX:
+    if max(len(request.reads), len(request.used)) > READS_NOTED_MAX:
         raise BadMessage(f"at most {READS_NOTED_MAX} reads are noted at a time")
     for read in request.reads:
         if is_news(txn, read):
             inode = inodes.load(txn, read.ino)
             inodes.store(txn, msgspec.structs.replace(inode, atime_ns=min(read.at_ns, context.now_ns)))
+    for ino in request.used:
+        if (file := _watched(txn, ino)) is not None:
+            inodes.store(txn, msgspec.structs.replace(file, watched_ns=context.now_ns))
     return Nothing()
+
+
+def is_new_use(txn: ReadTxn, ino: InodeId, before_ns: int) -> bool:
+    """Whether the file is watched, and its last known use is not later than ``before_ns``."""
+    return (file := _watched(txn, ino)) is not None and used_ns(file) <= before_ns
+
+
+def _watched(txn: ReadTxn, ino: InodeId) -> Inode | None:
+    inode = records.INODE.load(txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX else None
+    return inode if inode is not None and inode.watched_ns and inode.nlink and inode.is_file else None
 
 
 def is_news(txn: ReadTxn, read: ReadFile) -> bool:

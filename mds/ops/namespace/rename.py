@@ -16,7 +16,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LINK_COUNT_MAX
 from shoalfs.mds.messages import Credentials, Inode, Rename, Renamed, RenameFlags
-from shoalfs.mds.model import dentry, links, permission, quota
+from shoalfs.mds.model import dentry, links, permission, quota, scratch
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import realm
 from shoalfs.mds.ops.namespace import make_entry
@@ -205,4 +205,6 @@ def _with_parent(txn: Txn, source: _Side, target: _Side, now_ns: int) -> Inode:
     """Store the inode of ``source`` after its move to ``target``: its ctime changes, and its parent."""
     assert source.inode is not None
     parent = links.move(txn, source.inode, lost=source.parent.ino, gained=target.parent.ino)
-    return inodes.store_changed(txn, source.inode, now_ns, parent=parent)
+    has_arrived = source.inode.is_dir and parent != source.inode.parent
+    watched_ns = scratch.arrived_ns(source.inode, now_ns) if has_arrived else source.inode.watched_ns
+    return inodes.store_changed(txn, source.inode, now_ns, parent=parent, watched_ns=watched_ns)

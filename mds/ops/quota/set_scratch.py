@@ -10,16 +10,16 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import MIB
 from shoalfs.base.method import Nothing
-from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, Limits, Quota, SetScratch
+from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, Limits, Quota, ScratchRule, SetScratch
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import quota as quotas
-from shoalfs.mds.model import usage
+from shoalfs.mds.model import scratch, usage
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
 
 
 def set_scratch(txn: Txn, context: Context, request: SetScratch) -> Nothing:
-    """Mark or unmark a directory as scratch, or as a cache.
+    """Mark or unmark a directory as scratch, or as a cache. An ordinary directory has no rule.
 
     Raises EINVAL, ESTALE, ENOTDIR, ENOENT, and ENOTEMPTY, so that a mistyped path evicts no files.
     """
@@ -37,5 +37,9 @@ def set_scratch(txn: Txn, context: Context, request: SetScratch) -> Nothing:
         else:
             usage.drop_quota(txn, key)
     in_cache = bool(size_bytes) or (directory.in_cache and not quota.evict_above_bytes)
-    inodes.store_if_changed(txn, directory, context.now_ns, is_scratch=request.is_scratch, in_cache=in_cache)
+    fields = {"is_scratch": request.is_scratch, "in_cache": in_cache, "watched_ns": directory.watched_ns}
+    if directory.is_scratch and not request.is_scratch:
+        scratch.put_rule(txn, ScratchRule(request.ino))
+        fields["watched_ns"] = scratch.arrived_ns(directory, context.now_ns)
+    inodes.store_if_changed(txn, directory, context.now_ns, **fields)
     return Nothing()

@@ -33,6 +33,7 @@ SHOWN_TIMES: Final = Feature("shown-times", 16)
 PLANNED_STOPS: Final = Feature("planned-stops", 16)
 BULK_REAPING: Final = Feature("bulk-reaping", 16)
 SHARED_GARBAGE: Final = Feature("shared-garbage", 16)
+SCRATCH_RULES: Final = Feature("scratch-rules", 16)
 FEATURES: Final[tuple[Feature, ...]] = (
     NODE_USAGE,
     REMOVALS,
@@ -41,6 +42,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     PLANNED_STOPS,
     BULK_REAPING,
     SHARED_GARBAGE,
+    SCRATCH_RULES,
 )
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

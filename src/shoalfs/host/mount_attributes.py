@@ -15,7 +15,7 @@ import msgspec
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.method import Message
-from shoalfs.mds.messages import Account, AccountKind, ClusterMap, Inode
+from shoalfs.mds.messages import Account, AccountKind, ClusterMap, Inode, Limits
 
 ARRIVALS: Final = b"system.shoal.arrivals"  # with ".FIELD" for each of a Mark: an ArrivalPage, as msgpack
 # Reading it lifts the caller's fences: their names, and those left. With ".LAST" of a LossPage it also takes the
@@ -24,13 +24,17 @@ ACKNOWLEDGE: Final = b"system.shoal.acknowledge"
 CHANGES: Final = b"system.shoal.changes"  # with ".POSITION": a ChangePage of a directory, as msgpack
 COMMIT: Final = b"system.shoal.commit"  # empty; reading it waits until the mount has committed the file
 CONTENT: Final = b"system.shoal.content"  # not JSON: files with the same value have the same bytes, unless it is empty
+ENTRIES: Final = b"system.shoal.entries"  # with ".COOKIE": a Listing of a directory as it is stored, as msgpack
 FETCHED: Final = b"system.shoal.fetched"  # int: the bytes that the mount has fetched from chunkservers, for all users
 INODE: Final = b"system.shoal.inode"  # Described
+# Reading it sets the quota of a job's directory, as SetJobQuota; see :func:`job_quota_of`. Empty
+JOB_QUOTA: Final = b"system.shoal.job_quota"
 LIMITS: Final = b"system.shoal.limits"  # list[OwnLimit]
 LOSSES: Final = b"system.shoal.losses"  # with ".NUMBER": the LossPage after that change, as msgpack
 PAGE_WRITES: Final = b"system.shoal.page_writes"  # tuple[int, int] of the mount: see Mappings.count_writes
 PLACES: Final = b"system.shoal.places"  # dict[str, int]: the bytes of a file by pool, or in "metadata"
 QUOTA: Final = b"system.shoal.quota"  # AccountStatus of a directory; see also :func:`quota_of`
+SCRATCH: Final = b"system.shoal.scratch"  # ScratchStatus of a directory
 SERVERS: Final = b"system.shoal.servers"  # dict[str, int]: the bytes of a file that each server of its pool stores
 SERVERS_MAX: Final = 500  # those that store most, so that the value fits
 UNCOMMITTED: Final = b"system.shoal.uncommitted"  # Uncommitted; the mount answers without the cluster, too
@@ -117,6 +121,10 @@ class Warmed(Message, frozen=True):
 def quota_of(account: Account) -> bytes:
     """The attribute, of any file, with the AccountStatus of a user or group."""
     return b"%s.%s.%d" % (QUOTA, account.kind.name.lower().encode(), account.id)
+
+
+def job_quota_of(limits: Limits) -> bytes:
+    return b"%s.%s" % (JOB_QUOTA, msgspec.json.encode(limits))
 
 
 def too_old(path: str) -> UserError:

@@ -114,6 +114,8 @@ class CompiledPart:
     loaded_lookups: int = 0
     loaded_opens: int = 0
     native_opens: int = 0
+    watched: dict[int, bool] = field(default_factory=dict)
+    used_lately: set[int] = field(default_factory=set)
     opened_lately: set[int] = field(default_factory=set)
     names: dict[tuple[int, bytes], int] = field(default_factory=dict)  # the inodes that they lead to; 0: none
     singles: set[tuple[int, bytes]] = field(default_factory=set)  # those that are leased one by one
@@ -193,9 +195,10 @@ class CompiledPart:
         names = [(*name, node, False) for name, node in self.names.items()]
         return inodes, names + [(*file.name, node, True) for node, file in self.loaded.items()]
 
-    def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, /) -> bool:
+    def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, is_watched: bool = False, /) -> bool:
         if node in self.loaded:
             return False
+        self.watched[node] = is_watched
         self.opens.setdefault(node, 0)
         self.data.pop(node, None)
         if data is not None:
@@ -285,6 +288,7 @@ class CompiledPart:
         elif self._loaded_as(parent, name) is None:
             self.names.pop((parent, name), None)
             self.data.pop(inode.ino, None)
+            self.watched[inode.ino] = bool(inode.watched_ns)
             self.loaded[inode.ino] = LoadedFile((parent, name), inode, keep, data)
 
     def _loaded_as(self, parent: int, name: bytes) -> int | None:
@@ -402,6 +406,10 @@ class CompiledPart:
         opened, self.opened_lately = self.opened_lately, set()
         return list(opened)
 
+    def just_used(self) -> list[int]:
+        used, self.used_lately = self.used_lately, set()
+        return [ino for ino in used if self.watched.get(ino)]
+
     def read(self, ino: InodeId) -> bytes | None:
         """All of an open file; None: Python has to be asked."""
         if (file := self.loaded.get(ino)) is not None and len(file.data) == file.inode.size_bytes:
@@ -428,6 +436,7 @@ class CompiledPart:
         self.native_opens += 1
         self.unopened = 0
         self.opened_lately.add(ino)
+        self.used_lately.add(ino)
         self.number += 1
         return self.number
 
@@ -435,6 +444,7 @@ class CompiledPart:
         if not self.opens.get(ino):
             return False
         self.opens[ino] -= 1
+        self.used_lately.add(ino)
         if not self.opens[ino] and ino in self.loaded:
             del self.opens[ino]
         return True

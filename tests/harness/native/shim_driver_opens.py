@@ -82,10 +82,19 @@ def check_opens(shim, session: Session) -> None:
     session.ask(OPEN, 1010, open_body(os.O_NOATIME), 8)
     assert session.answer()[:2] == (1010, 0)
     assert shim.just_opened() == [], "it leaves no trace"
+    assert shim.just_used() == []
     assert shim.invalidate(None, (), Part.OPENS) == [(8, 4)]
     assert shim.invalidate(None, (), Part.OPENS) == []
     assert not shim.offer(0, True)
     assert shim.opened() == 6
+    shim.offer(9, True, None, True)
+    session.ask(OPEN, 1012, open_body(os.O_NOATIME), 9)
+    assert session.answer()[:2] == (1012, 0)
+    assert (shim.just_opened(), shim.just_used(), shim.just_used()) == ([], [9], []), "it can expire"
+    session.ask(RELEASE, 1014, close_body(second + 4), 9)
+    assert session.answer()[:2] == (1014, 0)
+    assert shim.just_used() == [9]
+    assert shim.invalidate(None, (), Part.OPENS) == []
 
 
 def check_reads(shim, session: Session) -> None:

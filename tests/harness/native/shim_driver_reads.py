@@ -362,6 +362,7 @@ def fetched_file(rig: Mount, rng: random.Random, chunk: int) -> Fetched:
         1,
         chunk,
         in_cache=chunk % 2 == 0,
+        watched_ns=(chunk % 3 == 0) << 60,
         acl=b"a" * (chunk % 5 == 0),
         xattr_bytes=int(chunk % 7 == 0),
     )
@@ -392,6 +393,7 @@ def check_packed_replies(rig: Mount, rounds: int) -> None:
         assert rig.ask(OPEN, inode.ino, open_body())
         assert rig.pread(0, node=inode.ino) == SMALL[chunk]
         assert shim.opened_file(inode.ino)[::4] == (chunk, inode.in_cache)
+        assert shim.just_used() == [inode.ino] * bool(inode.watched_ns)
     shim.invalidate(None, (), Part.OPENS)
     shim.invalidate(None, (), Part.LOADED)
     item, replace = items[7], msgspec.structs.replace

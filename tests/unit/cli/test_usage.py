@@ -8,7 +8,7 @@ import pytest
 
 from shoalfs.cli.commands.quotas.accounts import Order
 from shoalfs.cli.commands.quotas.owners import Ranking
-from shoalfs.cli.commands.quotas.tree_sums import TreeSums
+from shoalfs.cli.commands.quotas.tree_sums import Key, TreeSums
 from shoalfs.cli.commands.quotas.trees import MountedTree
 from shoalfs.mds import messages as m
 
@@ -44,7 +44,7 @@ async def test_walk_counts_each_file_once_follows_no_symlink_and_reports_what_it
     os.truncate(tmp_path / "a/holes", 1 << 30)
     tree, unread = Troubled(str(tmp_path)), []
     sums = TreeSums(tree, 1, lambda *what: unread.append(what))
-    found = await sums.of_owner(tree.top, m.Account(m.AccountKind.USER, os.geteuid()))
-    assert found == {str(tmp_path): m.Usage(1_000, 3, 5), str(tmp_path / "a"): m.Usage(1_000, 2, 1)}
+    found = await sums.of_some(tree.top, lambda entry: True, by_user=False)
+    assert found == {Key(str(tmp_path)): m.Usage(1_000, 3, 5), Key(str(tmp_path / "a")): m.Usage(1_000, 2, 1)}
     assert unread == [(str(tmp_path / "closed"), "Permission denied")]
-    assert await sums.of_owner(tree.top, m.Account(m.AccountKind.GROUP, os.getegid() + 1)) == {str(tmp_path): m.Usage()}
+    assert await sums.of_some(tree.top, lambda entry: False, by_user=True) == {Key(str(tmp_path)): m.Usage()}

@@ -213,8 +213,8 @@ async def _open(stack: AsyncExitStack, text: str, access: Access) -> Place:
 
 def record_no_reads(client: AsyncClient) -> None:
     """For a client that only copies: its reads keep the access times. Through a mount, LocalTree sees to that."""
-    if not isinstance(client, MountClient):
-        client.shared.vfs.attributes.access_times = None
+    if not isinstance(client, MountClient) and (times := client.shared.vfs.attributes.access_times) is not None:
+        times.keeps_times = True
 
 
 async def place_of(client: AsyncClient, path: str) -> Place:

@@ -178,6 +178,15 @@ def change_settings(md):
     md.alone(m.SetScratch(cache := md.mkdir(b"cache").ino, True, 1 << 20))
     md.do(m.CommitExtents(md.create(b"f", parent=cache).ino, *md.stored(MOST)))
     md.alone(m.EvictFile(cache, cache, b"f", md.now_ns))
+    md.alone(m.Upkeep(trash_retention_ms=1_000_000))
+    inos = tuple(md.create(b"%d" % at, parent=cache).ino for at in range(256))
+    md.alone(m.ScratchRule(cache, 1_000, has_job_quotas=True))
+    md.alone(m.SetJobQuota(ROOT, cache, md.mkdir(b"job", parent=cache).ino, m.Limits(files=1)))
+    md.alone(m.WatchInodes(inos))
+    md.alone(m.NoteReads(md.session, (), inos))
+    md.now_ns += 10**10
+    md.alone(m.CountTime(1 << 40))
+    md.alone(m.ExpireFile(cache, b"0", inos[0]))
     md.alone(m.ApplyRepair(0, tuple((b"O%08d" % at, None) for at in range(BOUNDS.repaired_max))))
     md.alone(m.NoteSilence(md.session, True))
     for _ in range(BOUNDS.ranges_max + 200):

@@ -1,6 +1,7 @@
 """`shoal quota`: sets, shows and removes the limits of directories, users and groups, and shows who has the space."""
 
 import errno
+import os
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
@@ -41,6 +42,16 @@ DefaultUserOption = Annotated[
 ]
 DefaultGroupOption = Annotated[bool, typer.Option("--default-group", help="The same for groups.")]
 SHOWN_MAX: Final = 1_000  # users or groups in a table
+_JOB_REMEDY: Final = (
+    "ask an operator; without one, only root and the owner of a scratch directory with --job-quotas may set the quotas "
+    "of the directories in it"
+)
+_JOB_REMEDIES: Final[dict[int | None, str]] = {
+    errno.EINVAL: "give no soft limit above a hard one",
+    errno.ENOENT: "make the directory first",
+    errno.ENOTDIR: "name a directory",
+    errno.EROFS: "use a mount that may write",
+}
 TITLES: Final = {
     "kind": "kind",
     "name": "name",
@@ -95,12 +106,13 @@ def set_(
     default_group: DefaultGroupOption = False,
 ) -> None:
     """Set the limits of a directory, user or group, or a default. Limits that are not given stay as they hold now.
-    Programs that exceed a limit get EDQUOT. A user or group with the limits `unlimited` is exempt from the default."""
+    Programs that exceed a limit get EDQUOT. A user or group with the limits `unlimited` is exempt from the default.
+    It takes an operator, except for a directory in a scratch directory with `--job-quotas`."""
     subject = choose(path, user, group, default_user=default_user, default_group=default_group)
     given = {"--size": size, "--files": files, "--soft-size": soft_size, "--soft-files": soft_files, "--grace": grace}
     is_default = default_user or default_group
     fields, warnings = typed_limits.read(given, is_strict=is_default)
-    status = _ask("set", cluster.locate(subject.mount), subject, partial(_change, subject, fields))
+    status = _set(cluster, subject, fields)
     for warning in warnings:
         say(warning)
     row = as_json(subject.name, status, time.time_ns())
@@ -108,12 +120,23 @@ def set_(
     say(f"{subject.name}: {typed_limits.as_text(_limits_of(status))}{'' if is_default else used}")
 
 
+def _set(cluster: ClusterOptions, subject: Subject, fields: Mapping[str, int | None]) -> AccountStatus:
+    """As an operator, or else through the directory's mount. A prolog must not wait for sockets that it cannot see."""
+    mount = None if cluster.is_named else subject.mount
+    try:
+        reach = cluster.locate(subject.mount)
+        if mount is None or not usable_mounts.has_no_socket(reach.mds):
+            return _ask("set", reach, subject, partial(_change, subject, fields))
+    except Exception as error:
+        if mount is None or not usable_mounts.may_answer(error, mount):
+            raise
+    return _set_for_job(subject, fields)
+
+
 async def _change(subject: Subject, fields: Mapping[str, int | None], quotas: QuotaClient) -> AccountStatus:
     """Removes the quota if no limit is left, unless it is needed as an exemption or as a cache's size."""
     before = await quotas.get(subject.which)
-    account, limits = before.account, replace(_limits_of(before), **fields)
-    if limits.is_unlimited and None not in fields.values():
-        raise UserError(f"quota set: {subject.name}: --grace needs a limit: add --soft-size or --soft-files")
+    account, limits = before.account, _changed_limits(subject, before, fields)
     is_owner = account.kind is not AccountKind.DIRECTORY and not account.is_default
     if limits.is_unlimited and not is_owner and not (before.quota and before.quota.evict_above_bytes):
         await quotas.remove(account)
@@ -127,6 +150,27 @@ async def _change(subject: Subject, fields: Mapping[str, int | None], quotas: Qu
             raise
         await quotas.remove(account)  # the cluster's version has no defaults, and no exemptions
     return await quotas.get(account)
+
+
+def _set_for_job(subject: Subject, fields: Mapping[str, int | None]) -> AccountStatus:
+    """Set a directory's quota through its mount. Raises UserError."""
+    read = partial(mount_attributes.read, subject.name, mount_attributes.QUOTA, AccountStatus)
+    try:
+        os.getxattr(subject.name, mount_attributes.job_quota_of(_changed_limits(subject, read(), fields)))
+        return read()
+    except OSError as error:
+        if error.errno == errno.EOPNOTSUPP:
+            raise mount_attributes.too_old(subject.name) from error
+        raise UserError(
+            f"quota set: {subject.name}: {error.strerror}: {_JOB_REMEDIES.get(error.errno, _JOB_REMEDY)}"
+        ) from error
+
+
+def _changed_limits(subject: Subject, before: AccountStatus, fields: Mapping[str, int | None]) -> Limits:
+    limits = replace(_limits_of(before), **fields)
+    if limits.is_unlimited and None not in fields.values():
+        raise UserError(f"quota set: {subject.name}: --grace needs a limit: add --soft-size or --soft-files")
+    return limits
 
 
 def _limits_of(status: AccountStatus) -> Limits:

@@ -1,16 +1,25 @@
-"""TreeSums: the usage of a directory and of those below it, from the counters or by a walk for one owner."""
+"""TreeSums: the usage of a directory and of those below it, from the counters or by a walk for some files."""
 
 import errno
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from shoalfs.base.errors import PosixError
 from shoalfs.cli.commands.quotas.trees import Entry, Place, Tree
-from shoalfs.mds.messages import Account, AccountKind, Usage
+from shoalfs.mds.messages import Usage
 from shoalfs.process.progress import Meter
 
-Sums = dict[str, Usage]
-"""By path."""
+
+class Key(NamedTuple):
+    """``uid`` None: of all users together."""
+
+    path: str
+    uid: int | None = None
+
+
+Sums = dict[Key, Usage]
 
 
 class TreeSums:
@@ -27,7 +36,7 @@ class TreeSums:
 
     async def of_all(self, top: Entry) -> Sums:
         """Read the counters. Only the directories above the deepest level are listed."""
-        sums = {top.place.path: await self._tree.usage(top.place)}
+        sums = {Key(top.place.path): await self._tree.usage(top.place)}
         if not (top.is_dir and self._depth):
             return sums
         left = [(top.place, 1)]
@@ -37,31 +46,30 @@ class TreeSums:
                 with self._reading(directory):
                     async for place in self._tree.subdirectories(directory):
                         with self._reading(place):
-                            used = sums[place.path] = await self._tree.usage(place)
+                            used = sums[Key(place.path)] = await self._tree.usage(place)
                             left += [(place, level + 1)] * bool(level < self._depth and used.directories)
                         meter.advance(1)
         return sums
 
-    async def of_owner(self, top: Entry, owner: Account) -> Sums:
-        """Walk the tree, and add up what the user or group owns. A file with several names counts where it is found
-        first. Directories below the top with nothing of the owner are left out."""
-        whole, linked = Usage(), set[int]()
+    async def of_some(self, top: Entry, counts: Callable[[Entry], bool], *, by_user: bool) -> Sums:
+        """Walk the tree, and add up the entries that ``counts`` accepts. A file with several names counts where it is
+        found first. Directories below the top without any are left out."""
+        sums, linked = defaultdict[Key, Usage](Usage), set[int]()
 
-        def add(entry: Entry, above: tuple[Usage, ...]) -> None:
-            if (entry.uid if owner.kind is AccountKind.USER else entry.gid) != owner.id or entry.place.ino in linked:
+        def add(entry: Entry, above: tuple[str, ...]) -> None:
+            if not counts(entry) or entry.place.ino in linked:
                 return
             if entry.is_linked:
                 linked.add(entry.place.ino)
-            for used in above:
+            for path in above:
+                used = sums[Key(path, entry.uid if by_user else None)]
                 used.size_bytes += entry.size_bytes
                 used.files += not entry.is_dir
                 used.directories += entry.is_dir
 
-        sums = {top.place.path: whole}
+        left: list[tuple[Place, int, tuple[str, ...]]] = [(top.place, 1, (top.place.path,))] if top.is_dir else []
         if not top.is_dir:
-            add(top, (whole,))
-            return sums
-        left: list[tuple[Place, int, tuple[Usage, ...]]] = [(top.place, 1, (whole,))]
+            add(top, (top.place.path,))
         with Meter(f"du {top.place.path}", "files", (await self._tree.usage(top.place)).inodes) as meter:
             while left:
                 directory, level, above = left.pop()
@@ -69,10 +77,10 @@ class TreeSums:
                     async for entry in self._tree.entries(directory):
                         add(entry, above)
                         if entry.is_dir:
-                            own = (sums.setdefault(entry.place.path, Usage()),) if level <= self._depth else ()
+                            own = (entry.place.path,) if level <= self._depth else ()
                             left.append((entry.place, level + 1, (*above, *own)))
                         meter.advance(1)
-        return {path: used for path, used in sums.items() if used.inodes or used is whole}
+        return dict(sums) or {Key(top.place.path): Usage()}
 
     @contextmanager
     def _reading(self, directory: Place) -> Iterator[None]:

@@ -23,7 +23,8 @@ class Place(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """One name in a tree. ``size_bytes`` is as quotas count it. ``is_linked``: it is a file with several names."""
+    """One name in a tree. ``size_bytes`` is as quotas count it. ``is_linked``: it is a file with several names.
+    ``used_ns``: the later of its access time and its mtime."""
 
     place: Place
     is_dir: bool
@@ -31,6 +32,8 @@ class Entry(NamedTuple):
     gid: int
     size_bytes: int
     is_linked: bool
+    is_regular: bool
+    used_ns: int
 
 
 class Tree(Protocol):
@@ -82,7 +85,16 @@ def _of_stat(path: str, status: os.stat_result) -> Entry:
     is_dir = stat.S_ISDIR(status.st_mode)
     size_bytes = min(status.st_size, 512 * status.st_blocks) if stat.S_ISREG(status.st_mode) else 0
     is_linked = status.st_nlink > 1 and not is_dir
-    return Entry(Place(path, status.st_ino), is_dir, status.st_uid, status.st_gid, size_bytes, is_linked)
+    return Entry(
+        Place(path, status.st_ino),
+        is_dir,
+        status.st_uid,
+        status.st_gid,
+        size_bytes,
+        is_linked,
+        stat.S_ISREG(status.st_mode),
+        max(status.st_atime_ns, status.st_mtime_ns),
+    )
 
 
 class ClusterTree:
@@ -118,4 +130,13 @@ class ClusterTree:
 
 def _of_inode(path: str, inode: m.Inode) -> Entry:
     size_bytes, is_linked = (0, False) if inode.is_dir else (inode.counted_bytes, inode.nlink > 1)
-    return Entry(Place(path, inode.ino), inode.is_dir, inode.uid, inode.gid, size_bytes, is_linked)
+    return Entry(
+        Place(path, inode.ino),
+        inode.is_dir,
+        inode.uid,
+        inode.gid,
+        size_bytes,
+        is_linked,
+        inode.is_file,
+        max(inode.atime_ns, inode.mtime_ns),
+    )

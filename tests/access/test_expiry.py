@@ -1,0 +1,142 @@
+"""Unused files and expiring directories, as an operator, a user and a Slurm prolog meet them."""
+
+import errno
+import json
+import mmap
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import redirect_stderr, redirect_stdout
+from pathlib import Path
+
+import pytest
+
+import shoalfs
+from harness.cluster import Cluster, shoal
+from harness.users import run_as
+from harness.waits import wait_until
+from shoalfs.__main__ import main
+
+USER, DAY_S = 41_000, 86_400
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+
+
+def as_user(*arguments, uid=USER):
+    """Run a command without access to the cluster's state. Returns the exit code, stdout and stderr."""
+
+    def run():
+        with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
+            with redirect_stdout(out), redirect_stderr(err):
+                code = main([*map(str, arguments)])
+            out.seek(0), err.seek(0)
+            return code or 0, out.read(), err.read()
+
+    return run_as(run, uid, uid, ())
+
+
+def make(path: Path, size_bytes: int, days: int = 0, uid: int = USER) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(b"x" * size_bytes)
+    os.chown(path, uid, uid)
+    os.utime(path, (time.time() - days * DAY_S,) * 2)
+    return path
+
+
+def test_du_shows_unused_files_by_user_and_names_the_reads_that_it_misses(cluster, mnt):
+    for name, size_bytes, days, uid in (
+        ("a/1", 10, 91, USER),
+        ("a/2", 20, 200, 0),
+        ("a/3", 40, 89, 0),
+        ("b/4", 80, 0, 0),
+    ):
+        make(mnt / name, size_bytes, days, uid)
+    os.utime(make(mnt / "b/written", 160), (0, time.time()))
+    (mnt / "b/link").symlink_to("4")
+    os.utime(mnt / "b/link", (0, 0), follow_symlinks=False)
+    code, out, err = as_user("du", "--unused", "90d", mnt, "--json")
+    found = [(row["path"], row["uid"], row["size_bytes"], row["files"]) for row in json.loads(out)]
+    expected = [(str(at), *rest, 1) for rest in ((0, 20), (USER, 10)) for at in (mnt, mnt / "a")]
+    assert (code, found) == (0, expected)
+    assert "noatime" in err
+    rows = json.loads(as_user("du", "--unused", "90d", "--mine", "-s", mnt, "--json")[1])
+    assert [row["size_bytes"] for row in rows] == [10]
+
+
+def test_unused_files_expire_and_those_of_every_kind_of_reader_stay(fresh: Cluster):
+    fresh.up()
+    top, other = fresh.point / "tmp", fresh.mount("other", "ro,noatime") / "tmp"
+    with fresh.unhung(), shoalfs.connect(state=str(fresh.state)) as client:
+        names = ("cold", "mount", "quiet", "mapped", "python", "many")
+        for name in names:
+            make(top / "sub" / name, 100, 40)
+        os.chown(top / "sub", USER, USER)
+        assert "trash retention 7d" in shoal("scratch", "set", top, "--expire", "30d").stderr
+        assert "ordinary directory" in fresh.run("scratch", "get", top)
+        fresh.run("trash", "retention", "1d", "--state", fresh.state)
+        asked = shoal("scratch", "set", top, "--expire", "30d")
+        assert re.search("6 files .* are unused for 30 days.* add --yes", asked.stderr), asked.stderr
+        fresh.run("scratch", "set", top, "--expire", "30d", "--yes")
+
+        def expiring(within):
+            code, out, err = as_user("scratch", "get", top, "--expiring", within, "--json")
+            assert code == 0, err
+            return {Path(row["path"]).name for row in json.loads(out)}
+
+        assert (expiring("7d"), expiring("31d")) == (set(), set(names))
+        assert "unused for 30 days" in as_user("scratch", "get", top / "sub")[1]
+
+        def use_until_cold_is_gone():
+            (other / "sub/mount").read_bytes()
+            os.close(os.open(other / "sub/quiet", os.O_RDONLY | os.O_NOATIME))
+            client.read("/tmp/sub/python")
+            client.read_many(["/tmp/sub/many"])
+            return "cold" not in os.listdir(top / "sub")
+
+        with (other / "sub/mapped").open("rb") as file:
+            mapped = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ, trackfd=False)
+        with mapped:
+            fresh.run("scratch", "set", top, "--expire", "10s", "--yes")
+            wait_until(use_until_cold_is_gone, "the unused file expires", timeout_s=120)
+            assert set(os.listdir(top / "sub")) == set(names[1:])
+        wait_until(lambda: not os.listdir(top / "sub"), "the others expire once they are unused", timeout_s=120)
+        fresh.run("scratch", "set", top, "--expire", "never")
+        code, _, err = as_user("trash", "restore", top / "sub")
+        assert code == 0, err
+        assert [(top / "sub" / name).read_bytes() for name in names] == [b"x" * 100] * len(names)
+    fresh.fsck()
+
+
+def test_prolog_of_the_manual_gives_a_job_a_quota_without_being_an_operator(cluster, mnt, tmp_path):
+    (jobs := mnt / "jobs").mkdir()
+    page = (Path(__file__).parents[2] / "docs/operations/quotas.md").read_text()
+    script = re.search(r"```sh\n(#!/bin/sh.*?)```", page, re.DOTALL)[1]
+    script = script.replace("/mnt/shoal/jobs", str(jobs)).replace("500GiB", "1MiB")
+    # Root of a compute node reaches the mount, and not the cluster's state and sockets.
+    hidden = f'mount -t tmpfs none {cluster.state} && exec sh -c "$0"'
+    variables = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "HOME": str(tmp_path)}
+    variables |= {"SLURM_JOB_ID": "17", "SLURM_JOB_UID": str(USER), "SLURM_JOB_GID": str(USER)}
+
+    def prolog():
+        words = ["unshare", "--mount", "sh", "-c", hidden, script]
+        return subprocess.run(words, env=variables, capture_output=True, text=True, check=False, timeout=120)
+
+    assert "--job-quotas" in (refused := prolog()).stderr
+    assert refused.returncode
+    cluster.run("scratch", "set", jobs, "--job-quotas")
+    for _ in range(2):  # each node of the job runs it
+        assert (done := prolog()).returncode == 0, done.stderr
+    assert "operator" in as_user("quota", "set", jobs / "17", "--size", "1TiB")[2]
+
+    def fill():
+        try:
+            with (jobs / "17/out").open("wb") as file:
+                file.write(bytes(4 << 20))
+                os.fsync(file.fileno())
+        except OSError as error:
+            return error.errno
+
+    assert run_as(fill, USER, USER, ()) == errno.EDQUOT
