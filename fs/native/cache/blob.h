@@ -9,6 +9,7 @@ struct blob {
     atomic_uint references;
     const char *bytes;
     size_t size;
+    size_t read_bytes; /* what the kernel has got of them; under the records' lock */
     PyObject *owner; /* owns the bytes, and is released under the interpreter's lock; NULL: the bytes follow */
     char copy[];
 };

@@ -110,7 +110,8 @@ static bool read_inline(struct records *records, struct request *request, struct
     size_t start = Py_MIN(asked->offset, data->size);
     size_t count = Py_MIN(asked->size, data->size - start);
 
-    if (file->loaded_as && start + count == data->size)
+    data->read_bytes += count; /* a program may begin with the end, as with a footer */
+    if (file->loaded_as && data->read_bytes >= data->size)
         request->reply.blob = inode_swap_data(records, file, NULL); /* the kernel caches them from now on */
     else
         request->reply.blob = blob_get(data);

@@ -320,9 +320,10 @@ def check_loaded(rig: Mount) -> None:
         assert rig.ask(LOOKUP, DIRECTORY, b"f\0").endswith(packed)
         assert rig.ask(GETATTR, node).endswith(packed)
         assert rig.ask(GETXATTR, node, bytes(8) + b"system.posix_acl_access\0") == errno.ENODATA
-        for keeps, data in ((0, b"nline"), (KEEP_CACHE, None)):
+        # Its bytes stay until the kernel has all of them, also if a program begins with the end.
+        for keeps, at, data in ((0, 1, b"nline"), (KEEP_CACHE, 0, b"inline"), (KEEP_CACHE, 0, None)):
             handle, flags = struct.unpack_from("=QI", rig.ask(OPEN, node, open_body()))
-            assert (flags, rig.pread(1, node=node), rig.ask(RELEASE, node, close_body(handle))) == (keeps, data, b"")
+            assert (flags, rig.pread(at, node=node), rig.ask(RELEASE, node, close_body(handle))) == (keeps, data, b"")
         assert (shim.just_opened(), shim.opened_file(node)) == ([node], (8, 4, 0, 0, 0))
         for end in (lambda: shim.believe_until(0.0), unload):
             end()
