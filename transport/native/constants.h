@@ -129,7 +129,7 @@
 #define BLOCK_SIZE_BYTES 65536
 
 /* fs/pending/calls/native_creates.py */
-#define GRANTS_MAX 320
+#define GRANTS_MAX 1024
 
 /* mds/client/ample_owners.py */
 #define OWNERS_MAX 512

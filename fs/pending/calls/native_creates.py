@@ -53,7 +53,7 @@ _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken ov
 _ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they must not depend on chunkservers
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
-_GRANTS_MAX: Final = 320  # as in `fs/native/create/granted.c`
+_GRANTS_MAX: Final = 1_024  # one for each directory with a write lease
 _ENTRIES_MAX: Final = 262_144  # the native extension does not begin to create files in a larger directory
 
 

@@ -2,7 +2,8 @@
 
 Under the lease the mount creates files locally (`fs/pending/calls/local_create.py`). It releases the lease when no file
 was created for a while, or when not all names of the directory are known any more. The leader recalls it when another
-client accesses the directory.
+client accesses the directory. A program that writes into many directories in turn, as into the classes of a data set,
+may take longer than that while to come back. So a mount that stays busy waits as long as such a round has taken.
 
 An **eager** mount requests the lease of a small directory before its first file. Otherwise a mount requests it after
 several creates within a second, because other mounts have to drop the directory's names. Most directories of a tree are
@@ -16,6 +17,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import islice, takewhile
+from math import inf
 from typing import Final
 
 import trio
@@ -39,6 +41,7 @@ _NEW_MAX: Final = 65_536  # directories remembered as created locally: rsync mak
 _AGAIN_S: Final = 1.0  # pause after the lease was refused, or the directory was too large
 _BUSY_S: Final = 0.1
 _IDLE_S: Final = 2.0
+_ROUND_S_MAX: Final = 16.0
 _LOOK_S: Final = 0.25
 
 OnPage = Callable[[InodeId, Sequence[m.DirEntry]], None]
@@ -83,6 +86,8 @@ class DirectoryLeases:
         self._candidates: OrderedDict[InodeId, _Candidate] = OrderedDict()
         # The time of the last create in each leased directory, the longest ago first.
         self._own: OrderedDict[InodeId, float] = OrderedDict()
+        self._left: OrderedDict[InodeId, float] = OrderedDict()  # the same for the last that were released as idle
+        self._round_s = 0.0  # the longest time in which a program has come back to one of these
         self._ungranted: set[InodeId] = set()  # leased directories in which nothing was created yet
         self._newest = InodeId(0), 0.0  # the last lease that was requested, and when it came
         self._wanted: dict[InodeId, None] = {}
@@ -261,6 +266,8 @@ class DirectoryLeases:
                 del self._wanted[directory]
                 await self._ask(directory)
                 self._keep_at_most(DIRECTORIES_WRITTEN_MAX)
+            if not self._last_creates or trio.current_time() - self._last_creates[-1] > _IDLE_S:
+                self._round_s = 0.0
             for directory, used in list(self._own.items()):
                 if directory in self._own and directory not in self._asking:
                     self._look_at(directory, used)
@@ -275,6 +282,8 @@ class DirectoryLeases:
         if not self._session.leased_until:  # before the first renewal no lease is of use
             return
         self._new.pop(directory, None)
+        if (round_s := trio.current_time() - self._left.pop(directory, -inf)) <= _ROUND_S_MAX and self.changes_per_s():
+            self._round_s = max(self._round_s, round_s)
         self._asking[directory] = trio.Event()
         try:
             if not self._cache.is_complete(directory) and await self._entries(directory) > LEASED_ENTRIES_MAX:
@@ -325,8 +334,11 @@ class DirectoryLeases:
         candidate.not_before = trio.current_time() + _AGAIN_S
 
     def _look_at(self, directory: InodeId, used: float) -> None:
-        is_of_use = trio.current_time() - used <= _IDLE_S and self._cache.is_complete(directory)
-        if not is_of_use or not self._metadata.has_write_lease(directory):
+        if is_idle := trio.current_time() - used > max(_IDLE_S, 2 * self._round_s):
+            self._left[directory] = used
+            if len(self._left) > DIRECTORIES_WRITTEN_MAX:
+                self._left.popitem(last=False)
+        if is_idle or not (self._cache.is_complete(directory) and self._metadata.has_write_lease(directory)):
             self._give_back(directory)
         elif directory not in self._ungranted:
             self._on_leased(directory, False)

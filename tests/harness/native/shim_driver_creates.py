@@ -628,8 +628,8 @@ def _check_bounds(maker: Maker) -> None:
     assert sum(len(one[12]) for one in shim.take_buffered(ALL)) == 16 << 20
     assert maker.create(b"room again") is not None
     shim.take_buffered(ALL)
-    granted = [node for node in range(1_000, 1_400) if shim.create_in(node, [], -1, -1, b"")]
-    assert len(granted) == 319
+    granted = [node for node in range(1_000, 2_100) if shim.create_in(node, [], -1, -1, b"")]
+    assert len(granted) == 1_023
     for node in granted:
         shim.create_no_more(node)
     for wrong in ((1, [5], 0), (1, 5, 0), (1, ["text"], 0)):

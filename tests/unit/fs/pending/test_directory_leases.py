@@ -56,6 +56,28 @@ async def listed(client, directory):
     return found
 
 
+async def test_busy_mount_keeps_the_leases_of_directories_that_it_fills_in_turn(tmp_path, monkeypatch):
+    monkeypatch.setattr(directory_leases, "_IDLE_S", 0.3)
+    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as one:
+        await leased(one)
+        directories = [(await one.vfs.mkdir(ROOT, ROOT_INODE, b"%d" % n, 0o755)).ino for n in range(30)]
+
+        async def go_round(name):
+            """It takes longer than a lease may be idle. Returns how many directories were not leased at their turn."""
+            missing = 0
+            for directory in directories:
+                missing += not one.directories.owns(directory)
+                _, number, _ = await one.vfs.create(ROOT, directory, name, 0o644, os.O_WRONLY)
+                await one.vfs.files.release(number)
+                await trio.sleep(0.03)
+            return missing
+
+        assert 0 in [await go_round(b"%d" % n) for n in range(4)][2:]
+        with trio.fail_after(10):  # less than the longest round
+            while one.directories._own:
+                await trio.sleep(0.05)
+
+
 async def test_a_small_file_is_one_command(cluster):
     async with alone(cluster) as (one, directory):
         sent = counted(one, each_step=True)
