@@ -59,7 +59,7 @@ class DirectoryLoader:
     ) -> None:
         self._core = core
         self._files = files
-        self._native = files if isinstance(files, LoadedFiles) else None  # others cost too much to load whole trees
+        self._native = files if isinstance(files, LoadedFiles) else None
         self._on_page = on_page
         self._misses = ScanMisses(core.cache.inode, files.FIRST_MISSES, core.cache.share)
         self._readers = core.metadata.readers
@@ -97,7 +97,7 @@ class DirectoryLoader:
         is_read = found.content or (before is not None and (before.is_loading or now_s < before.opened_s + 1))
         if inode is not None and is_read and self._native is not None:
             return  # its names come with its files
-        if inode is None and before is None and (known := self._core.cache.inode(parent)) is not None:
+        if native and inode is None and before is None and (known := self._core.cache.inode(parent)) is not None:
             self._pay_tree(known)  # as in a cache that is named by hashes
         self._name_missed(who, parent, exists=inode is not None)
 
@@ -255,24 +255,24 @@ class DirectoryLoader:
 
     def _pay_tree(self, directory: m.Inode, *, is_open: bool = False) -> bool:
         """Count a miss towards prefetching the directory's tree. Returns whether it was counted."""
-        if self._native is None or len(self._core.cache) > _TREE_INODES_MAX * self._core.cache.share:
+        if len(self._core.cache) > _TREE_INODES_MAX * self._core.cache.share:
             return False
-        tree = self._misses.tree(directory, trio.current_time())
+        tree = self._misses.tree(directory, trio.current_time(), self._files.MISS_ENTRIES)
         if tree is None:
             return False
         tree.has_opens |= is_open
         if tree.paid_entries > 0 and not tree.is_loading:
-            tree.is_loading = self._ask(partial(self._load_tree, self._native, tree))
+            tree.is_loading = self._ask(partial(self._load_tree, tree))
         return True
 
-    async def _load_tree(self, native: LoadedFiles, tree: Tree) -> None:
+    async def _load_tree(self, tree: Tree) -> None:
         try:
-            while tree.left and tree.paid_entries > 0 and await native.make_room():
-                await self._load_branches(native, tree)
+            while tree.left and tree.paid_entries > 0 and await self._files.make_room():
+                await self._load_branches(tree)
         finally:
             tree.is_loading, tree.paid_entries = False, min(0, tree.paid_entries)
 
-    async def _load_branches(self, native: LoadedFiles, tree: Tree) -> None:
+    async def _load_branches(self, tree: Tree) -> None:
         """Depth first, so that files come early."""
         files: list[NamedFile] = []
         found: list[tuple[m.Inode, int]] = []
@@ -289,13 +289,14 @@ class DirectoryLoader:
                         found.append((inode, 0))
                     if inode.size_bytes > FEW_ENTRIES and tree.has_opens:
                         large.append(inode.ino)
-                    native.offer_directory(directory.ino, entry.name, inode.ino)
+                    if self._native is not None:
+                        self._native.offer_directory(directory.ino, entry.name, inode.ino)
             if page.entries and not page.eof:
                 found.append((directory, page.entries[-1].cookie))
         tree.left.extendleft(reversed(found))
         self._core.files.counters["scanned_pages"] += 1
         await self._readers.lease(large)
-        await native.load_named(files)
+        await self._files.load_named(files)
 
     def _step_entries(self, tree: Tree) -> int:
         """How many entries to request at a time. A read that arrives while the leader or this mount works on them has

@@ -30,7 +30,7 @@ from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.named_files import NamedFile
 from shoalfs.fs.vfs.packed_replies import PackedFiles
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
-from shoalfs.fs.vfs.scan_misses import Directory, Rounds
+from shoalfs.fs.vfs.scan_misses import ENTRIES_PER_MISS, Directory, Rounds
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.readers import ReaderFetch
 from shoalfs.transport.rpc.connection import Reply
@@ -58,6 +58,7 @@ class LoadedFiles:
     FIRST_MISSES: Final = 2
     PAGE_FILES: Final = 1_024
     MISS_FILES: Final = 256  # files that are prefetched for the cost of a miss that Python serves
+    MISS_ENTRIES: Final = ENTRIES_PER_MISS  # the same for the entries of a tree
     NATIVE_MISS_FILES: Final = 32
 
     def __init__(

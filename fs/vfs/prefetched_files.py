@@ -6,16 +6,17 @@ than a minute.
 """
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 import trio
 
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import GET_MANY_CHUNK_BYTES_MAX, MIB
+from shoalfs.base.limits import FETCH_BATCH_MAX, GET_MANY_CHUNK_BYTES_MAX, MIB
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.fetched_files import cost_bytes
 from shoalfs.fs.meta.metadata_cache import FetchedFile
+from shoalfs.fs.vfs.named_files import NamedFile
 from shoalfs.fs.vfs.scan_misses import Directory
 from shoalfs.mds import messages as m
 
@@ -41,6 +42,7 @@ class PrefetchedFiles:
     FIRST_MISSES: Final = 3
     PAGE_FILES: Final = 64
     MISS_FILES: Final = 32  # files that are prefetched for the cost of a miss
+    MISS_ENTRIES: Final = 8  # the same for the entries of a tree; few, since each worker of a loader has a client
 
     def __init__(self, core: Core, has_all: Callable[[InodeId], bool], chunk_bytes_max: int) -> None:
         self._core = core
@@ -73,13 +75,21 @@ class PrefetchedFiles:
 
     async def load_page(self, ino: InodeId, directory: Directory) -> bool:
         """Prefetch the next page of a directory's files. Returns whether more pages follow. Raises ShoalError."""
+        page = await self._core.metadata.readdir(m.ReadDir(m.ROOT_CREDENTIALS, ino, directory.cookie, self.PAGE_FILES))
+        await self._load(entry.inode.ino for entry in page.entries if entry.inode.is_file and not entry.damaged)
+        directory.cookie = page.entries[-1].cookie if page.entries else 0
+        return bool(page.entries) and not page.eof
+
+    async def load_named(self, files: Sequence[NamedFile]) -> None:
+        """Prefetch files of a tree. Raises ShoalError."""
+        await self._load(file.ino for file in files)
+
+    async def _load(self, listed: Iterable[InodeId]) -> None:
         metadata, files = self._core.metadata, self._core.files
-        page = await metadata.readdir(m.ReadDir(m.ROOT_CREDENTIALS, ino, directory.cookie, self.PAGE_FILES))
-        listed = dict.fromkeys(entry.inode.ino for entry in page.entries if entry.inode.is_file and not entry.damaged)
-        inos = [one for one in listed if one not in self._unread and not self._has_all(one)]
+        inos = [one for one in dict.fromkeys(listed) if one not in self._unread and not self._has_all(one)]
         chunks: list[m.Extent] = []
         while inos:
-            fetched = await metadata.fetch_files(tuple(inos))
+            fetched = await metadata.fetch_files(tuple(inos[:FETCH_BATCH_MAX]))
             files.counters.update(scanned_requests=1, scanned_files=len(fetched))
             for one, file in zip(inos, fetched, strict=False):
                 if file.inode is not None and one not in self._unread:
@@ -87,8 +97,6 @@ class PrefetchedFiles:
             del inos[: max(1, len(fetched))]
         if chunks:
             await files.fetch_many(chunks)
-        directory.cookie = page.entries[-1].cookie if page.entries else 0
-        return bool(page.entries) and not page.eof
 
     def _add(self, ino: InodeId, file: FetchedFile) -> tuple[m.Extent, ...]:
         """Keep a prefetched file. Returns the chunks to fetch for it."""

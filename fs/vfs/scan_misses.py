@@ -2,7 +2,7 @@
 
 **A prefetch may cost about what the misses have cost.** So a mount that reads a hundredth of a directory loads no
 more, and one that reads all of it misses a few percent. Each miss pays for some files of its directory. One that Python
-serves also pays for ENTRIES_PER_MISS entries of the *tree* that the job reads: the lowest directory above it of which
+serves also pays for some entries of the *tree* that the job reads: the lowest directory above it of which
 it has used several subdirectories. So does the first missing name in a directory.
 """
 
@@ -149,8 +149,8 @@ class ScanMisses:
             self._directories.popitem(last=False)
         return found
 
-    def tree(self, below: Inode, now_s: float) -> Tree | None:
-        """An open or a lookup in this directory has missed. Returns the tree for which it has paid, if any."""
+    def tree(self, below: Inode, now_s: float, entries: int = ENTRIES_PER_MISS) -> Tree | None:
+        """An open or a lookup in this directory has missed. Returns the tree of which it has paid for ``entries``."""
         for _ in range(_LEVELS_MAX if below.size_bytes <= SMALL_ENTRIES else 1):
             top = self._cached(below.parent)
             if top is None or top.ino == below.ino:
@@ -164,7 +164,7 @@ class ScanMisses:
             if len(tree.branches) < _BRANCHES:
                 tree.branches.add(below.ino)
             if len(tree.branches) == _BRANCHES and tree.left:
-                tree.paid_entries += ENTRIES_PER_MISS
+                tree.paid_entries += entries
                 return tree
             below = top
         return None
