@@ -62,7 +62,7 @@ def _extension(tools: Toolchain, python: str, extension: Any, prefixes: list[Pat
         target = place / (extension.module + inputs.extension_suffix(tools.processor, python))
         tools.run(tools.gcc, *extension.arguments(headers, ("-Werror", "-s"), found), "-o", target)
 
-    folders = {extension.folder, *extension.other_folders, "transport/native", "fs/engine"}
+    folders = {extension.folder, *(str(Path(pattern).parent) for pattern in extension.others), "transport/native"}
     sources = sorted(path for folder in folders for path in (ROOT / folder).rglob("*.[ch]"))
     name = f"{tools.processor.name}/extensions/{extension.module}-{python}"
     return kept(

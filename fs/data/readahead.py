@@ -29,7 +29,7 @@ type _Range = tuple[FileData, int, int]
 
 class Readahead:
     def __init__(self, counters: Counter[str], cache_bytes: int, engine: ReadEngine) -> None:
-        self._streams = load_module().new_streams()
+        self.streams = load_module().new_streams()
         self._counters = counters
         self._cache_bytes = cache_bytes
         self._engine = engine
@@ -47,7 +47,7 @@ class Readahead:
         limit = min(limit, certain_end or limit)
         shared_bytes = self._engine.native.ahead_bytes()
         wide_bytes = max(file.committed.wide_bytes(offset), file.committed.wide_bytes(offset + shared_bytes))
-        start, until, step = self._streams.advise(
+        start, until, step = self.streams.advise(
             file.ino, offset, end, limit, self._cache_bytes, shared_bytes, cold_bytes, bool(certain_end), wide_bytes
         )
         if start >= until and not cold_bytes:

@@ -216,6 +216,9 @@ void request_answer(struct engine *engine, struct request *request);
 void request_free(struct engine *engine, struct request *request);
 /* Takes the lock. False: only Python can read the range. Otherwise a request with ``context`` will be ``finished``. */
 bool engine_fill(struct engine *engine, const struct range *range, struct sink *sink, void *context);
+/* As ``read`` of api.h, also FOR_PROGRAM. Takes the lock. */
+bool engine_read_for(struct engine *engine, enum purpose purpose, const struct range *ranges, size_t count,
+                     const struct range *ahead, engine_answer answer, void *context);
 /* These implement ``read`` and ``prefetch`` of api.h. They take the lock. */
 bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, const struct range *ahead,
                  engine_answer answer, void *context);

@@ -17,11 +17,7 @@ static PyObject *method_end(PyObject *object, PyObject *Py_UNUSED(args))
 
     /* A forked process has no workers, but may have inherited the lock from one. */
     if (self->sink && self->pid == getpid()) {
-        if (sink_enter(self->sink)) {
-            self->sink->state = UNFILLED;
-            sink_leave(self->sink);
-        }
-        is_filled = self->sink->state == FILLED;
+        is_filled = sink_end(self->sink);
         sink_release(self->sink);
     }
     self->sink = NULL;

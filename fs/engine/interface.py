@@ -6,7 +6,7 @@ from typing import Final, Protocol
 RANGE: Final = struct.Struct("=QIIIBB16s34s")
 """struct range of api.h: chunk, its size, offset, length, fragment, the permit's size, hash, permit."""
 EXTENT: Final = struct.Struct(f"=QQ{RANGE.format[1:]}")
-"""struct extent of fs/native/read/contents.h: where it begins and ends in the file, and a range."""
+"""struct extent of contents.h: where it begins and ends in the file, and a range."""
 
 COUNTERS: Final = (
     "native_gets",
@@ -83,7 +83,8 @@ class NodeCaching(Protocol):
 class Engine(Windows, NodeCaching, Protocol):
     """The native read engine.
 
-    No method waits for a disk or a server. ``fragment`` is a fragment's place plus one, or 0 for a whole chunk.
+    Only :meth:`read_here` waits for a disk or a server. ``fragment`` is a fragment's place plus one, or 0 for a whole
+    chunk.
     """
 
     def submit(self, ticket: int, ranges: bytes, is_ahead: bool = False, /) -> Result | None:
@@ -93,6 +94,15 @@ class Engine(Windows, NodeCaching, Protocol):
     def fill(self, ticket: int, one_range: bytes, buffer: memoryview, bypasses_cache: bool, /) -> Sink | None:
         """Have the threads fill ``buffer``; :meth:`finished` says when they are done. None: only Python can read the
         range. ``bypasses_cache``: what they have to fetch from a server, they receive straight into the buffer."""
+
+    def read_here(
+        self, streams: Streams, node: int, size_bytes: int, extents: bytes, offset: int, buffer: memoryview, /
+    ) -> bool | None:
+        """Fill ``buffer`` from a file of this size with these extents, packed as EXTENT, and read ahead. Any thread may
+        call this, and waits without the interpreter's lock. At most FUSE_IO_BYTES_MAX, within the file.
+
+        None: the range has other bytes than those of chunks. False: the engine has failed. Raises what a signal's
+        handler raises. No thread touches the buffer afterwards."""
 
     def finished(self) -> list[tuple[int, Result]]:
         """Call this first when the eventfd was signalled: only afterwards is it signalled again."""

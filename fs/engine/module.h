@@ -76,5 +76,13 @@ PyObject *method_wide_bytes(PyObject *self, PyObject *args);
 PyObject *method_ahead_bytes(PyObject *self, PyObject *args);
 
 /* streams.c */
+typedef struct {
+    PyObject_HEAD
+    struct streams streams;
+} Streams;
+
 extern PyTypeObject streams_type;
 PyObject *method_new_streams(PyObject *module, PyObject *args);
+
+/* program_reads.c */
+PyObject *method_read_here(PyObject *self, PyObject *args);

@@ -96,21 +96,25 @@ static bool bypasses_cache(const struct engine *engine, const struct request *re
     return request->sink && request->sink->bypasses_cache && !node_cache_takes(&engine->node_cache);
 }
 
+static bool is_awaited(const struct request *request)
+{
+    return request->purpose != AHEAD && request->purpose != FOR_NODE_CACHE;
+}
+
 /* The run with this byte, after a miss has been counted (misses.c); NULL if there is none. */
 static struct run *find_run(struct engine *engine, const struct request *request, const struct range *range, size_t at)
 {
     struct run *run = cache_find(engine, range, at);
-    bool is_awaited = request->purpose == FOR_KERNEL || request->purpose == FOR_PYTHON;
 
-    if (run || !is_awaited || range->length == range->chunk_bytes || bypasses_cache(engine, request) ||
+    if (run || !is_awaited(request) || range->length == range->chunk_bytes || bypasses_cache(engine, request) ||
         !misses_pay(engine, range, at, routes_request_bytes(engine, range)))
         return run;
     prefetch_rest(engine, range, at);
     return cache_find(engine, range, at);
 }
 
-/* The kernel caches what it gets, so a random READ fetches only its own bytes. One that goes on where the last miss has
- * ended, as the page faults in a record do, gets whole blocks. */
+/* The kernel caches what it gets, and a program has a buffer, so their random reads fetch only their own bytes. One
+ * that goes on where the last miss has ended, as the page faults in a record do, gets whole blocks. */
 static struct run *add_run(struct engine *engine, const struct request *request, const struct range *range, size_t at)
 {
     size_t unit = engine->unit_bytes;
@@ -118,7 +122,7 @@ static struct run *add_run(struct engine *engine, const struct request *request,
 
     if (bypasses_cache(engine, request))
         return add_run_in_place(engine, request->sink, range, at);
-    if (request->purpose != FOR_KERNEL || range->length == range->chunk_bytes)
+    if ((request->purpose != FOR_KERNEL && request->purpose != FOR_PROGRAM) || range->length == range->chunk_bytes)
         return cache_add(engine, range, at, unit);
     if (unit == BLOCK_BYTES && !misses_ended_at(engine, range, at) && routes_allow_exact(engine, range))
         run = cache_add_exact(engine, range, at);
@@ -150,7 +154,7 @@ static void add_parts(struct engine *engine, struct request *request, const stru
         if (run->state == PENDING) {
             SLIST_INSERT_HEAD(&run->waiters, part, in_run);
             request->pending++;
-            if (request->purpose != AHEAD && request->purpose != FOR_NODE_CACHE)
+            if (is_awaited(request))
                 make_urgent(engine, run);
         }
         if (!found) {
@@ -194,7 +198,7 @@ void request_free(struct engine *engine, struct request *request)
     free(request);
 }
 
-static void answer_kernel(struct engine *engine, struct request *request)
+static void answer_caller(struct engine *engine, struct request *request)
 {
     struct iovec found[ENGINE_PARTS_MAX];
     size_t count = 0, bytes = 0;
@@ -255,7 +259,7 @@ static void answer_into_sink(struct engine *engine, struct request *request)
 
 void request_answer(struct engine *engine, struct request *request)
 {
-    (request->sink ? answer_into_sink : answer_kernel)(engine, request);
+    (request->sink ? answer_into_sink : answer_caller)(engine, request);
 }
 
 bool engine_fill(struct engine *engine, const struct range *range, struct sink *sink, void *context)
@@ -298,10 +302,9 @@ static void join(struct engine *engine, const struct range *last, const struct r
 }
 
 /* It declines also cached bytes of chunks that Python fetches: Python's readahead has to see all reads of those. */
-bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, const struct range *ahead,
-                 engine_answer answer, void *context)
+bool engine_read_for(struct engine *engine, enum purpose purpose, const struct range *ranges, size_t count,
+                     const struct range *ahead, engine_answer answer, void *context)
 {
-    struct engine *engine = (struct engine *)api;
     struct request *request = NULL;
     bool is_taken = true;
 
@@ -310,12 +313,11 @@ bool engine_read(struct engine_api *api, const struct range *ranges, size_t coun
         is_taken = routes_reach(engine, &ranges[i]);
     if (is_taken && count && ahead)
         join(engine, &ranges[count - 1], ahead);
-    is_taken =
-        is_taken && engine_has_worker(engine) && (request = request_begin(engine, ranges, count, FOR_KERNEL, NULL));
+    is_taken = is_taken && engine_has_worker(engine) && (request = request_begin(engine, ranges, count, purpose, NULL));
     if (is_taken) {
         request->answer = answer;
         request->context = context;
-        if (!request->pending && request->bytes <= ANSWERED_AT_ONCE_BYTES)
+        if (!request->pending && (purpose == FOR_PROGRAM || request->bytes <= ANSWERED_AT_ONCE_BYTES))
             request_answer(engine, request);
         else if (!request->pending)
             STAILQ_INSERT_TAIL(&engine->answerable, request, in_list);
@@ -324,6 +326,12 @@ bool engine_read(struct engine_api *api, const struct range *ranges, size_t coun
     }
     engine_unlock(engine);
     return is_taken;
+}
+
+bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, const struct range *ahead,
+                 engine_answer answer, void *context)
+{
+    return engine_read_for((struct engine *)api, FOR_KERNEL, ranges, count, ahead, answer, context);
 }
 
 void engine_make_room(struct engine_api *api, size_t bytes)

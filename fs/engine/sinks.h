@@ -64,3 +64,13 @@ static inline void sink_leave(struct sink *sink)
 {
     mutex_unlock(&sink->lock);
 }
+
+/* Takes the memory back. Returns whether it has all its bytes. */
+static inline bool sink_end(struct sink *sink)
+{
+    if (sink_enter(sink)) {
+        sink->state = UNFILLED;
+        sink_leave(sink);
+    }
+    return sink->state == FILLED;
+}

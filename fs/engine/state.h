@@ -110,6 +110,7 @@ enum purpose {
     AHEAD, /* no program waits for it yet */
     FOR_PYTHON,
     FOR_KERNEL,
+    FOR_PROGRAM, /* a thread of the program waits in the engine (program_reads.c) */
     FOR_NODE_CACHE /* its context is a ``keep`` */
 };
 

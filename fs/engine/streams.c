@@ -1,11 +1,6 @@
 /* The type Streams: the readahead policy for the reads that Python answers. The interpreter's lock protects it. */
 #include "module.h"
 
-typedef struct {
-    PyObject_HEAD
-    struct streams streams;
-} Streams;
-
 static PyObject *method_advise(PyObject *self, PyObject *args)
 {
     unsigned long long node, offset, end, limit, cache_bytes, shared_bytes, cold_bytes, wide_bytes;

@@ -3,9 +3,8 @@
 The extension reports the READs for which it had no extents (fs/native/read/read_log.h), and gets those around them.
 Nothing is remembered of an offer: what the extension lacks shows as another such READ.
 
-An offer holds while the inode is leased and no handle on this mount can write to it. It is invalidated
-in the step in which that ends. A READ that was taken before is answered with the bytes of before, as by Python; its
-pages are locked until then, and are dropped afterwards (`fs/fuse/kernel_cache.py`).
+`fs/meta/leased_extents.py` says how long an offer holds. A READ that was taken before its end is answered with the
+bytes of before, as by Python; its pages are locked until then, and are dropped afterwards (`fs/fuse/kernel_cache.py`).
 """
 
 import logging
@@ -22,9 +21,9 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.fuse.image_memory import ImageMemory
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.leased_extents import leased_window, unchanging
 from shoalfs.fs.native.interface import Part
 from shoalfs.fs.native.read_interface import Reads
-from shoalfs.mds.messages import Inode
 
 log = logging.getLogger("shoal.fs.native_reads")
 
@@ -81,7 +80,7 @@ class NativeReads:
             os.eventfd_read(seen)
             missed, before = dict(self._native.seen_reads()), len(self._offering)
             for ino in missed.keys() - self._offering:
-                if len(self._offering) < _OFFERS_AT_ONCE and self._unchanging(ino) is not None:
+                if len(self._offering) < _OFFERS_AT_ONCE and self._can_offer(ino):
                     self._offering.add(ino)
                     nursery.start_soon(self._try, ino, missed[ino])
             if missed and len(self._offering) == before:
@@ -103,32 +102,16 @@ class NativeReads:
         self._offering.remove(ino)
 
     async def _offer(self, ino: InodeId, offset_bytes: int) -> bool:
-        file, inode = self._core.files.find(ino), self._unchanging(ino)
-        if file is None or inode is None or offset_bytes >= inode.size_bytes:
-            return False
-        if self._images is not None:
+        if self._images is not None and (inode := unchanging(self._core, ino)) is not None:
             self._images.note(inode)
-        window_bytes = inode.size_bytes * _WINDOW_EXTENTS // inode.extents + 1
-        start = offset_bytes - offset_bytes % window_bytes
-        end = min(start + window_bytes, inode.size_bytes)
-        extents = await file.committed.extents(start, end)
-        now = self._unchanging(ino)
-        if now is None or not inode.data_version == now.data_version == file.committed_inode.data_version:
+        if (window := await leased_window(self._core, ino, offset_bytes, _WINDOW_EXTENTS)) is None:
             return False
-        packed = self._engine.pack(extents, start, end)
-        if self._native.offer_pieces(ino, inode.size_bytes, packed):
+        if self._native.offer_pieces(ino, window.size_bytes, window.extents):
             return True
         if trio.current_time() >= self._emptied_s + _FULL_S:  # most offers may be of files that are no longer read
             self._emptied_s = trio.current_time()
             self._core.handles.invalidator.invalidate(None, (), Part.EXTENTS)
-        return self._native.offer_pieces(ino, inode.size_bytes, packed)
+        return self._native.offer_pieces(ino, window.size_bytes, window.extents)
 
-    def _unchanging(self, ino: InodeId) -> Inode | None:
-        """The inode, if its committed extents are what programs have to get, until it is invalidated."""
-        core = self._core
-        inode, file = core.metadata.known(ino), core.files.find(ino)
-        if inode is None or not inode.extents or file is None or file.is_dirty or file.is_lost:
-            return None
-        if core.kernel.is_forgetting(ino):
-            return None
-        return inode if core.handles.is_only_read(ino) else None
+    def _can_offer(self, ino: InodeId) -> bool:
+        return (inode := unchanging(self._core, ino)) is not None and inode.extents > 0

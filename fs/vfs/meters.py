@@ -85,6 +85,17 @@ class Meter:
     def limits_changes(self) -> bool:
         return any((name, CHANGES) in self._meters.buckets for name in self._limits)
 
+    @property
+    def limits_bytes(self) -> bool:
+        return bool(buckets := self._meters.buckets) and any((name, BYTES) in buckets for name in self._limits)
+
+    def note_read(self, ino: int, size_bytes: int, waited_s: float) -> None:
+        """Count a call that has read, where there are no limits. Any thread may call this."""
+        size_bytes = self.unpaid(ino, size_bytes)
+        self.calls += 1
+        self.read_bytes += size_bytes
+        self.waited_s += waited_s
+
     async def use(self, *, changes: int = 0, read_bytes: int = 0, written_bytes: int = 0) -> None:
         """Count these, after the wait that the limits demand. The caller must hold nothing that others may need."""
         if (buckets := self._meters.buckets) and not self.is_muted:

@@ -32,18 +32,18 @@ _HEADERS = Path(sysconfig.get_path("include"))
 
 
 class Extension(NamedTuple):
-    """The C files below ``folder`` and ``other_folders``, and those beside this file. ``package``: a further library,
-    for pkg-config."""
+    """The C files below ``folder``, those that match ``others``, and those beside this file. ``package``: a further
+    library, for pkg-config."""
 
     folder: str
     module: str
     package: str = ""
-    other_folders: tuple[str, ...] = ()
+    others: tuple[str, ...] = ()
 
     @property
     def sources(self) -> list[Path]:
-        own = [path for folder in (self.folder, *self.other_folders) for path in (ROOT / folder).rglob("*.c")]
-        return sorted([*own, *Path(__file__).parent.glob("*.c")])
+        others = [path for pattern in self.others for path in ROOT.glob(pattern)]
+        return sorted([*(ROOT / self.folder).rglob("*.c"), *others, *Path(__file__).parent.glob("*.c")])
 
     def arguments(self, python_headers: Path, flags: Sequence[str], found: Sequence[str]) -> list[str | Path]:
         """The compiler's arguments, without its output. ``found``: the options for ``package``."""
@@ -73,12 +73,12 @@ def _run(*command: str | Path) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
-MOUNT = Extension("fs/native", "_fuse_shim", "fuse3")
-CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads", other_folders=("transport/rpc",))
+MOUNT = Extension("fs/native", "_fuse_shim", "fuse3", ("fs/engine/contents.c",))
+CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads", others=("transport/rpc/*.c",))
 READ_ENGINE = Extension("fs/engine", "_read_engine")
-PAYLOADS = Extension("transport/carriers", "_payloads", other_folders=("transport/wire",))
+PAYLOADS = Extension("transport/carriers", "_payloads", others=("transport/wire/*.c",))
 APPENDER = Extension("mds/raft", "_appender")
-STORE_READS = Extension("mds/readers", "_store_reads", other_folders=("transport/rpc",))
+STORE_READS = Extension("mds/readers", "_store_reads", others=("transport/rpc/*.c",))
 VERBS = Extension("transport/rdma", "_verbs_channel", "libibverbs")
 EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, PAYLOADS, APPENDER, STORE_READS)
 

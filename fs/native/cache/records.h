@@ -16,7 +16,7 @@
 
 #include "cache/blob.h"
 #include "core/hash_table.h"
-#include "read/contents.h"
+#include "fs/engine/contents.h"
 
 #define SHARDS 4096 /* each grows alone, which bounds the time for which that holds the lock */
 #define OFFERED_MAX 262144 /* inodes, and names: as many as Python caches (fs/meta/lease_table.py) */

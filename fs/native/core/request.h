@@ -9,7 +9,7 @@
 #include <stdbool.h>
 #include <string.h>
 
-#include "read/contents.h"
+#include "fs/engine/contents.h"
 
 struct session;
 

@@ -12,6 +12,20 @@ static struct contents contents_of(const struct inode_record *file)
     return (struct contents){file->loaded_as ? file->attr.size : file->size, file->extents, file->extents_count};
 }
 
+static void read_ahead(struct reads *reads, struct request *request, const struct contents *file, uint64_t offset,
+                       uint64_t end)
+{
+    const struct engine_api *engine = request->engine;
+    struct reading read = contents_reading(file, engine, request->header.nodeid, offset, end);
+    struct gap gap;
+
+    if (!contents_read_ahead(file, engine, &reads->streams, &read, &request->ahead) || !file->count)
+        return;
+    gap = gaps_advise(&reads->gaps, &reads->streams, &read, engine->cache_bytes + engine->extra_bytes_max);
+    contents_ranges(file, gap.offset, gap.end, &request->ahead);
+    request->ahead.room_bytes = gap.room_bytes;
+}
+
 static enum coverage choose_ranges(struct reads *reads, struct request *request, const struct contents *file,
                                    const struct fuse_read_in *asked)
 {
@@ -25,8 +39,7 @@ static enum coverage choose_ranges(struct reads *reads, struct request *request,
     if (coverage != IN_CHUNKS)
         request->wanted.count = 0;
     else if (asked->offset || end < file->size)
-        contents_read_ahead(&reads->streams, &reads->gaps, request->engine, request->header.nodeid, file, asked->offset,
-                            end, &request->ahead);
+        read_ahead(reads, request, file, asked->offset, end);
     return coverage;
 }
 
@@ -41,8 +54,7 @@ bool read_from_chunks(struct session *session, struct request *request, const st
         return false;
     coverage = file ? choose_ranges(&session->reads, request, &contents, asked) : NOT_OFFERED;
     if (coverage == NOT_OFFERED) { /* Python reads ahead of it, but its stream goes on here */
-        contents_read_ahead(&session->reads.streams, &session->reads.gaps, request->engine, request->header.nodeid,
-                            &(struct contents){0}, asked->offset, asked->offset + asked->size, &request->ahead);
+        read_ahead(&session->reads, request, &(struct contents){0}, asked->offset, asked->offset + asked->size);
         read_log_note(&session->reads.log, request, asked);
     }
     return coverage == IN_CHUNKS;

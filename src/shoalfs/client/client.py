@@ -199,6 +199,11 @@ class AsyncClient:
         with os_errors(path):
             is_new_only = flags & (os.O_CREAT | os.O_EXCL) == os.O_CREAT | os.O_EXCL
             follow = not (is_new_only or flags & os.O_NOFOLLOW)
+            if not flags & (os.O_ACCMODE | os.O_CREAT | os.O_TRUNC):
+                inode = await self.shared.walker.current(self.user, path, follow=follow)
+                return AsyncFile(
+                    self.shared, self.user, inode.ino, await self._open_existing(inode, flags), path, flags
+                )
             place = await self.shared.walker.find(self.user, path, follow=follow)
             if place.inode is None:
                 if not flags & os.O_CREAT:

@@ -108,6 +108,20 @@ class AsyncFile:
         view[: len(data)] = data
         return len(data)
 
+    async def offer(self, offset_bytes: int, *, may_ask: bool) -> None:
+        """Let other threads use :meth:`read_here` around this offset, for as long as the file does not change."""
+        if self._is_open and self._flags & os.O_ACCMODE == os.O_RDONLY:
+            with suppress(ShoalError):  # a read meets the same error
+                await self._shared.reads.offer(self.ino, offset_bytes, may_ask=may_ask)
+
+    def read_here(self, offset_bytes: int, view: memoryview) -> int | None:
+        """As :meth:`read_into`, in another thread than the loop's, which waits. None: use that."""
+        return self._shared.reads.read_into(self.ino, offset_bytes, view, self._meter)
+
+    def offered_size_bytes(self) -> int | None:
+        """The size, for any thread. None: use :meth:`status`."""
+        return self._shared.reads.size_bytes(self.ino)
+
     @metered()
     async def _fill_committed(self, file: FileData, start: int, view: memoryview) -> int:
         end = start + len(view)
@@ -288,6 +302,7 @@ class AsyncFile:
             finally:
                 with trio.CancelScope(shield=True):
                     await self._shared.vfs.files.release(self._number)
+                self._shared.reads.closed(self.ino)
 
     @metered()
     async def _commit_closed(self) -> None:

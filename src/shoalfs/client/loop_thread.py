@@ -8,11 +8,18 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from queue import SimpleQueue
+from typing import Final
 
 import trio
+from outcome import Error, Outcome, acapture
+
+from shoalfs.transport.runner import Workers, is_cancelled
 
 log = logging.getLogger("shoal.client")
+
+_CLOSED: Final = "the client is closed"
 
 
 class ClientClosed(ConnectionError):
@@ -33,6 +40,8 @@ class LoopThread[ClientT]:
         # Bounded by the files that the garbage collector closes.
         self._jobs, self._queued = trio.open_memory_channel[Callable[[], Awaitable[object]]](math.inf)
         self._token: trio.lowlevel.TrioToken
+        self._workers: Workers
+        self._is_running = False
         self.client: ClientT
         started: SimpleQueue[BaseException | None] = SimpleQueue()
         # An empty context: the caller's context variables are not those of the loop.
@@ -54,20 +63,36 @@ class LoopThread[ClientT]:
         """Whether the caller runs in the loop's thread, as finalizers do when that thread collects garbage."""
         return threading.current_thread() is self._thread
 
+    @property
+    def can_wait(self) -> bool:
+        """Whether the loop goes on while the caller waits."""
+        return self._is_running and not (self.is_current or sys.is_finalizing())
+
     def _run(self, started: SimpleQueue[BaseException | None]) -> None:
         is_started = False
 
+        async def keep_workers(has_workers: trio.Event) -> None:
+            async with trio.open_nursery() as nursery:
+                self._workers = Workers(nursery)
+                has_workers.set()
+                await trio.sleep_forever()
+
         async def serve() -> None:
             nonlocal is_started
-            async with self._connect() as self.client:
-                self._token = trio.lowlevel.current_trio_token()
-                is_started = True
-                started.put(None)
-                async for job in self._queued:
-                    try:
-                        await job()
-                    except (OSError, ValueError) as error:
-                        log.error("cannot write a file that the program did not close: %s", error)
+            trio.lowlevel.spawn_system_task(keep_workers, has_workers := trio.Event())  # calls outlast the client
+            await has_workers.wait()
+            try:
+                async with self._connect() as self.client:
+                    self._token = trio.lowlevel.current_trio_token()
+                    is_started = self._is_running = True
+                    started.put(None)
+                    async for job in self._queued:
+                        try:
+                            await job()
+                        except (OSError, ValueError) as error:
+                            log.error("cannot write a file that the program did not close: %s", error)
+            finally:
+                self._is_running = False
 
         try:
             trio.run(serve)
@@ -79,18 +104,32 @@ class LoopThread[ClientT]:
     def call[**P, T](self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run an async function in the loop, and return its result. Raises ConnectionError if the loop does not run in
         this process."""
+        if self.is_current:
+            raise RuntimeError("the client's own thread cannot wait for the client")
+        results: SimpleQueue[Outcome[T]] = SimpleQueue()
+        self._hand_over(partial(function, *args, **kwargs), results.put)
+        return results.get().unwrap()
 
-        async def run() -> T:
-            return await function(*args, **kwargs)
+    def begin(self, function: Callable[[], Awaitable[object]]) -> None:
+        """As :meth:`call`, but do not wait. Later calls begin after it, and its failure is logged."""
+        self._hand_over(function, _log_failure)
 
+    def _hand_over[T](self, function: Callable[[], Awaitable[T]], on_end: Callable[[Outcome[T]], None]) -> None:
+        """A call that need not wait takes one turn of the loop, and unlike with trio.from_thread no new task."""
         if self.is_inherited:
             raise ConnectionError("this listing began in the parent process: begin it again after fork")
         if sys.is_finalizing():  # the loop's thread is frozen
             raise ClientClosed("the client is closed: the interpreter shuts down")
         try:
-            return trio.from_thread.run(run, trio_token=self._token)
+            self._token.run_sync_soon(self._start, function, on_end)
         except trio.RunFinishedError:
-            raise ClientClosed("the client is closed") from None
+            raise ClientClosed(_CLOSED) from None
+
+    def _start[T](self, function: Callable[[], Awaitable[T]], on_end: Callable[[Outcome[T]], None]) -> None:
+        if self._is_running:
+            self._workers.start(_run_call(function, on_end))
+        else:
+            on_end(Error(ClientClosed(_CLOSED)))
 
     def call_or_cancel[T](self, function: Callable[[], Awaitable[T]]) -> T:
         """As :meth:`call`, for a function that writes to the caller's memory. If a signal's handler raises, as for
@@ -136,3 +175,13 @@ class LoopThread[ClientT]:
             return
         if not self.is_current and not sys.is_finalizing():
             self._thread.join()
+
+
+async def _run_call[T](function: Callable[[], Awaitable[T]], on_end: Callable[[Outcome[T]], None]) -> None:
+    result = await acapture(function)
+    on_end(Error(ClientClosed(_CLOSED)) if is_cancelled() and isinstance(result, Error) else result)
+
+
+def _log_failure(result: Outcome[object]) -> None:
+    if isinstance(result, Error) and not isinstance(result.error, ClientClosed):
+        log.error("a call that the program does not wait for has failed: %r", result.error)

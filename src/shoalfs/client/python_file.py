@@ -13,7 +13,9 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile, writable_bytes
+from shoalfs.client.leased_reads import READ_BYTES_MAX
 from shoalfs.client.loop_thread import ClientClosed, LoopThread
+from shoalfs.client.paths import Path
 from shoalfs.client.read_buffer import BufferedFile, RawFile
 
 if TYPE_CHECKING:
@@ -43,6 +45,13 @@ def flags_of(mode: str) -> int:
         raise ValueError(f"invalid mode: {mode!r}")
     flags = _FLAGS[kinds[0]]
     return flags & ~os.O_ACCMODE | os.O_RDWR if "+" in mode else flags
+
+
+async def open_file(client: AsyncClient, path: Path, flags: int) -> AsyncFile:
+    """Open a file for a :class:`PythonFile`."""
+    file = await client.open(path, flags)
+    await file.offer(0, may_ask=False)
+    return file
 
 
 class PythonFile(RawFile):
@@ -88,6 +97,16 @@ class PythonFile(RawFile):
     async def _size(self) -> int:
         return (await self._file.status()).size_bytes
 
+    def _size_here(self) -> int:
+        size_bytes = self._file.offered_size_bytes() if self._own_loop().can_wait else None
+        return self._call(self._size) if size_bytes is None else size_bytes
+
+    async def _read_into(self, position: int, view: memoryview) -> int:
+        size_bytes = await self._file.read_into(position, view)
+        if len(view) <= READ_BYTES_MAX:
+            await self._file.offer(position, may_ask=True)
+        return size_bytes
+
     async def _read_rest(self, position: int) -> Buffer:
         return await self._file.read_at(position, max(0, await self._size() - position))
 
@@ -115,7 +134,7 @@ class PythonFile(RawFile):
         if base is None:
             if whence != os.SEEK_END:
                 raise ValueError(f"invalid whence ({whence}): 0, 1 or 2")
-            base = self._call(self._size)
+            base = self._size_here()
         if base + offset < 0:
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
         self._position = base + offset
@@ -127,7 +146,10 @@ class PythonFile(RawFile):
             raise io.UnsupportedOperation("not readable")
         # The views end here, so that the caller can resize or close its buffer at once.
         with writable_bytes(buffer) as whole, whole[: self.fill_bytes(self._position)] as view:
-            size_bytes = self._own_loop().call_or_cancel(lambda: self._file.read_into(self._position, view))
+            loop = self._own_loop()
+            size_bytes = self._file.read_here(self._position, view) if loop.can_wait else None
+            if size_bytes is None:
+                size_bytes = loop.call_or_cancel(partial(self._read_into, self._position, view))
         self.filled(self._position, size_bytes)
         self._position += size_bytes
         return size_bytes
@@ -136,9 +158,18 @@ class PythonFile(RawFile):
         self._check()
         if not self.readable():
             raise io.UnsupportedOperation("not readable")
-        data = bytes(self._call(self._read_rest, self._position))
+        data = self._rest_here() if self._own_loop().can_wait else None
+        if data is None:
+            data = bytes(self._call(self._read_rest, self._position))
         self._position += len(data)
         return data
+
+    def _rest_here(self) -> bytes | None:
+        size_bytes = self._file.offered_size_bytes()
+        if size_bytes is None or not 0 <= (left_bytes := size_bytes - self._position) <= READ_BYTES_MAX:
+            return None
+        view = memoryview(bytearray(left_bytes + 1))  # the file may have changed since
+        return bytes(view[:left_bytes]) if self._file.read_here(self._position, view) == left_bytes else None
 
     def write(self, data: ReadableBuffer, /) -> int:
         self._check()
@@ -174,7 +205,8 @@ class PythonFile(RawFile):
             self._loop.call_later(self._file.aclose)
         elif not self._loop.is_inherited:
             with suppress(ClientClosed):  # all writes were committed before
-                self._loop.call(self._file.aclose)
+                # A reader's close cannot fail, and later calls begin after it.
+                (self._loop.call if self.writable() else self._loop.begin)(self._file.aclose)
 
     def _refuse_inherited(self) -> None:
         if self._pid != os.getpid() and not self._at_end:

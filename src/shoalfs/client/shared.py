@@ -15,6 +15,7 @@ from shoalfs.base.cgroups import own_job
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import DIRTY_BYTES_DEFAULT, READ_CACHE_BYTES_DEFAULT
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
+from shoalfs.client.leased_reads import LeasedReads, Offers
 from shoalfs.client.left_sessions import end_left, own_file
 from shoalfs.client.mount_paths import MountPaths
 from shoalfs.client.no_kernel import NoKernel
@@ -86,6 +87,7 @@ class Shared:
     meters: Meters
     meter: Meter  # of this process's job
     session: MdsClient
+    reads: LeasedReads
 
 
 @asynccontextmanager
@@ -104,7 +106,8 @@ async def share(
     ends the name that operators see. ``syncs_early``: see :class:`UploadChunks`. At the end everything that was
     written is committed. Raises ShoalError."""
     name = f"{socket.gethostname()}:{os.getpid()}"
-    handles = OpenHandles()
+    offers = Offers()
+    handles = OpenHandles(offers)
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         limits = memory.Budget(budget.dirty_bytes, budget.cache_bytes)
@@ -125,7 +128,7 @@ async def share(
             if places:
                 nursery.start_soon(end_left, places, parts.core.session)
             try:
-                yield await _shared(cluster, parts, connection.meters, root, nursery)
+                yield await _shared(cluster, parts, offers, connection.meters, root, nursery)
             finally:
                 with trio.CancelScope(shield=True):
                     await _commit_last(parts)
@@ -141,7 +144,9 @@ async def _commit_last(parts: Parts) -> None:
         await parts.report_all()
 
 
-async def _shared(cluster: Cluster, parts: Parts, meters: Meters, root: str, background: trio.Nursery) -> Shared:
+async def _shared(
+    cluster: Cluster, parts: Parts, offers: Offers, meters: Meters, root: str, background: trio.Nursery
+) -> Shared:
     core, vfs = parts.core, parts.vfs
     with trio.move_on_after(_LEASES_S):  # nothing is kept in memory before the first renewal of the session
         while not core.metadata.left_s():  # noqa: ASYNC110 - there is no event for it
@@ -168,4 +173,5 @@ async def _shared(cluster: Cluster, parts: Parts, meters: Meters, root: str, bac
         meters,
         meters.of(own_job(), os.geteuid()),
         core.session,
+        LeasedReads(offers, core),
     )

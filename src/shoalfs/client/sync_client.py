@@ -19,7 +19,7 @@ from shoalfs.client.connect import Target, connect_async
 from shoalfs.client.loop_thread import LoopThread
 from shoalfs.client.paths import Path
 from shoalfs.client.process_exit import call_at_exit, close_with_wrappers
-from shoalfs.client.python_file import PythonFile, buffered, flags_of, open_writers
+from shoalfs.client.python_file import PythonFile, buffered, flags_of, open_file, open_writers
 from shoalfs.client.shared import Budget
 from shoalfs.client.status import Entry, FileStatus
 from shoalfs.mds.messages import FsStat
@@ -180,9 +180,8 @@ class Client:
         ...         file.readline().split()
         ['epoch', '1']
         """
-        flags = flags_of(mode)
-        file = self._call(AsyncClient.open, path, flags)
-        raw = PythonFile(file, flags, self._running)
+        flags, loop = flags_of(mode), self._running()
+        raw = PythonFile(loop.call(open_file, loop.client, path, flags), flags, self._running)
         try:
             return buffered(raw, mode, buffering, encoding, errors, newline)
         except ValueError:

@@ -114,7 +114,7 @@ C_LIMITS = {
         "BUFFERED_BYTES_ALL_MAX": (262_144,),
     },
     "fs/native/create/buffered_requests.c": {"SMALL_FILES_MIN": (1, 3)},
-    "fs/native/read/contents.h": {"RANGES_MAX": (2, 4)},
+    "fs/engine/contents.h": {"RANGES_MAX": (2, 4)},
     "fs/native/write/state.h": {"GATHERED_RUNS_MAX": (2, 4)},
 }
 SEEDS_PER_EXTENSION = 50  # share their C limits, because compiling takes longer than their calls

@@ -5,6 +5,7 @@ import threading
 import time
 from array import array
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 
 import msgspec
@@ -12,7 +13,7 @@ import msgspec
 from harness.native.engine_checks import KIB, MIB, until
 from harness.native.engine_rig import RemoteRig, Rig, frame
 from shoalfs.chunkserver.client.messages import ChunkRead
-from shoalfs.fs.engine.interface import COUNTERS, RANGE
+from shoalfs.fs.engine.interface import COUNTERS, EXTENT, RANGE
 
 _DATA = random.Random(1).randbytes(4 * MIB)
 CHUNKS = dict.fromkeys(range(1, 9), _DATA)
@@ -274,8 +275,44 @@ def check_late_reply_to_sink(module) -> None:
             assert buffer == (_DATA[:BLOCK] if is_hedged else (b"x" * (BLOCK // 2)).ljust(BLOCK, b"\0"))
 
 
+def extents_of(rig: Rig, *chunks: int) -> tuple[bytes, bytes]:
+    """A file of these chunks: its bytes, and its packed extents."""
+    data = packed = b""
+    for chunk in chunks:
+        packed += EXTENT.pack(len(data), len(data := data + rig.chunks[chunk]), *rig.range(chunk))
+    return data, packed
+
+
+def check_program_reads(module) -> None:
+    """Several threads read any ranges. A damaged reply is a failure, and a range without extents is left to Python."""
+    with Rig(module, {1: _DATA, 2: _DATA[5:200_000], 3: _DATA[9:100]}, cache_bytes=2 * MIB) as rig:
+        (data, extents), streams = extents_of(rig, 2, 3, 1), module.new_streams()
+
+        def read(offset: int, size: int, packed: bytes = extents) -> bool | None:
+            buffer = bytearray(min(size, len(data) - offset))
+            outcome = rig.engine.read_here(streams, 7, len(data), packed, offset, memoryview(buffer))
+            assert not outcome or buffer == data[offset : offset + size]
+            return outcome
+
+        def outcomes(*reads: tuple) -> set[bool | None]:
+            with ThreadPoolExecutor(3) as threads:
+                running = [threads.submit(read, *one) for one in reads]
+                until(lambda: rig.supply() or all(one.done() for one in running))
+            return {one.result() for one in running}
+
+        assert outcomes((3 * MIB + 5, 100)) == {True}
+        assert [request.length_bytes for request in rig.requests] == [100]
+        rng, scan = random.Random(5), [(at, 300_000) for at in range(0, len(data), 300_000)]
+        assert outcomes(*scan, *((rng.randrange(len(data)), rng.choice((1, BLOCK, MIB))) for _ in range(30))) == {True}
+        assert outcomes((199_000, 2_000, extents[: EXTENT.size])) == {None}
+        rig.engine.clear()
+        rig.answer = lambda _, *parts: frame(*parts[:3], parts[3][:-4] + b"four")
+        assert outcomes((len(data) - 100, 100)) == {False}
+
+
 CHECKS = (
     check_sinks,
+    check_program_reads,
     check_late_reply_to_sink,
     check_equal_servers,
     check_silent_server,

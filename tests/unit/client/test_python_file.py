@@ -30,8 +30,12 @@ def opened():
     async def status():
         return SimpleNamespace(size_bytes=len(DATA))
 
-    file = SimpleNamespace(path="file", read_at=read_at, read_into=read_into, status=status, aclose=status)
-    loop = SimpleNamespace(call=trio.run, call_or_cancel=trio.run, is_inherited=False, is_current=False)
+    async def offer(offset, *, may_ask):
+        pass
+
+    file = SimpleNamespace(path="file", read_at=read_at, read_into=read_into, status=status, offer=offer, aclose=status)
+    loop = SimpleNamespace(call=trio.run, begin=trio.run, call_or_cancel=trio.run)
+    loop.is_inherited = loop.is_current = loop.can_wait = False
     with buffered(PythonFile(file, os.O_RDONLY, lambda: loop), "rb", -1, None, None, None) as layer:
         yield layer, sizes
 

@@ -121,6 +121,15 @@ class MountFile(AsyncFile):
         self._calls, self._call_ended = 0, trio.lowlevel.ParkingLot()
         return self
 
+    async def offer(self, offset_bytes: int, *, may_ask: bool) -> None:
+        pass
+
+    def read_here(self, offset_bytes: int, view: memoryview) -> int | None:
+        return None  # only the loop knows whether the descriptor is still this file's
+
+    def offered_size_bytes(self) -> int | None:
+        return None
+
     @contextmanager
     def _in_use(self) -> Iterator[int]:
         self._check_open()

@@ -3,6 +3,8 @@
 import ctypes
 import os
 import queue
+import signal
+import threading
 import time
 from array import array
 from contextlib import suppress
@@ -13,7 +15,7 @@ import pytest
 from harness.native.engine_checks import CHUNKS, KIB, MIB, until
 from harness.native.engine_rig import Rig, frame
 from shoalfs.fs.engine import _read_engine
-from shoalfs.fs.engine.interface import RANGE
+from shoalfs.fs.engine.interface import EXTENT, RANGE
 
 HEALTHY = 1 << 48 | 1  # a chunk of group 1
 # engine_answer, and the first member of struct engine_api
@@ -47,6 +49,24 @@ def test_cached_read_is_answered_while_every_fetch_waits(threads):
         assert READ.from_address(api)(api, RANGE.pack(*rig.range(HEALTHY, 0, MIB)), 1, None, answer, None)
         assert answers.get(timeout=20) == CHUNKS[2]
         assert len(rig.used_links) == threads
+
+
+def test_signal_ends_a_program_s_wait_and_leaves_its_buffer_alone():
+    def interrupt(*_):
+        raise InterruptedError
+
+    usual, buffer = signal.signal(signal.SIGUSR1, interrupt), bytearray(100)
+    timer = threading.Timer(0.2, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
+    with stalled(1, 0, links=1) as rig:
+        extent = EXTENT.pack(0, len(CHUNKS[1]), *rig.range(1))
+        try:
+            with pytest.raises(InterruptedError):
+                timer.start()
+                rig.engine.read_here(_read_engine.new_streams(), 7, len(CHUNKS[1]), extent, 5 * MIB - 100, buffer)
+        finally:
+            timer.join()
+            signal.signal(signal.SIGUSR1, usual)
+        buffer.clear()  # no view of it is left; the engine's end answers the read
 
 
 def workers() -> set[str]:

@@ -1,4 +1,4 @@
-#include "read/contents.h"
+#include "contents.h"
 
 #include <assert.h>
 
@@ -73,26 +73,27 @@ static uint64_t wide_bytes(const struct engine_api *engine, const struct content
     return here < file->count ? engine_wide_bytes(engine, &file->extents[here].range) : 0;
 }
 
-void contents_read_ahead(struct streams *streams, struct gaps *gaps, const struct engine_api *engine, uint64_t node,
-                         const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ahead)
+struct reading contents_reading(const struct contents *file, const struct engine_api *engine, uint64_t node,
+                                uint64_t offset, uint64_t end)
 {
     uint64_t wide = wide_bytes(engine, file, offset);
-    struct reading read = {node, offset, end, file->size, engine->cache_bytes, engine->ahead_bytes, 0, false, wide};
-    struct advice advice = engine->advise(streams, &read);
-    struct gap gap;
+
+    return (struct reading){node, offset, end, file->size, engine->cache_bytes, engine->ahead_bytes, 0, false, wide};
+}
+
+bool contents_read_ahead(const struct contents *file, const struct engine_api *engine, struct streams *streams,
+                         const struct reading *read, struct ranges *ahead)
+{
+    struct advice advice = engine->advise(streams, read);
 
     while (*advice.asked < advice.until && has_room(ahead)) {
         uint64_t stop = least(advice.until, (*advice.asked / advice.step + 1) * advice.step);
 
         if (contents_ranges(file, *advice.asked, stop, ahead) == NOT_OFFERED)
-            return;
+            return false;
         *advice.asked = stop;
     }
-    if (!file->count || !has_room(ahead))
-        return;
-    gap = gaps_advise(gaps, streams, &read, engine->cache_bytes + engine->extra_bytes_max);
-    contents_ranges(file, gap.offset, gap.end, ahead);
-    ahead->room_bytes = gap.room_bytes;
+    return has_room(ahead);
 }
 
 void ranges_prefetch(const struct ranges *ranges, struct engine_api *engine)

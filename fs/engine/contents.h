@@ -1,10 +1,10 @@
 /*
- * Where the bytes of a file are, also those to read ahead. The streams are under the records' lock.
+ * Where the bytes of a file are, also those to read ahead. The mount's extension is compiled with this, too. The caller
+ * protects the streams.
  */
 #pragma once
 
-#include "fs/engine/api.h"
-#include "read/gaps.h"
+#include "api.h"
 
 #define RANGES_MAX 32 /* ranges of one READ; Python joins more */
 
@@ -41,9 +41,13 @@ size_t contents_search(const struct contents *file, uint64_t offset);
 /* Appends the bytes [offset, end), as far as it can. There must be room for RANGES_MAX. */
 enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ranges);
 
-/* Records a READ of [offset, end). Appends what to prefetch. */
-void contents_read_ahead(struct streams *streams, struct gaps *gaps, const struct engine_api *engine, uint64_t node,
-                         const struct contents *file, uint64_t offset, uint64_t end, struct ranges *ahead);
+/* A read of [offset, end), as readahead sees it. */
+struct reading contents_reading(const struct contents *file, const struct engine_api *engine, uint64_t node,
+                                uint64_t offset, uint64_t end);
 
-/* Has the engine, if there is one, fetch them into its cache. This is a hint. Not under the records' lock. */
+/* Records the read, and appends what to prefetch. Returns whether that was all, and there is room for more. */
+bool contents_read_ahead(const struct contents *file, const struct engine_api *engine, struct streams *streams,
+                         const struct reading *read, struct ranges *ahead);
+
+/* Has the engine, if there is one, fetch them into its cache. This is a hint. Not under the streams' lock. */
 void ranges_prefetch(const struct ranges *ranges, struct engine_api *engine);
