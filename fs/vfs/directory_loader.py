@@ -83,7 +83,7 @@ class DirectoryLoader:
             if native and found.is_shared:
                 if native.offer_unnamed(inode, found.content) and (opens := native.all_opens()) > self._all_opens:
                     self._all_opens, self._contents_left = opens, UNOPENED_MAX
-            elif native and native.load_missed(parent, request.name, inode, found.content):
+            elif native and native.load_missed(parent, request.name, inode, found.content, self._is_in_a_tree(parent)):
                 if (opens := native.opens()) > self._opens:  # Python does not see these
                     self._opens, self._contents_left = opens, UNOPENED_MAX
                     self.missed(inode.ino)
@@ -136,7 +136,7 @@ class DirectoryLoader:
         has_tree = parent is not None and not directory.lacks_data and self._pay_tree(parent, is_open=True)
         if is_large or not has_tree or directory.misses > directory.threshold:
             self._begin(inode.parent, directory)
-        return parent is not None and ((is_large and was_opened) or self._misses.is_in_a_tree(parent, now_s))
+        return (parent is not None and is_large and was_opened) or self._is_in_a_tree(inode.parent)
 
     def missed_natively(self, misses: Sequence[Miss]) -> None:
         """The extension has loaded these files from readers."""
@@ -252,6 +252,10 @@ class DirectoryLoader:
             directory.is_loading = False
 
     # --- trees -------------------------------------------------------------------------------------------------------
+
+    def _is_in_a_tree(self, directory: InodeId) -> bool:
+        inode = self._core.cache.inode(directory)
+        return inode is not None and self._misses.is_in_a_tree(inode, trio.current_time())
 
     def _pay_tree(self, directory: m.Inode, *, is_open: bool = False) -> bool:
         """Count a miss towards prefetching the directory's tree. Returns whether it was counted."""

@@ -168,10 +168,11 @@ class LoadedFiles:
 
     # --- loading -----------------------------------------------------------------------------------------------------
 
-    def load_missed(self, directory: InodeId, name: bytes, inode: m.Inode, content: m.Content) -> bool:
-        """Call this in the step that has cached the reply to the lookup. False: Python has to open the file."""
+    def load_missed(self, directory: InodeId, name: bytes, inode: m.Inode, content: m.Content, in_tree: bool) -> bool:
+        """Call this in the step that has cached the reply to the lookup. ``in_tree``: a job reads the directories
+        beside this one, too. False: Python has to open the file."""
         core = self._core
-        if not (self.is_full() or core.metadata.readers.lease_of(directory)):
+        if not (in_tree or self.is_full() or core.metadata.readers.lease_of(directory)):
             return False
         if core.cache.inode(inode.ino) is None or not core.metadata.keeps_name(directory, name, inode.ino):
             return False
