@@ -285,7 +285,7 @@ def extents_of(rig: Rig, *chunks: int) -> tuple[bytes, bytes]:
 
 def check_program_reads(module) -> None:
     """Several threads read any ranges. A damaged reply is a failure, and a range without extents is left to Python."""
-    with Rig(module, {1: _DATA, 2: _DATA[5:200_000], 3: _DATA[9:100]}, cache_bytes=2 * MIB) as rig:
+    with RemoteRig(module, {1: _DATA, 2: _DATA[5:200_000], 3: _DATA[9:100]}, cache_bytes=2 * MIB) as rig:
         (data, extents), streams = extents_of(rig, 2, 3, 1), module.new_streams()
 
         def read(offset: int, size: int, packed: bytes = extents) -> bool | None:
@@ -300,8 +300,8 @@ def check_program_reads(module) -> None:
                 until(lambda: rig.supply() or all(one.done() for one in running))
             return {one.result() for one in running}
 
-        assert outcomes((3 * MIB + 5, 100)) == {True}
-        assert [request.length_bytes for request in rig.requests] == [100]
+        assert outcomes((2 * MIB, 1)) == outcomes((3 * MIB + 5, 100)) == {True}  # the first shows that it is remote
+        assert [request.length_bytes for request in rig.requests[1:]] == [100]
         rng, scan = random.Random(5), [(at, 300_000) for at in range(0, len(data), 300_000)]
         assert outcomes(*scan, *((rng.randrange(len(data)), rng.choice((1, BLOCK, MIB))) for _ in range(30))) == {True}
         assert outcomes((199_000, 2_000, extents[: EXTENT.size])) == {None}

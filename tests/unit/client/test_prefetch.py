@@ -2,6 +2,8 @@
 
 import random
 
+import trio
+
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import world
 
@@ -36,3 +38,17 @@ async def test_prefetched_files_are_read_from_memory(tmp_path):
             found = dict(zip(sizes, await client.read_many(list(sizes)), strict=True))
             assert found["/30000-3"] == b"new"
             assert isinstance(found["/100-1"], FileNotFoundError)
+
+
+async def test_a_tree_of_small_directories_is_fetched_ahead_of_its_reader(tmp_path):
+    files = {f"/set/{n:03}/f": CONTENT[n : n + 100] for n in range(100)}
+    async with world(tmp_path) as cluster:
+        async with connected(cluster) as writer:
+            for path, data in files.items():
+                await writer.makedirs(path[:-2])
+                await writer.write(path, data)
+        async with connected(cluster) as client:
+            for path, data in files.items():
+                assert await client.read(path) == data
+                await trio.sleep(0.01)
+            assert client.shared.files.counters["scanned_used"] > len(files) / 3
