@@ -42,6 +42,7 @@ _CHOSEN_MAX: Final = 4_096
 _COUNT_MS_MAX: Final = 60_000  # between two entries that count the time
 _BEAT_S: Final = 1.0
 _BEAT_MS_MAX: Final = 5_000  # in a longer one the process has stood still
+_BEHIND_MS_MIN: Final = 1_000  # a clock that is set back by less is not noticed
 _RETRY_S: Final = 1.0
 _PASS_MS_MAX: Final = 6 * 3_600_000  # between two passes
 
@@ -50,7 +51,7 @@ class Expiry:
     """Counts the time, and makes passes over each expiring directory.
 
     ``mutate`` recalls leases and applies commands. :meth:`reload` must be called when a leadership begins and when a
-    rule is set. ``use_ms``: as in Renewed.
+    rule is set. ``now_ns``: the time of day for new entries. ``use_ms``: as in Renewed.
     """
 
     def __init__(
@@ -59,12 +60,14 @@ class Expiry:
         state: LeaderState,
         mutate: Callable[[m.Mutate], Awaitable[StoredMutated]],
         now_ms: Callable[[], int],
+        now_ns: Callable[[], int],
         is_full: Callable[[], bool],
     ) -> None:
         self._store = store
         self._state = state
         self._mutate = mutate
         self._now_ms = now_ms
+        self._now_ns = now_ns
         self._is_full = is_full
         self.use_ms = 0
         self._changed = trio.Event()
@@ -134,15 +137,24 @@ class Expiry:
                     await trio.sleep(_RETRY_S)
 
     async def _count_time(self, coherence: Coherence) -> None:
-        """The first entry makes a gap of all the time since the last leader's."""
+        """The first entry makes a gap of all the time since the last leader's. A clock that is set back is reported at
+        the next beat, and so before a file with one of its dates has waited for SETTLE_S."""
         ran_ms, last_ms = 0, self._now_ms()
+        known_ms, behind_ms = 0, self._behind_ms()
         while True:
-            await self._apply(coherence, [m.command_of(m.Op.COUNT_TIME, m.CountTime(ran_ms))])
-            ran_ms = 0
-            while ran_ms < min(max(1, self.use_ms), _COUNT_MS_MAX):
+            is_set_back = behind_ms > known_ms + _BEHIND_MS_MIN
+            request = m.CountTime(ran_ms, behind_ms * is_set_back)
+            await self._apply(coherence, [m.command_of(m.Op.COUNT_TIME, request)])
+            ran_ms, known_ms = 0, behind_ms if is_set_back else min(known_ms, behind_ms)
+            while ran_ms < min(max(1, self.use_ms), _COUNT_MS_MAX) and behind_ms <= known_ms + _BEHIND_MS_MIN:
                 await trio.sleep(min(_BEAT_S, self.use_ms / 1000))
                 now_ms = self._now_ms()
                 ran_ms, last_ms = ran_ms + min(now_ms - last_ms, _BEAT_MS_MAX), now_ms
+                behind_ms = self._behind_ms()
+
+    def _behind_ms(self) -> int:
+        with self._store.read() as txn:
+            return max(0, load_applied(txn).now_ns - self._now_ns()) // 1_000_000
 
     async def _make_passes(self, coherence: Coherence, rule: m.ScratchRule) -> None:
         while True:

@@ -207,7 +207,7 @@ class MdsService:
         self._quotas = QuotaLeases(store.now, state, now_ms)
         self._writes = WriteLeases(store.now, state, self._quotas, self.leading, self._hear, now_ms)
         self._caches = CacheEviction(store, state, self._apply, now_ms)
-        self._expiry = Expiry(store, state, self._apply, now_ms, batcher.is_full)
+        self._expiry = Expiry(store, state, self._apply, now_ms, batcher.now_ns, batcher.is_full)
         self._read_ahead = ReadAhead()
         self._directory_names = DirectoryNames()
         self._reservations = Reservations()

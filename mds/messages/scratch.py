@@ -106,15 +106,16 @@ class ScratchStatus(Message, frozen=True):
 
 
 def used_ns(file: Inode) -> int:
-    """Return the last known use or change of a watched file."""
-    return max(file.watched_ns, file.ctime_ns)
+    """Return the last known use or change of a watched file. A mount may date its ctime before its birth in the log."""
+    return max(file.watched_ns, file.ctime_ns, file.btime_ns)
 
 
 class CountTime(Message, frozen=True):
     """Advance the ExpiryClock: since the last such command the leader has run for ``ran_ms``, by a clock that nobody
-    sets."""
+    sets. ``behind_ms``: its time of day, by which mounts date their changes, has fallen so far behind the log's."""
 
     ran_ms: int
+    behind_ms: int = 0
 
 
 class WatchInodes(Message, frozen=True):

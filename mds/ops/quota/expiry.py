@@ -14,6 +14,7 @@ from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry, quota, scratch, trash
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.ops.namespace.steps import EARLIER_NS_MAX
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -38,14 +39,17 @@ def set_scratch_rule(txn: Txn, context: Context, request: m.ScratchRule) -> Noth
 
 
 def count_time(txn: Txn, context: Context, request: m.CountTime) -> Nothing:
-    """What the log's time has gained beyond ``ran_ms`` becomes a gap."""
+    """What the log's time has gained beyond ``ran_ms`` becomes a gap. So does the time by which new changes may
+    be dated too early."""
     row = scratch.load_rules(txn)
     gaps, lost_ns = list(row.clock.gaps), context.now_ns - row.clock.counted_ns - max(0, request.ran_ms) * 1_000_000
     if lost_ns > _JITTER_NS:
         gaps.append((context.now_ns, lost_ns))
+    if request.behind_ms > 0:
+        gaps.append((context.now_ns, min(request.behind_ms * 1_000_000, EARLIER_NS_MAX)))
     longest_ns = m.lifetime_ns(max([rule.expire_ms for rule in row.rules], default=0))
     gaps = [gap for gap in gaps if row.clock.age_ns(gap[0]) <= longest_ns]  # files from before the others are due
-    if len(gaps) > _GAPS_MAX:
+    while len(gaps) > _GAPS_MAX:
         gaps[:2] = [(gaps[1][0], gaps[0][1] + gaps[1][1])]  # which makes no file older
     records.SCRATCH_RULES.store(txn, keys.SCRATCH_RULES, replace(row, clock=m.ExpiryClock(context.now_ns, (*gaps,))))
     return Nothing()

@@ -1,6 +1,7 @@
 """The leader's expiry over real services: what clients have open or use stays, whatever they tell the leader."""
 
 import os
+import time
 from contextlib import asynccontextmanager
 from unittest.mock import Mock
 
@@ -11,12 +12,15 @@ from msgspec.structs import replace
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import Overloaded
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.fs.vfs.file_uses import FileUses
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import expiry
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.model import inode as inodes
 
 pytestmark = pytest.mark.long
+
+HOUR_NS = 3_600 * 10**9
 
 
 class Leader:
@@ -28,7 +32,7 @@ class Leader:
         apply, one_pass, run = expiry.Expiry._apply, expiry.Expiry._pass, expiry.Expiry.run
 
         async def running(this):
-            self.expiry = this
+            self.expiry, self.service = this, this._mutate.__self__
             await run(this)
 
         async def applied(this, coherence, commands):
@@ -166,6 +170,22 @@ async def test_client_that_is_cut_off_keeps_what_it_could_have_open_and_its_sess
             assert stored(leader, b"leased").nlink
             assert sessions.accepts(session)
         await until(lambda: not stored(leader, b"leased").nlink)
+
+
+async def test_files_that_arrive_after_the_clock_was_set_back_stay(tmp_path, monkeypatch):
+    async with site(tmp_path, monkeypatch, ()) as (cluster, leader):
+        await begin(leader)
+        await leader.more_passes(10)
+        leader.service._batcher.now_ns = leader.expiry._now_ns = lambda: time.time_ns() - HOUR_NS
+        async with cluster.client(ordered_close=True) as client:
+            await until(lambda: client.metadata.now_ns() < time.time_ns() - HOUR_NS // 2)
+            monkeypatch.setattr(FileUses, "add", Mock())  # as if each had come before its file was committed
+            for name in (b"%d" % number for number in range(8)):
+                leader.inos[name] = await client.write_file(name, b"data", leader.top)
+            await client.commits.commit_queue()
+        await leader.more_passes(5)
+        assert all(stored(leader, name).nlink for name in leader.inos)
+        assert any(stored(leader, name).ctime_ns < time.time_ns() - HOUR_NS // 2 for name in leader.inos)
 
 
 class Unreachable(dict):

@@ -36,7 +36,7 @@ class Site(Metadata):
     def run(self, days):
         """The cluster runs for so long."""
         counted_ns = self.read(lambda txn, _: scratch.load_rules(txn), None).clock.counted_ns
-        self.now_ns += days * DAY_MS * 1_000_000
+        self.now_ns += int(days * DAY_MS) * 1_000_000
         self.do(m.CountTime((self.now_ns + SECOND_NS - counted_ns) // 1_000_000), session=0)
 
     def jump(self, days):
@@ -257,3 +257,17 @@ def test_machine_that_is_granted_only_the_job_cannot_set_its_quota(md):
     client = restricted(md, job := md.mkdir(b"17", parent=md.top).ino)
     request = command(m.SetJobQuota(ROOT, md.top, job, m.Limits()))
     assert md.read(lambda txn, _: commands.admitted(Reach(txn, client), 0, request), None).code == errno.EACCES
+
+
+@pytest.mark.parametrize("is_step", [False, True])
+def test_file_that_is_dated_by_a_clock_that_was_set_back_is_new(md, is_step):
+    md.expire(1)
+    md.run(99)
+    at_ns, ino = md.now_ns - 40 * DAY_MS * 1_000_000, md.do(m.ReserveInodes(1)).first_ino
+    md.do(m.CountTime(1_000, behind_ms=40 * DAY_MS), session=0)
+    request = m.Create(ROOT, md.top, b"new", 0o644, True, ino=ino, attributes=m.NewAttributes(ctime_ns=at_ns))
+    md.do(m.Steps((m.Step(m.Op.CREATE, command(request).body, ino, at_ns=at_ns),)) if is_step else request)
+    md.run(0.5)
+    assert md.sweep() == set()
+    md.run(1)
+    assert md.sweep() == {b"new"}
