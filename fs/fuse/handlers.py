@@ -39,13 +39,15 @@ from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.open_files import Caching
 from shoalfs.fs.vfs.vfs import Vfs
-from shoalfs.host import trash_attribute
+from shoalfs.host import mount_attributes, trash_attribute
 from shoalfs.mds.messages import NOW, Credentials, Inode, SetAttr
 
 _LONG_WRITE_BYTES = 256 << 10
 _MOVED_S = 4.0  # how long a rename waits for a thread that has yet to install the old name
 _PROC_S = 0.2
 _DOTS = (b".", b"..")
+
+_NEED_CAPABILITIES = trash_attribute.PREFIX, mount_attributes.JOB_QUOTA  # attributes whose reading changes something
 
 
 def _handler[**P, T](
@@ -501,7 +503,7 @@ class Operations(pyfuse3.Operations):
         who = await self._who(ctx)
         if self._reports and (value := await self._reports.get(who, self._ino(inode), name)) is not None:
             return value
-        if not ctx.uid and name.startswith(trash_attribute.PREFIX) and not await overrides_permissions(ctx.pid):
+        if not ctx.uid and name.startswith(_NEED_CAPABILITIES) and not await overrides_permissions(ctx.pid):
             raise PosixError(errno.EPERM)  # the kernel checks nothing here, and the leader allows root everything
         return await self._vfs.xattrs.get(who, self._ino(inode), name)
 

@@ -19,6 +19,8 @@ from harness.cluster import Cluster, shoal
 from harness.users import run_as
 from harness.waits import wait_until
 from shoalfs.__main__ import main
+from shoalfs.host import mount_attributes
+from shoalfs.mds.messages import AccountStatus, Limits
 
 USER, DAY_S = 41_000, 86_400
 
@@ -140,3 +142,25 @@ def test_prolog_of_the_manual_gives_a_job_a_quota_without_being_an_operator(clus
             return error.errno
 
     assert run_as(fill, USER, USER, ()) == errno.EDQUOT
+
+
+@pytest.mark.parametrize("confinement", ["volume", "bind mount", "no capabilities"])
+def test_root_of_a_job_s_container_cannot_lift_its_quota(cluster, mnt, tmp_path, request, confinement):
+    (job := mnt / "jobs/17").mkdir(parents=True)
+    cluster.run("scratch", "set", job.parent, "--job-quotas")
+    cluster.run("quota", "set", job, "--files", "5")
+    name = mount_attributes.job_quota_of(job.stat().st_ino, Limits()).decode()
+    (inside := tmp_path / "work").mkdir()
+    if confinement == "volume":
+        inside = cluster.mount("volume", f"subdir=/{job.relative_to(cluster.point)}")
+        request.addfinalizer(lambda: cluster.umount("volume"))
+    start = {
+        "volume": [],
+        "bind mount": ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" "$1" && shift && exec "$@"', job, inside],
+        "no capabilities": ["setpriv", "--bounding-set=-all", "--inh-caps=-all"],
+    }[confinement]
+    inside = job if confinement == "no capabilities" else inside
+    for path in (inside, inside / ".."):
+        words = [*start, sys.executable, "-c", "import os, sys; os.getxattr(*sys.argv[1:])", path, name]
+        assert "Error: [Errno" in subprocess.run(words, capture_output=True, text=True, check=False, timeout=120).stderr
+    assert mount_attributes.read(str(job), mount_attributes.QUOTA, AccountStatus).quota.limits.files == 5

@@ -27,7 +27,7 @@ CONTENT: Final = b"system.shoal.content"  # not JSON: files with the same value 
 ENTRIES: Final = b"system.shoal.entries"  # with ".COOKIE": a Listing of a directory as it is stored, as msgpack
 FETCHED: Final = b"system.shoal.fetched"  # int: the bytes that the mount has fetched from chunkservers, for all users
 INODE: Final = b"system.shoal.inode"  # Described
-# Reading it sets the quota of a job's directory, as SetJobQuota; see :func:`job_quota_of`. Empty
+# Reading it sets the quota of a subdirectory, as SetJobQuota; see :func:`job_quota_of`. Empty
 JOB_QUOTA: Final = b"system.shoal.job_quota"
 LIMITS: Final = b"system.shoal.limits"  # list[OwnLimit]
 LOSSES: Final = b"system.shoal.losses"  # with ".NUMBER": the LossPage after that change, as msgpack
@@ -123,8 +123,9 @@ def quota_of(account: Account) -> bytes:
     return b"%s.%s.%d" % (QUOTA, account.kind.name.lower().encode(), account.id)
 
 
-def job_quota_of(limits: Limits) -> bytes:
-    return b"%s.%s" % (JOB_QUOTA, msgspec.json.encode(limits))
+def job_quota_of(job: int, limits: Limits) -> bytes:
+    """The attribute of the directory above ``job``, which a container that has only the job's directory cannot name."""
+    return b"%s.%d.%s" % (JOB_QUOTA, job, msgspec.json.encode(limits))
 
 
 def too_old(path: str) -> UserError:

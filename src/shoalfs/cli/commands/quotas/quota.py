@@ -156,7 +156,10 @@ def _set_for_job(subject: Subject, fields: Mapping[str, int | None]) -> AccountS
     """Set a directory's quota through its mount. Raises UserError."""
     read = partial(mount_attributes.read, subject.name, mount_attributes.QUOTA, AccountStatus)
     try:
-        os.getxattr(subject.name, mount_attributes.job_quota_of(_changed_limits(subject, read(), fields)))
+        before, above = read(), os.path.join(subject.name, os.pardir)
+        if os.stat(above).st_dev != os.stat(subject.name).st_dev:
+            raise PermissionError(errno.EPERM, "its mount does not show the directory above it")
+        os.getxattr(above, mount_attributes.job_quota_of(before.account.id, _changed_limits(subject, before, fields)))
         return read()
     except OSError as error:
         if error.errno == errno.EOPNOTSUPP:
