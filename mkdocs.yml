@@ -47,7 +47,7 @@ nav:
   - Operations:
       - What to buy: operations/sizing.md
       - Running a cluster: operations/cluster.md
-      - Several clusters: operations/several_clusters.md
+      - Several filesystems: operations/filesystems.md
       - Services: operations/services.md
       - Your own certificates: operations/own_pki.md
       - Access control: operations/access.md

@@ -9,6 +9,8 @@ A restricted client gets no descriptors of segments, because segments contain th
 server of a chain checks for the others.
 
 The rules also name the networks in which chunks may travel in the clear, though never those of a restricted client.
+
+In a further filesystem, a client without a record of grants also needs to be unrestricted in the first.
 """
 
 import logging
@@ -21,6 +23,7 @@ import trio
 
 from shoalfs.base import permit
 from shoalfs.base.errors import NotAllowed, ShoalError, TargetDown
+from shoalfs.base.filesystems import Filesystems
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.method import AnyMethod
 from shoalfs.chunkserver.client.cache_messages import CHECK_READER, CheckReader, ReaderChecked
@@ -66,6 +69,7 @@ class Gate:
         self._leader = leader
         self._service = service
         self._rules: ChunkRules | None = None
+        self._first: Filesystems | None = None  # in a further filesystem
         self._is_wanted = trio.Event()
         self._next_answer = trio.Event()  # to a question that is not sent yet
         service.cleartext.is_restricted = lambda name: self.restriction(name) is not None
@@ -103,12 +107,19 @@ class Gate:
             self.on_change()
         self._service.require_roles(self._rules is not None and self._rules.policy.is_enforced)
 
+    def follow_first(self, table: Filesystems) -> None:
+        """Restrict those clients, too, that the first filesystem does not trust."""
+        self._first = table
+        self._service.cleartext.review()
+        self.on_change()
+
     def restriction(self, name: str) -> tuple[bytes, Mapping[int, bool]] | None:
         """The key and the serials with which the permits of this client are checked. None: it needs no permits."""
         rules = self._rules
         if rules is None:
             return b"", {}
-        if name not in rules.restricted and (not rules.policy.is_enforced or name in rules.unlimited):
+        is_trusted = not rules.policy.is_enforced and (self._first is None or name in self._first.unrestricted)
+        if name not in rules.restricted and (is_trusted or name in rules.unlimited):
             return None
         return rules.policy.key, rules.restricted.get(name, {})
 
@@ -140,6 +151,8 @@ class Gate:
             if self._rules is None:
                 raise TargetDown("this chunkserver has not heard from the metadata service yet")
             if not self._allows(method, name, request):
+                if self._first is not None and name not in self._first.restricted | self._first.unrestricted:
+                    raise TargetDown(f"this chunkserver has not heard yet that {name} has joined")
                 self._service.counters["permits_refused"] += 1
                 raise NotAllowed(f"{method.name}: {name} is a restricted client, and has no permit for that")
         return await handler(call, request, payload)

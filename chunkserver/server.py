@@ -17,6 +17,7 @@ import outcome
 import trio
 
 from shoalfs.base.errors import PeerUnreachable, TargetDown, UserError
+from shoalfs.base.filesystems import Filesystems
 from shoalfs.base.limits import DISK_CALL_MS_MAX, OPEN_TIMEOUT_MS, TARGETS_PER_SERVER_MAX
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver import metrics
@@ -29,22 +30,26 @@ from shoalfs.chunkserver.heartbeat.agent import HeartbeatLoop, report_absent_tar
 from shoalfs.chunkserver.native.interface import extension
 from shoalfs.chunkserver.native_reads import serving_natively
 from shoalfs.chunkserver.service import ChunkService
+from shoalfs.chunkserver.shared_disks import SharedDisks
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.io_watchdog import Watch, in_time
 from shoalfs.chunkserver.store.target_dir import cluster_of
 from shoalfs.chunkserver.target.target_list import AddedTargets
 from shoalfs.chunkserver.target.target_locations import TargetLocations
-from shoalfs.chunkserver.target.target_manager import open_target_manager
+from shoalfs.chunkserver.target.target_manager import TargetManager, open_target_manager
 from shoalfs.chunkserver.target.target_options import TargetOptions
+from shoalfs.mds.client import filesystems
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.machine_upkeep import follow_revocations
-from shoalfs.mds.messages import CHUNKSERVER, GET_MAP, GetMap
+from shoalfs.mds.messages import CHUNKSERVER, CLIENT, GET_MAP, GetMap
+from shoalfs.process import filesystem_config
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.carriers.addresses import Carriers, hosts_of
 from shoalfs.transport.carriers.tcp import is_everywhere
 from shoalfs.transport.rpc.activity import disk_time
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
+from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.wire.link_status import DISK_TIME
 from shoalfs.transport.wire.session import Hello
 
@@ -63,6 +68,9 @@ class ServerOptions:
     ``added_path`` is the file that lists the targets which are added while the server runs; None: none can be added.
     ``disk_call_ms_max``: a disk has failed if one of its calls takes longer. ``machine``: the files of a machine that
     has joined; with them the server refuses revoked certificates.
+
+    ``filesystem``: the name of a further one. Its targets are within those of the file ``first_config``
+    (shared_disks.py).
     """
 
     node: str
@@ -77,6 +85,8 @@ class ServerOptions:
     local_reads: bool = True
     machine: MachineFiles | None = None
     more_addresses: tuple[str, ...] = ()
+    filesystem: str = ""
+    first_config: str = ""
 
 
 async def run(
@@ -92,7 +102,7 @@ async def run(
     extension()  # without it every target would seem to have failed
     disk = RealDisk()
     added = None if options.added_path is None else AddedTargets(disk, options.added_path)
-    _check(options, has_added=added is not None and bool(added.entries))
+    _check(options, has_added=bool(options.filesystem or (added and added.entries)))
     cluster_id = options.cluster_id or await _cluster_of_targets(disk, options)
     if cluster_id is None:
         cluster_id = await _ask_cluster_id(options, carriers)
@@ -122,7 +132,7 @@ async def run(
             if gate is not None:
                 nursery.start_soon(gate.run)
             if options.machine is not None:
-                await nursery.start(follow_revocations, options.machine, leader, service.rpc)
+                await nursery.start(_follow_cluster, options, carriers, leader, service.rpc, gate, manager)
             address = await nursery.start(serve, carriers, options.listen, service.rpc, hello)
             heartbeats = HeartbeatLoop(
                 leader,
@@ -139,6 +149,38 @@ async def run(
                 task_status.started(address)
                 await trio.sleep_forever()
     raise AssertionError("a server ends by being cancelled")
+
+
+async def _follow_cluster(
+    options: ServerOptions,
+    carriers: Carriers,
+    leader: LeaderFinder,
+    service: Service,
+    gate: Gate | None,
+    manager: TargetManager,
+    *,
+    task_status: trio.TaskStatus[None],
+) -> None:
+    """Follow the revocations and the table of filesystems, until cancelled. Raises UserError."""
+    files, name, has_filesystems = options.machine, options.filesystem, trio.Event()
+    assert files is not None
+
+    def apply(table: Filesystems) -> None:
+        manager.share_percent = table.percent_of(name)
+        if name:
+            service.revoke(table.revoked)
+            if gate is not None:
+                gate.follow_first(table)
+
+    async with trio.open_nursery() as nursery:
+        await nursery.start(filesystems.follow, files, carriers, apply, has_filesystems.is_set)
+        if not name:
+            await follow_revocations(files, leader, service, has_filesystems, task_status=task_status)
+        folder = filesystem_config.named(filesystem_config.known(files), name).folder
+        task_status.started()
+        async with open_network(carriers, Hello(role=CLIENT, name=options.node)) as network:
+            first_leader = partial(filesystems.first_leader, files, network)
+            await SharedDisks(RealDisk(), manager, options.first_config, folder, first_leader).run()
 
 
 def _check(options: ServerOptions, *, has_added: bool) -> None:

@@ -21,6 +21,7 @@ import msgspec
 from typer.main import get_command
 
 from shoalfs.__main__ import app
+from shoalfs.base.filesystems import Filesystem, Filesystems
 from shoalfs.base.ids import ChunkId, InodeId, PgId, TargetId, chunk_id
 from shoalfs.base.versions import Feature
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
@@ -34,6 +35,7 @@ from shoalfs.cli.commands import (
     acknowledge,
     changes,
     doctor,
+    filesystem,
     fsck,
     gc,
     info,
@@ -102,7 +104,7 @@ from shoalfs.transport.wire.link_status import Activity, Links, Ports
 DOCS: Final = Path(__file__).resolve().parent
 _WIDTH: Final = 118
 _SHARED_MIN: Final = 3  # a parameter that so many subcommands have is described once; so are so many that two have
-_SELECTING: Final = ("--mds", "--config", "--state")
+_SELECTING: Final = ("--mds", "--config", "--state", "--filesystem")
 _PATH_FORMS: Final = re.compile(r"[,:]? in a mount, or in the cluster as shoal://a/b or /a/b")  # see "Paths"
 _PAGE: Final = re.compile(r"\(docs/(\w+)/(\w+)\.md\)")
 
@@ -170,7 +172,7 @@ Before the command:
 """
 _CLUSTER_OPTIONS: Final = """
 These options select the cluster and the output format. A command accepts `-o` if its JSON is shown below. Most
-commands accept `--mds`, `--config` and `--state`; `--help` shows the exceptions.
+commands accept `--mds`, `--config`, `--state` and `--filesystem`; `--help` shows the exceptions.
 
 """
 _COMPLETION: Final = "- `--install-completion`, `--show-completion`: Completion for the current shell\n"
@@ -426,6 +428,8 @@ def _bench() -> object:
     )
 
 
+_FILESYSTEM: Final = Filesystem(1, "text", "text", ("text",), 1, 1, 1)
+
 JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal status": _status,
     "shoal acknowledge": lambda: acknowledge.as_json("/mnt", _losses()),
@@ -446,6 +450,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal profile": _profile,
     "shoal config show": lambda: origins.describe(None, {}),
     "shoal config check": lambda: config_check.as_json(["text"]),
+    "shoal filesystem list": lambda: filesystem.as_rows(Filesystems(records=(_FILESYSTEM,)))[1:],
     "shoal cluster add-metadata": _new_tokens,
     "shoal cluster readmit": _new_tokens,
     "shoal cluster token create": _new_tokens,

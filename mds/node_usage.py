@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from shoalfs.base.machine_memory import total_bytes
+from shoalfs.base.machine_memory import machine_bytes, total_bytes
 from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import StoreRoom
 from shoalfs.mds.messages.node_usage import NodeUsage, ThreadLoad
@@ -31,6 +31,7 @@ class UsageMeter:
         self._busy_s = busy_s
         self._running_s = running_s
         self._samples = deque[_Sample]()
+        self.memory_sharers = 1  # the nodes of several filesystems on this machine
 
     def sample(self) -> None:
         """Call it about once a second. Only the first sample that is kept is older than the window."""
@@ -52,4 +53,4 @@ class UsageMeter:
 
     async def handle(self, call: Call, request: Nothing, payload: memoryview) -> NodeUsage:
         """The handler of GET_NODE_USAGE. A cgroup's limit can change at any time, so it is read for each request."""
-        return NodeUsage(self._room(), total_bytes(), self.thread_load())
+        return NodeUsage(self._room(), min(total_bytes(), machine_bytes() // self.memory_sharers), self.thread_load())

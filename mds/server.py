@@ -47,6 +47,7 @@ from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.messages.node_usage import GET_NODE_USAGE
 from shoalfs.mds.model.store_format import Layout, check_format, format_store, load_applied
 from shoalfs.mds.model.upgrade import upgrade
+from shoalfs.mds.node_limits import NodeLimits
 from shoalfs.mds.node_usage import UsageMeter
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.ops.work import items_of
@@ -71,7 +72,7 @@ from shoalfs.mds.space.service import SpaceService
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import BOUNDS
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.process.config import Config, MdsTable
+from shoalfs.process.config import MdsTable
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.process.settings import Settings
 from shoalfs.transport.carriers.addresses import Carriers, hosts_of
@@ -109,7 +110,7 @@ class MdsOptions:
     ``table``: the settings, with their meanings and defaults in `process/config.py`. ``cluster_id``: 16 bytes; empty:
     the store's own, or a new one if this node is alone and starts for the first time. ``settings``: their values
     replace those of the table that a reload can change. ``machine``: the files of a machine that has joined; with them
-    the node is an authority, too.
+    the node is an authority, too, unless it is of a further ``filesystem``.
     """
 
     table: MdsTable
@@ -118,6 +119,7 @@ class MdsOptions:
     machine: MachineFiles | None = None
     more_addresses: tuple[str, ...] = ()
     busy_s: Callable[[], float] = _thread_busy_s  # right only for a node that has its thread to itself
+    filesystem: str = ""
 
     def hello(self, cluster_id: bytes, node: NodeId) -> Hello:
         hosts = hosts_of(self.listen, self.more_addresses)
@@ -361,8 +363,7 @@ async def _serve(
         plan = _background_plan(store, state, raft, options.table)
         jobs, beside = BackgroundJobs(plan, raft, batcher, state), (snapshots, dumps, backups, checkers, history)
         stack.enter_context(REGISTRY.reading(partial(metrics.of_node, raft, store, batcher, metadata, backups)))
-        if options.settings is not None:
-            stack.enter_context(options.settings.followed_by(partial(_take_reloaded, state, plan)))
+        limits = stack.enter_context(NodeLimits(options.table, store, state, plan, meter).following(options.settings))
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
             await nursery.start(_serve_reads, store, map_rows, machine, raft, state, service)
@@ -372,7 +373,7 @@ async def _serve(
             nursery.start_soon(checkpoints.run, store, journal, meter.sample)
             await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)
             if options.machine is not None:
-                await nursery.start(_be_authority, options, hello, carriers, store, raft, service, metadata)
+                await nursery.start(_be_authority, options, hello, carriers, store, raft, service, metadata, limits)
             address: str = await nursery.start(serve, carriers, options.listen, service, hello)
             log.info("metadata node %d of cluster %s listens at %s", node, cluster_id.hex(), address)
             status.started(address)
@@ -457,14 +458,6 @@ def _registers_quickly(map_rows: MapCache, command: Command) -> bool:
         return False  # its sender gets the error when it is applied
 
 
-def _take_reloaded(state: LeaderState, plan: BackgroundPlan, config: Config) -> None:
-    state.repairs.bytes_per_s = config.mds.repair_bytes_per_s
-    state.scrub_bytes_per_s = int(config.mds.scrub_bytes_per_s)
-    state.scrub_period_ms = config.mds.scrub_period_ms
-    state.background_percent = config.mds.background_percent
-    plan.out_ms = config.mds.target_out_ms
-
-
 def _leader_state(table: MdsTable, busy_s: Callable[[], float]) -> LeaderState:
     return LeaderState(
         SessionTable(table.session_ttl_ms, table.session_courtesy_ms),
@@ -485,14 +478,20 @@ async def _be_authority(
     raft: RaftNode,
     service: Service,
     metadata: MdsService,
+    limits: NodeLimits,
     *,
     task_status: trio.TaskStatus[None],
 ) -> None:
     from shoalfs.mds.authority import duties  # cryptography is slow to load, and other clusters do without it
+    from shoalfs.mds.client import renewal
 
     assert options.machine is not None
-    node = duties.Node(options.listen, hello, carriers, store, raft, service, metadata.leading)
-    await duties.run(options.machine, node, task_status=task_status)
+    take_share = partial(limits.take_share, options.filesystem, renewal.own_certificate(options.machine).holder.name)
+    node = duties.Node(
+        options.listen, hello, carriers, store, raft, service, metadata.leading, metadata.leads, take_share
+    )
+    run = partial(duties.run_further, options.filesystem) if options.filesystem else duties.run
+    await run(options.machine, node, task_status=task_status)
 
 
 def _background_plan(store: LmdbStore, state: LeaderState, raft: RaftNode, table: MdsTable) -> BackgroundPlan:

@@ -48,13 +48,21 @@ class Client:
     It uses a blocking socket, so that it costs less than the leader, and the same whatever the transport does.
     """
 
-    def __init__(self, context: ssl.SSLContext, node: int, *, reads_only: bool = False, role: str = m.CLIENT) -> None:
+    def __init__(
+        self,
+        context: ssl.SSLContext,
+        node: int,
+        *,
+        reads_only: bool = False,
+        role: str = m.CLIENT,
+        cluster: bytes = CLUSTER,
+    ) -> None:
         self.socket = context.wrap_socket(socket.create_connection((own_host(), PORT + node), START_S))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._stream = self.socket.makefile("rb")
         self._numbers = itertools.count(1)
         self.session = 0
-        self.send(HELLO, Hello(cluster_id=CLUSTER, newest=NEWEST_VERSION, reads_only=reads_only, role=role))
+        self.send(HELLO, Hello(cluster_id=cluster, newest=NEWEST_VERSION, reads_only=reads_only, role=role))
         self.receive(HELLO)
         if role == m.CLIENT and not reads_only:
             opening = m.OpenSession(os.urandom(16), "bench", wants_map=False)

@@ -31,6 +31,7 @@ class UsageReports:
         self._membership = membership
         self._scrub_report = scrub_report
         self._said: dict[bytes, Condition] = {}  # the last reports; without their inventory once that was sent
+        self._whole_bytes: dict[bytes, int] = {}
         self._under_way: dict[bytes, trio.Event] = {}
 
     async def look(self, targets: Iterable[Target], nursery: trio.Nursery) -> None:
@@ -56,7 +57,7 @@ class UsageReports:
         else:
             if target.epoch != epoch:
                 part, inventory = None, []  # collected before the target registered again
-            counters = target.counters
+            counters, self._whole_bytes[uuid] = target.counters, usage.whole_bytes
             self._said[uuid] = Condition(
                 usage.capacity_bytes,
                 usage.used_bytes,
@@ -73,9 +74,12 @@ class UsageReports:
             self._under_way.pop(uuid).set()
 
     def capacity_bytes(self, uuid: bytes) -> int | None:
-        """Return a target's last reported capacity, or None if it has not answered yet."""
+        """Return the capacity with which a target registers, or None if it has not answered yet.
+
+        That of a shared disk is the whole. It weighs the target against those that registered with other shares.
+        """
         said = self._said.get(uuid)
-        return None if said is None else said.capacity_bytes
+        return None if said is None else self._whole_bytes[uuid] or said.capacity_bytes
 
     def take(self, target: Target) -> Condition:
         """The current report of a registered target. An inventory is returned only once: if the heartbeat is not
@@ -91,3 +95,4 @@ class UsageReports:
     def remove(self, uuid: bytes) -> None:
         """The target was removed: drop its report."""
         self._said.pop(uuid, None)
+        self._whole_bytes.pop(uuid, None)

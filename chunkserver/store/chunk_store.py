@@ -77,6 +77,7 @@ class ChunkStore:
         fresh_uuid: bytes,
         clock_ns: Callable[[], int],
         size_limit_bytes: int | None = None,
+        share_percent: Callable[[], int] = lambda: 100,
         segment_bytes_max: int = SEGMENT_BYTES_MAX,
         direct_bytes_min: int = DIRECT_BYTES_MIN,
         index_path: str | None = None,
@@ -84,6 +85,7 @@ class ChunkStore:
     ) -> None:
         """Open the target in ``path``, or make one with ``fresh_uuid``; recover its index.
 
+        ``share_percent``: how much it may fill of ``size_limit_bytes``, or else of its disk, at the moment.
         ``watch`` times every call to the disk. ``index_path`` is for a disk that is not the system's, because the index
         is always in real files. Raises UserError if the directory cannot be used (TargetInUse: another server has it),
         TargetDown if it was marked failed, OSError and IndexDamaged.
@@ -95,7 +97,7 @@ class ChunkStore:
         self.counters: Counter[str] = Counter()
         self._disk = disk
         self._cluster_id = cluster_id
-        self._size_limit_bytes = size_limit_bytes
+        self._size_limit_bytes, self._share_percent = size_limit_bytes, share_percent
         self._direct_bytes_min = direct_bytes_min
         self._seal_lock = threading.Lock()
         self._space = Space(0, 0)  # the last known one
@@ -222,11 +224,17 @@ class ChunkStore:
         with self._writing():
             capacity, free = self._directory.space().for_chunks
         room = free - capacity + fill_bytes_max(capacity, is_promised=is_promised)
-        if self._size_limit_bytes is not None:
-            room = min(room, fill_bytes_max(self._size_limit_bytes, is_promised=is_promised) - self._used_bytes())
+        if (limit_bytes := self._limit_bytes(capacity)) is not None:
+            room = min(room, fill_bytes_max(limit_bytes, is_promised=is_promised) - self._used_bytes())
         if size_bytes > room:
             self.counters["puts_full"] += 1
             raise TargetFull(f"{self.path} is full")
+
+    def _limit_bytes(self, disk_bytes: int) -> int | None:
+        """What the records may take; None: all of the disk."""
+        if (percent := self._share_percent()) == 100:
+            return self._size_limit_bytes
+        return min(self._size_limit_bytes or disk_bytes, disk_bytes) * percent // 100
 
     def _used_bytes(self) -> int:
         """The disk space that the records take."""
@@ -407,12 +415,15 @@ class ChunkStore:
         space = self._space
         chunks, quarantined = self._index.counts()
         capacity, used = space.capacity_bytes, space.capacity_bytes - space.free_bytes
-        if self._size_limit_bytes is not None:
+        whole = 0
+        if (limit_bytes := self._limit_bytes(capacity)) is not None:
             # What others store on the same filesystem reduces the free space, not what is used here.
             used = self._used_bytes()
-            capacity = min(self._size_limit_bytes, used + space.free_bytes)
+            if limit_bytes != self._size_limit_bytes:
+                whole = min(self._size_limit_bytes or capacity, capacity)
+            capacity = min(limit_bytes, used + space.free_bytes)
         foreign = max(0, used - self._used_bytes())
-        return Usage(capacity, used, chunks, self._segments.count, quarantined, self._dead.kept_bytes, foreign)
+        return Usage(capacity, used, chunks, self._segments.count, quarantined, self._dead.kept_bytes, foreign, whole)
 
     # --- failure and the end -----------------------------------------------------------------------------------------
 

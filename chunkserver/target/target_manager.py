@@ -129,7 +129,7 @@ class _Start:
 
 class TargetManager:
     """Made by :func:`open_target_manager`. ``added`` None: there is no file for the list. ``call_ms_max``: a disk hangs
-    if one of its calls takes longer."""
+    if one of its calls takes longer. ``share_percent``: how much of each disk its target may fill."""
 
     def __init__(
         self,
@@ -141,6 +141,7 @@ class TargetManager:
         call_ms_max: int,
     ) -> None:
         self.targets = TargetSet()
+        self.share_percent = 100
         self._nursery = nursery
         self._disk = disk
         self._cluster_id = cluster_id
@@ -189,7 +190,7 @@ class TargetManager:
             start.is_late = True  # if it is not done
             if start.target is not None:
                 self._serve(start.target)
-        if not self.targets.living and not any(start.is_missed for start in starts):
+        if starts and not self.targets.living and not any(start.is_missed for start in starts):
             path, reason = next(iter(self.targets.dead.items()))
             raise UserError(f"no target can be opened; the first: {path}: {reason}")
 
@@ -197,7 +198,7 @@ class TargetManager:
         """Open a configured target. This raises nothing: a failure is shown, or stored in ``start``."""
         options = start.options
         try:
-            await self._in_time(options.path, partial(self._check_disk, start))
+            await self.in_time(options.path, partial(self._check_disk, start))
             target = await self._take_in(options)
         except UserError as error:
             if start.is_late or isinstance(error, TargetInUse):
@@ -219,7 +220,7 @@ class TargetManager:
             start.target = target
         done.send_nowait(start)
 
-    async def _in_time[T](self, path: str, work: Callable[[], T]) -> T:
+    async def in_time[T](self, path: str, work: Callable[[], T]) -> T:
         """Do ``work`` on a disk that may hang. Raises what ``work`` raises, and TargetDown if the disk hangs."""
         watch = Watch(self._call_ms_max)
 
@@ -240,7 +241,7 @@ class TargetManager:
             return [entry for entry in entries if real(entry.path) not in paths]
 
         try:
-            return await self._in_time("the targets", partial(look, os.path.realpath))
+            return await self.in_time("the targets", partial(look, os.path.realpath))
         except TargetDown:  # a disk hangs; a target that has two names is found to be in use later
             return look(os.path.abspath)
 
@@ -280,7 +281,7 @@ class TargetManager:
         """Try again to open the target. Returns False if it is there and cannot be used, so that waiting is useless."""
         path = start.options.path
         try:
-            await self._in_time(path, partial(self._check_disk, start))
+            await self.in_time(path, partial(self._check_disk, start))
             with trio.CancelScope(shield=True):  # a target that was opened must be served
                 self._serve(await self._take_in(start.options))
         except (UserError, ShoalError, OSError, IndexDamaged) as error:
@@ -325,7 +326,7 @@ class TargetManager:
         it is one or not.
         """
         async with self._changing:
-            await self._in_time(options.path, partial(self._check_new, options))
+            await self.in_time(options.path, partial(self._check_new, options))
             options = self._configured.get(_name(options.path), options)  # as after a restart
             with trio.CancelScope(shield=True):  # a target that was opened must also be in the list, or be closed again
                 target = await self._take_in(options)
@@ -516,12 +517,13 @@ class TargetManager:
         def open_store(watch: Watch) -> Storage:
             with watch.call("reading its directory"):
                 opened.real_path = os.path.realpath(options.path)
-            make = ChunkStore if options.objects is None else self._buckets.at(options.path, options.objects).open
+            on_disk = partial(ChunkStore, share_percent=lambda: self.share_percent)
+            make = on_disk if options.objects is None else self._buckets.at(options.path, options.objects).open
             return make(
                 self._disk,
                 options.path,
                 cluster_id=self._cluster_id,
-                fresh_uuid=secrets.token_bytes(16),
+                fresh_uuid=(options.uuid_prefix + secrets.token_bytes(16))[:16],
                 clock_ns=time.time_ns,
                 size_limit_bytes=options.size_limit_bytes,
                 watch=watch,

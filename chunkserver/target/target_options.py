@@ -10,11 +10,13 @@ from shoalfs.chunkserver.objects.location import ObjectLocation
 @dataclass(frozen=True)
 class TargetOptions:
     """A directory for chunks. ``size_limit_bytes`` None: they may fill its filesystem. ``objects``: they are there, and
-    the directory has only what this machine needs to find them."""
+    the directory has only what this machine needs to find them. ``uuid_prefix``: how the uuid of a new target
+    begins."""
 
     path: str
     size_limit_bytes: int | None = None
     objects: ObjectLocation | None = None
+    uuid_prefix: bytes = b""
 
 
 def requested(request: AddTarget) -> TargetOptions:

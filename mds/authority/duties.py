@@ -9,8 +9,11 @@ import trio
 from msgspec.structs import replace
 
 from shoalfs.base.errors import NotLeader, Overloaded, PeerUnreachable
+from shoalfs.base.filesystems import Filesystems
+from shoalfs.mds.authority.admitted_clients import AdmittedClients
 from shoalfs.mds.authority.enrolment_service import EnrolmentService
 from shoalfs.mds.authority.roster_service import RosterService
+from shoalfs.mds.client import filesystems
 from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.store.txn import Store
 from shoalfs.process.machine_files import MachineFiles
@@ -25,7 +28,8 @@ _RETRY_S: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """The parts of a metadata node. ``leading`` returns when it may answer as the leader."""
+    """The parts of a metadata node. ``leading`` returns when it may answer as the leader, and ``leads`` says whether it
+    may now. ``take_share`` is called with each table of filesystems."""
 
     listen: str
     hello: Hello
@@ -34,6 +38,8 @@ class Node:
     raft: RaftNode
     service: Service
     leading: Callable[[], Awaitable[None]]
+    leads: Callable[[], bool]
+    take_share: Callable[[Filesystems], None]
 
 
 async def run(files: MachineFiles, node: Node, *, task_status: trio.TaskStatus[None]) -> None:
@@ -47,7 +53,22 @@ async def run(files: MachineFiles, node: Node, *, task_status: trio.TaskStatus[N
     await _leave_unix_socket(node.raft, node.listen)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(roster.run)
+        await nursery.start(filesystems.follow, files, node.carriers, node.take_share, lambda: roster.has_filesystems)
         await nursery.start(enrolment.run, node.listen)
+        task_status.started()
+
+
+async def run_further(name: str, files: MachineFiles, node: Node, *, task_status: trio.TaskStatus[None]) -> None:
+    """As :func:`run`, for a node of a further filesystem, which follows the authority of the first."""
+    clients = AdmittedClients(name, node.store, node.service, node.leads)
+
+    def apply(table: Filesystems) -> None:
+        clients.apply(table)
+        node.take_share(table)
+
+    async with trio.open_nursery() as nursery:
+        await nursery.start(filesystems.follow, files, node.carriers, apply)
+        nursery.start_soon(clients.run, filesystems.PERIOD_S)
         task_status.started()
 
 

@@ -17,6 +17,7 @@ import trio
 from msgspec.structs import replace
 
 from shoalfs.base.errors import NotAllowed, Overloaded, PeerUnreachable, UserError
+from shoalfs.base.filesystems import Filesystems
 from shoalfs.base.method import AnyMethod, Nothing
 from shoalfs.base.metrics.families import Family
 from shoalfs.mds.authority import admission
@@ -162,7 +163,10 @@ class EnrolmentService:
             if known is None or certified.key_id in roster.revocations or len(roster.members) == 1:
                 return Nothing()  # it is out already, or the cluster ends with it
             storing = {target.node for target in client.session.map.targets}
-            admission.check_departure(known[1], storing, set(map(host_of, self._members())))
+            voting = set(map(host_of, self._members()))
+            if Filesystems(records=tuple(roster.filesystems.values())).nodes_on(known[1].name):
+                voting.add(known[1].address)
+            admission.check_departure(known[1], storing, voting)
             if not request.is_trial:
                 await client.revoke(known[1])
                 log.info("%s has left", certified.name)

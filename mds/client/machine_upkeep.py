@@ -35,17 +35,26 @@ def with_upkeep(serve: Serve, files: MachineFiles | None) -> Serve:
 
 
 async def follow_revocations(
-    files: MachineFiles, leader: LeaderFinder, service: Service, *, task_status: trio.TaskStatus[None]
+    files: MachineFiles,
+    leader: LeaderFinder,
+    service: Service,
+    has_filesystems: trio.Event,
+    *,
+    task_status: trio.TaskStatus[None],
 ) -> None:
     """Have ``service`` refuse revoked certificates, until cancelled. While no leader answers, the last list received
-    stays in force, also across a restart. Raises UserError if the saved list cannot be read."""
+    stays in force, also across a restart. ``has_filesystems`` is set when the cluster has several. Raises
+    UserError if the saved list cannot be read."""
     stored = frozenset(files.read_lines(files.revoked))
     service.revoke(stored)
     task_status.started()
     is_failing = False
     while True:
         try:
-            service.revoke((await leader.call(GET_REVOKED, Nothing())).body.peers)
+            revoked = await leader.ask(GET_REVOKED, Nothing())
+            service.revoke(revoked.peers)
+            if revoked.has_filesystems:
+                has_filesystems.set()
             if service.revoked != stored:
                 await trio.to_thread.run_sync(files.write_lines, files.revoked, sorted(service.revoked))
                 stored = service.revoked

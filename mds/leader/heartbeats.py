@@ -220,6 +220,7 @@ class Heartbeats:
                 u.failed,
                 *rates(t, now_ms),
                 u.waiting_peers,
+                u.used_bytes if u.stored_bytes is None else u.stored_bytes,
             )
             for t in index.targets
             if (u := self._state.targets.usage(t)) is not None

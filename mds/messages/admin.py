@@ -42,6 +42,7 @@ class TargetUsage(Message, frozen=True):
     reads_per_s: int = 0  # of chunks or parts of them, in about the last second
     writes_per_s: int = 0
     waiting_peers: int = 0  # of its server, see Heartbeat
+    stored_bytes: int = 0  # the part of ``used_bytes`` that is chunks
 
 
 class SessionInfo(Message, frozen=True):

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import field
 
 from shoalfs.base.certificate import RIGHTS, machine_peer
+from shoalfs.base.filesystems import Filesystem, Filesystems
 from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.messages import CHUNKSERVER, CLIENT, OPERATORS
 
@@ -56,8 +57,8 @@ class Revocation(Message, frozen=True):
     name: str
 
 
-Record = Token | Machine | Revocation
-KINDS: Final[dict[type[Record], bytes]] = {Token: b"t", Machine: b"m", Revocation: b"r"}
+Record = Token | Machine | Revocation | Filesystem
+KINDS: Final[dict[type[Record], bytes]] = {Token: b"t", Machine: b"m", Revocation: b"r", Filesystem: b"f"}
 
 
 def check_name(name: str) -> str:
@@ -86,6 +87,7 @@ class Roster(Message, frozen=True):
     tokens: dict[str, Token] = field(default_factory=dict)
     machines: dict[str, Machine] = field(default_factory=dict)
     revocations: dict[str, Revocation] = field(default_factory=dict)
+    filesystems: dict[str, Filesystem] = field(default_factory=dict)
 
     @property
     def current(self) -> dict[str, Machine]:
@@ -124,6 +126,15 @@ class Roster(Message, frozen=True):
 
 class Revoked(Message, frozen=True):
     peers: frozenset[str]  # as LinkInfo names them
+    has_filesystems: bool = False  # further ones, so that there is a table to ask for
+
+
+class GetFilesystems(Message, frozen=True):
+    version: bytes = b""  # of the table that the sender has
+
+
+class FilesystemsReply(Message, frozen=True):
+    table: Filesystems | None  # None: as the sender has it
 
 
 class About(Message, frozen=True):
@@ -173,6 +184,9 @@ class Readdress(Message, frozen=True):
 
 GET_ROSTER: Final = Method(320, "roster.get", Nothing, Roster, roles=OPERATORS, has_long_reply=True)
 GET_REVOKED: Final = Method(321, "roster.revoked", Nothing, Revoked, roles=frozenset({CHUNKSERVER}))
+GET_FILESYSTEMS: Final = Method(
+    322, "roster.filesystems", GetFilesystems, FilesystemsReply, roles=OPERATORS | {CLIENT}, has_long_reply=True
+)
 
 # On the port for enrolment, where callers show no certificate.
 _ANY_CALLER: Final = frozenset({CLIENT})

@@ -138,6 +138,7 @@ class ReReplication:
 
     def __init__(self, bytes_per_s: int | None = None) -> None:
         self.bytes_per_s = bytes_per_s
+        self.usual_bytes_per_s = REPAIR_BYTES_PER_S_DEFAULT  # less where several filesystems share the disks
         self._views: dict[TargetId, TargetView] = {}
         self._lack_counts: dict[TargetId, int] = {}  # after the last comparison of each target that can copy
         self._lack_counts_epoch = NEVER  # of the map by which they can
@@ -427,7 +428,7 @@ class ReReplication:
 
     def _room(self, view: TargetView, now_ms: int) -> float:
         """Update and return how many bytes may be copied to or from a target now."""
-        bytes_per_s = self.bytes_per_s or REPAIR_BYTES_PER_S_DEFAULT
+        bytes_per_s = self.bytes_per_s or self.usual_bytes_per_s
         is_free = view.is_idle and self.bytes_per_s is None
         gained = inf if is_free else (now_ms - view.room_ms) * bytes_per_s / 1000
         view.room_bytes = min(view.room_bytes + gained, float(bytes_per_s))

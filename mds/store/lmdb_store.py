@@ -304,6 +304,7 @@ class LmdbStore:
         self._boot_id = boot_id
         self._bytes_max = bytes_max
         self._disk = store_files.disk_room(path)
+        self.disk_sharers = 1  # the stores of several filesystems on one disk get equal parts of it
         self._used_bytes = _used_bytes(env)
         self._pin: lmdb.Transaction[bytes] | None = None
         self._durable = 0
@@ -496,7 +497,11 @@ class LmdbStore:
 
     def look_at_disk(self) -> None:
         """Measure the space on the disk. For any thread, because a disk that hangs delays it."""
-        self._disk = store_files.disk_room(self._path)
+        free_bytes, disk_bytes = store_files.disk_room(self._path)
+        if self.disk_sharers > 1:
+            disk_bytes //= self.disk_sharers
+            free_bytes = max(0, min(free_bytes, disk_bytes - self.size_bytes()))
+        self._disk = free_bytes, disk_bytes
 
     def has_grown_much(self) -> bool:
         """Whether the file needs another checkpoint, because the last one keeps the old versions of all pages that have

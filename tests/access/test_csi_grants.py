@@ -182,3 +182,34 @@ def test_attaching_keeps_to_the_specification(machines, volumes):
     wait_until(lambda: not os.listdir(volumes / ".deleted"), "it is removed")
     machines.run("server", f"trash restore /kubernetes/.deleted/attached.{ino} --to /kubernetes/rescued")
     assert (volumes / "rescued/a/file").read_text() == "weights", "also a volume that was granted comes back"
+
+
+def test_storage_class_names_a_filesystem(machines, volumes):
+    csi, node, point = machines.server, machines.one, machines.staging()
+    with refused("INVALID_ARGUMENT", "shoal filesystem list"):
+        csi.create("apart", filesystem="kv")
+    machines.run("server", "filesystem create kv --on server --share 20")
+    apart, second = csi.create("apart", filesystem="kv"), csi.create("second", filesystem="kv")
+    assert (apart, (volumes / "apart").exists()) == ("kv:/kubernetes/apart", False)
+    assert {"/kubernetes/first", apart, second} <= nodes_by_volume(csi).keys() == set(csi.listed())
+
+    with refused("PERMISSION_DENIED"):
+        node.stage(apart, point)
+    node.stage(apart, point, SHARED, csi(m.ATTACH, apart, "one", SHARED).publish_context)
+    (point / "file").write_text("apart")
+    node.unstage(apart, point)
+    csi(m.DETACH, apart, "one")
+
+    snapshot = csi(m.CREATE_SNAPSHOT, source_volume_id=apart, name="taken").snapshot
+    assert (snapshot.snapshot_id, snapshot.source_volume_id) == ("kv:csi-taken", apart)
+    assert [one.snapshot for one in csi(m.LIST_SNAPSHOTS, source_volume_id=apart).entries] == [snapshot]
+    source = m.ContentSource(m.SnapshotSource(snapshot.snapshot_id))
+    with refused("INVALID_ARGUMENT", "in the filesystem kv"):
+        csi(m.CREATE, "copy", None, (SHARED,), volume_content_source=source)
+    copy = csi(m.CREATE, "copy", None, (SHARED,), {"filesystem": "kv"}, volume_content_source=source).volume.volume_id
+    csi.stage(copy, point)
+    assert (point / "file").read_text() == "apart"
+    csi.unstage(copy, point)
+    csi(m.DELETE_SNAPSHOT, snapshot.snapshot_id)
+    csi(m.DELETE, apart)
+    assert apart not in csi.listed()

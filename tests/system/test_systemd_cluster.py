@@ -384,13 +384,16 @@ def test_only_machine_is_reinstalled_and_restored(make_machines):
 
 def test_second_cluster_runs_beside_the_first_and_outlives_it(make_machines):
     a, b = make_machines("a", "b")
-    files, printed = Files(), ""
+    files = Files()
     a.run("shoal cluster init --disk /srv/disk1")
     b.run(f"{a.run('shoal cluster token create storage')} --disk /srv/disk1")
-    page = (PAGES / "several_clusters.md").read_text()
-    for name, line in re.findall(r"^    (\w+)# (.*)$", page, re.MULTILINE):
-        printed = {"a": a, "b": b}[name].run(line.replace("shoal cluster join TOKEN", printed)) or printed
-    assert printed.split() == ["active"] * 4
+    state, place = "--state /var/lib/shoalfs-kv", "--port 7500 --disk /srv/disk1/kv"
+    for machine in (a, b):
+        machine.run("mkdir /srv/disk1/kv")
+    a.run(f"shoal cluster init --cluster kv {place} {state}")
+    b.run(f"{a.run(f'shoal cluster token create storage {state}')} {place} {state}")
+    b.run("shoal mount -d --mkdir kv: /mnt/kv")
+    a.run("systemctl is-active shoal-mds shoal-mds-kv shoal-chunkserver shoal-chunkserver-kv")
     b.run("shoal mount -d --mkdir shoal: /mnt/shoal")
     files.write(b)
     b.run("cp /mnt/shoal/file-2 /mnt/kv/copy && sync /mnt/kv/copy")

@@ -336,6 +336,8 @@ class Connection:
             raise Stranger(
                 f"{info.peer} is for clients only (extendedKeyUsage), and a {self.peer.role} needs one for servers, too"
             )
+        if self.client_name and (refusal := self._service.client_refusal(self.client_name)):
+            raise refusal
 
     async def run(self) -> None:
         """Serve requests and carry calls until the connection ends, is closed, or this task is cancelled; then close

@@ -64,7 +64,8 @@ class Adopter(Protocol):
 class Service:
     """The methods that this side answers; LINKS and ACTIVITY always. ``counters`` are for operators: connections,
     requests, frames_bad and others. ``accepted`` are the open connections that peers have dialled. ``revoked``:
-    proved identities (see LinkInfo) that are refused. ``oldest_version``: so are peers that speak nothing as new."""
+    proved identities (see LinkInfo) that are refused. ``oldest_version``: so are peers that speak nothing as new.
+    ``client_refusal`` gives the error with which a certificate for the role `client` alone is refused, by its name."""
 
     def __init__(self) -> None:
         self.oldest_version = 0
@@ -74,6 +75,7 @@ class Service:
         self.limit = ConnectionLimit(self.counters)
         self.revoked: frozenset[str] = frozenset()
         self.needs_roles = False
+        self.client_refusal: Callable[[str], Exception | None] = lambda name: None
         self.cipher_bits = 0  # as in Links
         self.cleartext = Cleartext()
         self.gate: CrowdGate | None = None  # of a server that has timers to keep

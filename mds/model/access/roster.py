@@ -5,6 +5,7 @@ from typing import Any, Final
 import msgspec
 
 from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.filesystems import Filesystem
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import KIB
 from shoalfs.mds.messages.roster import KINDS, ROSTER_PREFIX, Machine, Revocation, Roster, Token
@@ -30,7 +31,7 @@ def size_bytes(txn: ReadTxn) -> int:
 
 def load(txn: ReadTxn, now_s: int) -> Roster:
     """Load the whole roster. Raises DamagedRecord."""
-    return Roster(now_s, records_of(txn, Token), records_of(txn, Machine), records_of(txn, Revocation))
+    return Roster(now_s, *(records_of(txn, kind) for kind in (Token, Machine, Revocation, Filesystem)))
 
 
 def records_of(txn: ReadTxn, kind: Any) -> dict[str, Any]:

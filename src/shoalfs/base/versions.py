@@ -34,6 +34,7 @@ PLANNED_STOPS: Final = Feature("planned-stops", 16)
 BULK_REAPING: Final = Feature("bulk-reaping", 16)
 SHARED_GARBAGE: Final = Feature("shared-garbage", 16)
 SCRATCH_RULES: Final = Feature("scratch-rules", 16)
+FILESYSTEMS: Final = Feature("filesystems", 16)
 FEATURES: Final[tuple[Feature, ...]] = (
     NODE_USAGE,
     REMOVALS,
@@ -43,6 +44,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     BULK_REAPING,
     SHARED_GARBAGE,
     SCRATCH_RULES,
+    FILESYSTEMS,
 )
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

@@ -2,10 +2,10 @@
 
     mount.shoal SOURCE TARGET [-sfnv] [-N NAMESPACE] [-t TYPE] [-o OPTIONS]
 
-SOURCE is a cluster that this machine has joined ("NAME:", "NAME:/directory"), the addresses of metadata nodes
-("tcp:a:7400,tcp:b:7400", "unix:/path"), or the absolute path of a configuration file. `shoal mount -d` does the work;
-this module only translates the arguments and exit codes of mount(8) (0 done, 1 wrong use, 32 not mounted). The option
-``wait=S`` is its ``--wait``. With ``dataset=NAME:TAG`` it is `shoal dataset mount`.
+SOURCE is a cluster that this machine has joined ("NAME:", "NAME:/directory", "NAME/FILESYSTEM:"), the addresses of
+metadata nodes ("tcp:a:7400,tcp:b:7400", "unix:/path"), or the absolute path of a configuration file. `shoal mount -d`
+does the work; this module only translates the arguments and exit codes of mount(8) (0 done, 1 wrong use, 32 not
+mounted). The option ``wait=S`` is its ``--wait``. With ``dataset=NAME:TAG`` it is `shoal dataset mount`.
 
 A remount changes what the kernel enforces for the mount point: ``ro``, ``noexec``, ``nosymfollow``. The mount's process
 keeps its options; they are noted beside its session's file, so that a remount with others can be refused.
@@ -24,7 +24,7 @@ from shoalfs.base.snapshot_numbers import path_of
 from shoalfs.cli.output import print_line
 from shoalfs.host import joined, mount_helper_link, mountinfo, mountpoint, shutdown_order
 from shoalfs.host.connection import locate
-from shoalfs.host.mount_options import known_options, parse_options
+from shoalfs.host.mount_options import ALL, known_options, parse_options
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.config import by_key, load
 from shoalfs.process.progress import say
@@ -105,6 +105,8 @@ def is_mounted(request: MountRequest) -> bool:
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
     if mounted is not None and (version := _dataset(request)) is not None:
         return _is_version(mounted, version)
+    if mounted is not None and ALL in request.options.split(","):
+        return mounted.cluster_of_all == joined.name_of(_config_and_subdir(request.source)[0] or "")
     if mounted is None or not mounted.is_shoal:
         return False
     config, subdir = _config_and_subdir(request.source)
@@ -142,6 +144,8 @@ def _note_options(request: MountRequest) -> None:
 def remount_flags(request: MountRequest) -> list[str]:
     """The flags that the mount point is to have. Raises UserError if anything else would have to change."""
     command(request)
+    if ALL in request.options.split(","):
+        raise UserError(f"remount: {request.target}: it has several filesystems: {_MOUNT_AGAIN}")
     if _dataset(request) is not None:
         raise UserError(f"remount: {request.target}: a data set keeps its version and options: {_MOUNT_AGAIN}")
     if not is_mounted(request):

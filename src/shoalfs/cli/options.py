@@ -22,11 +22,28 @@ StateOption = Annotated[
         "--state", envvar="SHOAL_STATE", metavar="DIR", help="State directory of a cluster that `shoal up` created."
     ),
 ]
-ClusterOptions = Annotated[ClusterChoice, {"mds": MdsOption, "config": ConfigOption, "state": StateOption}]
+FilesystemOption = Annotated[
+    str | None,
+    typer.Option("--filesystem", metavar="NAME", help="One of the cluster's filesystems, if it has several."),
+]
+ClusterOptions = Annotated[
+    ClusterChoice, {"mds": MdsOption, "config": ConfigOption, "state": StateOption, "filesystem": FilesystemOption}
+]
 """The type of a command's parameter that stands for these options: the command gets them as one value
 (`cli/table.py`)."""
-FileOptions = Annotated[ClusterChoice, {"config": ConfigOption, "state": StateOption}]
+FileOptions = Annotated[ClusterChoice, {"config": ConfigOption, "state": StateOption, "filesystem": FilesystemOption}]
 """As :data:`ClusterOptions`, for a command that takes no --mds."""
+ServerStateOption = Annotated[
+    str | None,
+    typer.Option(
+        "--state",
+        envvar="SHOAL_STATE",
+        metavar="DIR",
+        help="State directory of the servers; default for root: /var/lib/shoalfs.",
+    ),
+]
+JoinedOptions = Annotated[ClusterChoice, {"config": ConfigOption, "state": ServerStateOption}]
+"""As :data:`ClusterOptions`, for a command about a machine that has joined."""
 EndpointOption = Annotated[str | None, typer.Option(metavar="URL", help="Endpoint of the object store.")]
 RegionOption = Annotated[str | None, typer.Option(help="Region of an S3 bucket.")]
 CredentialsOption = Annotated[

@@ -43,6 +43,7 @@ SECTIONS: Final = {
     },
     "For operators, to manage machines and access": {
         "cluster": ("cluster:app", "Create a cluster, and add or remove machines."),
+        "filesystem": ("filesystem:app", "Add filesystems, each with its own metadata nodes."),
         "client": ("client:app", "Restrict what client machines may access."),
     },
     "For operators, to monitor and inspect": {

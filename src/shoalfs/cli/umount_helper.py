@@ -30,7 +30,7 @@ def umount(arguments: Sequence[str]) -> int:
         say(f"shoal: {_USAGE}")
         return _WRONG_USE
     mounted = mountinfo.mounted_at(mountpoint.absolute(target), mountinfo.mounts())
-    if mounted is None or not mounted.is_shoal or dict(flags).keys() & {"-l", "-f", "-N"}:
+    if mounted is None or not (mounted.is_shoal or mounted.cluster_of_all) or dict(flags).keys() & {"-l", "-f", "-N"}:
         return _without_waiting(flags, target)
     try:
         loss = unmounting.unmount(mounted, StateDir(os.environ.get("SHOAL_STATE")), force_by="add -l")

@@ -22,7 +22,8 @@ from shoalfs.mds.messages import Credentials
 
 type Target = str | os.PathLike[str] | Sequence[str] | None
 """Which cluster: a path in a mount, whose cluster it is, and then the directory is the root of the client's paths; the
-address of a metadata node, or several; a name, for the file NAME.toml in ~/.config/shoalfs or /etc/shoalfs;
+address of a metadata node, or several; a name, for the file NAME.toml in ~/.config/shoalfs or /etc/shoalfs,
+or NAME/FILESYSTEM for one of that cluster's filesystems;
 None: the path in SHOAL_MOUNT, else the one that ``config`` names, that `shoal up` started here, that this machine has
 joined, or that is mounted here."""
 
@@ -204,8 +205,16 @@ def find_cluster(target: Target, root: str, config: str | None, state: str | Non
 
 
 def _config_named(name: str) -> str | None:
-    """The configuration file of the cluster with this name, if there is one. A path that exists is no name."""
-    return None if "/" in name or os.path.exists(name) else joined.config_named(name)
+    """The configuration file of the cluster with this name, if there is one. A path that exists is no name.
+
+    Raises ConnectionError if the cluster has no such filesystem.
+    """
+    if not joined.is_name(name) or os.path.exists(name):
+        return None
+    try:
+        return joined.config_named(name)
+    except (UserError, OSError) as error:
+        raise ConnectionError(f"{name}: {error}") from error
 
 
 def own_user() -> Credentials:

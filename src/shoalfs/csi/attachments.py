@@ -30,10 +30,14 @@ async def _nodes_of(operator: Operator, volume_id: str) -> dict[str, bool]:
     return (await by_volume(operator)).get(volume_id, {})
 
 
-async def attach(operator: Operator, volume_id: str, node_id: str, mode: Mode, *, read_only: bool) -> None:
+async def check_joined(operator: Operator, node_id: str) -> None:
+    """``operator`` is of the first filesystem, which has the roster."""
     members = (await operator.leader.call(GET_ROSTER, Nothing())).body.members
     if not any(machine.name == node_id and machine.role == CLIENT for machine in members.values()):
         raise Refusal(Code.NOT_FOUND, f"node {node_id!r}: no client of this name has joined: run `shoal csi add-nodes`")
+
+
+async def attach(operator: Operator, volume_id: str, node_id: str, mode: Mode, *, read_only: bool) -> None:
     nodes = await _nodes_of(operator, volume_id)
     if node_id in nodes:
         if nodes[node_id] != read_only:

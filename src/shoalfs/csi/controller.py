@@ -16,7 +16,6 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.csi import attachments, checks, cluster, parameters, volume_ids
 from shoalfs.csi import messages as m
 from shoalfs.csi.refusal import Code, Refusal, invalid
-from shoalfs.csi.server import Route, route
 from shoalfs.csi.snapshots import Snapshots
 from shoalfs.csi.volume_locks import VolumeLocks
 from shoalfs.csi.volumes import VolumeRecord, Volumes
@@ -45,43 +44,58 @@ _SWEEP_AGAIN_S: Final = 30.0
 
 
 class Controller:
-    """The Controller service of CSI.
+    """The Controller service of CSI for one ``filesystem``: empty, or the name of a further one.
 
     ``root``: the directory of the cluster in which volumes are made. ``gives_grants``: nodes prove their names, and get
     each volume by a grant; otherwise they are trusted with everything. ``own_node``: the node of the same process,
     which mounts with the controller's keys and so needs no grant.
     """
 
-    def __init__(self, where: cluster.Cluster, root: str, *, gives_grants: bool, own_node: str | None = None) -> None:
+    def __init__(
+        self,
+        where: cluster.Cluster,
+        root: str,
+        *,
+        gives_grants: bool,
+        own_node: str | None = None,
+        filesystem: str = "",
+    ) -> None:
+        self.snapshots = Snapshots(where)
+        self._filesystem = filesystem
         self._own_node = own_node
-        self._gives_grants = gives_grants
+        self.gives_grants = gives_grants
         self._cluster = where
         self._root = root
         self._locks = VolumeLocks()
         self._has_deleted = threading.Event()
-
-    def routes(self) -> list[Route]:
-        return [
-            route(m.CONTROLLER_FEATURES, self.features),
-            route(m.CREATE, self.create),
-            route(m.DELETE, self.delete),
-            route(m.VALIDATE, self.validate),
-            route(m.LIST, self.list_volumes),
-            route(m.CAPACITY, self.capacity),
-            route(m.EXPAND, self.expand),
-            *Snapshots(self._cluster).routes(),
-            *((route(m.ATTACH, self.attach), route(m.DETACH, self.detach)) if self._gives_grants else ()),
-        ]
+        self._tidying = threading.Lock()
+        self._is_tidy = False
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Remove the files of deleted volumes, until cancelled. Raises OSError if the cluster is unreachable at the
         start."""
-        async with self._volumes() as volumes:
-            await volumes.forget_unfinished()
+        await self._forget_unfinished()
         task_status.started()
+        await self.sweep()
+
+    async def _forget_unfinished(self) -> None:
+        """Drop what an earlier driver has left half made. That is done once, before this one makes anything."""
+        while not self._tidying.acquire(blocking=False):  # noqa: ASYNC110 - another thread has it
+            await trio.sleep(_POLL_S)
+        try:
+            if not self._is_tidy:
+                async with self._volumes() as volumes:
+                    await volumes.forget_unfinished()
+                self._is_tidy = True
+        finally:
+            self._tidying.release()
+
+    async def sweep(self) -> None:
+        """As :meth:`run`, but it also waits for a filesystem that is unreachable at the start."""
         while True:
             self._has_deleted.clear()
             try:
+                await self._forget_unfinished()
                 async with self._volumes() as volumes:
                     is_done = await volumes.sweep()
             except* (OSError, ShoalError, Refusal) as errors:
@@ -98,18 +112,19 @@ class Controller:
 
     def _with_volumes[T](self, work: Callable[[Volumes], Awaitable[T]], timeout_s: float = cluster.CALL_S) -> T:
         async def connected() -> T:
+            await self._forget_unfinished()
             async with self._volumes() as volumes:
                 return await work(volumes)
 
         return cluster.run(connected, timeout_s)
 
     def features(self, _request: m.Empty) -> m.Features:
-        features = (*_FEATURES, *_WITH_GRANTS) if self._gives_grants else _FEATURES
+        features = (*_FEATURES, *_WITH_GRANTS) if self.gives_grants else _FEATURES
         return m.Features(tuple(m.Feature(m.Choice(feature)) for feature in features))
 
     def create(self, request: m.CreateVolume) -> m.OneVolume:
         checks.required(name=request.name, volume_capabilities=request.volume_capabilities)
-        volume_id = volume_ids.of_name(self._root, request.name)
+        volume_id = volume_ids.of_name(self._root, request.name, self._filesystem)
         for capability in request.volume_capabilities:
             checks.use_of(capability)
         source = request.volume_content_source
@@ -163,6 +178,8 @@ class Controller:
         async def work(volumes: Volumes) -> None:
             await volumes.directory(volume_id)
             if request.node_id != self._own_node:
+                async with self._cluster.first().operator() as first:
+                    await attachments.check_joined(first, request.node_id)
                 await attachments.attach(volumes.operator, volume_id, request.node_id, use.mode, read_only=read_only)
 
         # The first grant of a directory walks all below it. That continues when the caller gives up, for its next try.
@@ -209,7 +226,7 @@ class Controller:
             raise Refusal(Code.ABORTED, "starting_token: not valid: restart the listing")
 
         async def work(volumes: Volumes) -> m.VolumePage:
-            granted = await attachments.by_volume(volumes.operator) if self._gives_grants else {}
+            granted = await attachments.by_volume(volumes.operator) if self.gives_grants else {}
             known = {*await volumes.candidates(), *granted}
             found: dict[str, m.OneVolume] = {}
             for volume_id in sorted(path for path in known if path > after and volume_ids.is_id(path)):
@@ -218,7 +235,7 @@ class Controller:
                     continue
                 if len(found) == request.max_entries > 0:
                     return m.VolumePage(tuple(found.values()), max(found))
-                status = m.VolumeStatus(tuple(granted.get(volume_id, ()))) if self._gives_grants else None
+                status = m.VolumeStatus(tuple(granted.get(volume_id, ()))) if self.gives_grants else None
                 found[volume_id] = m.OneVolume(m.Volume(record.size_bytes if record else 0, volume_id), status)
             return m.VolumePage(tuple(found.values()))
 

@@ -29,6 +29,7 @@ from shoalfs.csi import messages as m
 from shoalfs.csi.refusal import Code, Refusal, no_volume
 from shoalfs.fs.holder import status
 from shoalfs.host import commit_check, mountinfo, processes, unmounting
+from shoalfs.host.connection import ClusterChoice
 from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import system
@@ -70,7 +71,7 @@ class Mounter:
 
     def find(self, request: m.Mount) -> m.Empty:
         async def is_directory() -> bool:
-            async with self._cluster.files(volume_ids.checked(request.volume_id)) as files:
+            async with where.files(path) as files:
                 return (await files.stat("/")).is_dir
 
         try:
@@ -78,6 +79,8 @@ class Mounter:
         except UserError as error:
             why = f"this node has not joined: run `shoal csi add-nodes` ({error})"
             raise Refusal(Code.FAILED_PRECONDITION, why) from error
+        filesystem, path = volume_ids.split(volume_ids.checked(request.volume_id))
+        where = self._cluster.of(filesystem)
         with suppress(FileNotFoundError, NotADirectoryError):
             if cluster.run(is_directory):
                 return m.Empty()
@@ -86,7 +89,8 @@ class Mounter:
     def mount(self, request: m.Mount) -> m.Empty:
         volume_id, point = volume_ids.checked(request.volume_id), checks.absolute("point", request.point)
         asked = checks.mount_options(request.options)[0]
-        options = ",".join((*(one for one in asked if one != checks.NO_HOLDER), "allow_other", f"subdir={volume_id}"))
+        filesystem, path = volume_ids.split(volume_id)
+        options = ",".join((*(one for one in asked if one != checks.NO_HOLDER), "allow_other", f"subdir={path}"))
         with self._point_lock(point) as lock:
             if mounts.of_volume(volume_id, point) is not None:
                 if not mounts.is_dead(point):
@@ -96,20 +100,21 @@ class Mounter:
                 bind_mounts.unmount(point, lazy=True)
                 if loss := unmounting.take_loss(self._state.session_file(point)):
                     log.error("%s: %s", point, loss)
-            failure = self._start(point, options if checks.NO_HOLDER in asked else f"holder,{options}", lock)
+            where = self._cluster.of(filesystem).choice
+            failure = self._start(where, point, options if checks.NO_HOLDER in asked else f"holder,{options}", lock)
             if _CANNOT_HOLD in failure and "holder" not in asked:
                 log.warning(
                     "%s: mounted without `holder`, so a crash of its process ends the mount: %s", point, failure
                 )
-                failure = self._start(point, options, lock)
+                failure = self._start(where, point, options, lock)
         if failure:
             raise Refusal(Code.INTERNAL, failure)
         return m.Empty()
 
-    def _start(self, point: str, options: str, lock: BinaryIO) -> str:
+    def _start(self, where: ClusterChoice, point: str, options: str, lock: BinaryIO) -> str:
         """Run `shoal mount`. Returns its error message; empty on success."""
         lock.truncate(0)
-        command = self._command(point, options)
+        command = self._command(where, point, options)
         exit_code = subprocess.call(
             command, stdin=subprocess.DEVNULL, stdout=lock, stderr=lock, cwd="/", start_new_session=True
         )
@@ -119,8 +124,7 @@ class Mounter:
         last_line = lock.read().decode(errors="replace").strip().rpartition("\n")[2].removeprefix("shoal: ")
         return last_line or f"shoal mount exited with status {exit_code}"
 
-    def _command(self, point: str, options: str) -> list[str]:
-        where = self._cluster.choice
+    def _command(self, where: ClusterChoice, point: str, options: str) -> list[str]:
         command = [sys.executable, "-P", "-m", "shoalfs", "mount", "-d", "--wait", str(_START_S), "-o", options]
         command += ["--config", os.path.abspath(where.config)] if where.config else []
         command += ["--state", self._state.path] if where.state else []

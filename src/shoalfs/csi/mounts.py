@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import Future
 from typing import Final
 
+from shoalfs.csi import volume_ids
 from shoalfs.host import mountinfo
 
 ANSWER_S: Final = 10.0  # a failover of the cluster takes a few seconds
@@ -20,10 +21,10 @@ def at(point: str) -> mountinfo.Mount | None:
 
 def of_volume(volume_id: str, point: str) -> mountinfo.Mount | None:
     """The mount at ``point``, if it shows this volume or a part of it."""
-    mount = at(point)
+    mount, (_, path) = at(point), volume_ids.split(volume_id)
     if mount is not None and mount.dataset is not None:
-        return mount if mount.dataset[0] == volume_id else None
-    return mount if mount is not None and mount.is_shoal and (mount.subdir or "/") == volume_id else None
+        return mount if mount.dataset[0] == path else None
+    return mount if mount is not None and mount.is_shoal and (mount.subdir or "/") == path else None
 
 
 def statistics(point: str) -> os.statvfs_result:

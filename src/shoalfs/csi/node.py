@@ -104,7 +104,7 @@ class Node:
         if point == target:
             raise invalid("target_path: same as the staging path: use a different path")
         volume_id = volume_ids.checked(request.volume_id)
-        version = checks.version(volume_id, request.volume_context)
+        version = checks.version(volume_ids.split(volume_id)[1], request.volume_context)
         wanted = Published(use.mode, use.options, request.readonly or use.is_read_only, below, version)
         with self._locks.hold(volume_id):
             record = self._records.read(volume_id)
@@ -116,7 +116,9 @@ class Node:
                     if found.device != source.device:  # its mount has ended
                         bind_mounts.bind(point, below, target, read_only=wanted.read_only, replaces=True)
                 elif record.images.get(target) != source.device:
-                    _mount_version(source, Reference(volume_id).at(found.dataset[1]), target, replaces=True)
+                    _mount_version(
+                        source, Reference(volume_ids.split(volume_id)[1]).at(found.dataset[1]), target, replaces=True
+                    )
                     record.images[target] = source.device
                     self._records.write(volume_id, record)
                 return m.Empty()

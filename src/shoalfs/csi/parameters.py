@@ -14,7 +14,8 @@ _Owner = Annotated[int, msgspec.Meta(ge=0, lt=2**32 - 1)]
 
 class Parameters(msgspec.Struct, frozen=True, rename="camel"):
     """Stored as JSON: fields are only ever added. ``pool`` empty: that of the directory of all volumes. ``mode``,
-    ``uid``, ``gid``: of the volume's root; by default a pod of any user can write there."""
+    ``uid``, ``gid``: of the volume's root; by default a pod of any user can write there. ``filesystem`` empty: the
+    first."""
 
     pool: Annotated[str, msgspec.Meta(max_length=128)] = ""
     files: Annotated[int, msgspec.Meta(gt=0, le=LIMIT_MAX)] | None = None
@@ -22,6 +23,7 @@ class Parameters(msgspec.Struct, frozen=True, rename="camel"):
     uid: _Owner = 0
     gid: _Owner = 0
     on_delete: Literal["trash", "retain"] = "trash"
+    filesystem: Annotated[str, msgspec.Meta(pattern=r"\A([a-z0-9][a-z0-9_-]{0,31})?\Z")] = ""
 
 
 _KNOWN: Final = [field.encode_name for field in msgspec.structs.fields(Parameters)]

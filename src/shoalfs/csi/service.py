@@ -8,7 +8,7 @@ import trio
 from shoalfs.csi import messages as m
 from shoalfs.csi import server
 from shoalfs.csi.cluster import Cluster
-from shoalfs.csi.controller import Controller
+from shoalfs.csi.filesystems import Controllers
 from shoalfs.csi.mounter import Mounter, RemoteMounter
 from shoalfs.csi.node import Node
 from shoalfs.csi.node_records import NodeRecords
@@ -43,7 +43,7 @@ def _identity_routes(name: str) -> list[Route]:
 
 
 async def run_driver(
-    path: str, name: str, controller: Controller | None, node: Node | None, *, task_status: trio.TaskStatus[None]
+    path: str, name: str, controller: Controllers | None, node: Node | None, *, task_status: trio.TaskStatus[None]
 ) -> None:
     """Serve until cancelled. Mounts are left as they are."""
     routes = _identity_routes(name)

@@ -13,7 +13,6 @@ from shoalfs.csi import checks, cluster, volume_ids
 from shoalfs.csi import messages as m
 from shoalfs.csi.directory import Directory
 from shoalfs.csi.refusal import Code, Refusal, invalid, no_volume
-from shoalfs.csi.server import Route, route
 from shoalfs.csi.volume_locks import VolumeLocks
 from shoalfs.mds.client.snapshots import SnapshotClient
 from shoalfs.mds.messages import Snapshot
@@ -49,13 +48,6 @@ class Snapshots:
     def __init__(self, where: cluster.Cluster) -> None:
         self._cluster = where
         self._locks = VolumeLocks()
-
-    def routes(self) -> list[Route]:
-        return [
-            route(m.CREATE_SNAPSHOT, self.create),
-            route(m.DELETE_SNAPSHOT, self.delete),
-            route(m.LIST_SNAPSHOTS, self.list_snapshots),
-        ]
 
     def _run[T](self, work: Callable[[SnapshotClient], Awaitable[T]]) -> T:
         async def connected() -> T:

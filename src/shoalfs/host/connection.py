@@ -2,6 +2,7 @@
 
 It takes the first of these that is given: --mds, the mount that contains a path, --config, --state, the default state
 directory, the cluster that this machine has joined. Addresses of a joined cluster are enough to find its certificates.
+Of a cluster's filesystems it takes that of the addresses or the mount, else that of --filesystem, else the first.
 """
 
 import os
@@ -12,9 +13,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from shoalfs.base.errors import ForOperators, UserError
-from shoalfs.host import joined, mountinfo, usable_mounts
+from shoalfs.base.filesystems import FIRST
+from shoalfs.host import filesystems, joined, mountinfo, usable_mounts
 from shoalfs.host.local_cluster import peers
 from shoalfs.host.state_dir import StateDir
+from shoalfs.process import filesystem_config
 from shoalfs.process.config import Address, Config, TlsTable, load
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric
@@ -41,6 +44,8 @@ class Reach:
     cache: str = ""  # mount.cache
     ports: tuple[str, ...] = ()  # net.ports
     foreign: str = ""  # the point of another user's mount, if this user knows the cluster only by that
+    filesystem: str = ""  # the name of a further one
+    config: str = ""  # if this machine has joined the cluster
 
     @property
     def lacks_proof(self) -> bool:
@@ -70,11 +75,23 @@ class Operator:
 
 @dataclass(frozen=True)
 class ClusterChoice:
-    """What the options --mds, --config and --state of a command say."""
+    """What the options --mds, --config, --state and --filesystem of a command say. With the last, ``config`` becomes
+    that filesystem's. Raises UserError."""
 
     mds: list[str] | None = None
     config: str | None = None
     state: str | None = None
+    filesystem: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.filesystem is None:
+            return
+        if self.mds:
+            raise UserError("--mds already names a filesystem: leave out --filesystem")
+        if config := self.config or joined.default_config(StateDir(self.state)):
+            object.__setattr__(self, "config", filesystems.config_of(config, self.filesystem))
+        elif self.filesystem != FIRST:
+            raise UserError("--filesystem: this machine has joined no cluster: run `shoal cluster init` or `join`")
 
     @property
     def is_named(self) -> bool:
@@ -83,6 +100,24 @@ class ClusterChoice:
     def locate(self, mount: mountinfo.Mount | None = None) -> Reach:
         """As :func:`locate`. ``mount`` contains the path that the command was given."""
         return locate(self.mds, self.config, self.state, mount)
+
+    def further(self, first: Reach, *, asks: bool = True) -> list[Reach]:
+        """The other filesystems that a command for the whole cluster covers: none if one is named.
+
+        ``first`` is from :meth:`locate`. Otherwise as :func:`further_of`.
+        """
+        return [] if self.filesystem or self.mds else further_of(first, asks=asks)
+
+
+def further_of(first: Reach, *, asks: bool = True) -> list[Reach]:
+    """How to reach the cluster's further filesystems; none if ``first`` is one of them.
+
+    ``asks``: by the first filesystem's table, and not by this machine's copy. Raises ShoalError, UserError.
+    """
+    if first.filesystem or not first.config:
+        return []
+    names = filesystems.table_of(first.config, asks=asks).ready
+    return [locate(None, filesystem_config.path_of(first.config, name), None) for name in names]
 
 
 def carriers_of(config: Config) -> Carriers:
@@ -93,9 +128,11 @@ def carriers_of(config: Config) -> Carriers:
 
 def locate(mds: list[str] | None, config: str | None, state: str | None, mount: mountinfo.Mount | None = None) -> Reach:
     """The cluster that the options refer to. Raises UserError, with the option to add, if there is none."""
+    named = mds or (None if mount is None else mount.mds)
     if config is None:
-        named = mds or (None if mount is None else mount.mds)
         config = joined.config_with(named) if named else joined.default_config(StateDir(state))
+    elif named:  # a path in one filesystem must never be taken for the same path in another
+        config = filesystems.config_at(config, named, is_ours=True) or filesystem_config.split(config)[0]
     file = load(config) if config is not None else Config()
     if mds:
         nodes = tuple(_address(text) for text in mds)
@@ -116,6 +153,8 @@ def locate(mds: list[str] | None, config: str | None, state: str | None, mount: 
         file.mount.cache,
         file.net.ports,
         mount.point if mount is not None and usable_mounts.is_foreign(mount) and not (mds or config) else "",
+        file.cluster.filesystem,
+        config if config and file.cluster.directory else "",
     )
 
 

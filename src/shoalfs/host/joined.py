@@ -6,7 +6,9 @@ from collections.abc import Collection
 from typing import Final
 
 from shoalfs.base.errors import UserError
+from shoalfs.host import filesystems
 from shoalfs.host.state_dir import StateDir
+from shoalfs.process import filesystem_config
 from shoalfs.process.config import load, read_tables
 
 DIRECTORY_ENV: Final = "SHOAL_CONFIG_DIR"
@@ -23,14 +25,23 @@ def own_directory() -> str:
 
 
 def config_named(name: str) -> str | None:
-    return next(filter(os.path.isfile, (f"{directory}/{name}.toml" for directory in _directories())), None)
+    """The configuration that "CLUSTER" or "CLUSTER/FILESYSTEM" means; None if there is no such cluster. Raises
+    UserError if it has no such filesystem."""
+    cluster, slash, filesystem = name.partition("/")
+    config = next(filter(os.path.isfile, (f"{directory}/{cluster}.toml" for directory in _directories())), None)
+    return filesystems.config_of(config, filesystem) if config and slash else config
+
+
+def is_name(text: str) -> bool:
+    """Whether it has the form of "CLUSTER" or "CLUSTER/FILESYSTEM"."""
+    return text.count("/") <= 1 and not text.startswith("/") and not text.endswith("/")
 
 
 def split_source(source: str) -> tuple[str, str] | None:
     """The configuration file and the directory in the cluster that "NAME:" or "NAME:/PATH" means. None for addresses.
-    Raises UserError."""
+    NAME is as for :func:`config_named`. Raises UserError."""
     name, colon, path = source.partition(":")
-    if not colon or name in SCHEMES or "/" in name or path[:1] not in ("", "/"):
+    if not colon or name in SCHEMES or not is_name(name) or path[:1] not in ("", "/"):
         return None
     config = config_named(name)
     if config is None:
@@ -48,6 +59,8 @@ def configs() -> list[str]:
     found = []
     for directory in _directories():
         for path in sorted(glob.glob(f"{glob.escape(directory)}/*.toml")):
+            if filesystem_config.split(path)[1]:
+                continue
             try:
                 table = read_tables(path).get("cluster")
             except UserError:
@@ -89,8 +102,8 @@ def only_config(state: StateDir) -> str | None:
 
 
 def config_with(nodes: Collection[str]) -> str | None:
-    """The joined cluster that has one of these metadata nodes, or else had one. Only those count whose keys this user
-    can read."""
+    """The filesystem of a joined cluster that has one of these metadata nodes, or else had one. Only those count whose
+    keys this user can read."""
     former = None
     for path in configs():
         try:
@@ -98,6 +111,8 @@ def config_with(nodes: Collection[str]) -> str | None:
             assert files is not None, path
             if set(files.read_lines(files.nodes)).intersection(nodes):
                 return path
+            if further := filesystems.config_at(path, nodes):
+                return further
             if set(files.read_lines(files.former_nodes)).intersection(nodes):
                 former = path
         except UserError:

@@ -57,6 +57,7 @@ _OF_MOUNT_8: Final[dict[str, tuple[str, object]]] = {
     "dirsync": ("close", "durable"),
 }
 """Other names of settings in [mount]. The last one given counts."""
+ALL: Final = "all"  # not a setting of one mount: `cli/filesystems/mounting.py`
 _SELINUX: Final = "/sys/fs/selinux"
 _CONTEXTS: Final = frozenset(["context", "fscontext", "defcontext", "rootcontext", "seclabel"])
 
@@ -74,7 +75,7 @@ def parse_options(text: str) -> dict[str, object]:
     settings: dict[str, object] = {}
     for option in filter(None, text.split(",")):
         name, equals, value = option.partition("=")
-        if name in _IGNORED or name.startswith(("x-", "X-", "comment")):
+        if name in _IGNORED or option == ALL or name.startswith(("x-", "X-", "comment")):
             continue
         if name == "remount":
             raise UserError("mount: remount: options of a mount cannot be changed: unmount it and mount it again")

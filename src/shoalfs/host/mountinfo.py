@@ -13,6 +13,7 @@ from typing import Final
 
 PATH: Final = "/proc/self/mountinfo"
 SOURCE_PREFIX: Final = "shoalfs:"
+PLACEHOLDER_TYPE: Final = "fuse.shoalfs-absent"
 _SUBDIR: Final = ",subdir="  # after the addresses, if the mount shows a directory of the cluster
 
 _ESCAPED: Final = re.compile(r"\\([0-7]{3})")
@@ -49,6 +50,17 @@ class Mount:
         """The directory in the cluster and the digest, if this is a mounted version of a data set."""
         directory, _, digest = self.source.removeprefix(SOURCE_PREFIX).rpartition("@")
         return (directory, digest) if self.fstype == "erofs" and self.source.startswith(SOURCE_PREFIX) else None
+
+    @property
+    def cluster_of_all(self) -> str | None:
+        """The name of the cluster, if this is the directory in which all its filesystems are mounted."""
+        is_top = self.fstype == "tmpfs" and self.source.startswith(SOURCE_PREFIX)
+        return self.source.removeprefix(SOURCE_PREFIX) if is_top else None
+
+    @property
+    def is_placeholder(self) -> bool:
+        """Whether this stands for a filesystem that is not mounted: `host/placeholder.py`."""
+        return self.fstype == PLACEHOLDER_TYPE
 
     @property
     def is_on_demand(self) -> bool:

@@ -49,6 +49,8 @@ def condition(point: str) -> Condition:
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
     if mounted is not None and mounted.is_on_demand:
         return Condition.FREE  # an access waits until something is mounted there
+    if mounted is not None and mounted.is_placeholder:
+        return Condition.FREE
     try:
         name = _first_name(point)
     except FileNotFoundError:
@@ -64,7 +66,7 @@ def condition(point: str) -> Condition:
             raise
         name = ""
     if mounted is not None:
-        return Condition.SHOAL if mounted.is_shoal else Condition.OTHER
+        return Condition.SHOAL if mounted.is_shoal or mounted.cluster_of_all else Condition.OTHER
     return Condition.NOT_EMPTY if name else Condition.FREE
 
 
@@ -163,7 +165,7 @@ def wait_answers(point: str, timeout_s: float) -> None:
     why = "nothing is mounted"
     while time.monotonic() < deadline:
         mounted = mountinfo.mounted_at(point, mountinfo.mounts())
-        if mounted is not None and mounted.is_shoal:
+        if mounted is not None and (mounted.is_shoal or mounted.cluster_of_all):
             try:
                 _first_name(point)
             except OSError as error:

@@ -9,6 +9,7 @@ Two things are needed, both for mounts of root:
   session, or not wait for it at all. So it gets a scope of its own, which is stopped after the mount point's unit.
 """
 
+import glob
 import os
 import secrets
 import subprocess
@@ -29,15 +30,16 @@ def has_systemd() -> bool:
 
 
 def server_unit(kind: str, config: str) -> str:
-    """The unit of a server, if another cluster on this machine has the plain name."""
-    return f"shoal-{kind}-{joined.name_of(config)}.service"
+    """The unit of a server, if another cluster on this machine has the plain name, or it is of a further filesystem."""
+    return f"shoal-{kind}-{joined.name_of(config).replace('@', ':')}.service"  # "@" would make it an instance
 
 
 def registration(mounted: mountinfo.Mount) -> list[str]:
     """The command that enters the mount into libmount's table; empty if nothing would read the entry."""
     if not has_systemd() and not (os.geteuid() == 0 and os.path.exists(mount_helper_link.UMOUNT_PLACE)):
         return []
-    options = ["--fake", "--internal-only", "--no-canonicalize", "--options=_netdev", f"--types={mounted.fstype}"]
+    flags = "_netdev,helper=fuse.shoalfs" if mounted.cluster_of_all else "_netdev"  # a tmpfs has no helper of its own
+    options = ["--fake", "--internal-only", "--no-canonicalize", f"--options={flags}", f"--types={mounted.fstype}"]
     return ["mount", *options, "--", mounted.source, mounted.point]
 
 
@@ -65,6 +67,7 @@ def scope_for(point: str) -> list[str]:
         return []
     before = unit.replace("\\", "\\\\")  # systemd-run unescapes the value
     servers = [server_unit(kind, config) for config in joined.configs() for kind in ("mds", "chunkserver")]
+    servers += sorted(map(os.path.basename, glob.glob("/etc/systemd/system/shoal-*:*.service")))
     return [
         *scope,
         f"--unit=shoal-mount-{secrets.token_hex(4)}",

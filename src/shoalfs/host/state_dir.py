@@ -36,7 +36,15 @@ from shoalfs.process import system
 from shoalfs.process.config import MountTable
 from shoalfs.process.new_file import new_file
 
-KINDS: Final = ("mds", "chunkserver", "mount", "s3", "tier", "ui")  # in the order in which they are started
+KINDS: Final = (
+    "mds",
+    "chunkserver",
+    "mount",
+    "s3",
+    "tier",
+    "ui",
+    "filesystems",
+)  # in the order in which they are started
 
 _PARTS: Final = ("run", "conf", "data", "sock", "log")
 _OF_UI: Final = "ui.record"  # not a .json like the others: earlier releases have written this name

@@ -48,6 +48,8 @@ def unmount(mounted: mountinfo.Mount, state: StateDir, *, force: bool = False, f
     ``force_by`` says how the user asks for that. Raises ShoalError if it stays mounted, or if its process does not end.
     """
     point = mounted.point
+    if mounted.cluster_of_all:
+        return _unmount_each(point, state, force=force, force_by=force_by)
     if why := commit_check.obstacle(mounted, _FORCED_S if force else commit_check.TIMEOUT_S):
         if not force:
             raise ShoalError(f"umount: {point}: {why}: {REMEDY}, or {force_by} to give them up")
@@ -69,6 +71,20 @@ def unmount(mounted: mountinfo.Mount, state: StateDir, *, force: bool = False, f
             raise
         return str(error)
     return outcome(point, paths)
+
+
+def _unmount_each(top: str, state: StateDir, *, force: bool, force_by: str) -> str:
+    """Unmount the filesystems of `shoal mount -o all`, and then their directory. If one refuses, the placeholders of
+    those before it stay."""
+    losses = []
+    while below := [one for one in mountinfo.mounts_below(top, mountinfo.mounts()) if one.is_shoal]:
+        losses.append(unmount(below[-1], state, force=force, force_by=force_by))
+        if losses[-1] and len(below) > 1:
+            say(losses[-1])  # a later one may refuse
+    for other in (one for one in mountinfo.mounts_below(top, mountinfo.mounts()) if not one.is_placeholder):
+        raise ShoalError(f"umount: {top}: {other.point} is mounted inside it: unmount that first")
+    mountpoint.unmount(top, lazy=True)  # with the placeholders, at one moment
+    return next(filter(None, reversed(losses)), "")
 
 
 def unmount_all(

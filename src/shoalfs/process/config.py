@@ -10,6 +10,7 @@ Knows nothing of the servers: each service takes its table.
 
 import difflib
 import json
+import os
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -45,7 +46,7 @@ from shoalfs.base.limits import (
     TARGETS_PER_SERVER_MAX,
 )
 from shoalfs.base.user_files import read_text
-from shoalfs.process import toml_limits
+from shoalfs.process import filesystem_config, toml_limits
 from shoalfs.process.config_values import UNIX_PATH_BYTES_MAX as UNIX_PATH_BYTES_MAX
 from shoalfs.process.config_values import Address as Address
 from shoalfs.process.config_values import ByteSize as ByteSize
@@ -77,6 +78,8 @@ class ClusterTable(_Table, frozen=True, kw_only=True):
     directory: str = ""
     """Directory in which a joined machine keeps its keys and the addresses of the metadata nodes; `shoal cluster` sets
     it. If it is set, processes renew their certificate, and `mount.mds` and `chunkserver.mds` can be omitted."""
+    filesystem: str = ""
+    """Name of the filesystem, if it is not the cluster's first. It follows from `--filesystem`: do not set it."""
 
     def __post_init__(self) -> None:
         if self.id and not _CLUSTER_ID.fullmatch(self.id):
@@ -123,6 +126,8 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     chunk, and commits that are retried after a lost reply."""
     reader: bool = False
     """The node joins its group as a reader: it answers reads of metadata, and never votes. Used only to join."""
+    spare: bool = False
+    """This machine has no node of the first filesystem, only those of further ones. `shoal cluster join` sets it."""
     read_lease: bool = True
     """The leader serves reads without contacting its followers while its lease is valid. Set it to `false` if the rates
     of the nodes' monotonic clocks may differ by more than 15 %: each read then waits for a round trip to a quorum."""
@@ -444,7 +449,7 @@ def _with_known_nodes(config: Config) -> Config:
     if files is None:
         return config
     nodes: tuple[Address, ...] = ()
-    for number, line in files.numbered_lines(files.nodes):
+    for number, line in () if config.cluster.filesystem else files.numbered_lines(files.nodes):
         try:
             nodes += (Address.parse(line),)
         except ValueError as error:
@@ -488,7 +493,20 @@ def render(tables: Mapping[str, Mapping[str, object]]) -> str:
 
 
 def read_tables(path: str) -> dict[str, Any]:
-    """The contents of the file, not validated. Raises UserError."""
+    """The contents of the file, not validated; those of a further filesystem with all that it inherits. Raises
+    UserError."""
+    first, name = filesystem_config.split(path)
+    if not name:
+        return _read_file(path)
+    inherited = _read_file(first)
+    tables: dict[str, Any] = filesystem_config.derived(inherited, parse(inherited, first).mds.data_dir, name)
+    for title, own in _read_file(path).items() if os.path.exists(path) else ():
+        if title in tables or title not in ("mds", "chunkserver"):  # one file may be copied to all machines
+            tables[title] = tables.get(title, {}) | own if isinstance(own, dict) else own
+    return tables
+
+
+def _read_file(path: str) -> dict[str, Any]:
     try:
         toml_limits.check(text := read_text(path))
         return tomllib.loads(text)

@@ -10,6 +10,7 @@
     more_addresses this machine's addresses after the first; one in each line
     moving         its old and its new first address, during `shoal cluster address`
     revoked        the holders that a chunkserver refuses, as last received; one in each line
+    filesystems    the table of filesystems, as last received; only if there are several (process/filesystem_config.py)
 
 All are for the owner of the directory alone, who runs the servers. Any process of the machine may replace a file.
 """
@@ -37,6 +38,11 @@ class MachineFiles:
         self.more_addresses = self.directory / "more_addresses"
         self.moving = self.directory / "moving"
         self.revoked = self.directory / "revoked"
+        self.filesystems = self.directory / "filesystems"
+
+    @property
+    def has_filesystems(self) -> bool:
+        return os.path.exists(self.filesystems)
 
     def read(self, path: Path) -> bytes:
         """Read one of the files. Raises UserError."""

@@ -12,6 +12,7 @@ from typing import Final, Literal
 from msgspec.structs import replace
 
 from shoalfs.base.errors import UserError
+from shoalfs.process import filesystem_config
 from shoalfs.process.config import RELOADED, TAKEN_ONCE, Config, HostPort, by_key, load
 
 log: Final = logging.getLogger("shoal.process.settings")
@@ -79,7 +80,8 @@ class Settings:
         """Read the configuration again. Raises UserError, also for TLS files with which the process could not start."""
         from shoalfs.transport.carriers.tls import TlsContexts  # imports trio, which `shoal --help` does not need
 
-        if self._path is not None and not os.path.isfile(self._path):  # a pipe has already been read, or would block
+        # A pipe has already been read, or would block.
+        if self._path is not None and not os.path.isfile(filesystem_config.split(self._path)[0]):
             raise UserError(f"configuration: {self._path}: missing, or not a regular file: put the file there")
         config = load(self._path, self._overrides)
         if config.tls.paths is not None:

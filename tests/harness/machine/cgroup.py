@@ -34,6 +34,11 @@ class Cgroup:
             (self.path / "cpu.max").write_text(f"{100 * percent} 10000")
         (self.path / "cgroup.procs").write_text(str(pid))
 
+    def periods(self) -> tuple[int, int]:
+        """In how many periods its processes have run, and in how many of those they were held back."""
+        counters = self._counters("cpu.stat")
+        return counters["nr_periods"], counters["nr_throttled"]
+
     @contextmanager
     def visited_by(self, pids: Iterable[int]) -> Iterator[None]:
         """Move the processes here, and afterwards to the cgroup of this process."""

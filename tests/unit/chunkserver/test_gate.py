@@ -8,6 +8,7 @@ from harness.in_process.gated_server import Leader, certified, gated_server, unt
 from harness.in_process.verbs import SimulatedDevices, be_patient
 from shoalfs.base import permit
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, TargetDown, UnknownMethod
+from shoalfs.base.filesystems import Filesystems
 from shoalfs.chunkserver.client.cache_messages import CHECK_READER, CheckReader
 from shoalfs.chunkserver.client.messages import GET, ChunkRead, GetChunk
 from shoalfs.chunkserver.gate import Gate
@@ -78,3 +79,14 @@ async def test_gate_judges_the_peers_of_a_cache_as_its_own(tmp_path):
         assert [await check("valid", "gpu", PERMIT), await check("valid", "")] == ["this chunk", "all"]
         for refused in (("revoked", "gpu", PERMIT), ("revoked", ""), ("valid", "new"), ("valid", "", b"", True)):
             assert not await check(*refused)
+
+
+async def test_gate_of_a_further_filesystem_trusts_only_whom_the_first_does(tmp_path):
+    async with gated_server(tmp_path, "tls") as server:
+        server.leader.answer = ChunkRules(GrantPolicy(KEY, 7), RULES.restricted, frozenset({"granted"}))
+        await until(lambda: server.gate.restriction("gpu") == (KEY, {1: False}))
+        server.gate.follow_first(
+            Filesystems(restricted=frozenset({"guest"}), unrestricted=frozenset({"trusted", "gpu"}))
+        )
+        found = [server.gate.restriction(name) for name in ("trusted", "granted", "gpu", "guest", "newcomer")]
+        assert found == [None, None, (KEY, {1: False}), (KEY, {}), (KEY, {})]

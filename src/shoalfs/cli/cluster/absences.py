@@ -31,7 +31,9 @@ def concerned(targets: Sequence[m.Target], within_ms: int) -> list[m.Target]:
     return [target for target in kept if target in serving or not serving or (target.back_by_ns and not within_ms)]
 
 
-async def announce(operator: Operator, node: str, targets: Sequence[m.Target], within_ms: int) -> None:
+async def announce(
+    operator: Operator, node: str, targets: Sequence[m.Target], within_ms: int, *, is_quiet: bool = False
+) -> None:
     """Announce that these targets of ``node`` are back within that time; 0 withdraws it.
 
     Raises UserError, ShoalError.
@@ -44,6 +46,8 @@ async def announce(operator: Operator, node: str, targets: Sequence[m.Target], w
             raise UserError(_TOO_OLD) from error
         if outcome.code:
             raise UserError(_TOO_OLD if outcome.code == NotAllowed.code else f"--back-in: {outcome.text}")
+    if is_quiet:
+        return
     if within_ms:
         say(f"{node} is expected back in {duration(within_ms)}: its data is not re-replicated before then")
     else:

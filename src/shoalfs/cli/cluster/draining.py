@@ -6,8 +6,9 @@ from typing import Final
 import trio
 
 from shoalfs.base.errors import ShoalError
+from shoalfs.cli.filesystems.disks import on_disks, operator_of
 from shoalfs.cli.reports.diagnosis import stuck_groups
-from shoalfs.host.connection import Operator
+from shoalfs.host.connection import Operator, Reach
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import Target
@@ -38,12 +39,21 @@ async def wait_drained(operator: Operator, targets: Collection[int], what: str) 
             await trio.sleep(_POLL_S)
 
 
-async def drain_and_remove(operator: Operator, targets: Sequence[Target], what: str) -> None:
-    """Can be interrupted and repeated. Raises ShoalError, UserError."""
+async def drain_and_remove(
+    operator: Operator, targets: Sequence[Target], what: str, further: Sequence[Reach] = (), filesystem: str = ""
+) -> None:
+    """Empty these targets and remove them, after those that the ``further`` filesystems have on their disks.
+
+    Can be interrupted and repeated. Raises ShoalError, UserError.
+    """
     for target in targets:
         if not target.leaves:
             await mutate(operator, m.Op.SET_TARGET_STATE, m.SetTargetState(target.id, m.TargetState.DRAINING))
+    for reach in further:
+        async with operator_of(reach) as other:
+            shared = on_disks(targets, (await ask_status(other)).map.targets)
+            await drain_and_remove(other, shared, f"{what} of {reach.filesystem}", (), reach.filesystem)
     await wait_drained(operator, {target.id for target in targets}, what)
     for target in targets:
         await mutate(operator, m.Op.REMOVE_TARGET, m.RemoveTarget(target.id))
-        say(f"target {target.id} is empty, and was removed")
+        say(f"target {target.id}{f' of {filesystem}' if filesystem else ''} is empty, and was removed")

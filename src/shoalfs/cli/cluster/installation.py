@@ -13,15 +13,20 @@ the address of a machine that moves.
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
 from shoalfs.base.errors import UserError
+from shoalfs.base.filesystems import CHUNKSERVER_PORT_OFFSET, Filesystems
 from shoalfs.cli.cluster import addresses, disks
-from shoalfs.cli.cluster.services import KINDS, services_of
+from shoalfs.cli.cluster.services import FOLLOWER, KINDS, services_of
 from shoalfs.host import joined, mount_helper_link
+from shoalfs.host.connection import Reach, locate
 from shoalfs.host.state_dir import StateDir
+from shoalfs.mds.client import renewal
 from shoalfs.mds.messages.roster import ENROL_PORT_OFFSET
+from shoalfs.process import filesystem_config
 from shoalfs.process.config import Config, load, read_tables, render
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.process.new_file import new_file, sync_directory
@@ -30,7 +35,6 @@ from shoalfs.transport.carriers.tcp import address_of, host_and_port
 
 Tables = dict[str, dict[str, Any]]
 
-_CHUNKSERVER_PORT_OFFSET: Final = 10
 _FIXED: Final = ("listen", "data_dir", "backup_dir", "targets", "replicas")  # a repeated command must mean the same
 
 
@@ -47,16 +51,21 @@ class MachineOptions:
     is_reader: bool = False
     more_addresses: tuple[str, ...] = ()
     backup_dir: str | None = None
+    is_spare: bool = False
 
 
 class Installation:
-    """The files and services of one cluster on this machine. ``config`` is a path, which need not exist yet."""
+    """The files and services of one cluster on this machine. ``config`` is a path, which need not exist yet.
+
+    With that of a further ``filesystem`` it has only the services of that one.
+    """
 
     def __init__(self, config: str, state: StateDir) -> None:
         self.config = os.path.abspath(config)
-        self.name = joined.name_of(config)
+        first, self.filesystem = filesystem_config.split(self.config)
+        self.name = joined.name_of(first)
         self.state = state
-        self.files = MachineFiles(self.config.removesuffix(".toml"))
+        self.files = MachineFiles(first.removesuffix(".toml"))
         self.services = services_of(self.config, state)
 
     @classmethod
@@ -69,16 +78,42 @@ class Installation:
         config = config or joined.only_config(state)
         if config is None:
             raise UserError("this machine has joined no cluster: run `shoal cluster init` or `shoal cluster join`")
-        found = cls(config, state)
+        found = cls(filesystem_config.split(config)[0], state)
         if not found.written():
             raise UserError(f"configuration: {config}: no such file: name one that `shoal cluster` has written")
-        if found.kinds() and joined.served_from(state) not in (None, found.config):
+        if found.is_server and joined.served_from(state) not in (None, found.config):
             raise UserError(f"{state.path} belongs to another cluster than {config}: name its directory with --state")
         return found
 
+    def of(self, filesystem: str) -> Installation:
+        """That of one of the cluster's filesystems."""
+        return Installation(filesystem_config.path_of(self.config, filesystem), self.state)
+
+    def further(self) -> list[Installation]:
+        """Those of the further filesystems that this machine knows. Raises UserError."""
+        return [self.of(name) for name in filesystem_config.known(self.files).ready]
+
+    @cached_property
+    def machine(self) -> str:
+        """The name of this machine in the cluster. Raises UserError."""
+        return renewal.own_certificate(self.files).holder.name
+
+    @property
+    def host(self) -> str:
+        """Its first address; empty if it is no server. Raises UserError."""
+        return renewal.own_certificate(self.files).holder.address
+
+    @property
+    def is_server(self) -> bool:
+        """Whether it runs servers, or is a spare that may get some."""
+        return bool(self.written().keys() & KINDS)
+
+    def reach(self) -> Reach:
+        return locate(None, self.config, None)
+
     def written(self) -> Tables:
         """The configuration's tables; none if this machine is no member. Raises UserError."""
-        if not os.path.exists(self.config):
+        if not (self.filesystem or os.path.exists(self.config)):
             return {}
         tables = read_tables(self.config)
         cluster = tables.get("cluster")
@@ -88,7 +123,12 @@ class Installation:
 
     def kinds(self) -> list[str]:
         """The servers of this machine."""
-        return [kind for kind in KINDS if kind in self.written()]
+        written = self.written()
+        if self.filesystem:
+            has_node = self.filesystem in filesystem_config.known(self.files).nodes_on(self.machine)
+        else:
+            has_node = not written.get("mds", {}).get("spare")
+        return [kind for kind in KINDS if kind in written and (has_node or kind != "mds")]
 
     def load(self) -> Config:
         return load(self.config)
@@ -103,9 +143,9 @@ class Installation:
 
     def mds_table(self, options: MachineOptions, host: str) -> dict[str, Any]:
         data_dir = os.path.abspath(options.data_dir or self.state.at("mds"))
-        reader = {"reader": True} if options.is_reader else {}
+        kind = {"reader": True} if options.is_reader else {"spare": True} if options.is_spare else {}
         dumps = {"backup_dir": os.path.abspath(options.backup_dir)} if options.backup_dir else {}
-        return {"listen": address_of(host, options.port), "data_dir": data_dir, **reader, **dumps}
+        return {"listen": address_of(host, options.port), "data_dir": data_dir, **kind, **dumps}
 
     def chunkserver_table(
         self, options: MachineOptions, host: str, cluster_id: str, existing: Sequence[Any] = ()
@@ -114,7 +154,7 @@ class Installation:
 
         Raises UserError for an unusable disk.
         """
-        address = address_of(host, options.port + _CHUNKSERVER_PORT_OFFSET)
+        address = address_of(host, options.port + CHUNKSERVER_PORT_OFFSET)
         return {
             "name": options.name,
             "rack": options.rack,
@@ -160,11 +200,12 @@ class Installation:
                 raise UserError(f"--backup-dir {directory}: it overlaps with {other}: name a directory of its own")
 
     def _check_same(self, kind: str, written: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
-        if written.get("reader", False) != wanted.get("reader", False):
-            raise UserError(
-                f"{self.config}: this machine has joined with{'out' * (not written.get('reader'))} --reader: give the "
-                "same options as before, or first run `shoal cluster remove` and `shoal cluster leave --purge`"
-            )
+        for flag in ("reader", "spare"):
+            if written.get(flag, False) != wanted.get(flag, False):
+                raise UserError(
+                    f"{self.config}: this machine has joined with{'out' * (not written.get(flag))} --{flag}: give the "
+                    "same options as before, or first run `shoal cluster remove` and `shoal cluster leave --purge`"
+                )
         for key in _FIXED:
             if key in wanted and written.get(key) != wanted[key]:
                 how = "add disks with `shoal target add`" if key == "targets" else "give the same options as before"
@@ -227,16 +268,28 @@ class Installation:
         if os.path.dirname(self.config) == joined.SYSTEM_DIRECTORY:
             _link_helpers()
         directories: list[str] = []
-        if kinds := self.kinds():
+        if self.is_server:
             self._mark_served()
             directories = [*filter(os.path.exists, [*self._directories(self.written()), *more_directories])]
-        self.services.install(kinds, directories)
+        self.services.install(self.all_kinds(), directories)
+
+    def all_kinds(self) -> list[str]:
+        """:meth:`kinds`, and the follower on a server."""
+        return [*self.kinds(), FOLLOWER] if self.is_server and not self.filesystem else self.kinds()
 
     def start(self, more_directories: Sequence[str] = ()) -> None:
         """Install and start what the configuration has."""
         self.install(more_directories)
         if kinds := self.kinds():
             self.services.start(kinds)
+        self.start_follower()
+
+    def start_follower(self) -> None:
+        """Start the follower if it is needed, or have it started when it is."""
+        if self.load().mds.spare and not self.files.has_filesystems:  # no server may be there to notice a table
+            filesystem_config.keep(self.files, Filesystems())
+        if self.is_server:
+            self.services.start([FOLLOWER])
 
     def _mark_served(self) -> None:
         _make_directories(Path(self.state.path))

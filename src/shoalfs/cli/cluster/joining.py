@@ -102,6 +102,8 @@ def _check_options(role: str, options: MachineOptions) -> None:
         raise UserError(f"--disk: this token is for a {role}: make one with `shoal cluster token create storage`")
     if options.is_reader and role != "metadata":
         raise UserError(f"--reader: this token is for a {role}: make one with `shoal cluster token create metadata`")
+    if options.is_spare and (role != "metadata" or options.is_reader):
+        raise UserError("--spare: it needs a token for metadata, and no --reader: see `shoal cluster token create`")
     for option, directory in (("--data-dir", options.data_dir), ("--backup-dir", options.backup_dir)):
         if directory and role != "metadata":
             raise UserError(f"{option}: this token is for a {role} machine, which keeps no metadata: leave it out")

@@ -3,6 +3,7 @@
 The configuration is removed last, except for the keys' directory, so a command that was interrupted can be repeated.
 """
 
+import glob
 import os
 import shutil
 from contextlib import suppress
@@ -14,8 +15,10 @@ import trio
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
 from shoalfs.cli.cluster import disks
 from shoalfs.cli.cluster.installation import Installation
+from shoalfs.cli.filesystems import servers
 from shoalfs.host import joined, mount_helper_link, mountinfo, unmounting
 from shoalfs.mds.client import enrolment
+from shoalfs.process import filesystem_config
 from shoalfs.process.config import Config, parse
 from shoalfs.process.ownership import opened_directory
 from shoalfs.process.progress import say
@@ -35,8 +38,9 @@ def leave(local: Installation, *, purge: bool, force: bool) -> None:
     if not force:
         _depart(local, is_trial=False)
     local.services.uninstall(kinds)
-    if kinds:
-        for directory in _data_of(config, kinds):
+    servers.stop_all(local, uninstalls=True)
+    if local.is_server:
+        for directory in _data_of(config, list(local.written())):
             if os.path.islink(directory):  # the servers' user may have made it
                 say(f"kept {directory}, which is a symlink")
             elif purge:
@@ -45,7 +49,7 @@ def leave(local: Installation, *, purge: bool, force: bool) -> None:
             else:
                 say(f"kept {directory}")
         added = config.chunkserver.added_targets
-        for path in (*((added, f"{added}.places") if added else ()), joined.marker_of(local.state)):
+        for path in (*((added, *glob.glob(f"{glob.escape(added)}.*")) if added else ()), joined.marker_of(local.state)):
             Path(path).unlink(missing_ok=True)
     os.unlink(local.config)
     if local.files.directory.exists():
@@ -78,8 +82,12 @@ def _unmount_all(local: Installation, *, force: bool) -> list[str]:
 
     Raises ShoalError if one is in use, or cannot commit.
     """
-    ours = [one for one in mountinfo.mounts() if one.is_shoal and joined.config_with(one.mds) == local.config]
-    return unmounting.unmount_all(ours, local.state, force=force)
+
+    def is_ours(mount: mountinfo.Mount) -> bool:
+        config = joined.config_with(mount.mds) if mount.is_shoal else None
+        return mount.cluster_of_all == local.name or (config and filesystem_config.split(config)[0]) == local.config
+
+    return unmounting.unmount_all(list(filter(is_ours, mountinfo.mounts())), local.state, force=force)
 
 
 def _data_of(config: Config, kinds: list[str]) -> list[str]:
@@ -115,7 +123,7 @@ def _report_fstab_lines(local: Installation) -> None:
     with suppress(FileNotFoundError), open(_FSTAB, errors="replace") as file:
         lines = [words for line in file if (words := line.split())[2:3] == ["shoal"] and not words[0].startswith("#")]
     for source, point, *_ in lines:
-        if source.startswith(f"{local.name}:") or source == local.config:
+        if source.startswith((f"{local.name}:", f"{local.name}/")) or source == local.config:
             say(f"{_FSTAB} still has a line for {point}: remove it")
     if not lines and not joined.configs() and os.path.dirname(local.config) == joined.SYSTEM_DIRECTORY:
         say(mount_helper_link.take_all_away())

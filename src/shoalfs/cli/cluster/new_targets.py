@@ -1,6 +1,7 @@
 """Adds a target to running chunkservers: a directory to one, or an object store to one or all, with its pool."""
 
 import re
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -9,7 +10,8 @@ from shoalfs.base.errors import Overloaded, PeerUnreachable, PosixError, TargetD
 from shoalfs.chunkserver.client.bucket_messages import directory_for
 from shoalfs.chunkserver.client.messages import ADD_TARGET, AddTarget, TargetAdded
 from shoalfs.cli.cluster.draining import drain_and_remove
-from shoalfs.host.connection import Operator
+from shoalfs.cli.filesystems.disks import wait_added
+from shoalfs.host.connection import Operator, Reach
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.messages import OBJECT_STORE, ClusterMap, CreatePool, Op, TargetState
@@ -50,8 +52,10 @@ async def add(request: AddTarget, node: str | None, pool: str, local: StateDir |
         say(f"pool {pool} was created: use it with `shoal tier move PATH {pool}`")
 
 
-async def replace(number: int, directory: str, operator: Operator) -> None:
-    """Add ``directory`` beside that target, and take the target out. Raises UserError, ShoalError."""
+async def replace(number: int, directory: str, further: Sequence[Reach], operator: Operator) -> None:
+    """Add ``directory`` beside that target, and take the target out, also in the ``further`` filesystems.
+
+    Raises UserError, ShoalError."""
     map_ = (await ask_status(operator)).map
     old = next((target for target in map_.targets if target.id == number), None)
     if old is None:
@@ -63,7 +67,8 @@ async def replace(number: int, directory: str, operator: Operator) -> None:
         existing = _IS_TARGET.search(str(error))  # the command is repeated
         if existing is None or int(existing[1]) == number:
             raise
-    await drain_and_remove(operator, [old], f"target {number}")
+    await wait_added(operator, old.node, further)
+    await drain_and_remove(operator, [old], f"target {number}", further)
     say(f"if the configuration of {old.node} lists the directory of target {number}, remove it there")
 
 

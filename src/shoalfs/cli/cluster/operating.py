@@ -6,15 +6,18 @@ from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from shoalfs.base.errors import UserError
+from shoalfs.base.filesystems import Filesystem, Filesystems
 from shoalfs.base.ids import NodeId
 from shoalfs.base.method import Nothing
 from shoalfs.cli.cluster.draining import drain_and_remove
 from shoalfs.cli.cluster.installation import Installation
 from shoalfs.cli.cluster.join_token import JoinToken
-from shoalfs.host.connection import Operator, connect, locate, own_name
+from shoalfs.cli.filesystems import changing
+from shoalfs.cli.filesystems.disks import operator_of
+from shoalfs.host.connection import Operator, connect, further_of, locate, own_name
 from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds import messages as m
-from shoalfs.mds.client import grants, renewal
+from shoalfs.mds.client import grants
 from shoalfs.mds.client.enrolment import host_of
 from shoalfs.mds.client.roster import RosterClient, open_roster, single_error
 from shoalfs.mds.messages.membership import LEAVE, Leave
@@ -135,15 +138,10 @@ async def revoke_certificate(local: Installation, name: str) -> None:
     """Revoke a machine's certificate. Raises UserError, ShoalError."""
     roster, status = await roster_and_status(local)
     machine = _named(roster, name)
-    if _node_of(machine, roster, status) is not None:
+    if _node_of(machine, roster, status) is not None or _further_nodes(machine, roster):
         raise UserError(f"{name} runs a metadata node, which counts for the quorum: use `shoal cluster remove {name}`")
     async with _roster(local) as client:
         await client.revoke(machine)
-
-
-def own_machine(local: Installation) -> str:
-    """The name of this machine in the cluster. Raises UserError."""
-    return renewal.own_certificate(local.files).holder.name
 
 
 def _named(roster: Roster, name: str) -> Machine:
@@ -152,6 +150,12 @@ def _named(roster: Roster, name: str) -> Machine:
     if found is None:
         raise UserError(f"{name}: no such machine: see `shoal cluster cert list`")
     return found
+
+
+def _further_nodes(machine: Machine, roster: Roster) -> list[Filesystem]:
+    """The further filesystems that have a node on this machine."""
+    table = Filesystems(records=tuple(roster.filesystems.values()))
+    return [] if machine.key_id in roster.revocations else [table.further[one] for one in table.nodes_on(machine.name)]
 
 
 def _node_of(machine: Machine, roster: Roster, status: m.MdsStatus) -> NodeId | None:
@@ -173,8 +177,22 @@ async def remove(local: Installation, name: str, *, keeps_targets: bool = False)
     others = [address for number, address in status.raft.voting.items() if number != node]
     if not others:
         raise UserError(f"{name} has the only metadata node: first add another with `shoal cluster add-metadata`")
+    for record in (records := _further_nodes(machine, roster)):
+        if record.machines == (name,):
+            remedy = f"first move it with `shoal filesystem set {record.name} --on NODE`, or remove that filesystem"
+            raise UserError(f"{name} has the only metadata node of {record.name}: {remedy}")
+    further = [] if keeps_targets else further_of(local.reach())
     if not keeps_targets:
         _check_enough_targets(name, status.map)
+    for reach in further:
+        async with operator_of(reach) as other:
+            _check_enough_targets(name, (await ask_status(other)).map)
+    for reach in further:  # by name: they may have object stores of their own
+        async with operator_of(reach) as other:
+            own = [target for target in (await ask_status(other)).map.targets if target.node == name]
+            await drain_and_remove(other, own, f"{name} of {reach.filesystem}", (), reach.filesystem)
+    for record in records:
+        await changing.drop_node(local, record.name, name, comes_back=keeps_targets)
     async with _operator(local) as operator:
         if not keeps_targets:
             await drain_and_remove(operator, [target for target in status.map.targets if target.node == name], name)

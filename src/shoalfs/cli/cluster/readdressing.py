@@ -17,6 +17,9 @@ from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserErr
 from shoalfs.cli.cluster import addresses
 from shoalfs.cli.cluster.installation import Installation, check_ports
 from shoalfs.cli.cluster.joining import wait_serving
+from shoalfs.cli.cluster.services import KINDS
+from shoalfs.cli.filesystems import servers
+from shoalfs.host import filesystems
 from shoalfs.host.connection import connect, locate
 from shoalfs.mds.client import enrolment, renewal
 from shoalfs.mds.client.roster import single_error
@@ -40,11 +43,12 @@ def _places(local: Installation) -> dict[str, tuple[str, int]]:
     """The first address and the port of each kind of server. Raises UserError."""
     config = local.load()
     known = {"mds": config.mds.listen, "chunkserver": config.chunkserver.advertise or config.chunkserver.listen}
-    if not local.kinds():
+    kinds = [kind for kind in KINDS if kind in local.written()]
+    if not kinds:
         raise UserError("this machine runs no server, and a client finds its ports by itself: run this on a server")
-    if any(is_everywhere(known[kind]) or not known[kind].startswith("tcp:") for kind in local.kinds()):
+    if any(is_everywhere(known[kind]) or not known[kind].startswith("tcp:") for kind in kinds):
         raise UserError(f"{local.config}: a server does not listen on this machine's address: correct its `listen`")
-    return {kind: host_and_port(known[kind].removeprefix("tcp:")) for kind in local.kinds()}
+    return {kind: host_and_port(known[kind].removeprefix("tcp:")) for kind in kinds}
 
 
 def change(local: Installation, given: Sequence[str]) -> None:
@@ -61,9 +65,11 @@ def change(local: Installation, given: Sequence[str]) -> None:
             files.write(files.cert, _certificate(local, first))
         local.write_more_addresses(more)
         local.services.stop(local.kinds())
+        servers.stop_all(local)
     else:
         _move(local, old, first, more)
     local.services.start(local.kinds())
+    servers.start_all(local)
     wait_serving(local)
 
 
@@ -111,10 +117,11 @@ def _move(local: Installation, old: str, new: str, more: Sequence[str]) -> None:
     certificate = _certificate(local, new, may_sign=files.moving.exists() or is_elsewhere(address_of(old, 1)))
     files.write_lines(files.moving, (old, new))
     local.services.stop(local.kinds())
+    servers.stop_all(local)
     files.write(files.cert, certificate)
     local.write_more_addresses(more)
     local.rewrite(text)
-    if "mds" in moves:
+    if "mds" in local.kinds():
         before, after = moves["mds"]
         nodes = [node for node in files.read_lines(files.nodes) if node not in (before, after)]
         files.write_nodes([*nodes, after])
@@ -125,6 +132,12 @@ def _move(local: Installation, old: str, new: str, more: Sequence[str]) -> None:
         files.write(files.cert, _certificate(local, new))
         if not nodes:
             say(f"on machines that have not known {new} as an address of this one, write {after} into {files.nodes}")
+    if filesystems.has_several(local.config):
+        filesystems.table_of(local.config)  # it has the new address
+    for own in (one for one in local.further() if "mds" in one.kinds()):
+        port = _places(own)["mds"][1]
+        own.services.start(["mds"])
+        trio.run(_record, own, MoveMember(address_of(old, port), address_of(new, port)), own.reach().mds)
     files.moving.unlink()
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from shoalfs.base.errors import PeerUnreachable, UserError
+from shoalfs.base.filesystems import FOLDER
 from shoalfs.cli.cluster.installation import Installation
 from shoalfs.cli.commands import raft
 from shoalfs.cli.commands.mds import server_options
@@ -94,14 +95,19 @@ def _other_nodes(local: Installation) -> dict[str, GroupStatus]:
 
 def _prepare(local: Installation) -> Path:
     """Install what a reinstalled machine lacks. Returns the directory of the metadata."""
-    local.make_data_dir()
-    local.install()
+    if local.filesystem:
+        with local.services.as_servers():
+            os.makedirs(local.load().mds.data_dir, mode=0o700, exist_ok=True)
+        local.services.install(local.kinds(), ())
+    else:
+        local.make_data_dir()
+        local.install()
     return Path(local.load().mds.data_dir)
 
 
 def _put_aside(directory: Path) -> None:
     """The store goes last: a node refuses to start with a store and no log."""
-    names = [name for name in os.listdir(directory) if not name.startswith((_LOADED, _FORMER, "lost+found"))]
+    names = [name for name in os.listdir(directory) if not name.startswith((_LOADED, _FORMER, "lost+found", FOLDER))]
     if not names:
         return
     former = max(directory.glob(f"{_FORMER}*/"), default=None)

@@ -2,8 +2,12 @@
 
 Units are for root's clusters in /etc/shoalfs; their servers run as the user ``shoalfs``. Background processes run as
 the user who starts them, and nothing starts them again after a crash or a reboot but `shoal cluster start`.
+
+The follower (`cli/filesystems/servers.py`) runs only once this machine has a table of filesystems. When the table first
+appears, a path unit starts it, or else one of the servers (`cli/cluster/follower_start.py`).
 """
 
+import fcntl
 import os
 import pwd
 import stat
@@ -16,14 +20,16 @@ from typing import Final, Protocol
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.cluster import shipped
-from shoalfs.host import joined, processes, shutdown_order
+from shoalfs.host import filesystems, joined, processes, shutdown_order
 from shoalfs.host.state_dir import StateDir
-from shoalfs.process import ownership
+from shoalfs.process import filesystem_config, ownership
 from shoalfs.process.new_file import new_file, sync_directory
 from shoalfs.process.progress import say
 from shoalfs.transport.carriers.pem_files import everybody_reads
 
 KINDS: Final = ("mds", "chunkserver")  # in the order in which they start
+FOLLOWER: Final = "filesystems"
+FOLLOWER_OPTION: Final = "--follower-state"
 USER: Final = "shoalfs"
 
 _UNITS: Final = Path("/etc/systemd/system")
@@ -74,12 +80,13 @@ class Background:
     def __init__(self, config: str, state: StateDir) -> None:
         self._config = config
         self._state = state
+        self._filesystem = filesystem_config.split(config)[1]
 
     def check(self, directories: Iterable[str]) -> None:
         pass
 
     def install(self, kinds: Sequence[str], directories: Iterable[str]) -> None:
-        if kinds:
+        if kinds and not self._filesystem:
             say("these servers do not run under systemd: after each reboot, run `shoal cluster start`")
 
     def is_installed(self, kinds: Sequence[str]) -> bool:
@@ -87,24 +94,42 @@ class Background:
 
     def running(self, kinds: Sequence[str]) -> list[str]:
         names = {record.name for record in self._state.records() if processes.is_running(record.process)}
-        return [kind for kind in kinds if kind in names]
+        return [kind for kind in kinds if self._name(kind) in names]
 
     def as_servers(self) -> AbstractContextManager[None]:
         return nullcontext()
 
     def start(self, kinds: Sequence[str]) -> None:
         self._state.create()
-        running = self.running(kinds)
-        for kind in (kind for kind in kinds if kind not in running):
-            starting = self._state.start(kind, kind, [kind, "run", "--config", self._config])
-            starting.wait_ready(_READY_S)
-            say(f"started {kind}  pid {starting.process.pid}  log {self.log_of(kind)}")
+        for kind in kinds:
+            if kind == FOLLOWER and not filesystems.has_several(self._config):
+                continue
+            with open(self.log_of(kind), "ab") as turn:  # the follower and an operator may start it at one time
+                fcntl.flock(turn, fcntl.LOCK_EX)
+                if not self.running([kind]):
+                    starting = self._state.start(self._name(kind), kind, self._arguments(kind))
+                    starting.wait_ready(_READY_S)
+                    say(f"started {self._name(kind)}  pid {starting.process.pid}  log {self.log_of(kind)}")
+
+    def _name(self, kind: str) -> str:
+        return "follower" if kind == FOLLOWER else f"{kind}-{self._filesystem}" if self._filesystem else kind
+
+    def _arguments(self, kind: str) -> list[str]:
+        if kind == FOLLOWER:
+            return ["filesystem", "follow", "--config", self._config, "--state", self._state.path]
+        return [
+            kind,
+            "run",
+            *(() if self._filesystem else (FOLLOWER_OPTION, self._state.path)),
+            "--config",
+            self._config,
+        ]
 
     def stop(self, kinds: Sequence[str]) -> None:
         if kinds:
             self._state.create()  # it refuses records that another user could have written
         for record in reversed(self._state.records()):
-            if record.name in kinds:
+            if record.name in map(self._name, kinds):
                 if processes.stop(record.process, _STOP_S):
                     say(f"stopped {record.name}")
                 self._state.remove_record(record.name)
@@ -113,12 +138,13 @@ class Background:
         self.stop(kinds)
 
     def log_of(self, kind: str) -> str:
-        return self._state.log(kind)
+        return self._state.log(self._name(kind))
 
 
 class Systemd:
     def __init__(self, config: str) -> None:
         self._config = config
+        self._filesystem = filesystem_config.split(config)[1]
 
     def check(self, directories: Iterable[str]) -> None:
         for program in (sys.executable, __file__):
@@ -138,7 +164,10 @@ class Systemd:
         for directory in directories:
             ownership.give(directory, pwd.getpwnam(USER))
         texts = {self._unit(kind): self._text(kind) for kind in kinds}
-        if not (_UNITS / _MOUNT_UNIT).exists():  # it may be that of another cluster
+        if FOLLOWER in kinds:
+            texts[self._units(FOLLOWER)[0]] = shipped.text(f"shoal-{FOLLOWER}.path", config=self._config)
+        units = list(texts)
+        if not self._filesystem and not (_UNITS / _MOUNT_UNIT).exists():  # it may be that of another cluster
             texts[_MOUNT_UNIT] = shipped.text(_MOUNT_UNIT, config=self._config)
         for unit, text in texts.items():
             with new_file(_UNITS, f".{unit}") as new:
@@ -147,12 +176,14 @@ class Systemd:
                 new.finish(_UNITS / unit)
         _run("systemctl", "daemon-reload")
         if kinds:
-            _run("systemctl", "enable", *map(self._unit, kinds))
-            for wants in {link.parent for kind in kinds for link in _UNITS.glob(f"*.wants/{self._unit(kind)}")}:
+            _run("systemctl", "enable", *units)
+            for wants in {link.parent for unit in units for link in _UNITS.glob(f"*.wants/{unit}")}:
                 sync_directory(wants)  # or nothing would start them after a power cut
 
     def is_installed(self, kinds: Sequence[str]) -> bool:
-        return all((_UNITS / unit).exists() for unit in (*map(self._unit, kinds), _MOUNT_UNIT))
+        return all(
+            (_UNITS / unit).exists() for unit in (*map(self._unit, kinds), *([] if self._filesystem else [_MOUNT_UNIT]))
+        )
 
     def running(self, kinds: Sequence[str]) -> list[str]:
         asked = ("systemctl", "show", "--value", "--property=MainPID")
@@ -163,20 +194,28 @@ class Systemd:
 
     def start(self, kinds: Sequence[str]) -> None:
         for kind in kinds:
-            _run("systemctl", "start", self._unit(kind), remedy=f"read {self.log_of(kind)}")
-            say(f"started {self._unit(kind)}")
+            for unit in self._units(kind):
+                _run("systemctl", "start", unit, remedy=f"read {self.log_of(kind)}")
+            self._report("started", kind)
 
     def stop(self, kinds: Sequence[str]) -> None:
         for kind in reversed(kinds):
-            _run("systemctl", "stop", self._unit(kind))
-            say(f"stopped {self._unit(kind)}")
+            if (self._filesystem or kind == FOLLOWER) and not (_UNITS / self._unit(kind)).exists():
+                continue  # these are installed only where they are needed
+            for unit in self._units(kind):
+                _run("systemctl", "stop", unit)
+            self._report("stopped", kind)
+
+    def _report(self, done: str, kind: str) -> None:
+        if kind != FOLLOWER or filesystems.has_several(self._config):
+            say(f"{done} {self._unit(kind)}")
 
     def uninstall(self, kinds: Sequence[str]) -> None:
         installed = [kind for kind in kinds if (_UNITS / self._unit(kind)).exists()]
         self.stop(installed)
-        for kind in installed:
-            _run("systemctl", "disable", self._unit(kind))
-            (_UNITS / self._unit(kind)).unlink()
+        for unit in [unit for kind in installed for unit in self._units(kind)]:
+            _run("systemctl", "disable", unit)
+            (_UNITS / unit).unlink()
         template = _UNITS / _MOUNT_UNIT
         if template.exists() and f"={self._config}\n" in template.read_text():
             for instance in sorted({link.name for link in _UNITS.glob("*.wants/shoal-mount@*.service")}):
@@ -188,10 +227,14 @@ class Systemd:
     def log_of(self, kind: str) -> str:
         return f"`journalctl -u {self._unit(kind)}`"
 
+    def _units(self, kind: str) -> list[str]:
+        unit = self._unit(kind)
+        return [f"{unit.removesuffix('.service')}.path", unit] if kind == FOLLOWER else [unit]
+
     def _unit(self, kind: str) -> str:
         """The first cluster that a machine serves has the plain names; the units of others end in their names."""
         plain, named = f"shoal-{kind}.service", shutdown_order.server_unit(kind, self._config)
-        if (_UNITS / named).exists():
+        if self._filesystem or (_UNITS / named).exists():
             return named
         text = (_UNITS / plain).read_text() if (_UNITS / plain).exists() else ""
         return named if any(f"={other}\n" in text for other in joined.configs() if other != self._config) else plain

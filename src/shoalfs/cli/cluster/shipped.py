@@ -8,6 +8,7 @@ from shoalfs.process.interpreter import service_command
 
 _FOLDER: Final = Path(__file__).with_name("templates")
 _CONFIG: Final = "/etc/shoalfs/shoal.toml"
+_TABLE: Final = "/etc/shoalfs/shoal/filesystems"
 
 
 def names() -> list[str]:
@@ -23,4 +24,6 @@ def text(name: str, python: str = "", config: str = _CONFIG) -> str:
         raise UserError(f"template: {name}: no such template: choose one of {', '.join(names())}")
     program, *words = service_command(python)
     command = " ".join([f'"{program.replace("%", "%%")}"', *words])  # "%" begins a specifier of systemd
-    return (_FOLDER / name).read_text().replace(_CONFIG, config).replace("@SHOAL@", command)
+    text = (_FOLDER / name).read_text().replace(_CONFIG, config)
+    text = text.replace(_TABLE, f"{config.removesuffix('.toml')}/filesystems")
+    return text.replace("@SHOAL@", command)

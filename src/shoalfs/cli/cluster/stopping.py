@@ -13,6 +13,8 @@ import trio
 from shoalfs.base.errors import DeadlineExceeded, NotAllowed, PeerUnreachable, ShoalError, UserError
 from shoalfs.cli.cluster import absences
 from shoalfs.cli.cluster.installation import Installation
+from shoalfs.cli.filesystems import servers
+from shoalfs.cli.filesystems.disks import naming
 from shoalfs.cli.reports.stop_effects import Effects, Survey, effects_of
 from shoalfs.host.connection import LEADER_TIMEOUT_MS, Operator, connect, locate
 from shoalfs.host.operator_calls import ask_gaps
@@ -28,23 +30,34 @@ _POLL_S: Final = 1.0
 _PROBES_MAX: Final = 256  # at a time; each takes a file descriptor
 
 
-def stop(local: Installation, *, force: bool, back_in_ms: int | None) -> None:
-    """Stop this machine's servers. Raises UserError and ShoalError, and has stopped nothing then."""
-    if not force and (running := local.services.running(local.kinds())):
-        _check(local, running)
-    if back_in_ms is not None and "chunkserver" in local.kinds():
-        try:
-            trio.run(_announce, local, back_in_ms)
-        except (PeerUnreachable, DeadlineExceeded) as error:
-            raise ShoalError(f"--back-in: {error}: start the metadata nodes, or leave it out") from error
+def stop(local: Installation, *, force: bool, back_in_ms: int | None, is_alone: bool = False) -> None:
+    """Stop this machine's servers; ``is_alone``: only those of the filesystem of ``local``.
+
+    Raises UserError and ShoalError, and has stopped nothing then.
+    """
+    every = [local] if is_alone else [local, *local.further()]
+    for one in () if force else every:
+        if running := one.services.running(one.kinds()):
+            with naming(one.filesystem):
+                _check(one, running)
+    for one in every:
+        if back_in_ms is not None and "chunkserver" in one.kinds():
+            with naming(one.filesystem):
+                try:
+                    trio.run(_announce, one, back_in_ms)
+                except (PeerUnreachable, DeadlineExceeded) as error:
+                    raise ShoalError(f"--back-in: {error}: start the metadata nodes, or leave it out") from error
     local.services.stop(local.kinds())
+    if not is_alone:
+        servers.stop_all(local)
 
 
 def _check(local: Installation, running: Sequence[str]) -> None:
+    which = f"filesystem {local.filesystem}: " if local.filesystem else ""
     try:
         effects = trio.run(_settled_effects, local, running)
     except (PeerUnreachable, DeadlineExceeded, NotAllowed) as error:
-        say(f"this machine reaches no leader, so no other server was checked: {error}")
+        say(f"{which}this machine reaches no leader, so no other server was checked: {error}")
         return
     except (ShoalError, UserError) as error:
         raise UserError(f"cannot check the other servers: {error}; to stop anyway, add --force") from error
@@ -53,7 +66,7 @@ def _check(local: Installation, running: Sequence[str]) -> None:
             f"{effects.loss}, while {effects.causes}: first wait until `shoal status` is healthy, or add --force"
         )
     if effects.ended:
-        say(f"{effects.loss}, until `shoal cluster start`")
+        say(f"{which}{effects.loss}, until `shoal cluster start`")
 
 
 @asynccontextmanager
@@ -115,7 +128,7 @@ async def _announce(local: Installation, back_in_ms: int) -> None:
     async with _connected(local) as operator:
         own = [one for one in (await operator.leader.ask(m.GET_MAP, m.GetMap())).targets if one.node == name]
         if targets := absences.concerned(own, back_in_ms):
-            await absences.announce(operator, name, targets, back_in_ms)
+            await absences.announce(operator, name, targets, back_in_ms, is_quiet=bool(local.filesystem))
 
 
 def _chunkserver_name(local: Installation) -> str:

@@ -2,13 +2,18 @@
 
 from collections import Counter
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from shoalfs.base.errors import NotAllowed, UserError
+from shoalfs.base.filesystems import FIRST
 from shoalfs.base.method import Nothing
+from shoalfs.cli.filesystems.disks import naming
 from shoalfs.cli.output import print_line, print_table
 from shoalfs.cli.readable import cell
-from shoalfs.host.connection import Operator
+from shoalfs.host.connection import ClusterChoice, Operator, call
 from shoalfs.mds.messages.upgrades import FINISH_UPGRADE, GET_VERSIONS, Versions
 
 _OBSTACLES_SHOWN_MAX: Final = 20
@@ -23,6 +28,33 @@ async def ask(operator: Operator, *, finish: bool) -> Versions:
         return (await operator.leader.call(FINISH_UPGRADE if finish else GET_VERSIONS, Nothing())).body
     except NotAllowed as error:
         raise UserError(str(error)) from error
+
+
+def of_all(cluster: ClusterChoice, *, finish: bool) -> Versions:
+    """As :func:`ask`, for all filesystems together. None is finished while one has an obstacle. Raises the same."""
+    reaches = [first := cluster.locate(), *cluster.further(first)]
+
+    def ask_each(*, finish: bool) -> Versions:
+        found = {}
+        for reach in reversed(reaches):  # the first comes last: it allows new filesystems, which have the new version
+            with naming(reach.filesystem):
+                found[reach.filesystem] = call(reach, partial(ask, finish=finish))
+        return combined(dict(reversed(found.items())))
+
+    if finish and len(reaches) > 1 and (obstacles := ask_each(finish=False).obstacles):
+        raise UserError(f"{obstacles[0]}: see `shoal cluster upgrade status`")
+    return ask_each(finish=finish)
+
+
+def combined(found: Mapping[str, Versions]) -> Versions:
+    """The versions of several filesystems as those of one, by their names. That of the first is empty."""
+    if len(found) == 1:
+        return next(iter(found.values()))
+    processes = tuple(
+        replace(one, name=f"{one.name} of {name or FIRST}") for name, own in found.items() for one in own.processes
+    )
+    features = max((own.features for own in found.values()), key=len)
+    return Versions(min(own.cluster_version for own in found.values()), features, processes)
 
 
 def as_json(found: Versions) -> dict[str, Any]:

@@ -17,10 +17,11 @@ from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.header_export import lines
 from shoalfs.chunkserver.target.target_options import TargetOptions
 from shoalfs.cli.cluster.disks import added_in
+from shoalfs.cli.cluster.follower_start import FollowerOption, with_follower
 from shoalfs.cli.options import ConfigOption
 from shoalfs.host.connection import carriers_of
 from shoalfs.mds.client.machine_upkeep import with_upkeep
-from shoalfs.process import daemon
+from shoalfs.process import daemon, filesystem_config
 from shoalfs.process.config import Config
 from shoalfs.process.heap import reuse_large_buffers
 from shoalfs.process.settings import Settings
@@ -45,6 +46,7 @@ def run(
     mds: Annotated[
         list[str] | None, typer.Option(metavar="ADDRESS", help="Address of a metadata node; may be repeated.")
     ] = None,
+    follower_state: FollowerOption = None,
 ) -> None:
     """Run a chunkserver in the foreground, until SIGTERM."""
     settings = Settings(
@@ -60,7 +62,7 @@ def run(
     chosen = settings.config
     reuse_large_buffers()
     options = server_options(chosen, config)
-    serve = partial(server.run, options, carriers_of(chosen))
+    serve = with_follower(partial(server.run, options, carriers_of(chosen)), config, follower_state)
     daemon.run(with_upkeep(serve, options.machine), context.obj, settings, is_chunkserver=True)
 
 
@@ -85,7 +87,7 @@ def server_options(config: Config, path: str | None = None) -> ServerOptions:
     UserError if targets or metadata nodes are missing."""
     table = config.chunkserver
     added = table.added_targets or (path and f"{path}.targets")
-    if not table.targets and not (added and added_in(os.path.abspath(added))):
+    if not (table.targets or config.cluster.filesystem) and not (added and added_in(os.path.abspath(added))):
         raise UserError("chunkserver.targets: not set: name a directory with --target or in the configuration")
     if not table.mds:
         raise UserError("chunkserver.mds: not set: name a metadata node with --mds ADDRESS or in the configuration")
@@ -113,4 +115,6 @@ def server_options(config: Config, path: str | None = None) -> ServerOptions:
         local_reads=table.local_reads,
         machine=config.cluster.files,
         more_addresses=config.net.more_addresses,
+        filesystem=config.cluster.filesystem,
+        first_config=filesystem_config.split(path or "")[0],
     )

@@ -5,18 +5,22 @@ import errno
 import os
 import re
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Annotated, Any, Final
 
 import typer
 
-from shoalfs.base.errors import PosixError, UserError
+from shoalfs.base.errors import PeerUnreachable, PosixError, UserError
+from shoalfs.cli.filesystems.disks import naming
 from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_table
-from shoalfs.host.connection import Operator, Reach, call
+from shoalfs.host.connection import Operator, Reach, call, further_of
 from shoalfs.host.typed_paths import SCHEME
 from shoalfs.mds.client import grants
 from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.messages.grants import (
     ID_MAX,
     ID_RANGES_MAX,
@@ -92,7 +96,8 @@ def allow(
             urgency=Urgency.SOON if force else Urgency.HARMLESS,
         )
 
-    _change(cluster.locate(), name, f"--path {path}", give, output)
+    with _restricting(reach := cluster.locate(), name, Urgency.SOON if force else Urgency.HARMLESS):
+        _change(reach, name, f"--path {path}", give, output)
 
 
 @app.command()
@@ -133,7 +138,10 @@ def revoke(
             raise UserError(f"{name} has no grant for {path}: see `shoal client list`")
         return await grants.revoke(operator.leader, name, _from_root(path), urgency=urgency)
 
-    _change(cluster.locate(), name, "revoke", withdraw, output)
+    with _restricting(reach := cluster.locate(), None if forget or path else name, urgency):
+        _change(reach, name, "revoke", withdraw, output)
+    if forget and cluster.further(reach):
+        say(f"the other filesystems keep their records of {name}: repeat the command with each --filesystem")
 
 
 @app.command()
@@ -150,7 +158,10 @@ def enforce(
     async def switch(operator: Operator) -> GrantsChanged:
         return await grants.enforce(operator.leader, not off, Urgency.SOON if force else Urgency.HARMLESS)
 
-    _change(cluster.locate(), None, "enforce", switch, output)
+    for other in cluster.further(reach := cluster.locate()):  # first, so that their mounts can still commit
+        with naming(other.filesystem):
+            call(other, switch)
+    _change(reach, None, "enforce", switch, output)
 
 
 @app.command("list")
@@ -162,6 +173,33 @@ def list_grants(cluster: ClusterOptions, output: OutputOption = Format.TABLE) ->
     else:
         _print(listing)
         say(_others(listing))
+
+
+@contextmanager
+def _restricting(first: Reach, name: str | None, urgency: Urgency) -> Iterator[None]:
+    """Before the block first restricts a machine in the first filesystem, restrict it in the further ones.
+
+    They would refuse it within seconds anyway, and so does one that is away now. But here its mounts commit first.
+    """
+    further = further_of(first) if name else []
+    if not name or not further or call(first, lambda operator: grants.grants_of(operator.leader, name)) is not None:
+        yield
+        return
+
+    async def restrict(reach: Reach, operator: Operator) -> bool:
+        if await grants.grants_of(operator.leader, name) is not None:
+            return False
+        await grants.revoke(LeaderFinder(operator.network, reach.mds, _TIMEOUT_MS), name, urgency=urgency)
+        return True
+
+    with ExitStack() as undo:
+        for reach in further:
+            with naming(reach.filesystem), suppress(PeerUnreachable), single_error():
+                if call(reach, partial(restrict, reach)):
+                    undo.callback(call, reach, lambda operator: grants.revoke(operator.leader, name, forgets=True))
+        yield
+        undo.pop_all()
+    say(f"in the other filesystems, {name} has only the grants that it gets with --filesystem")
 
 
 def _change(

@@ -13,6 +13,7 @@ import typer
 
 from shoalfs.base import ip_networks, values
 from shoalfs.base.errors import UserError
+from shoalfs.base.filesystems import FIRST
 from shoalfs.cli.cluster import (
     absences,
     addresses,
@@ -30,10 +31,12 @@ from shoalfs.cli.cluster import (
 )
 from shoalfs.cli.cluster.installation import Installation, MachineOptions
 from shoalfs.cli.cluster.joining import check_cluster_name
-from shoalfs.cli.options import ClusterOptions, ConfigOption, parsed
+from shoalfs.cli.filesystems import servers
+from shoalfs.cli.filesystems.disks import naming
+from shoalfs.cli.options import ClusterOptions, FilesystemOption, JoinedOptions, ServerStateOption, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_rows
 from shoalfs.cli.readable import date
-from shoalfs.host import joined
+from shoalfs.host import filesystems, joined
 from shoalfs.host.connection import ClusterChoice, call
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client import renewal
@@ -96,16 +99,6 @@ BackupDirOption = Annotated[
 RackOption = Annotated[
     str, typer.Option(metavar="NAME", help="Rack of this machine. Copies are placed in different racks where possible.")
 ]
-StateOption = Annotated[
-    str | None,
-    typer.Option(
-        "--state",
-        envvar="SHOAL_STATE",
-        metavar="DIR",
-        help="State directory of the servers; default for root: /var/lib/shoalfs.",
-    ),
-]
-JoinedOptions = Annotated[ClusterChoice, {"config": ConfigOption, "state": StateOption}]
 MachineArgument = Annotated[
     str, typer.Argument(metavar="NODE", help="Name of the machine, from `shoal cluster cert list`.")
 ]
@@ -129,7 +122,7 @@ def init(
     data_dir: DataDirOption = None,
     backup_dir: BackupDirOption = None,
     rack: RackOption = "",
-    state: StateOption = None,
+    state: ServerStateOption = None,
 ) -> None:
     """Create a cluster on this machine: its certificate authority, configuration and services. Prints the command with
     which the next machine joins."""
@@ -168,7 +161,10 @@ def join(
     reader: Annotated[
         bool, typer.Option("--reader", help="With a token for metadata: the node answers reads, and never votes.")
     ] = False,
-    state: StateOption = None,
+    spare: Annotated[
+        bool, typer.Option("--spare", help="With a token for metadata: only for the nodes of further filesystems.")
+    ] = False,
+    state: ServerStateOption = None,
 ) -> None:
     """Join a cluster in the role that the token grants, and set up this machine's certificate, configuration and
     services. A failed join can be repeated. A member can join again to get a role with more rights."""
@@ -176,11 +172,12 @@ def join(
     if parsed.name and name not in (None, parsed.name):
         raise UserError(f"token: it is for the name {parsed.name}: leave out --name")
     options = _machine_options(name or parsed.name, address, disk, port, data_dir, rack)
-    local = joining.join(parsed, replace(options, is_reader=reader, backup_dir=backup_dir), StateDir(state))
+    options = replace(options, is_reader=reader, is_spare=spare, backup_dir=backup_dir)
+    local = joining.join(parsed, options, StateDir(state))
     if parsed.role == Role.METADATA:
         say(store_room.describe(local.load().mds))
     say(f"joined {local.name} as {parsed.role}: mount it with `shoal mount -d {local.name}: MNT`")
-    if parsed.role == Role.METADATA and not reader and (nodes := _voting_nodes(local)) % 2 == 0:
+    if parsed.role == Role.METADATA and not (reader or spare) and (nodes := _voting_nodes(local)) % 2 == 0:
         say(f"{nodes} metadata nodes survive no more failures than {nodes - 1}: run `shoal cluster add-metadata`")
 
 
@@ -228,7 +225,7 @@ def readmit(cluster: JoinedOptions, node: MachineArgument, output: OutputOption 
     """Print the command with which a reinstalled machine joins again, with the data on its disks. This revokes its old
     certificate and removes its old metadata node."""
     local = _existing(cluster)
-    if node == operating.own_machine(local):
+    if node == local.machine:
         raise UserError(f"{node} is this machine: run this on another metadata or operator machine")
     machine = trio.run(partial(operating.remove, local, node, keeps_targets=True))
     say(f"run this on {node}, with the same --name, --address and --disk as before:")
@@ -246,19 +243,21 @@ def restore(
     rejoin: Annotated[
         bool, typer.Option("--rejoin", help="Copy the metadata from the machine that was restored, instead of FILE.")
     ] = False,
+    filesystem: FilesystemOption = None,
 ) -> None:
     """Restore the metadata from a dump, and start this machine's servers. First stop all metadata machines; then run
     this with FILE on one, and with --rejoin on the others. The previous metadata is kept in a subdirectory."""
     if rejoin == (dump is not None):
         raise UserError("restore: name a FILE on the first metadata machine, or give --rejoin on the others")
-    local = _existing(cluster)
+    local = _existing(cluster, filesystem)
     if dump is None:
         restoring.rejoin(local)
         return
     with nullcontext(sys.stdin.buffer) if dump == "-" else open(dump, "rb") as file, metered("loading", file) as read:
         restoring.from_dump(local, read)
-    say("on each other metadata machine, run `shoal cluster restore --rejoin`")
-    say("no chunk is deleted until `shoal gc release`: check first, with `shoal fsck`")
+    which = f" --filesystem {local.filesystem}" if local.filesystem else ""
+    say(f"on each other metadata machine, run `shoal cluster restore --rejoin{which}`")
+    say(f"no chunk is deleted until `shoal gc release{which}`: check first, with `shoal fsck{which}`")
 
 
 @app.command()
@@ -289,14 +288,21 @@ def leave(
 
 
 @app.command()
-def start(cluster: JoinedOptions) -> None:
+def start(cluster: JoinedOptions, filesystem: FilesystemOption = None) -> None:
     """Start this machine's servers if they are not running, and install their services if those are missing. Without
     systemd, run this after each reboot."""
-    local = _existing(cluster)
+    local = _existing(cluster, filesystem)
+    if local.filesystem:
+        servers.settle(local.of(FIRST), local.filesystem)
+        return
     restoring.check_has_metadata(local)
-    if not local.services.is_installed(local.kinds()):
+    if not local.services.is_installed(local.all_kinds()):
         local.install()
-    local.services.start(local.kinds())
+    try:
+        local.services.start(local.kinds())
+    finally:
+        if filesystem is None:
+            servers.start_all(local)
 
 
 @app.command()
@@ -309,11 +315,12 @@ def stop(
     force: Annotated[
         bool, typer.Option("--force", help="Stop without checking the other servers, as when you stop all of them.")
     ] = False,
+    filesystem: FilesystemOption = None,
 ) -> None:
     """Stop this machine's servers. The machine remains a member, and its mounts stay mounted. While another server is
     down or catching up, this is refused if it would end the quorum or stop the last copy of any data."""
     back_in_ms = None if back_in is None else absences.back_in_ms(back_in)
-    stopping.stop(_existing(cluster), force=force, back_in_ms=back_in_ms)
+    stopping.stop(_existing(cluster, filesystem), force=force, back_in_ms=back_in_ms, is_alone=filesystem is not None)
 
 
 app.add_typer(token_app, name="token")
@@ -419,14 +426,17 @@ def set_cleartext(
         wanted = ip_networks.checked(networks or ()) if off or networks else None
     except ValueError as error:
         raise UserError(str(error)) from error
-    setting = call(cluster.locate(), partial(cleartext.change, wanted))
+    setting = call(first := cluster.locate(), partial(cleartext.change, wanted))
+    for reach in cluster.further(first) if wanted is not None else ():
+        with naming(reach.filesystem):
+            setting["chunkservers_behind"] += call(reach, partial(cleartext.change, wanted))["chunkservers_behind"]
     (print_json if output is Format.JSON else cleartext.show)(setting)
 
 
 @upgrade_app.command("status")
 def upgrade_status(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """Show the version of the cluster and of its servers and clients, and what `finish` still waits for."""
-    versions = upgrading.as_json(call(cluster.locate(), partial(upgrading.ask, finish=False)))
+    versions = upgrading.as_json(upgrading.of_all(cluster, finish=False))
     (print_json if output is Format.JSON else upgrading.show)(versions)
 
 
@@ -434,12 +444,13 @@ def upgrade_status(cluster: ClusterOptions, output: OutputOption = Format.TABLE)
 def finish_upgrade(cluster: ClusterOptions) -> None:
     """Enable the features of the new release. Refused until all servers and clients run it. Afterwards they cannot be
     downgraded."""
-    found = call(cluster.locate(), partial(upgrading.ask, finish=True))
+    found = upgrading.of_all(cluster, finish=True)
     say(f"the cluster has version {found.cluster_version}, with all its features")
 
 
-def _existing(cluster: ClusterChoice) -> Installation:
-    return Installation.existing(cluster.config, StateDir(cluster.state))
+def _existing(cluster: ClusterChoice, filesystem: str | None = None) -> Installation:
+    local = Installation.existing(cluster.config, StateDir(cluster.state))
+    return local if filesystem is None else Installation(filesystems.config_of(local.config, filesystem), local.state)
 
 
 def _voting_nodes(local: Installation) -> int:

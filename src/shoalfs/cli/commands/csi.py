@@ -75,13 +75,18 @@ def serve(
     from shoalfs.csi import service
     from shoalfs.csi.cluster import Cluster
     from shoalfs.csi.controller import Controller
+    from shoalfs.csi.filesystems import Controllers
     from shoalfs.mds.client.machine_upkeep import with_upkeep
 
     where = Cluster(cluster)
     machine = None if role is Role.NODE and mounter else where.reach().machine
     own_node = node_id if role is Role.ALL and not mounter else None
     gives_grants = machine is not None
-    controller = None if role is Role.NODE else Controller(where, root, gives_grants=gives_grants, own_node=own_node)
+
+    def controller_of(one: Cluster, filesystem: str) -> Controller:
+        return Controller(one, root, gives_grants=gives_grants, own_node=own_node, filesystem=filesystem)
+
+    controller = None if role is Role.NODE else Controllers(where, controller_of)
     node = None if role is Role.CONTROLLER else service.node_of(node_id, where, mounter or None)
     daemon.run(with_upkeep(partial(service.run_driver, path, name, controller, node), machine), context.obj)
 

@@ -12,6 +12,7 @@ import trio
 import typer
 
 from shoalfs.base.errors import UserError
+from shoalfs.cli.cluster.follower_start import FollowerOption, with_follower
 from shoalfs.cli.commands import raft
 from shoalfs.cli.options import ConfigOption
 from shoalfs.cli.output import print_line
@@ -22,7 +23,7 @@ from shoalfs.mds.client.machine_upkeep import with_upkeep
 from shoalfs.mds.server import MdsOptions, founders_of
 from shoalfs.mds.snapshot.install import STORE
 from shoalfs.mds.snapshot.join import join as join_group
-from shoalfs.process import daemon, ownership
+from shoalfs.process import daemon, filesystem_config, ownership
 from shoalfs.process.config import Address, Config, load
 from shoalfs.process.heap import reuse_large_buffers
 from shoalfs.process.progress import metered
@@ -48,6 +49,7 @@ def run(
     replicas: Annotated[
         int | None, typer.Option(help="Copies of each chunk, which a new cluster needs; default: mds.replicas.")
     ] = None,
+    follower_state: FollowerOption = None,
 ) -> None:
     """Run a metadata node in the foreground, until SIGTERM.
 
@@ -64,10 +66,30 @@ def run(
     options = server_options(chosen, settings)
     serve = partial(server.run, options, carriers)
     others = [str(address) for address in chosen.mount.mds if address != options.listen]
-    if options.machine is not None and others and not Path(options.data_dir, STORE).exists():
+    if chosen.mds.spare and not options.filesystem:
+        raise UserError("mds.spare: this machine has no node of the first filesystem: run `shoal cluster start`")
+    if not Path(options.data_dir, STORE).exists() and _has_to_join(chosen, others):
         serve = partial(_join_and_run, others, options.listen, options, carriers)
     reuse_large_buffers()
-    daemon.run(with_upkeep(serve, options.machine), context.obj, settings, is_metadata_node=True)
+    whole = with_upkeep(with_follower(serve, config, follower_state), options.machine)
+    daemon.run(whole, context.obj, settings, is_metadata_node=True)
+
+
+def _has_to_join(config: Config, others: list[str]) -> bool:
+    """Whether a node without a store copies that of the ``others``. A further filesystem is founded only where and
+    while its record says so. Raises UserError."""
+    files, name = config.cluster.files, config.cluster.filesystem
+    if files is None or not name:
+        return files is not None and bool(others)
+    from shoalfs.mds.client.renewal import own_certificate
+
+    record = filesystem_config.named(filesystem_config.known(files), name)
+    if record.is_founded_by(own_certificate(files).holder.name):
+        return False
+    if not others:
+        remedy = f"mount its disk, or run `shoal cluster restore --filesystem {name}`"
+        raise UserError(f"{config.mds.data_dir} has no metadata: {remedy}")
+    return True
 
 
 @app.command()
@@ -216,7 +238,8 @@ def _address(flag: str, text: str) -> Address:
 
 def server_options(config: Config, settings: Settings | None = None) -> MdsOptions:
     """The options of the metadata server, from its configuration."""
-    return MdsOptions(config.mds, config.cluster.id_bytes, settings, config.cluster.files, config.net.more_addresses)
+    cluster, more = config.cluster, config.net.more_addresses
+    return MdsOptions(config.mds, cluster.id_bytes, settings, cluster.files, more, filesystem=cluster.filesystem)
 
 
 app.command("leave")(raft.leave)

@@ -25,7 +25,7 @@ from shoalfs.host import (
     usable_mounts,
 )
 from shoalfs.host.connection import LEADER_TIMEOUT_MS, carriers_of, locate, own_name
-from shoalfs.host.mount_options import parse_options
+from shoalfs.host.mount_options import ALL, parse_options
 from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import daemon
@@ -61,15 +61,17 @@ def mount(
             "-o",
             metavar="OPTIONS",
             help="Mount options, separated by commas: keys of [mount] and [tls] as key=value, such as subdir=PATH, "
-            "snapshot=NAME or ca=FILE, and ro, noexec, nolock.",
+            "snapshot=NAME or ca=FILE, and ro, noexec, nolock. "
+            "With all, each filesystem of the cluster is mounted on MNT/NAME.",
         ),
     ] = "",
     config: ConfigOption = None,
     state: StateOption = None,
     mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
 ) -> None:
-    """Mount a cluster. SOURCE is "NAME:" or "NAME:/DIRECTORY" for a cluster that this machine has joined, or a
-    comma-separated list of metadata nodes, each "unix:/path" or "tcp:host:port"."""
+    """Mount a cluster. SOURCE is "NAME:" or "NAME:/DIRECTORY" for a cluster that this machine has joined, with
+    NAME/FILESYSTEM for one of several filesystems. Or it is a comma-separated list of metadata nodes, each
+    "unix:/path" or "tcp:host:port"."""
     if len(places) > 2:
         raise typer.BadParameter("expected [SOURCE] MNT", param_hint="MNT")
     point = mountpoint.absolute(places[-1])
@@ -78,6 +80,27 @@ def mount(
         config = config or joined.default_config(StateDir(state))
     elif named := joined.split_source(source):
         source, config, options = None, named[0], f"{options},subdir={named[1]}" if named[1] else options
+    if ALL in options.split(","):
+        _mount_all(
+            None if source else config, point, options, state, wait_s, None if background else context.obj, mkdir
+        )
+        return
+    settings, options = _settings(source, config, state, options)
+    if not is_upgrade():
+        from shoalfs.cli.reports.this_machine import require_fuse
+
+        require_fuse()
+        wait_for_killed(StateDir(state).session_file(point))
+        mountpoint.make_ready(point, create=mkdir)
+    arguments = _arguments(",".join(settings.config.mount.mds), point, options, config, state, wait_s)
+    if background:
+        mount_in_background(arguments, point, StateDir(state), wait_s)
+    else:
+        _serve(settings, arguments, point, StateDir(state), context.obj, wait_s)
+
+
+def _settings(source: str | None, config: str | None, state: str | None, options: str) -> tuple[Settings, str]:
+    """The settings of a mount, and its options with those that `shoal up` has chosen."""
     overrides = parse_options(options)
     if source is not None:
         overrides["mount.mds"] = source.split(",")
@@ -91,17 +114,37 @@ def mount(
         settings = Settings("mount", config, overrides)
     if settings.config.mount.snapshot:
         settings = Settings("mount", config, overrides | _for_snapshot(settings.config.mount))
-    if not is_upgrade():
-        from shoalfs.cli.reports.this_machine import require_fuse
+    return settings, options
 
-        require_fuse()
-        wait_for_killed(StateDir(state).session_file(point))
-        mountpoint.make_ready(point, create=mkdir)
-    arguments = _arguments(",".join(settings.config.mount.mds), point, options, config, state, wait_s)
-    if background:
-        mount_in_background(arguments, point, StateDir(state), wait_s)
-    else:
-        _serve(settings, arguments, point, StateDir(state), context.obj, wait_s)
+
+def _mount_all(
+    config: str | None,
+    point: str,
+    options: str,
+    state: str | None,
+    wait_s: float,
+    readiness: daemon.Readiness | None,
+    mkdir: bool,
+) -> None:
+    """Mount each filesystem below ``point``; without ``readiness``, from a process in the background."""
+    from shoalfs.cli.filesystems import mounting
+    from shoalfs.cli.reports.this_machine import require_fuse
+    from shoalfs.mds.client.machine_upkeep import with_upkeep
+
+    if config is None:
+        raise UserError("mount: -o all: name a cluster that this machine has joined, as in `shoal:`")
+    each, state = ",".join(one for one in options.split(",") if one != ALL), state and os.path.abspath(state)
+    request = mounting.Request(os.path.abspath(config), point, each, state, wait_s)
+    files = request.settings().cluster.files
+    require_fuse()
+    mountpoint.make_ready(point, create=mkdir)
+    if readiness is not None:
+        daemon.run(with_upkeep(mounting.AllMounts(request).run, files), readiness)
+        return
+    arguments = _arguments(None, point, options, config, state, wait_s)
+    mount_in_background(arguments, point, StateDir(state), 2 * (wait_s + _MARGIN_S))  # for the table, then a mount
+    for absent in mounting.not_mounted(point):
+        say(f"{absent} is not mounted yet, and gives errors until it is: the log says why")
 
 
 def _for_snapshot(table: MountTable) -> dict[str, object]:
@@ -123,15 +166,15 @@ def umount(
     some were lost."""
     point = mountpoint.absolute(mnt)
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
-    if mounted is None:
+    if mounted is None or mounted.is_placeholder:
         raise UserError(f"umount: {point}: nothing is mounted there: `findmnt -t fuse.shoalfs` lists the mounts")
     if mounted.dataset is not None:
         mountpoint.unmount(point, lazy=lazy)
         return
-    if not mounted.is_shoal:
+    if not (mounted.is_shoal or mounted.cluster_of_all):
         raise UserError(f"umount: {point}: not a mount of shoalfs: use umount")
     usable_mounts.check_own("umount", point)
-    is_dead = commit_check.is_dead(point)
+    is_dead = mounted.is_shoal and commit_check.is_dead(point)
     if lazy and not is_dead:
         mountpoint.unmount(point, lazy=True)
         return
@@ -212,10 +255,10 @@ def _try_cluster(options: MountOptions, config: Config) -> None:
 
 
 def _arguments(
-    source: str, point: str, options: str, config: str | None, state: str | None, wait_s: float
+    source: str | None, point: str, options: str, config: str | None, state: str | None, wait_s: float
 ) -> list[str]:
     """This command without -d, for any working directory."""
-    arguments = ["mount", "--wait", f"{wait_s:g}", source, point]
+    arguments = ["mount", "--wait", f"{wait_s:g}", *([source] if source else []), point]
     if options:
         arguments += ["-o", options]
     if config is not None:

@@ -5,6 +5,7 @@ import os
 import shlex
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Annotated, Any, Final
@@ -13,14 +14,16 @@ import msgspec
 import trio
 import typer
 
-from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, ShoalError, UserError
+from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, ShoalError, UserError, leaves
+from shoalfs.base.filesystems import FIRST
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import HEARTBEAT_MS_MAX, STORE_FULL_PERCENT, TARGET_DOWN_MS
 from shoalfs.cli.commands import own_status, pool, raft, session
+from shoalfs.cli.filesystems.disks import naming
 from shoalfs.cli.options import ClusterOptions, period_s
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
-from shoalfs.cli.reports import backups, certificates, connections, node_limits, ports, snapshots, space
+from shoalfs.cli.reports import backups, certificates, connections, filesystems, node_limits, ports, snapshots, space
 from shoalfs.cli.reports.diagnosis import (
     full_pools,
     full_targets,
@@ -31,10 +34,12 @@ from shoalfs.cli.reports.diagnosis import (
     stuck_groups,
     targets_away,
 )
+from shoalfs.cli.reports.filesystems import Seen
 from shoalfs.cli.reports.risks import risks
 from shoalfs.cli.reports.settling import unsettled
 from shoalfs.host import mount_waits, mountinfo, usable_mounts
-from shoalfs.host.connection import Operator, Reach, call, own_name
+from shoalfs.host.connection import ClusterChoice, Operator, Reach, call, own_name
+from shoalfs.host.filesystems import table_of
 from shoalfs.host.operator_calls import ask_gaps, ask_status, machines_of
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client.availability import unreadable_groups
@@ -43,6 +48,7 @@ from shoalfs.mds.messages import STATUS, Gaps, GetStatus, MdsStatus, Target, Tar
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.mds.messages.membership import GET_GROUP, GetGroup, GroupStatus
 from shoalfs.mds.messages.node_usage import NodeUsage
+from shoalfs.process.config import HostPort
 from shoalfs.process.progress import say
 from shoalfs.transport.wire.link_status import Links, Ports
 
@@ -103,27 +109,34 @@ def status(
 
     With PATH, show what concerns you on its mount: whether that is well or waiting, what you have lost there, and your
     quotas and limits. Exit code 1 if it waits, has failed, or has lost something of yours. An ordinary user who names
-    no cluster gets this view of the mounts that root has made."""
+    no cluster gets this view of the mounts that root has made.
+
+    Of a cluster with several filesystems it shows all in short, and with --filesystem one in full."""
     if wait and path is not None:
         raise UserError("--wait is for the whole cluster: leave out PATH")
     if timeout is not None and not wait:
         raise UserError("--timeout limits --wait: add that")
     if wait:
-        timeout_s = math.inf if timeout is None else period_s("--timeout", timeout)
-        found, exact, awaited = _wait(cluster.locate(), timeout_s)
-        _show(found, exact, output)
-        if awaited:
-            raise ShoalError(f"not healthy after {timeout}: {awaited[0]}")
+        if awaited := _wait_all(cluster, math.inf if timeout is None else period_s("--timeout", timeout), output):
+            raise ShoalError(f"not healthy after {timeout}: {awaited}")
         return
     if path is not None:
         own_status.show([usable_mounts.containing(path)], os.path.abspath(path), output)
         return
+    _show_cluster(cluster, output)
+
+
+def _show_cluster(cluster: ClusterChoice, output: Format) -> None:
+    """Raises typer.Exit unless it is healthy."""
     reach = None
     try:
         reach = cluster.locate()
         found, members, links, nodes = call(reach, partial(_ask_all, reach))
     except (ShoalError, UserError, PermissionError, ExceptionGroup) as error:
         is_refused, is_named = usable_mounts.is_not_admitted(error), cluster.is_named
+        if reach is not None and not is_refused and (further := cluster.further(reach, asks=False)):
+            _show_all(reach, {FIRST: Seen.failed(next(iter(leaves(error))))} | _see_all(further), output)
+            raise typer.Exit(1) from error
         mounts = _mounts_of(reach) if reach is not None or (is_refused and not is_named) else []
         # To monitoring, a host that cannot see the cluster must not look healthy.
         if mounts and not is_named and all(map(usable_mounts.is_foreign, mounts)):
@@ -135,10 +148,58 @@ def status(
         for line in mount_waits.of_this_machine(StateDir(cluster.state)) if reach else ():
             say(line)
         raise
-    exact = report(found, members, links, nodes, certificates.check_all(reach, found))
-    _show(found, exact, output)
+    exact = report(found, members, links, nodes, certificates.check_all(reach, found), reach.filesystem)
+    if further := cluster.further(reach):
+        exact = _show_all(reach, {FIRST: Seen(exact, found)} | _see_all(further), output)
+    else:
+        _show(found, exact, output)
     if exact["health"] != "healthy":
         raise typer.Exit(1)
+
+
+def _see_all(further: Sequence[Reach]) -> dict[str, Seen]:
+    """Ask these filesystems at the same time, so that those which do not answer cost one timeout together."""
+
+    def see(reach: Reach) -> Seen:
+        try:
+            with single_error():
+                found, members, links, nodes = call(reach, partial(_ask_all, reach))
+                return Seen(
+                    report(found, members, links, nodes, certificates.check_all(reach, found), reach.filesystem), found
+                )
+        except (ShoalError, UserError) as error:
+            return Seen.failed(error)
+
+    with ThreadPoolExecutor(len(further)) as threads:
+        return dict(zip((reach.filesystem for reach in further), threads.map(see, further), strict=True))
+
+
+def _show_all(first: Reach, seen: Mapping[str, Seen], output: Format) -> dict[str, Any]:
+    whole = filesystems.as_json(table_of(first.config, asks=False), seen)
+    if output is Format.JSON:
+        print_json(whole)
+    else:
+        _print_health(whole, f"cluster {first.cluster_id.hex()}  {len(seen)} filesystems")
+        filesystems.show(whole)
+    return whole
+
+
+def _wait_all(cluster: ClusterChoice, timeout_s: float, output: Format) -> str:
+    """Wait for each filesystem in turn, and show the status. Returns what is left to wait for. Raises as
+    :func:`_wait`."""
+    first, deadline_s = cluster.locate(), time.monotonic() + timeout_s
+    found, exact, awaited = _wait(first, timeout_s)
+    seen, left = {FIRST: Seen(exact, found)}, awaited[:1]
+    for reach in cluster.further(first):
+        with naming(reach.filesystem):
+            own, own_exact, awaited = _wait(reach, deadline_s - time.monotonic())
+        seen[reach.filesystem] = Seen(own_exact, own)
+        left += [f"filesystem {reach.filesystem}: {line}" for line in awaited]
+    if len(seen) > 1:
+        _show_all(first, seen, output)
+    else:
+        _show(found, exact, output)
+    return left[0] if left else ""
 
 
 def _show(found: MdsStatus, exact: Mapping[str, Any], output: Format) -> None:
@@ -159,7 +220,7 @@ def _wait(reach: Reach, timeout_s: float) -> tuple[MdsStatus, dict[str, Any], li
         try:
             with single_error():
                 (found, members, links, nodes), gaps, group = call(reach, partial(_ask_with_progress, reach))
-                exact = report(found, members, links, nodes, certificates.check_all(reach, found))
+                exact = report(found, members, links, nodes, certificates.check_all(reach, found), reach.filesystem)
         except ShoalError as error:
             if usable_mounts.is_not_admitted(error) or time.monotonic() - began_s >= timeout_s:
                 raise
@@ -170,7 +231,7 @@ def _wait(reach: Reach, timeout_s: float) -> tuple[MdsStatus, dict[str, Any], li
             if not awaited or waited_s >= timeout_s:
                 return found, exact, awaited
         if waited_s >= max(_QUIET_S, said_s + _LINE_S):
-            say(f"waiting: {awaited[0]}")
+            say(f"waiting: {f'filesystem {reach.filesystem}: ' if reach.filesystem else ''}{awaited[0]}")
             said_s = waited_s
         pause_s = min(max(_PAUSE_S_MIN, waited_s / 8), _PAUSE_S_MAX)
         time.sleep(max(0.0, min(pause_s, began_s + timeout_s - time.monotonic())))
@@ -192,12 +253,13 @@ def report(
     links: Mapping[connections.Server, Links],
     nodes: Nodes,
     checked: certificates.CertificateReport,
+    filesystem: str = "",
 ) -> dict[str, Any]:
     """:func:`as_json`, with the health that follows from all of these."""
     refused, ending = checked
     health = assess(found, members).with_reasons([*refused, *backups.failures(nodes.dumps)])
     notes = [*ending, *connections.cipher_notes(links), *backups.notes(nodes.dumps, len(members))]
-    return as_json(found, members, health, links, notes, nodes)
+    return filesystems.with_option(as_json(found, members, health, links, notes, nodes), filesystem)
 
 
 async def _ask_all(reach: Reach, operator: Operator) -> _Asked:
@@ -206,8 +268,16 @@ async def _ask_all(reach: Reach, operator: Operator) -> _Asked:
         await ask_settled(partial(ask_status, operator))
         found, members, dumps = await ask_nodes(reach, operator)
     usages = await node_limits.ask(operator, found, members)
-    nodes = Nodes(dumps, await machines_of(operator, found), await ports.ask(operator, found, members), usages)
+    nodes = Nodes(dumps, await _machines(reach, operator, found), await ports.ask(operator, found, members), usages)
     return found, members, await connections.ask(operator, connections.servers(found, members)), nodes
+
+
+async def _machines(reach: Reach, operator: Operator, found: MdsStatus) -> dict[int, str]:
+    """A further filesystem has no roster to ask."""
+    if not reach.filesystem:
+        return await machines_of(operator, found)
+    names = {host: name for name, host in table_of(reach.config, asks=False).hosts.items()}
+    return {node: names.get(HostPort(address.removeprefix("tcp:")).host, "") for node, address in found.raft.members}
 
 
 def _has_unheard(found: MdsStatus) -> bool:
@@ -233,6 +303,8 @@ async def ask_nodes(reach: Reach, operator: Operator) -> tuple[MdsStatus, dict[i
     except PeerUnreachable, DeadlineExceeded:
         await _raise_if_no_quorum(operator, reach.mds)
         raise
+    if reach.config and (percent := table_of(reach.config, asks=False).percent_of(reach.filesystem)) < 100:
+        found = filesystems.with_share(found, percent)
     dumps = await backups.ask(operator, {node: address for node, address in found.raft.members if members.get(node)})
     return found, members, dumps
 
@@ -397,12 +469,16 @@ _TARGETS: Final = {
 }
 
 
-def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
-    word = "at risk" if exact["health"] == "healthy" and exact["risks"] else exact["health"]
+def _print_health(exact: Mapping[str, Any], subject: str) -> None:
+    word = filesystems.word_of(exact)
     colour = {"healthy": "green", "at risk": "yellow", "degraded": "yellow", "broken": "red"}[word]
-    console().print(f"[bold {colour}]{word}[/]  cluster {exact['cluster_id']}  map epoch {exact['map_epoch']}")
+    console().print(f"[bold {colour}]{word}[/]  {subject}")
     for line in dict.fromkeys((*exact["reasons"], *exact["risks"], *exact["notes"])):
         print_line(f"  {line}")
+
+
+def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
+    _print_health(exact, f"cluster {exact['cluster_id']}  map epoch {exact['map_epoch']}")
     print_line(
         f"namespace  {found.inodes} inodes, {found.inline_files} files inline ({size(found.inline_bytes)}), "
         f"{found.orphans} orphans, {found.garbage_chunks} garbage chunks, {found.trashed} files in the "

@@ -3,11 +3,13 @@
 Requests are checked where they are applied. A command for which data has to move returns at once, unless it has
 `--wait`; `shoal status` shows the progress. `shoal target add` sends its request to the chunkserver, because only that
 can access the directory.
+
+Unless a filesystem is named, a command covers all, and a disk has the number of its target in the first.
 """
 
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, Final
 
@@ -15,18 +17,18 @@ import typer
 
 from shoalfs.base import values
 from shoalfs.base.errors import PeerUnreachable, UserError
-from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import CHUNK_BYTES_MAX, TARGET_ID_MAX
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import AddTarget
 from shoalfs.cli.cluster import absences
 from shoalfs.cli.cluster.draining import wait_drained
 from shoalfs.cli.cluster.new_targets import add, address_of, replace
+from shoalfs.cli.filesystems.disks import naming, on_disks, wait_added
 from shoalfs.cli.options import ClusterOptions, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
 from shoalfs.cli.readable import size
 from shoalfs.cli.reports.diagnosis import stuck_groups
-from shoalfs.host.connection import Operator, Reach, call
+from shoalfs.host.connection import ClusterChoice, Operator, Reach, call, further_of
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.messages import MdsStatus, Op, RemoveTarget, SetTarget, SetTargetState, Target, TargetState, Upkeep
@@ -76,8 +78,8 @@ PoolOption = Annotated[
 @target_app.command("list")
 def list_targets(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """List the targets with their state, usage and placement groups. "leaving" counts the groups that are still moving
-    off a target."""
-    rows = describe(call(cluster.locate(), ask_status))
+    off a target. With several filesystems, each row has the sums of all that share the disk."""
+    rows = _describe_all(cluster)
     if output is Format.TABLE:
         rows = [{**row, "state": f"{row['state']}, draining"} if row["draining_when_back"] else row for row in rows]
     print_rows(output, rows, _COLUMNS)
@@ -129,7 +131,10 @@ def add_target(
         request = AddTarget(directory or "", size_bytes)
     reach = cluster.locate()
     local = None if cluster.mds or cluster.config or reach.machine else StateDir(cluster.state)
+    further = [] if url else cluster.further(reach)
     call(reach, partial(add, request, node, pool, local))
+    if further and node:
+        call(reach, lambda operator: wait_added(operator, node, further))
     if size_bytes:
         say(f"the target is limited to {size(size_bytes)}")
 
@@ -153,8 +158,12 @@ def set_target(
     ],
 ) -> None:
     """Set the media class of a target. Pools that require another class move their data off it."""
-    request = SetTarget(TargetId(target), "" if media == "auto" else media)
-    call(cluster.locate(), lambda operator: mutate(operator, Op.SET_TARGET, request))
+
+    async def change(operator: Operator, chosen: Sequence[Target]) -> None:
+        for one in chosen:
+            await mutate(operator, Op.SET_TARGET, SetTarget(one.id, "" if media == "auto" else media))
+
+    _with_each(_targets(cluster, target), change)
     found = "detected by its chunkserver at its next start" if media == "auto" else media
     say(f"the class of target {target} is {found}")
 
@@ -162,24 +171,20 @@ def set_target(
 @target_app.command("drain")
 def drain_target(cluster: ClusterOptions, target: TargetArgument, wait: WaitOption = False) -> None:
     """Drain a target: move all its data to other targets. It serves reads until then and accepts no new data."""
-    reach = cluster.locate()
-    _follow_draining(
-        reach, _change(reach, lambda t: t.id == target, f"target {target}", TargetState.DRAINING), wait=wait
-    )
+    _drain(_targets(cluster, target), wait=wait)
 
 
 @target_app.command("resume")
 def resume_target(cluster: ClusterOptions, target: TargetArgument) -> None:
     """Return a draining or out target to service. Chunks that it has missed are copied to it."""
-    _change(cluster.locate(), lambda t: t.id == target, f"target {target}", TargetState.SYNCING)
+    _with_each(_targets(cluster, target), partial(_change, TargetState.SYNCING))
     say(f"target {target} accepts data again")
 
 
 @target_app.command("remove")
 def remove_target(cluster: ClusterOptions, target: TargetArgument) -> None:
     """Remove a target that was drained or is out. Refused while a placement group needs it."""
-    request = RemoveTarget(TargetId(target))
-    call(cluster.locate(), lambda operator: mutate(operator, Op.REMOVE_TARGET, request))
+    _with_each(_targets(cluster, target)[::-1], _remove)  # the first is last: its number names the disk
     say(f"target {target} was removed")
 
 
@@ -195,7 +200,10 @@ def replace_target(
     remove it. If the command is interrupted, repeat it."""
     if not os.path.isabs(directory):
         raise UserError(f"{directory}: expected an absolute path, as it is on the machine of target {target}")
-    call(cluster.locate(), partial(replace, target, directory))
+    reach = cluster.locate()
+    if reach.filesystem:
+        raise UserError("--filesystem: all filesystems share a disk: leave it out, and see `shoal target list`")
+    call(reach, partial(replace, target, directory, further_of(reach)))
 
 
 # --- nodes ----------------------------------------------------------------------------------------------------------
@@ -204,7 +212,7 @@ def replace_target(
 @node_app.command("list")
 def list_nodes(cluster: ClusterOptions, output: OutputOption = Format.TABLE) -> None:
     """List the chunkservers, each with its rack and the totals of its targets."""
-    print_rows(output, by_node(describe(call(cluster.locate(), ask_status))), _NODE_COLUMNS)
+    print_rows(output, by_node(_describe_all(cluster)), _NODE_COLUMNS)
 
 
 @node_app.command("counters")
@@ -229,8 +237,7 @@ async def _counters(node: str, operator: Operator) -> dict[str, int]:
 @node_app.command("drain")
 def drain_node(cluster: ClusterOptions, node: NodeArgument, wait: WaitOption = False) -> None:
     """Drain all targets of a chunkserver."""
-    reach = cluster.locate()
-    _follow_draining(reach, _change(reach, lambda t: t.node == node, f"node {node}", TargetState.DRAINING), wait=wait)
+    _drain(_targets(cluster, node), wait=wait)
 
 
 @node_app.command("resume")
@@ -248,35 +255,33 @@ def resume_node(
     """Return all targets of a chunkserver to service."""
     if back_in is not None:
         within_ms = absences.back_in_ms(back_in)
-        call(cluster.locate(), partial(_expect, node, within_ms))
+        for at, one in enumerate(_targets(cluster, node)):
+            _with_each([one], partial(_expect, node, within_ms, is_first=not at))
         return
-    _change(cluster.locate(), lambda t: t.node == node, f"node {node}", TargetState.SYNCING)
+    _with_each(_targets(cluster, node), partial(_change, TargetState.SYNCING))
     say(f"node {node} accepts data again")
 
 
-async def _expect(node: str, within_ms: int, operator: Operator) -> None:
-    chosen = _chosen((await ask_status(operator)).map.targets, lambda t: t.node == node, f"node {node}")
+async def _expect(node: str, within_ms: int, operator: Operator, chosen: Sequence[Target], *, is_first: bool) -> None:
     if not (targets := absences.concerned(chosen, within_ms)):
         raise UserError(f"node {node} is already out: when it is back, run `shoal node resume {node}`")
-    await absences.announce(operator, node, targets, within_ms)
+    await absences.announce(operator, node, targets, within_ms, is_quiet=not is_first)
 
 
 @node_app.command("remove")
 def remove_node(cluster: ClusterOptions, node: NodeArgument) -> None:
     """Remove all targets of a chunkserver. Refused while a placement group needs one of them."""
 
-    async def remove(operator: Operator) -> None:
+    async def check(operator: Operator, chosen: Sequence[Target]) -> None:
         map_ = (await ask_status(operator)).map
-        chosen = _chosen(map_.targets, lambda t: t.node == node, f"node {node}")
         for target in chosen:  # all or none; each is checked again where it is applied
             held = sum(target.id in group.holders for group in map_.groups)
             if held:
                 text = f"still holds {held} placement groups: `shoal node drain {node}`, and wait until they have moved"
                 raise UserError(f"node {node}: target {target.id} {text}")
-        for target in chosen:
-            await mutate(operator, Op.REMOVE_TARGET, RemoveTarget(target.id))
 
-    call(cluster.locate(), remove)
+    _with_each(each := _targets(cluster, node), check)
+    _with_each(each[::-1], _remove)
     say(f"node {node} was removed")
 
 
@@ -286,14 +291,14 @@ def remove_node(cluster: ClusterOptions, node: NodeArgument) -> None:
 @rebalance_app.command("start")
 def start(cluster: ClusterOptions) -> None:
     """Resume rebalancing after `pause`. Rebalancing is on by default."""
-    _pause(cluster.locate(), paused=False)
+    _pause(cluster, paused=False)
     say("rebalancing is on")
 
 
 @rebalance_app.command("pause")
 def pause(cluster: ClusterOptions) -> None:
     """Pause rebalancing. Re-replication and draining continue."""
-    _pause(cluster.locate(), paused=True)
+    _pause(cluster, paused=True)
     say("rebalancing is paused")
 
 
@@ -322,8 +327,10 @@ def balance(found: MdsStatus) -> dict[str, Any]:
     }
 
 
-def _pause(reach: Reach, *, paused: bool) -> None:
-    call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(rebalance_paused=paused)))
+def _pause(cluster: ClusterChoice, *, paused: bool) -> None:
+    for reach in (first := cluster.locate(), *cluster.further(first)):
+        with naming(reach.filesystem):
+            call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(rebalance_paused=paused)))
 
 
 # --- what they share ------------------------------------------------------------------------------------------------
@@ -394,6 +401,25 @@ def describe(found: MdsStatus) -> list[dict[str, Any]]:
     return rows
 
 
+def _describe_all(cluster: ClusterChoice) -> list[dict[str, Any]]:
+    """As :func:`describe`, with what the further filesystems have on each disk."""
+    first = cluster.locate()
+    found = call(first, ask_status)
+    rows = describe(found)
+    for reach in cluster.further(first):
+        with naming(reach.filesystem):
+            own = call(reach, ask_status)
+        own_rows = {row["id"]: row for row in describe(own)}
+        for disk, row in zip(found.map.targets, rows, strict=True):
+            for other in (own_rows[target.id] for target in on_disks([disk], own.map.targets)):
+                row |= {
+                    key: (row[key] or 0) + (other[key] or 0) for key in ("groups", "leaving", "used_bytes", "chunks")
+                }
+                row["fill_percent"] = _percent(row["used_bytes"], row["capacity_bytes"])
+                row["failed"] = row["failed"] or (other["failed"] and f"{reach.filesystem}: {other['failed']}")
+    return rows
+
+
 def _percent(used_bytes: int, capacity_bytes: int) -> float | None:
     return round(100 * used_bytes / capacity_bytes, 1) if capacity_bytes else None
 
@@ -415,50 +441,74 @@ def by_node(targets: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     ]
 
 
-def _follow_draining(reach: Reach, targets: Sequence[Target], *, wait: bool) -> None:
-    numbers = ", ".join(str(target.id) for target in targets)
+type _Chosen = list[tuple[Reach, list[Target]]]
+
+
+def _targets(cluster: ClusterChoice, wanted: int | str) -> _Chosen:
+    """The targets of a disk, by its number, or of a node, by its name, in each filesystem that has some.
+
+    The first filesystem comes first. Raises UserError if it has none.
+    """
+    first = cluster.locate()
+    disks = [one for one in call(first, ask_status).map.targets if wanted in (one.id, one.node)]
+    if not disks:
+        what = "node" if isinstance(wanted, str) else "target"
+        raise UserError(f"{what} {wanted}: not in the cluster map: see `shoal target list`")
+    found = [(first, disks)]
+    for reach in cluster.further(first):
+        with naming(reach.filesystem):
+            targets = call(reach, ask_status).map.targets
+        if own := [one for one in targets if one.node == wanted] or on_disks(disks, targets):
+            found.append((reach, own))
+    return found
+
+
+def _with_each(each: _Chosen, work: Callable[[Operator, Sequence[Target]], Awaitable[None]]) -> None:
+    for reach, chosen in each:
+        with naming(reach.filesystem):
+            call(reach, lambda operator: work(operator, chosen))  # noqa: B023 - called at once
+
+
+def _drain(each: _Chosen, *, wait: bool) -> None:
+    _with_each(each, partial(_change, TargetState.DRAINING))
+    numbers = ", ".join(str(target.id) for target in each[0][1])
     if not wait:
         say(f"draining target {numbers}: done when `shoal target list` shows 0 groups and 0 leaving; then remove it")
-    found = call(reach, ask_status)
-    chosen = {target.id for target in targets}
-    for target in found.map.targets:
-        if target.id in chosen and target.draining:
-            say(
-                f"target {target.id} is down: its chunks are copied from other replicas; if it holds the only copy "
-                "of any, start its chunkserver"
-            )
+
+    async def follow(operator: Operator, targets: Sequence[Target]) -> None:
+        found, chosen = await ask_status(operator), {target.id for target in targets}
+        for target in found.map.targets if targets is each[0][1] else ():
+            if target.id in chosen and target.draining:
+                say(
+                    f"target {target.id} is down: its chunks are copied from other replicas; if it holds the only copy "
+                    "of any, start its chunkserver"
+                )
+        if wait:
+            await wait_drained(operator, chosen, f"target {numbers}")
+        for reason in () if wait else stuck_groups(found, chosen):
+            say(reason)
+
+    _with_each(each, follow)
     if wait:
-        call(reach, lambda operator: wait_drained(operator, chosen, f"target {numbers}"))
         say(f"target {numbers} is empty, and can be removed")
-        return
-    for reason in stuck_groups(found, chosen):
-        say(reason)
 
 
-def _change(reach: Reach, wanted: Callable[[Target], bool], what: str, new: TargetState) -> Sequence[Target]:
-    """Set the state of the targets for which ``wanted`` holds, and return them. Raises UserError if there are none."""
-
-    async def change(operator: Operator) -> Sequence[Target]:
-        chosen = _chosen((await ask_status(operator)).map.targets, wanted, what)
-        refused: list[str] = []
-        for target in chosen:
-            in_use = new is TargetState.SYNCING and target.state is TargetState.UP
-            replaced = new is TargetState.DRAINING and target.state is TargetState.OUT
-            if in_use or replaced:
-                continue
-            try:
-                await mutate(operator, Op.SET_TARGET_STATE, SetTargetState(target.id, new))
-            except UserError as error:
-                refused.append(str(error))  # the other targets of a node are still changed
-        if refused:
-            raise UserError("; ".join(refused))
-        return chosen
-
-    return call(reach, change)
+async def _change(new: TargetState, operator: Operator, chosen: Sequence[Target]) -> None:
+    """Set the state of these targets. Raises UserError."""
+    refused: list[str] = []
+    for target in chosen:
+        in_use = new is TargetState.SYNCING and target.state is TargetState.UP
+        replaced = new is TargetState.DRAINING and target.state is TargetState.OUT
+        if in_use or replaced:
+            continue
+        try:
+            await mutate(operator, Op.SET_TARGET_STATE, SetTargetState(target.id, new))
+        except UserError as error:
+            refused.append(str(error))  # the other targets of a node are still changed
+    if refused:
+        raise UserError("; ".join(refused))
 
 
-def _chosen(targets: Iterable[Target], wanted: Callable[[Target], bool], what: str) -> list[Target]:
-    chosen = [target for target in targets if wanted(target)]
-    if not chosen:
-        raise UserError(f"{what}: not in the cluster map: see `shoal target list`")
-    return chosen
+async def _remove(operator: Operator, chosen: Sequence[Target]) -> None:
+    for target in chosen:
+        await mutate(operator, Op.REMOVE_TARGET, RemoveTarget(target.id))

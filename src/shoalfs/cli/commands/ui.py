@@ -50,7 +50,13 @@ def ui(
     reach, options = (
         cluster.locate(),
         server.Options(
-            address, host or (), certificate, address_file, on_demand, cluster.state and os.path.abspath(cluster.state)
+            address,
+            host or (),
+            certificate,
+            address_file,
+            on_demand,
+            cluster.state and os.path.abspath(cluster.state),
+            not (cluster.filesystem or cluster.mds),
         ),
     )
     daemon.run(with_upkeep(partial(server.run, reach, options), reach.machine), context.obj)

@@ -48,6 +48,8 @@ def check_all(reach: Reach, found: MdsStatus) -> CertificateReport:
         return trio.run(check_servers, reach.carriers(), servers(found))
     remedy = "on that machine, `shoal doctor` shows the cause"
     refused = trio.run(check_servers, reach.carriers(), servers(found), remedy).refused
+    if reach.filesystem:  # the first has the roster, and its nodes date the certificates
+        return CertificateReport(refused)
     return CertificateReport(refused + trio.run(_clocks_off, reach.machine, found), trio.run(_ending_in_roster, reach))
 
 

@@ -6,6 +6,7 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -14,10 +15,9 @@ import trio
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.output import print_line
-from shoalfs.cli.ui.browsing import Browsing
-from shoalfs.cli.ui.site import Access, Site
-from shoalfs.cli.ui.watch import Watch
-from shoalfs.host.connection import Reach, connect
+from shoalfs.cli.ui.site import Access
+from shoalfs.cli.ui.sites import Sites
+from shoalfs.host.connection import Reach
 from shoalfs.process.config import HostPort
 from shoalfs.process.new_file import new_file
 from shoalfs.s3.http.server import HttpServer
@@ -38,6 +38,7 @@ class Options:
     address_file: str | None
     on_demand: bool
     state: str | None
+    covers_all: bool = True  # filesystems
 
 
 async def run(reach: Reach, options: Options, *, task_status: trio.TaskStatus[None]) -> None:
@@ -55,13 +56,13 @@ async def run(reach: Reach, options: Options, *, task_status: trio.TaskStatus[No
     hosts = [host.lower() for host in (*options.hosts, own, "localhost", "127.0.0.1", "::1")]
     access = Access(secret or secrets.token_urlsafe(24), "https" if options.certificate else "http", hosts)
     host = f"[{hosts[0]}]" if ":" in hosts[0] else hosts[0]
-    async with connect(reach) as operator, trio.open_nursery() as nursery:
+    async with trio.open_nursery() as nursery:
+        sites = Sites(access, options.state)
+        await nursery.start(partial(sites.run, reach, covers_all=options.covers_all))
         _announce(f"{access.scheme}://{host}:{port}/{access.secret}/", options.address_file)
-        watch = Watch(reach, operator, options.state)
         if not options.on_demand:
-            watch.is_wanted.set()
-        nursery.start_soon(watch.run)
-        server = HttpServer(Site(access, watch, Browsing(operator)), _LIMITS, options.certificate)
+            sites.is_wanted.set()
+        server = HttpServer(sites, _LIMITS, options.certificate)
         await server.serve(listeners, task_status=task_status)
 
 

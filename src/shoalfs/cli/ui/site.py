@@ -81,9 +81,10 @@ class _Shared:
 
 
 class Site:
-    """A handler of :class:`~shoalfs.s3.http.server.HttpServer`."""
+    """The page of one filesystem. ``prefix`` follows the secret in its paths."""
 
-    def __init__(self, access: Access, watch: Watch, browsing: Browsing) -> None:
+    def __init__(self, access: Access, watch: Watch, browsing: Browsing, prefix: str = "") -> None:
+        self._prefix = prefix
         self._access = access
         self._watch = watch
         self._browsing = browsing
@@ -102,6 +103,7 @@ class Site:
         _, slash, name = request.path[1:].partition("/")
         if not slash:
             return _response(HTTPStatus.TEMPORARY_REDIRECT, b"", Location=f"/{self._access.secret}/")
+        name = name.removeprefix(self._prefix)
         self._watch.is_wanted.set()
         if name == "api/state":
             return await self._state(request.query)

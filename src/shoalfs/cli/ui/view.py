@@ -8,6 +8,7 @@ import msgspec
 
 from shoalfs.base.printable import printable
 from shoalfs.cli.reports.diagnosis import losses, open_losses
+from shoalfs.cli.reports.filesystems import word_of
 from shoalfs.mds.messages import MdsStatus
 from shoalfs.mds.messages.insight import Holdup
 
@@ -39,7 +40,7 @@ def of_status(status: MdsStatus, exact: Mapping[str, Any], state: str | None) ->
 def _health(status: MdsStatus, exact: Mapping[str, Any], state: str | None) -> Row:
     """The first line is the worst. The page folds the others away, but not ``losses``."""
     lost = losses(status)
-    word = "at risk" if exact["health"] == "healthy" and exact["risks"] else exact["health"]
+    word = word_of(exact)
     lines = [one for one in dict.fromkeys((*exact["reasons"], *exact["risks"], *exact["notes"])) if one not in lost]
     is_readable = word == "degraded" and not status.repair.lost_chunks
     shown = {"word": word, "losses": lost, "meaning": "all files can still be read" if is_readable else ""}

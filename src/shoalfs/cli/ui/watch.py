@@ -46,6 +46,7 @@ class Watch:
         self._cluster: view.Row | None = None
         self.status: MdsStatus | None = None
         self.state = b""
+        self.word = "connecting"  # its health
         self.is_wanted = trio.Event()
         self.has_state = trio.Event()
 
@@ -68,6 +69,7 @@ class Watch:
                     log.warning("the cluster does not answer: %s", error)
                 trouble = str(error) or type(error).__name__
                 self._history.add(Point(time.time()), {})
+            self.word = "no answer" if trouble or self._cluster is None else self._cluster["health"]["word"]
             interval_s = budget.INTERVAL_S_MIN if self.status is None else budget.interval_s(self.status)
             times = {"now_s": time.time(), "answered_s": answered_s, "interval_s": interval_s}
             state = {"trouble": trouble, "cluster": self._cluster, "history": self._history.columns()}
@@ -97,7 +99,7 @@ class Watch:
             self._certificates = await trio.to_thread.run_sync(certificates.check_all, self._reach, status)
         usages = await node_limits.ask(self._operator, status, members)
         nodes = statuses.Nodes(dumps, ports=await ports.ask(self._operator, status, members), usages=usages)
-        exact = statuses.report(status, members, {}, nodes, self._certificates)
+        exact = statuses.report(status, members, {}, nodes, self._certificates, self._reach.filesystem)
         clients = view.clients(status, load["mounts"])
         used_bytes = {pool["id"]: pool["used_bytes"] for pool in exact["pools"]}
         self._history.add(Point.of(round(time.time(), 1), load["servers"], clients), used_bytes)

@@ -8,7 +8,7 @@ import trio
 from shoalfs import __main__ as entry
 from shoalfs.cli import output
 from shoalfs.cli.commands import gc, session, targets
-from shoalfs.host.connection import ClusterChoice
+from shoalfs.host.connection import ClusterChoice, Reach
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import TargetState
 
@@ -34,7 +34,7 @@ def told(monkeypatch):
         asked.append(request)
 
     operator = SimpleNamespace(leader=SimpleNamespace(call=answer), network=None)
-    monkeypatch.setattr(ClusterChoice, "locate", lambda *_: SimpleNamespace(mds=()))
+    monkeypatch.setattr(ClusterChoice, "locate", lambda *_: Reach(()))
     for module in (gc, session, targets):
         monkeypatch.setattr(module, "call", lambda _, work: trio.run(work, operator))
     for module in (gc, targets):

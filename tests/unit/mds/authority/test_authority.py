@@ -17,6 +17,7 @@ from harness.in_process.memory_store import MemoryStore
 from harness.in_process.node_options import node_options
 from shoalfs.base.certificate import machine_peer
 from shoalfs.base.errors import Declined, NotAllowed, PeerUnreachable, PosixError
+from shoalfs.base.filesystems import Filesystem, Stage
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds import server
@@ -288,7 +289,7 @@ async def test_chunkserver_knows_revocations_after_a_restart_without_a_leader(tm
     async def follow(cluster, files, is_known):
         service = Service()
         async with cluster.network(files, m.CHUNKSERVER) as network, trio.open_nursery() as nursery:
-            await nursery.start(follow_revocations, files, LeaderFinder(network, [cluster.node]), service)
+            await nursery.start(follow_revocations, files, LeaderFinder(network, [cluster.node]), service, trio.Event())
             await until(is_known)
             nursery.cancel_scope.cancel()
         return service.revoked
@@ -459,6 +460,7 @@ def test_records_that_clusters_have_stored_are_read():
         b"trusted.shoal-roster.t01": bytes.fromhex("93c4020102a6636c69656e7407"),
         b"trusted.shoal-roster.m02": bytes.fromhex("95a162a16ba773746f72616765a16808"),
         b"trusted.shoal-roster.rk": bytes.fromhex("91a162"),
+        b"trusted.shoal-roster.f1": b"\x99\x01\xa2kv\xd9 " + b"ab" * 16 + bytes.fromhex("91a161cd1cfc19030101"),
     }
     with MemoryStore().write() as txn:
         for name, value in stored.items():
@@ -467,6 +469,7 @@ def test_records_that_clusters_have_stored_are_read():
             {"01": r.Token(b"\1\2", "client", 7)},
             {"02": r.Machine("b", "k", "storage", "h", 8)},
             {"k": r.Revocation("b")},
+            {"1": Filesystem(1, "kv", "ab" * 16, ("a",), 7420, 25, 3, Stage.READY, 1)},
         ]
 
 

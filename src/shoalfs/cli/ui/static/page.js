@@ -18,6 +18,7 @@ let state = null;
 let version = "none";
 let heard = Date.now() / 1000;
 let serverTrouble = "";
+let filesystems = ""; // "NAME=HEALTH,...", if the cluster has several
 let drawn = null; // the trouble or the state that the page shows
 
 function outage() {
@@ -28,6 +29,16 @@ function outage() {
   if (serverTrouble) return banner("The server of this page", heard, Date.now() / 1000, serverTrouble);
   const unseen = state?.cluster ? [] : ["that is when this page first asked: the outage may be older"];
   return state?.trouble && banner("The cluster", state.answered_s, state.now_s, ...unseen, state.trouble, "next: `shoal raft status`");
+}
+
+function filesystemLinks() {
+  const [, secret, , shown] = location.pathname.split("/");
+  return filesystems.split(",").filter(Boolean).map((one, at) => {
+    const [name, word] = one.split("=");
+    const href = `/${secret}/${at ? `fs/${name}/` : ""}${location.hash.split("/")[0]}`;
+    const isShown = shown ? name === shown : !at;
+    return h("a.pill", { href, class: healthTone(word), "aria-current": isShown && "page" }, `${name}: ${word}`);
+  });
 }
 
 function draw() {
@@ -41,6 +52,7 @@ function draw() {
   if (document.hidden) return;
   find("header").className = word === "connecting" ? "" : healthTone(word);
   render(find("#health"), word);
+  render(find("#filesystems"), filesystemLinks());
   render(find("#outage"), banner);
   find("main").classList.toggle("stale", Boolean(banner));
   if (!state?.cluster) return;
@@ -61,6 +73,8 @@ async function poll() {
       state = (await response.json()) ?? state;
       version = response.headers.get("Version");
       heard = Date.now() / 1000;
+      const all = response.headers.get("Filesystems") ?? "";
+      if (all !== filesystems) [filesystems, drawn] = [all, null];
     }
   } catch {
     serverTrouble = "start it again with `shoal ui` or `shoal up`, and check your tunnel if you use one";
