@@ -41,7 +41,7 @@ class LoopThread[ClientT]:
         self._jobs, self._queued = trio.open_memory_channel[Callable[[], Awaitable[object]]](math.inf)
         self._token: trio.lowlevel.TrioToken
         self._workers: Workers
-        self._is_running = False
+        self._is_running = self._is_ending = False
         self.client: ClientT
         started: SimpleQueue[BaseException | None] = SimpleQueue()
         # An empty context: the caller's context variables are not those of the loop.
@@ -91,6 +91,7 @@ class LoopThread[ClientT]:
                             await job()
                         except (OSError, ValueError) as error:
                             log.error("cannot write a file that the program did not close: %s", error)
+                    self._is_ending = True
             finally:
                 self._is_running = False
 
@@ -127,9 +128,18 @@ class LoopThread[ClientT]:
 
     def _start[T](self, function: Callable[[], Awaitable[T]], on_end: Callable[[Outcome[T]], None]) -> None:
         if self._is_running:
-            self._workers.start(_run_call(function, on_end))
+            self._workers.start(self._run_call(function, on_end))
         else:
             on_end(Error(ClientClosed(_CLOSED)))
+
+    async def _run_call[T](self, function: Callable[[], Awaitable[T]], on_end: Callable[[Outcome[T]], None]) -> None:
+        """While the client ends, a call may meet a part of it that has ended, such as a nursery."""
+        result = await acapture(function)
+        if isinstance(result, Error) and (
+            is_cancelled() or (self._is_ending and not isinstance(result.error, OSError | ValueError))
+        ):
+            result = Error(ClientClosed(_CLOSED))
+        on_end(result)
 
     def call_or_cancel[T](self, function: Callable[[], Awaitable[T]]) -> T:
         """As :meth:`call`, for a function that writes to the caller's memory. If a signal's handler raises, as for
@@ -175,11 +185,6 @@ class LoopThread[ClientT]:
             return
         if not self.is_current and not sys.is_finalizing():
             self._thread.join()
-
-
-async def _run_call[T](function: Callable[[], Awaitable[T]], on_end: Callable[[Outcome[T]], None]) -> None:
-    result = await acapture(function)
-    on_end(Error(ClientClosed(_CLOSED)) if is_cancelled() and isinstance(result, Error) else result)
 
 
 def _log_failure(result: Outcome[object]) -> None:
