@@ -11,6 +11,8 @@ import pytest
 from harness.cluster import Cluster
 from harness.daemons import stored
 from harness.waits import wait_until
+from shoalfs.host import mount_attributes
+from shoalfs.mds.messages import ScratchStatus
 
 # The session of its killed mount holds up all calls, until it has expired.
 MARKS = {"killed-log-16-three-nodes": [pytest.mark.release]}
@@ -144,6 +146,20 @@ def test_stored_removals_and_large_attributes_go_on(fresh: Cluster):
         assert (run / "link").samefile(fresh.point / "runs/linked")
         (found,) = json.loads(fresh.run("du", fresh.point / "attributes", "-o", "json"))
         assert found["size_bytes"] > 3_000
+        fresh.fsck()
+    fresh.down()
+
+
+def test_stored_expiry_goes_on(fresh: Cluster):
+    stored.unpack("store-4-log-19-scratch", fresh.root)
+    fresh.up()
+    with fresh.unhung():
+        job = fresh.point / "expiring/17"
+        status = mount_attributes.read(str(job), mount_attributes.SCRATCH, ScratchStatus)
+        assert (status.expire_ms, status.has_job_quotas) == (30 * 86_400_000, True)
+        assert status.since_ns
+        fresh.run("trash", "restore", job, "--removal", "expiry")
+        assert sorted(os.listdir(job)) == ["clone", "expired", "open"]
         fresh.fsck()
     fresh.down()
 
