@@ -9,6 +9,7 @@ The few other rows that each renewal, heartbeat or request of a client needs are
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from itertools import takewhile
+from operator import itemgetter
 from typing import Any, Final
 
 import msgspec
@@ -24,6 +25,8 @@ from shoalfs.mds.store.write_batch import WriteBatch
 _TARGET, _GROUP = b"TG"
 _OF_MAP: Final = frozenset(b"TGP")
 _OF_SETTINGS: Final = frozenset({keys.FORMAT, keys.GRANT_POLICY, keys.MAP_EPOCH, keys.MEMBERS, keys.UPKEEP})
+_table_of: Final = itemgetter(0)
+_NOTED_TABLES: Final = _OF_MAP.union(map(_table_of, _OF_SETTINGS))
 _UPDATES_KEPT_MAX: Final = 8
 
 
@@ -168,7 +171,7 @@ class _Noting(LayeredTxn):
             self.cache.written(self)
 
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
-        for key in rows:
+        for key in () if _NOTED_TABLES.isdisjoint(map(_table_of, rows)) else rows:
             if key[0] in _OF_MAP:
                 self._unread.add(key)
                 self.written.add(key)

@@ -37,7 +37,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import chain, compress, islice, repeat, starmap, takewhile
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import lmdb
 import msgspec
@@ -180,21 +180,25 @@ class LmdbTxn:
             raise _failed("write to", error) from error
 
     def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
-        txn, short, deleted = self._txn, {}, []
+        txn, kept, deleted = self._txn, cast("Mapping[bytes, bytes]", rows), []
+        if None in rows.values():
+            kept = {key: value for key, value in rows.items() if value is not None}
+            deleted = [key for key, value in rows.items() if value is None]
+        assert max(map(len, rows), default=0) <= _KEY_BYTES_MAX
+        assert max(rows, default=b"") < long_values.PIECES
         try:
-            for key, value in rows.items():
-                if value is None:
-                    deleted.append(key)
-                elif len(value) > _SHORT_BYTES_MAX or len(key) > _KEY_BYTES_MAX or key >= long_values.PIECES:
-                    self.put(key, value)
-                else:
-                    short[key] = value
             with txn.cursor() as cursor:  # it finds a neighbour of the last key without a search from the root
                 writer = txn if isinstance(txn, RecordingTxn) else cursor
-                before = [*starmap(writer.replace, seal_all(short)), *map(writer.pop, deleted)]
-            for key, first in zip(compress(chain(short, deleted), before), filter(None, before), strict=True):
-                if len(first) == PIECE_BYTES:
-                    long_values.forget(txn, key, first)
+                sealed, pieces = seal_all(kept), list[long_values.Row]()
+                if (longest := max(map(len, kept.values()), default=0)) > _SHORT_BYTES_MAX:
+                    assert longest <= _VALUE_BYTES_MAX, longest
+                    sealed = long_values.first_pieces(sealed, pieces)
+                before = [*starmap(writer.replace, sealed), *map(writer.pop, deleted)]
+                for key, first in zip(compress(chain(kept, deleted), before), filter(None, before), strict=True):
+                    if len(first) == PIECE_BYTES:
+                        long_values.forget(txn, key, first)
+                for piece in pieces:
+                    writer.replace(*piece)
         except lmdb.Error as error:
             raise _failed("write to", error) from error
 

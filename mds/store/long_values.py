@@ -9,11 +9,15 @@ looked up. A value of any other length is complete: also the longer ones that re
 wrote, which stay as they are.
 """
 
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final, Protocol
 
 PIECE_BYTES: Final = 4096 - 16  # a page of the smallest size, less its header
 PIECES: Final = b"\xff"  # no row's key begins with this
 _NUMBER_BYTES: Final = 1
+
+Row = tuple[bytes, bytes]
 
 
 class Readable(Protocol):
@@ -45,12 +49,18 @@ def whole(rows: Readable, key: bytes, first: bytes) -> bytes:
 def put(rows: Rows, key: bytes, value: bytes) -> None:
     if (before := rows.get(key)) is not None:
         forget(rows, key, before)
-    if len(value) <= PIECE_BYTES:
-        rows.put(key, value)
-        return
-    rows.put(key, value[:PIECE_BYTES])
-    for number, start in enumerate(range(PIECE_BYTES, len(value), PIECE_BYTES), start=1):
-        rows.put(_place(key, number), value[start : start + PIECE_BYTES])
+    further: list[Row] = []
+    for row in chain(first_pieces([(key, value)], further), further):
+        rows.put(*row)
+
+
+def first_pieces(rows: Iterable[Row], further: list[Row]) -> Iterator[Row]:
+    """Yield the rows with only their first pieces, and add the other pieces to ``further``."""
+    for key, value in rows:
+        if len(value) > PIECE_BYTES:
+            starts = range(PIECE_BYTES, len(value), PIECE_BYTES)
+            further += [(_place(key, at // PIECE_BYTES), value[at : at + PIECE_BYTES]) for at in starts]
+        yield key, value[:PIECE_BYTES]
 
 
 def delete(rows: Rows, key: bytes) -> bool:
