@@ -534,6 +534,8 @@ class LeaseTable:
                 if len(sessions := changing.pop(ino)) > 1:
                     at = sessions.index(change.session)
                     changing[ino] = sessions[:at] + sessions[at + 1 :]
+        elif changing.keys().isdisjoint(touched.inodes):
+            changing.update(dict.fromkeys(touched.inodes, mine))
         else:
             for ino in touched.inodes:
                 changing[ino] = changing[ino] + mine if ino in changing else mine

@@ -316,7 +316,7 @@ class Sharing:
 
     def claimed(self, session: SessionId, touched: WriteSet) -> tuple[InodeId, bytes] | None:
         """A name in ``touched`` that another session has claimed."""
-        for name in touched.names:
+        for name in touched.names if self.inodes else ():
             if name[0] in self.inodes and self.others(session, *name):
                 return name
         return None

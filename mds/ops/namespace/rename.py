@@ -52,21 +52,21 @@ def rename(txn: Txn, context: Context, request: Rename) -> Renamed:
     If both names lead to one inode, nothing changes, as POSIX says; ``other`` is that inode then.
     """
     flags = _check_flags(request.flags)
-    if flags & RenameFlags.WHITEOUT:
+    if RenameFlags.WHITEOUT in flags:
         if not context.rules.whiteouts:
             raise PosixError(errno.EINVAL)
         inodes.check_credentials(request.who)
     old = _side(txn, request.who, request.parent, request.name)
-    no_replace = bool(flags & RenameFlags.NOREPLACE)
+    no_replace = RenameFlags.NOREPLACE in flags
     new = _side(txn, request.who, request.new_parent, request.new_name, errno.EEXIST if no_replace else errno.EBUSY)
     realm.check_same(old.parent, new.parent)
     if old.entry is None or old.inode is None:
         raise PosixError(errno.ENOENT)
     if new.inode is not None and no_replace:
         raise PosixError(errno.EEXIST)
-    if new.inode is None and flags & RenameFlags.EXCHANGE:
+    if new.inode is None and RenameFlags.EXCHANGE in flags:
         raise PosixError(errno.ENOENT)
-    exchange = bool(flags & RenameFlags.EXCHANGE)
+    exchange = RenameFlags.EXCHANGE in flags
     _check_ancestors(txn, old, new, exchange=exchange)
     if new.inode is not None and new.inode.ino == old.inode.ino:
         return Renamed(old.inode, new.inode)
@@ -77,7 +77,7 @@ def rename(txn: Txn, context: Context, request: Rename) -> Renamed:
     if exchange:
         return _exchange(txn, context, old, new)
     whiteout = None
-    if flags & RenameFlags.WHITEOUT:
+    if RenameFlags.WHITEOUT in flags:
         whiteout = make_entry.make_inode(txn, context, request.who, old.parent, stat.S_IFCHR)
     return _move(txn, context, request.who, old, new, whiteout)
 
