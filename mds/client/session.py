@@ -94,6 +94,7 @@ from shoalfs.mds.messages import (
     without_session,
 )
 from shoalfs.mds.messages.grants import PermittedChunks
+from shoalfs.mds.messages.packed_files import packed
 from shoalfs.mds.raft.incarnations import SESSIONS_SKIPPED
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
@@ -225,7 +226,7 @@ class MdsClient:
         self.leased_until = 0.0  # see the module's description; on boot_time()
         self.is_fenced = False  # the leader is known to end this session, whatever the lease clock says
         self._awaiting_lease.unpark_all()
-        self.takes_steps = False  # as in Renewed
+        self.takes_steps = self._takes_packed_files = False  # as in Renewed
         self.steps_max = 0  # as in Mutated
         self.voters, self.room, self.use_ms = 0, Room(), 0  # as in Renewed
         self.map = opened.map  # the newest that was seen
@@ -429,7 +430,8 @@ class MdsClient:
         """
         session, sent, after = self.session, [], None
         for at, steps in enumerate(commands):
-            sent.append(command_of(Op.STEPS, Steps(tuple(steps), after), STEPS_SLOTS[at], number))
+            request = Steps(tuple(packed(steps) if self._takes_packed_files else steps), after)
+            sent.append(command_of(Op.STEPS, request, STEPS_SLOTS[at], number))
             after = STEPS_SLOTS[at], number, len(steps)
         self._ledger.sending(session, sent)
         try:
@@ -570,6 +572,7 @@ class MdsClient:
         self.ttl_ms, self.voters, self.room = reply.ttl_ms, reply.voters, reply.room
         self.owners.limit(reply.room.limits_owners)
         self.takes_steps, self.use_ms = reply.takes_steps, reply.use_ms
+        self._takes_packed_files = reply.takes_packed_files
 
     def _learn_access(self, reply: Renewed) -> None:
         self.ids.learn(reply.grants)

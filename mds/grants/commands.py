@@ -16,11 +16,12 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import SLOTS_PER_SESSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants.reach import Reach
+from shoalfs.mds.messages import packed_files
 from shoalfs.mds.messages.grants import Grant
 from shoalfs.mds.model.access import ids
 from shoalfs.mds.model.chunk_ranges import reserved_by
 from shoalfs.mds.model.permission import READ, WRITE
-from shoalfs.mds.model.step import request_of
+from shoalfs.mds.model.step import count_of, request_of
 from shoalfs.mds.store import keys, records
 
 _DECODERS: Final = {int(op): msgspec.msgpack.Decoder(footprint.request) for op, footprint in m.FOOTPRINTS.items()}
@@ -99,18 +100,18 @@ def _covering(reach: Reach, session: SessionId, ino: InodeId, needs: int = 0) ->
 
 
 def _admitted_steps(reach: Reach, session: SessionId, request: m.Steps) -> m.Steps:
-    """Check and map each step as its own request would be.
+    """Check and map each step, and each packed file, as its own request would be.
 
     What a step makes has the grant of its directory. A later step may rely on that only if it is not tried once the
     first was refused, or the number could be that of an inode under another grant. New files are tried after a refused
     file (`mds/ops/namespace/steps.py`), so they rely only on new directories.
     """
-    if len(request.steps) > m.STEPS_TOGETHER_MAX:
+    if sum(count_of(request.steps)) > m.STEPS_TOGETHER_MAX:
         raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps are allowed in one request")
     directories: dict[InodeId, Grant] = {}  # new ones, and those that have been checked
     made: dict[InodeId, Grant] = {}
     steps = []
-    for step in request.steps:
+    for step in packed_files.unpacked(request.steps):
         asked = request_of(step)
         for parent, _ in m.names_of(asked):
             if parent not in directories and (grant := _covering(reach, session, parent)) is not None:
@@ -125,7 +126,10 @@ def _admitted_steps(reach: Reach, session: SessionId, request: m.Steps) -> m.Ste
             made[step.ino] = directories[asked.parent]
             if isinstance(asked, m.Mkdir):
                 directories[step.ino] = made[step.ino]
-    return m.Steps(tuple(steps), request.after) if reach.restricted.maps_ids else request
+    if not reach.restricted.maps_ids:
+        return request
+    was_packed = len(steps) > len(request.steps)
+    return m.Steps(tuple(packed_files.packed(steps) if was_packed else steps), request.after)
 
 
 def _check_chunks(reach: Reach, session: SessionId, extents: Iterable[m.Extent]) -> None:

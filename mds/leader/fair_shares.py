@@ -28,6 +28,7 @@ from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.messages.change_log import READ_ARRIVALS, READ_CHANGE_LOG
 from shoalfs.mds.messages.readers import LEASE_DIRECTORIES
+from shoalfs.mds.model.step import PACKED_FILES_PER_STEP, count_of
 from shoalfs.mds.query.stored_replies import StoredListings, StoredMutated
 from shoalfs.transport.rpc import reactor
 from shoalfs.transport.rpc.connection import Connection
@@ -61,15 +62,7 @@ _BULK_READS: Final[tuple[AnyMethod, ...]] = (
 )  # fmt: skip
 _MUTATED: Final = (m.Mutated, StoredMutated)
 _STEPS: Final = m.Op.STEPS
-
-
-class _RawSteps(msgspec.Struct, array_like=True):
-    """The first field of :class:`Steps`."""
-
-    steps: list[msgspec.Raw]
-
-
-_split_steps: Final = msgspec.msgpack.Decoder(_RawSteps).decode
+_steps_in: Final = msgspec.msgpack.Decoder(m.Steps).decode
 
 
 @dataclass(slots=True, eq=False)
@@ -77,6 +70,16 @@ class _Waiting:
     client: Connection
     cost: int
     turn: Parked
+
+
+def _cost_of(command: m.Command) -> tuple[int, int]:
+    """Return the cost of a command, and the number of its steps."""
+    try:
+        singles, files = count_of(_steps_in(command.body).steps) if command.op == _STEPS else (1, 0)
+    except msgspec.DecodeError, RecursionError:  # the state machine refuses it
+        singles, files = 1, 0
+    cost = singles * STEP_COST + files * STEP_COST // PACKED_FILES_PER_STEP
+    return cost + len(command.body) // _BYTES_PER_COST, singles + files
 
 
 def _items_in(result: Any) -> int:
@@ -114,23 +117,20 @@ class FairShares:
         """The only call that a small request costs a leader that is not saturated."""
         if call.arrived >= self._period_at_s + PERIOD_S:
             self._end_period()
-        client, cost = call.connection, REQUEST_COST
+        client, cost, steps = call.connection, REQUEST_COST, 0
         if type(request) is m.Mutate:
             if not request.session:
                 return handler(call, request, payload)
-            for command in request.commands:
-                try:
-                    steps = len(_split_steps(command.body).steps) if command.op == _STEPS else 1
-                except msgspec.DecodeError, RecursionError:  # the state machine refuses it
-                    steps = 1
-                cost += steps * STEP_COST + len(command.body) // _BYTES_PER_COST
+            for more_cost, more_steps in map(_cost_of, request.commands):
+                cost, steps = cost + more_cost, steps + more_steps
         self._costs[client] += cost
-        if self._turn_cost or self._waiting or is_bulk_read or (cost > BULK_COST and self._state.batch_cost_max):
-            return self._serve(partial(handler, call, request, payload), client, cost, is_bulk_read)
+        is_long = cost > BULK_COST or steps * STEP_COST >= BULK_COST
+        if self._turn_cost or self._waiting or is_bulk_read or (is_long and self._state.batch_cost_max):
+            return self._serve(partial(handler, call, request, payload), client, cost, steps, is_bulk_read)
         return handler(call, request, payload)
 
     async def _serve(
-        self, begin: Callable[[], Awaitable[Any]], client: Connection, cost: int, is_bulk_read: bool
+        self, begin: Callable[[], Awaitable[Any]], client: Connection, cost: int, steps: int, is_bulk_read: bool
     ) -> Any:
         is_heavy = self._costs[client] > self._heavy_cost
         if self._waiting:
@@ -149,7 +149,8 @@ class FairShares:
             if is_heavy and self._turn_cost:
                 self._queue.charge(id(client), items)
         elif type(result) in _MUTATED and self._state.batch_cost_max and client not in self._recalled():
-            return msgspec.structs.replace(result, steps_max=self._state.batch_cost_max // STEP_COST)
+            cost_max = self._state.batch_cost_max  # the next batch is probably like this one, and files may be packed
+            return msgspec.structs.replace(result, steps_max=max(cost_max // STEP_COST, cost_max * steps // cost))
         return result
 
     async def _wait(self, waiting: _Waiting) -> None:

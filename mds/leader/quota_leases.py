@@ -38,6 +38,7 @@ from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.model import links, quota, usage
 from shoalfs.mds.model.inode import is_id, load
+from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
@@ -90,7 +91,7 @@ _account: Final = msgspec.msgpack.Decoder(m.RemoveQuota).decode  # a SetQuota be
 _asked: Final = msgspec.msgpack.Decoder(_Asked).decode
 _entry: Final = msgspec.msgpack.Decoder(m.Entry).decode  # and of their replies
 _of_file: Final = msgspec.msgpack.Decoder(_OfFile).decode
-_stepped: Final = msgspec.msgpack.Decoder(m.Stepped).decode
+_stepped: Final = msgspec.msgpack.Decoder(m.RawStepped).decode
 
 
 class _Room:
@@ -245,7 +246,7 @@ class QuotaLeases:
 
     def closed(self, inos: Sequence[InodeId]) -> list[m.Command]:
         """Return the commands that free the room of removed files, after a session has closed these inodes."""
-        if not inos or not may_have_quotas(self._txn):
+        if not inos or not may_have_quotas(self._txn) or not scans.held(self._txn, 1, 0):
             return []
         valid = [ino for ino in inos if 0 < ino <= keys.U64_MAX]
         rows = zip(valid, self._txn.get_many(list(map(keys.held, valid))), strict=True)
@@ -383,9 +384,8 @@ def _made(txn: BulkTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outc
             stepped = _stepped(outcome.body)
             stored = txn.get_many([keys.inode(ino) for ino, _ in stepped.made])
             yield from map(_place_of, filter(None, records.INODE.decode_intact(stored)))
-            if stepped.removed:  # temporary files have lost their names already; only outcomes of files have a body
-                files = (_of_file(one.body).inode for one in stepped.outcomes if not one.code and len(one.body) > 1)
-                yield from map(_place_of, files)
+            if stepped.removed:  # temporary files have lost their names already
+                yield from (_place_of(_of_file(body).inode) for body in stepped.with_files())
 
 
 def _refused(txn: ReadTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> Iterator[usage.Attribution]:

@@ -92,12 +92,7 @@ class _Stepped(msgspec.Struct):
 _stepped_file = msgspec.msgpack.Decoder(_SteppedFile)
 _inode_prefix = msgspec.msgpack.Decoder(InodePrefix)
 _made = msgspec.msgpack.Decoder(_Made)
-_stepped = msgspec.msgpack.Decoder(m.Stepped)
-
-
-def _has_file(outcome: m.Outcome) -> bool:
-    """Whether it is that of a step which has created a file, or linked chunks to one."""
-    return not outcome.code and len(outcome.body) > 1
+_stepped = msgspec.msgpack.Decoder(m.RawStepped)
 
 
 def _touched(txn: ReadTxn, session: SessionId, commands: Sequence[m.Command]) -> WriteSet:
@@ -333,7 +328,7 @@ class Coherence:
         self.relieve(change.session)
         return tuple(leased)
 
-    def _lease_made(self, session: SessionId, reply: m.Stepped) -> bool:
+    def _lease_made(self, session: SessionId, reply: m.RawStepped) -> bool:
         """Grant the write leases of the inodes that steps have made. Returns whether all were granted.
 
         The session has relied on them since it made the inodes. No other session knows their numbers yet.
@@ -342,7 +337,7 @@ class Coherence:
             self.table.drop_inode(session, ino)
             self._sessions.note_removed(session, ino)
         if reply.removed:
-            made = {_stepped_file.decode(outcome.body).inode.ino for outcome in reply.outcomes if _has_file(outcome)}
+            made = {_stepped_file.decode(body).inode.ino for body in reply.with_files()}
             for ino in made.intersection(reply.removed):  # a program may still have it open
                 self._sessions.hold(session, ino)
         is_dir = dict(reply.made)

@@ -93,12 +93,13 @@ class Op(enum.IntEnum):
 
 
 STEPS_TOGETHER_MAX: Final = 256
+NEW_FILES: Final = 200  # in the place of a step's operation: see `mds/messages/packed_files.py`. No Op has this number
 
 
 class Step(Message, frozen=True):
     """One change that a mount has made under write leases (docs/internals/steps.md)."""
 
-    op: int  # one whose :class:`Footprint` allows it
+    op: int  # one whose :class:`Footprint` allows it, or NEW_FILES
     body: msgspec.Raw  # the operation's request struct
     ino: InodeId  # what it makes, with a number reserved for the session, or links, removes, moves or changes
     replaced: InodeId = InodeId(0)  # what the new name of a rename leads to; 0: nothing
@@ -106,7 +107,7 @@ class Step(Message, frozen=True):
 
 
 class Steps(Message, frozen=True):
-    steps: tuple[Step, ...]  # at most STEPS_TOGETHER_MAX
+    steps: tuple[Step, ...]  # at most STEPS_TOGETHER_MAX; here and in the reply, a NEW_FILES counts as its files
     # The slot, sequence number and count of the steps before them. From cluster version 14 on, none of these is tried
     # unless all of those were applied.
     after: tuple[int, int, int] | None = None
@@ -236,6 +237,20 @@ class Stepped(Message, frozen=True):
     changed: tuple[InodeId, ...]
     removed: tuple[InodeId, ...]
     made: tuple[tuple[InodeId, bool], ...]
+
+
+class RawStepped(Message, frozen=True):
+    """A :class:`Stepped` whose outcomes stay encoded. The leader seldom needs them."""
+
+    outcomes: msgspec.Raw
+    changed: tuple[InodeId, ...]
+    removed: tuple[InodeId, ...]
+    made: tuple[tuple[InodeId, bool], ...]
+
+    def with_files(self) -> list[msgspec.Raw]:
+        """The bodies of the steps that have created a file, or linked chunks to one. Each begins with its inode."""
+        outcomes = msgspec.msgpack.decode(self.outcomes, type=list[Outcome])
+        return [outcome.body for outcome in outcomes if not outcome.code and len(outcome.body) > 1]
 
 
 class Mutate(Message, frozen=True):

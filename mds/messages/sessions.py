@@ -119,6 +119,7 @@ class Renewed(Message, frozen=True):
     cleartext_networks: tuple[str, ...] = ()  # as in GrantPolicy; none for a restricted client
     time_ns: int = 0  # the leader's time of day (`mds/client/cluster_clock.py`); 0: it is unknown
     use_ms: int = 0  # how exact the uses of watched files have to be (`mds/messages/scratch.py`); 0: no file expires
+    takes_packed_files: bool = False  # the cluster has the step NEW_FILES
 
 
 RECLAIMED_LOCKS_MAX: Final = 16_384  # in one message

@@ -28,7 +28,7 @@ from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.base.versions import SHARED_GARBAGE
 from shoalfs.mds.cluster import map_store
-from shoalfs.mds.messages import NOT_CUT_OFF, Create, Extent, Inode
+from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import Bounds
@@ -96,14 +96,12 @@ def _count_use(txn: Txn, extent: Extent, delta: int, *, removed: bool) -> ChunkU
     return None if count else use
 
 
-def first_rows(requests: Iterable[Create]) -> dict[bytes, bytes]:
-    """Return the rows that link the extents of new files. Each is the first to use its chunk."""
-    rows, uses = {}, {}
-    for request in requests:
-        for extent in request.extents:
-            rows[keys.extent(request.ino, extent.offset_bytes)] = records.EXTENT.encode(extent)
-            use = ChunkUse(1, extent.chunk_bytes, extent.chunk_hash, extent.fragments)
-            uses[keys.chunk_use(extent.chunk)] = records.CHUNK_USE.encode(use)
+def first_rows(inos: Iterable[InodeId], placed: Iterable[Extent]) -> dict[bytes, bytes]:
+    """Return the rows that link these extents, each to its new file. Each is the first to use its chunk."""
+    rows, uses, encode, encode_use = {}, {}, records.EXTENT.encode, records.CHUNK_USE.encode_values
+    for ino, extent in zip(inos, placed, strict=True):
+        rows[keys.extent(ino, extent.offset_bytes)] = encode(extent)
+        uses[keys.chunk_use(extent.chunk)] = encode_use((1, extent.chunk_bytes, extent.chunk_hash, extent.fragments))
     return rows | uses
 
 

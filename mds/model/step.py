@@ -1,7 +1,6 @@
 """The request in a step (`mds/ops/namespace/steps.py`). Pure."""
 
 from collections.abc import Sequence
-from contextlib import suppress
 from operator import attrgetter
 from typing import Any, Final
 
@@ -12,8 +11,11 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
 from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages import packed_files
 from shoalfs.mds.model.later_fields import decoder_of
 from shoalfs.mds.store.replay import RULES, Rules
+
+PACKED_FILES_PER_STEP: Final = 4  # so many cost the leader as much as one other step
 
 _REQUESTS: Final = {int(op): footprint.request for op, footprint in m.FOOTPRINTS.items() if footprint.is_step}
 _OF_NO_NAME: Final = frozenset({int(m.Op.COMMIT_INLINE), int(m.Op.COMMIT_EXTENTS)})
@@ -30,25 +32,37 @@ class _Named(Message, frozen=True, gc=False):
 
 _named: Final = msgspec.msgpack.Decoder(_Named).decode
 _name_of: Final = attrgetter("parent", "name")
-_body_of, _ino_of, _replaced_of = map(attrgetter, ("body", "ino", "replaced"))
 
 
 def changed_by(steps: Sequence[m.Step]) -> tuple[list[tuple[InodeId, bytes]], list[InodeId]]:
     """Return the names that steps change unless they are refused, and the inodes besides their directories."""
-    names, inos, others = list[tuple[InodeId, bytes]](), list[InodeId](), steps
-    if files := [step for step in steps if step.op in _OF_ONE_NAME and step.ino > 0]:
-        with suppress(msgspec.DecodeError):
-            names = list(map(_name_of, map(_named, map(_body_of, files))))
-            inos = [*map(_ino_of, files), *filter(None, map(_replaced_of, files))]
-            others = [step for step in steps if step.op not in _OF_ONE_NAME] if len(files) < len(steps) else ()
-    for step in others:
+    names, inos, packed = list[tuple[InodeId, bytes]](), list[InodeId](), 0
+    for step in steps:
+        if step.op == m.NEW_FILES:
+            if packed < m.STEPS_TOGETHER_MAX:  # or no further step is applied
+                new_names, new_inos = packed_files.names_in(step)
+                names += new_names
+                inos += new_inos
+                packed += len(new_inos) or m.STEPS_TOGETHER_MAX
+            continue
         try:
-            if step.op not in _OF_NO_NAME or step.ino <= 0:  # the oldest version refuses the fewest
+            if step.op in _OF_ONE_NAME and step.ino > 0:
+                names.append(_name_of(_named(step.body)))
+            elif step.op not in _OF_NO_NAME or step.ino <= 0:  # the oldest version refuses the fewest
                 names += m.names_of(request_of(step, cluster_version=OLDEST_VERSION))
-        except BadMessage:
+        except BadMessage, msgspec.DecodeError:
             continue  # it will be refused
         inos += (step.ino, step.replaced) if step.replaced else (step.ino,)
     return names, inos
+
+
+def count_of(steps: Sequence[m.Step]) -> tuple[int, int]:
+    """Return the number of single steps, and that of packed files."""
+    runs = files = 0
+    for step in steps:
+        if step.op == m.NEW_FILES:
+            runs, files = runs + 1, files + packed_files.count_in(step)
+    return len(steps) - runs, files
 
 
 def request_of(step: m.Step, rules: Rules = RULES, cluster_version: int = NEWEST_VERSION) -> Any:

@@ -13,7 +13,7 @@ formats up to 18 differ. Format 19 adds these:
 * A chunk records that a removed file outside of scratch directories had it, and its garbage then counts as removed.
 * Scratch directories have rules (row `Mscratch`), and inodes record their uses: SET_SCRATCH_RULE, SET_JOB_QUOTA,
   COUNT_TIME, WATCH_INODES, EXPIRE_FILE.
-* EXPECT_TARGET and REAP_MANY.
+* EXPECT_TARGET, REAP_MANY, and the step NEW_FILES.
 
 A program that does not know a format must not apply such an entry, because it would reach another state. Older
 entries have the same result as in the programs that wrote them. The commands' bodies are the bytes that the clients

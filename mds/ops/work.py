@@ -17,9 +17,11 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLONE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX, TRASH_DEPTH_MAX
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages import packed_files
 from shoalfs.mds.messages.change_log import ROWS_TOGETHER_MAX
 from shoalfs.mds.model import trash
 from shoalfs.mds.model.request_heads import CommitHead, CreateHead
+from shoalfs.mds.model.step import PACKED_FILES_PER_STEP
 from shoalfs.mds.ops.namespace.setattr import truncated_max
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
@@ -111,7 +113,13 @@ def _reap(txn: ReadTxn, bounds: Bounds, request: m.Reap) -> int:
 
 
 def _steps(txn: ReadTxn, bounds: Bounds, request: m.Steps) -> int:
-    return sum([items_of(txn, bounds, step) if step.op in _LINKING else 1 for step in request.steps])
+    items = 0
+    for step in request.steps:
+        if step.op == m.NEW_FILES:
+            items += packed_files.count_in(step) // PACKED_FILES_PER_STEP or 1
+        else:
+            items += items_of(txn, bounds, step) if step.op in _LINKING else 1
+    return items
 
 
 def _end_session(txn: ReadTxn, bounds: Bounds, request: m.EndSession) -> int:

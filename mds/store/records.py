@@ -209,6 +209,7 @@ class Codec[T: Message]:
         self._earlier = record.__struct_fields__.index(later_from) if later_from else len(fields)
         self._later_unset = tuple(field.default for field in fields[self._earlier :])
         self.encode: Callable[[Any], bytes] = self._encode_shortest if optional_from else self._encode
+        self.encode_values: Callable[[tuple[object, ...]], bytes] = self._encode  # of what :meth:`values` returns
         self._decode = msgspec.msgpack.Decoder(record).decode
 
     def _encode_shortest(self, record: T) -> bytes:

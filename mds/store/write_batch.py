@@ -94,6 +94,8 @@ class WriteBatch:
         return list(chain.from_iterable(map(self.below.get_many, self._to_read(keys))))
 
     def has_any(self, keys: Sequence[bytes]) -> bool:
+        if len(keys) == 1:
+            return self.get(keys[0]) is not None
         if len(keys) <= _FEW_KEYS:
             return list(map(self.get, keys)).count(None) < len(keys)
         return any(map(self.below.has_any, self._to_read(keys)))

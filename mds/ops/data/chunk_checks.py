@@ -55,9 +55,11 @@ class ChunkChecks:
             return False
         if txn.has_any(list(map(keys.chunk_use, chunks))) or txn.has_any(list(map(keys.garbage, chunks))):
             return False
+        first, end = self._reserved.start, self._reserved.stop
         for chunk in chunks:
-            if chunk & CHUNK_SEQUENCE_MAX not in self._reserved:
+            if not first <= chunk & CHUNK_SEQUENCE_MAX < end:
                 self._check_reserved(chunk)
+                first, end = self._reserved.start, self._reserved.stop
         return True
 
     def stored_in(self, extent: Extent, receipts: Sequence[Receipt]) -> Pool:

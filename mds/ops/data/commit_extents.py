@@ -10,7 +10,7 @@ removed.
 """
 
 import errno
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice, pairwise
 
 import msgspec
@@ -26,7 +26,7 @@ from shoalfs.base.limits import (
     INLINE_BYTES_MAX,
     TIME_NS_MIN,
 )
-from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Create, Extent, Inode, Progress, Receipt, Storage
+from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Extent, Inode, Progress, Receipt, Storage
 from shoalfs.mds.model import extents, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
@@ -38,6 +38,8 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 
 Range = tuple[int, int]
 """The first byte, and the one behind the last."""
+Proof = tuple[Sequence[Extent], Sequence[Receipt], PoolId]
+"""The extents of a new file, their receipts, and its pool."""
 
 
 def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progress:
@@ -157,20 +159,20 @@ def check_first(checks: ChunkChecks, pool: PoolId, placed: Sequence[Extent], rec
             raise StaleReceipt(f"chunk {extent.chunk} is not in pool {pool}, where the file is")
 
 
-def are_new_chunks(txn: Txn, checks: ChunkChecks, requests: Sequence[Create], files: Sequence[Inode]) -> bool:
-    """Whether :func:`check_first` accepts the extents of all these files, and each is the first to use its chunk.
+def are_new_chunks(txn: Txn, checks: ChunkChecks, placed: Sequence[Extent], proofs: Iterable[Proof]) -> bool:
+    """Whether :func:`check_first` accepts these extents of several files, and each is the first to use its chunk.
 
-    Instead of False it may raise what that raises.
+    ``proofs`` has each file, or one for all whose only chunks have the same group and pool, and receipts of the same
+    targets and epochs. Instead of False it may raise what :func:`check_first` raises.
     """
-    placed = [extent for request in requests for extent in request.extents]
     _check_extents(placed)
     if not checks.are_unused(txn, [extent.chunk for extent in placed]):
         return False
-    for request, file in zip(requests, files, strict=True):
-        if file.extents > 1:
-            _check_order(request.extents)
-        for extent in request.extents:
-            if checks.stored_in(extent, request.receipts).id != file.pool:
+    for of_file, receipts, pool in proofs:
+        if len(of_file) > 1:
+            _check_order(of_file)
+        for extent in of_file:
+            if checks.stored_in(extent, receipts).id != pool:
                 return False
     return True
 

@@ -2,7 +2,7 @@
 
 A session that creates files locally (docs/internals/steps.md) commits them here, with their contents and the
 attributes that were set since. Everything is checked before the first write: a file that is refused because of its
-chunks does not exist. `mds/ops/namespace/file_run.py` must give the same result.
+chunks does not exist. `mds/ops/namespace/create_run.py` must give the same result.
 """
 
 import errno
@@ -57,24 +57,27 @@ def create(txn: Txn, context: Context, request: Create) -> Created:
     context = _admitted(txn, context, request, parent, None)
     mode = stat.S_IFREG | request.mode & make_entry.PERMISSION_BITS
     child = make_entry.make(txn, context, who, parent, request.name, mode, umask=request.umask, ino=request.ino)
-    before = parent.mtime_ns, parent.ctime_ns
-    mtime_ns, ctime_ns = directory_times(request, before, context.now_ns, context)
+    before, given = (parent.mtime_ns, parent.ctime_ns), request.attributes or NO_ATTRIBUTES
+    mtime_ns, ctime_ns = directory_times(given.directory_ns, given.claimed_ns, before, context.now_ns, context)
     if not mtime_ns == ctime_ns == context.now_ns:
         inodes.store(txn, msgspec.structs.replace(inodes.load(txn, parent.ino), mtime_ns=mtime_ns, ctime_ns=ctime_ns))
     return Created(_complete(txn, context, request, child), created=True)
 
 
-def directory_times(request: Create, before: tuple[int, int], now_ns: int, context: Context) -> tuple[int, int]:
+def directory_times(
+    directory_ns: int | None, claimed_ns: int | None, before: tuple[int, int], now_ns: int, context: Context
+) -> tuple[int, int]:
     """Return the mtime and ctime that a new name gives a directory whose times were ``before``.
 
-    A later change may have been committed first.
+    The first two arguments are as in :class:`NewAttributes`. A later change may have been committed first.
     """
-    given, rules = request.attributes or NO_ATTRIBUTES, context.rules
-    if given.directory_ns is not None and rules.directory_times:
-        seen_ns = min(given.directory_ns, now_ns)
-        return (seen_ns, seen_ns) if given.directory_ns > before[1] else before
-    if given.claimed_ns is not None and rules.claim_times:
-        at_ns = min(max(given.claimed_ns, 0), now_ns)
+    rules = context.rules
+    if directory_ns is not None and rules.directory_times:
+        if directory_ns <= before[1]:
+            return before
+        return (directory_ns, directory_ns) if directory_ns < now_ns else (now_ns, now_ns)
+    if claimed_ns is not None and rules.claim_times:
+        at_ns = min(max(claimed_ns, 0), now_ns)
         if SHOWN_TIMES.is_in(context.cluster_version):
             return (at_ns, at_ns) if at_ns > before[1] else times_after_late_step(before, at_ns, rules)
         ctime_ns = max(now_ns, before[1]) if rules.late_mtimes else now_ns

@@ -4,6 +4,7 @@ All of them are one command, so they are applied once however often they are sen
 its own operation, with all its checks, or with the same result in a run (`mds/ops/namespace/file_run.py`). The leases
 decide the outcome, so a step is refused only if they were lost, or if the chunks of a file are not accepted.
 
+* A NEW_FILES stands for the CREATE steps that are packed in it (`mds/messages/packed_files.py`).
 * A step names the inodes that it means. One that comes late never removes a newer file of the same name.
 * What follows a refused step is not tried, because a program may have removed the original of a copy that was refused,
   or marked it as done. Nor is what follows a commit that is done only in part.
@@ -11,7 +12,6 @@ decide the outcome, so a step is refused only if they were lost, or if the chunk
 """
 
 import errno
-from collections.abc import Sequence
 from itertools import compress, filterfalse
 from typing import Any, Final
 
@@ -20,20 +20,24 @@ import msgspec
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import STEP_COMMANDS_MAX, STEP_LINKS_MAX
+from shoalfs.base.versions import PACKED_FILES
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages import packed_files
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load, store
 from shoalfs.mds.model.later_fields import encode_reply
-from shoalfs.mds.model.step import request_of
+from shoalfs.mds.model.step import count_of, request_of
 from shoalfs.mds.ops.data.commit_extents import commit_extents
 from shoalfs.mds.ops.data.commit_inline import commit_inline
 from shoalfs.mds.ops.namespace.create import create, times_after_late_step
-from shoalfs.mds.ops.namespace.file_run import DONE, FileRun, Progress
+from shoalfs.mds.ops.namespace.file_kinds import created
+from shoalfs.mds.ops.namespace.file_run import IN_RUNS, FileRun
 from shoalfs.mds.ops.namespace.link import link
 from shoalfs.mds.ops.namespace.make_entry import is_reserved
 from shoalfs.mds.ops.namespace.mkdir import mkdir
 from shoalfs.mds.ops.namespace.rename import rename
 from shoalfs.mds.ops.namespace.rmdir import rmdir
+from shoalfs.mds.ops.namespace.run_sums import DONE, Progress
 from shoalfs.mds.ops.namespace.setattr import setattr_
 from shoalfs.mds.ops.namespace.setxattr import setxattr
 from shoalfs.mds.ops.namespace.symlink import symlink
@@ -43,41 +47,44 @@ from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.mds.store.write_batch import WriteBatch
 
-EARLIER_NS_MAX: Final = 86_400_000_000_000  # a step keeps its time through an outage this long; clocks may be wrong
-
-_OLD_EARLIER_NS_MAX: Final = 60_000_000_000  # without ``late_steps``, when the trash counted from the step's time
 _TEXT_MAX: Final = 100  # characters of a refusal
 _MAKES_DIRECTORY: Final[dict[int, bool]] = {m.Op.CREATE: False, m.Op.MKDIR: True, m.Op.SYMLINK: False}
 _CREATE: Final = int(m.Op.CREATE)
 _COMMIT_EXTENTS: Final = int(m.Op.COMMIT_EXTENTS)
 _LINKING: Final = (_CREATE, _COMMIT_EXTENTS)
-_IN_RUNS: Final = (_CREATE, int(m.Op.UNLINK))
+_encode: Final = msgspec.msgpack.Encoder().encode
 _progress_of: Final = msgspec.msgpack.Decoder(m.Progress).decode
 
 
-def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
+def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped | m.RawStepped:
     """Apply steps in their order.
 
     Raises BadMessage if there are too many. The refusal of a step is an outcome in the reply.
     """
-    if len(request.steps) > m.STEPS_TOGETHER_MAX:
+    takes_packed = PACKED_FILES.is_in(context.cluster_version)
+    if (sum(count_of(request.steps)) if takes_packed else len(request.steps)) > m.STEPS_TOGETHER_MAX:
         raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps travel together")
     if request.after and context.rules.chained_steps and not _are_applied(txn, context, *request.after):
         return m.Stepped((), (), (), ())
     context = msgspec.structs.replace(context, quotas=Quotas.PROMISED)
     assert isinstance(txn, WriteBatch)  # the state machine applies all commands in one
-    progress, times_ns = Progress(), _times(request.steps, context)
+    progress, left, at = Progress(), list(request.steps), 0
     outcomes, has_name, made = progress.outcomes, progress.has_name, progress.made
     run, was_refused, files_go_on = FileRun(txn, context, progress), False, not context.rules.refusal_ends_steps
-    while len(outcomes) < len(request.steps) and not progress.is_spent(context):
-        step = request.steps[len(outcomes)]
+    while at < len(left) and not progress.is_spent(context):
+        step = left[at]
         if was_refused and step.op != _CREATE:
             break
-        if step.op in _IN_RUNS and run.apply(request.steps, times_ns):
+        if step.op == m.NEW_FILES and takes_packed and (files := packed_files.files_in(step)) is not None:
+            left[at : at + 1] = () if run.apply_packed(files) else packed_files.steps_of(files)
             continue
+        if step.op in IN_RUNS and (count := run.apply(left, at)):
+            at += count
+            continue
+        at += 1
         run.save()
-        outcome = _try(txn, context, step, times_ns[len(outcomes)], progress)
-        outcomes.append(outcome)
+        outcome = _try(txn, context, step, run.time_of(step.at_ns), progress)
+        outcomes.append(_encode(outcome))
         progress.size_bytes += len(outcome.body) + len(outcome.text.encode())
         if outcome.code:
             was_refused = True
@@ -89,8 +96,9 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
         elif step.op in _MAKES_DIRECTORY:
             made[step.ino] = _MAKES_DIRECTORY[step.op]
     run.save()
-    return m.Stepped(
-        tuple(outcomes),
+    header = _encode([None] * len(outcomes)).removesuffix(_encode(None) * len(outcomes))  # of an array so long
+    return m.RawStepped(
+        msgspec.Raw(b"".join((header, *outcomes))),
         changed=tuple(filter(has_name.get, has_name)),
         removed=tuple(filterfalse(has_name.get, has_name)),
         made=tuple(compress(made.items(), map(has_name.get, made))),
@@ -104,16 +112,6 @@ def _are_applied(txn: ReadTxn, context: Context, slot: int, seq: int, count: int
         return False
     outcomes = msgspec.msgpack.decode(recorded.outcome.body, type=m.Stepped).outcomes
     return len(outcomes) == count > 0 and not outcomes[-1].code
-
-
-def _times(steps: Sequence[m.Step], context: Context) -> list[int]:
-    """Return the time at which each step counts as made."""
-    now_ns = context.now_ns
-    oldest_ns = max(0, now_ns - (EARLIER_NS_MAX if context.rules.late_steps else _OLD_EARLIER_NS_MAX))
-    return [
-        now_ns if (at_ns := step.at_ns) is None or at_ns > now_ns else at_ns if at_ns > oldest_ns else oldest_ns
-        for step in steps
-    ]
 
 
 def _try(txn: WriteBatch, context: Context, step: m.Step, at_ns: int, progress: Progress) -> m.Outcome:
@@ -147,7 +145,7 @@ def _try(txn: WriteBatch, context: Context, step: m.Step, at_ns: int, progress: 
         has_name[directory] = True
     for inode in inodes:
         has_name[inode.ino] = bool(inode.nlink)
-    return _created(inodes[0]) if step.op == _CREATE else DONE
+    return created(inodes[0]) if step.op == _CREATE else DONE
 
 
 def _newer_directories(txn: ReadTxn, context: Context, request: Any, at_ns: int) -> list[m.Inode]:
@@ -158,10 +156,6 @@ def _newer_directories(txn: ReadTxn, context: Context, request: Any, at_ns: int)
     if type(request) is m.Create or not context.rules.late_steps:
         return []
     return [one for ino, _ in m.names_of(request) if at_ns < (one := load(txn, ino)).ctime_ns <= context.now_ns]
-
-
-def _created(file: m.Inode) -> m.Outcome:
-    return m.Outcome(0, "", msgspec.Raw(encode_reply(m.Created(file, True))))
 
 
 def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.Inode, ...]:

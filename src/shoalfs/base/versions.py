@@ -32,6 +32,7 @@ STRICT_QUOTAS: Final = Feature("strict-quotas", 16)
 SHOWN_TIMES: Final = Feature("shown-times", 16)
 PLANNED_STOPS: Final = Feature("planned-stops", 16)
 BULK_REAPING: Final = Feature("bulk-reaping", 16)
+PACKED_FILES: Final = Feature("packed-files", 16)
 SHARED_GARBAGE: Final = Feature("shared-garbage", 16)
 SCRATCH_RULES: Final = Feature("scratch-rules", 16)
 FILESYSTEMS: Final = Feature("filesystems", 16)
@@ -45,6 +46,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     SHARED_GARBAGE,
     SCRATCH_RULES,
     FILESYSTEMS,
+    PACKED_FILES,
 )
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

@@ -5,6 +5,7 @@ import msgspec
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError, from_wire, wire_code
 from shoalfs.fs.pending.queue.change_queue import step_of
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.packed_files import unpacked
 from shoalfs.mds.model.step import request_of
 
 
@@ -50,6 +51,5 @@ def operations(request):
     """Those of a MUTATE, with each step in the place of its batch."""
     for command in request.commands:
         is_batch = command.op == m.Op.STEPS
-        yield from (
-            one.op for one in (msgspec.msgpack.decode(command.body, type=m.Steps).steps if is_batch else [command])
-        )
+        steps = unpacked(msgspec.msgpack.decode(command.body, type=m.Steps).steps) if is_batch else [command]
+        yield from (one.op for one in steps)

@@ -230,6 +230,36 @@ async def test_a_further_command_follows_only_files_and_a_repeated_request_appli
     assert [name for name in await listed(one, top) if b"new" in name] == [b"new %d" % n for n in range(1, 13)]
 
 
+@pytest.mark.parametrize("forms", [(True, True), (False, True), (True, False)])
+async def test_files_travel_packed_and_may_be_repeated_in_the_other_form(mount, monkeypatch, forms):
+    one, top = mount
+    monkeypatch.setattr(queue_sender, "AGAIN_S", 0.0)
+    assert one.session._takes_packed_files
+    take_steps, call, ops = one.session.take_steps, one.session.owners.call, []
+
+    async def noted(method, request):
+        if method is m.MUTATE and request.commands[0].op == m.Op.STEPS:
+            ops.append([step.op for step in msgspec.msgpack.decode(request.commands[0].body, type=m.Steps).steps])
+        return await call(method, request)
+
+    async def first_reply_is_lost(*batch):
+        one.session._takes_packed_files = forms[len(ops)]
+        reply = await take_steps(*batch)
+        if len(ops) == 1:
+            raise DeadlineExceeded("lost")
+        return reply
+
+    one.session.take_steps, one.session.owners.call = first_reply_is_lost, noted
+    inos = [taken(one, top, b"new %d" % number, b"%d" % number) for number in range(6)]
+    with pytest.raises(DeadlineExceeded):
+        await sync(one)
+    await sync(one)
+    assert ops == [[m.NEW_FILES] if is_packed else [m.Op.CREATE] * 6 for is_packed in forms]
+    assert not one.queue.entries
+    for number, ino in enumerate(inos):
+        assert (await one.session.read(m.LOOKUP, m.Lookup(ROOT, top, b"new %d" % number))).body.inode.ino == ino
+
+
 async def test_a_sync_sends_its_batch_itself_and_the_queue_repeats_it_after_a_cancellation(mount):
     one, top = mount
     real, me, attempts = one.session.take_steps, trio.lowlevel.current_task(), []

@@ -10,12 +10,15 @@ import pytest
 from msgspec.structs import replace
 
 from harness.in_process.metadata import OP_OF, ROOT, Metadata, command
+from shoalfs.base.errors import ChunkNotReserved
+from shoalfs.base.ids import ROOT_INODE, chunk_id
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.id_mapping import IdMapping
 from shoalfs.mds.grants import commands, replies, requests
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.messages import acl
 from shoalfs.mds.messages.grants import NOBODY, Grant, Grants, IdRange, MarkRealm
+from shoalfs.mds.messages.packed_files import packed
 from shoalfs.mds.model.access import ids
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.query import reads
@@ -135,6 +138,30 @@ def test_step_on_a_new_inode_is_mapped_by_the_grant_of_its_directory():
     ]
     assert fs.send(m.Steps(tuple(steps))) == [0, 0, 0, 0, errno.EPERM]
     assert [fs.shown(ino).uid for ino in (directory, file, other)] == [NOBODY, NOBODY, 7]
+
+
+@pytest.mark.parametrize("terms", [{}, {"squashes_root": True}], ids=["as they are", "mapped"])
+def test_each_packed_file_is_checked_and_mapped(terms):
+    fs = Machine(**terms)
+    fs.add_targets()
+    foreign = chunk_id(
+        1, fs.do(m.ReserveChunks(1), session=fs.do(m.OpenSession(bytes(16), "other"), session=0).session).first_sequence
+    )
+
+    def send(**last):
+        inos = [next(fs.numbers) for _ in range(6)]
+        files = [
+            m.Create(ROOT, fs.team, b"%d" % ino, 0o644, True, 0, ino, attributes=m.NewAttributes()) for ino in inos
+        ]
+        files[-1] = replace(files[-1], **last)
+        (run,) = packed([step(file, file.ino) for file in files])
+        return fs.send(m.Steps((run,))), inos
+
+    assert send(parent=ROOT_INODE)[0] == [errno.EACCES]
+    assert send(extents=(fs.extent(foreign, 0, 9),), receipts=fs.receipts(foreign))[0] == [ChunkNotReserved.code]
+    codes, inos = send(parent=fs.free)
+    assert codes == [0] * 6
+    assert [fs.ask(Reach.find, ino).uid for ino in inos] == [NOBODY if terms else 0] * 5 + [0]
 
 
 def test_number_without_a_known_grant_is_refused_where_ids_are_mapped():

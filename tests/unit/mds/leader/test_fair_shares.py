@@ -21,6 +21,7 @@ from shoalfs.mds.leader.fair_shares import (
     FairShares,
 )
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.mds.model.step import PACKED_FILES_PER_STEP
 from shoalfs.mds.query.stored_replies import StoredMutated
 from shoalfs.transport.rpc.service import Call, Service
 from unit.fs.meta.test_metadata_cache import leased
@@ -58,8 +59,10 @@ class Leader:
         self.entries += self.is_idle
         return StoredMutated(0, ())
 
-    async def send(self, client, steps):
-        command = m.Command(0, steps, m.Op.STEPS, msgspec.msgpack.encode([[0] * steps]))
+    async def send(self, client, steps, *, are_packed=False):
+        run = m.Step(m.NEW_FILES, msgspec.Raw(msgspec.msgpack.encode((steps, b""))), 1)
+        batch = m.Steps((run,) if are_packed else (m.Step(0, msgspec.Raw(b"\0"), 1),) * steps)
+        command = m.command_of(m.Op.STEPS, batch, seq=steps // (PACKED_FILES_PER_STEP if are_packed else 1))
         call = Call(None, trio.current_time(), 60, client)
         return await self.service.handlers[m.MUTATE.number](call, m.Mutate(1, (command,)), b"")
 
@@ -100,6 +103,13 @@ async def test_light_client_waits_for_one_turn_and_a_renewal_for_none(autojump_c
                 await leader.send("new", 1)
             await trio.sleep(0.05)
         assert leader.service.handlers[m.RENEW.number] == leader.mutate
+
+
+async def test_batches_of_packed_files_are_cut_less(autojump_clock):
+    async with flooded() as leader:
+        singles, files = [(await leader.send("batches", 128, are_packed=each)).steps_max for each in (False, True)]
+        assert singles == BULK_COST // STEP_COST
+        assert 3 * singles < files <= PACKED_FILES_PER_STEP * singles
 
 
 async def test_client_that_owes_a_recall_waits_for_no_turn(autojump_clock):

@@ -229,8 +229,7 @@ def in_version(version):
 
 
 def test_in_older_entries_the_directory_gets_the_time_of_the_commit():
-    request = m.Create(ROOT, ROOT_INODE, b"f", 0o644, True, attributes=m.NewAttributes(directory_ns=2))
-    assert directory_times(request, (1, 1), 3, in_version(9)) == (3, 3)
+    assert directory_times(2, None, (1, 1), 3, in_version(9)) == (3, 3)
 
 
 @pytest.mark.parametrize(
@@ -239,15 +238,13 @@ def test_in_older_entries_the_directory_gets_the_time_of_the_commit():
     ids=["the last change", "an earlier one", "after a set time", "from the future", "out of range"],
 )
 def test_a_claim_gives_the_directory_its_mtime_alone(before, claimed_ns, mtime_ns):
-    request = m.Create(ROOT, ROOT_INODE, b"f", 0o644, True, attributes=m.NewAttributes(claimed_ns=claimed_ns))
-    assert directory_times(request, before, 9, in_version(13)) == (mtime_ns, 9)
-    assert directory_times(request, before, 9, in_version(12)) == (9, 9)
+    assert directory_times(None, claimed_ns, before, 9, in_version(13)) == (mtime_ns, 9)
+    assert directory_times(None, claimed_ns, before, 9, in_version(12)) == (9, 9)
 
 
 @pytest.mark.parametrize(("before", "after"), [((1, 2), (5, 5)), ((7, 7), (7, 7)), ((1, 7), (5, 7))])
 def test_a_claimed_file_gives_the_directory_the_time_of_its_call(before, after):
-    request = m.Create(ROOT, ROOT_INODE, b"f", 0o644, True, attributes=m.NewAttributes(claimed_ns=5))
-    assert directory_times(request, before, 9, in_version(SHOWN_TIMES.version)) == after
+    assert directory_times(None, 5, before, 9, in_version(SHOWN_TIMES.version)) == after
 
 
 def test_an_empty_file_has_them_too(md, ino):

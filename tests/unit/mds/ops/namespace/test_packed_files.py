@@ -1,0 +1,152 @@
+"""The form of NEW_FILES, and who reads it. `test_file_run.py` compares its rows with those of CREATE."""
+
+import random
+from contextlib import closing
+
+import msgspec
+import pytest
+from msgspec.msgpack import decode, encode
+from msgspec.structs import astuple, replace
+
+from harness.daemons import stored
+from harness.in_process.metadata import ROOT, Metadata, command, contents
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import ROOT_INODE, chunk_id
+from shoalfs.base.limits import COMMAND_OVERHEAD_BYTES
+from shoalfs.base.versions import OLDEST_VERSION
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages.packed_files import PACKED_MIN, files_in, packed, unpacked
+from shoalfs.mds.ops.invalidation import touched_by
+from shoalfs.mds.ops.log_entry import decode_entry
+from shoalfs.mds.ops.work import items_of
+from shoalfs.mds.raft.journal import Journal, read_owner
+from shoalfs.mds.raft.messages import payload_of
+from shoalfs.mds.store.bounds import BOUNDS
+from unit.mds.ops.namespace.test_file_run import History, step
+
+
+def creates(md, count, parent=ROOT_INODE):
+    """Every second file has a chunk."""
+    first_ino, first = md.do(m.ReserveInodes(count)).first_ino, md.do(m.ReserveChunks(count)).first_sequence
+    steps = []
+    for at, ino in enumerate(range(first_ino, first_ino + count)):
+        chunk = chunk_id(1, first + at)
+        content = (b"", (md.extent(chunk, 0, 10),), md.receipts(chunk)) if at % 2 else (b"data", (), ())
+        request = m.Create(ROOT, parent, b"%d" % ino, 0o644, True, 0, ino, *content, m.NewAttributes(mtime_ns=at))
+        steps.append(step(request, ino))
+    return steps
+
+
+def with_columns(run, columns, count=PACKED_MIN):
+    return replace(run, body=msgspec.Raw(encode((count, columns))))
+
+
+@pytest.fixture
+def md():
+    md = Metadata()
+    md.add_targets()
+    return md
+
+
+def test_columns_have_all_fields_of_a_create():
+    """A step in which a further field is set has to stay single: add that to ``packed_files._row``."""
+    kinds = m.Step, m.Create, m.Credentials, m.NewAttributes, m.Extent, m.Receipt
+    assert [len(kind.__struct_fields__) for kind in kinds] == [5, 11, 4, 10, 8, 5]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_packing_loses_nothing_and_fits_the_same_command(seed):
+    history, runs = History(seed, in_bulk=False), 0
+    history.reserve(1_000)
+    for length in (4, 5, 9, 30) * 10:
+        steps = list(decode(history.batch(length, 0.95).body, type=m.Steps).steps)
+        sent = list(packed(steps))
+        assert list(unpacked(sent)) == steps
+        assert len(encode(sent)) <= sum(len(one.body) + COMMAND_OVERHEAD_BYTES for one in steps)
+        runs += [one.op for one in sent].count(m.NEW_FILES)
+    assert runs > 5
+
+
+@pytest.mark.parametrize("is_packed_first", [False, True])
+def test_batch_repeated_in_the_other_form_gets_the_same_reply(md, is_packed_first):
+    steps = creates(md, 12)
+    forms = [m.Steps(tuple(steps[:8])), m.Steps(tuple(packed(steps[:8])))][:: -1 if is_packed_first else 1]
+    first, again = (md.entry([(md.session, command(form, slot=1, seq=1))]) for form in forms)
+    assert again == first
+    assert len(md.do(m.Steps(tuple(packed(steps[8:])), after=(1, 1, 8))).outcomes) == 4
+
+
+def test_admission_sees_each_file_and_an_entry_takes_more_of_them(md):
+    steps = creates(md, 20) + creates(md, 20, md.mkdir(b"d").ino)
+    single, together = (command(m.Steps(tuple(form))) for form in (steps, packed(steps)))
+    with md.store.read() as txn:
+        assert touched_by(txn, [together]) == touched_by(txn, [single])
+        assert (items_of(txn, BOUNDS, single), items_of(txn, BOUNDS, together)) == (40, 10)
+
+
+def test_packed_files_count_towards_the_steps_of_a_command(md):
+    steps = creates(md, m.STEPS_TOGETHER_MAX + 1)
+    with pytest.raises(BadMessage, match="at most 256 steps"):
+        md.do(m.Steps((*packed(steps[:100]), *packed(steps[100:]))))
+
+
+def test_it_is_refused_before_the_upgrade_is_finished():
+    md = History(0, OLDEST_VERSION).md
+    (outcome,) = md.do(m.Steps(tuple(packed(creates(md, 8))))).outcomes
+    assert outcome.code == BadMessage.code
+
+
+def test_stored_log_has_the_files_that_its_mount_has_shown(tmp_path):
+    manifest, log = stored.unpack("store-4-log-19", tmp_path), tmp_path / "state/data/mds-1/log"
+    with closing(Journal(log, (owner := read_owner(log)).cluster_id, owner.node)) as journal:
+        entries = [decode_entry(data) for one, _, _ in journal.entries if one and (data := payload_of(one))]
+    batches = [decode(one.body, type=m.Steps) for entry in entries for _, one in entry.commands if one.op == m.Op.STEPS]
+    runs = [one for batch in batches for one in batch.steps if one.op == m.NEW_FILES]
+    files = [decode(one.body, type=m.Create) for one in unpacked(runs)]
+    assert {(bool(file.data), len(file.extents), len(file.receipts)) for file in files} == {
+        (0, 0, 0),
+        (1, 0, 0),
+        (0, 1, 2),
+    }
+    for file in files:
+        shown = manifest[(b"./packed/" + file.name).hex()]
+        assert shown["size"] == len(file.data) + sum(extent.length_bytes for extent in file.extents)
+        assert (shown["mode"] & 0o777, shown["mtime_ns"]) == (file.mode & ~file.umask, file.attributes.mtime_ns)
+
+
+def test_unreadable_columns_are_refused_as_a_step(md):
+    (run,) = packed(creates(md, PACKED_MIN))
+    files = files_in(run)
+    wrong = [
+        replace(files, names=files.names[1:]),
+        replace(files, kind_of=b"\0\0\0\1"),
+        replace(files, part_of=b"\0\0\0\7"),
+        replace(files, kinds=[(*astuple(files.kinds[0]), 0)]),
+        (*astuple(files), 0),
+    ]
+    nested = b"\xdc\0\x10" + encode(files.kinds) + b"\xc4\0\x90\x90" + b"\x91" * 1_000_000 + b"\xc0"
+    runs = [with_columns(run, columns) for columns in (*map(encode, wrong), nested, b"")]
+    for one in (*runs, *(with_columns(run, encode(files), count) for count in (0, 3, 1 << 40))):
+        with md.store.read() as txn:
+            touched_by(txn, [command(m.Steps((one,)))])
+        assert [outcome.code for outcome in md.do(m.Steps((one, run))).outcomes] == [BadMessage.code]
+
+
+def test_damaged_columns_that_are_readable_mean_their_single_steps():
+    chance, nodes, readable = random.Random(0), (Metadata(), Metadata()), 0
+    for md in nodes:
+        md.add_targets()
+    for _ in range(300):
+        (run,), _ = (packed(creates(md, PACKED_MIN)) for md in nodes)
+        columns = list(astuple(files_in(run)))
+        column = chance.choice([one for one in columns[2:-2] if isinstance(one, list)])
+        odd = (
+            (b"", b"/", b".", bytes(300)) if isinstance(column[0], bytes) else (-1, 0, 1, -1 << 63, (1 << 64) - 1, None)
+        )
+        column[chance.randrange(PACKED_MIN)] = chance.choice((*odd, column[0], column[1]))
+        run = with_columns(run, encode(columns))
+        readable += files_in(run) is not None
+        assert nodes[0].do(m.Steps((run,))) == nodes[1].do(m.Steps(tuple(unpacked([run]))))
+    assert contents(nodes[0].store) == contents(nodes[1].store)
+    assert readable > 200
+    assert not nodes[0].findings()
