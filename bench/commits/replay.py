@@ -36,7 +36,7 @@ class Result(NamedTuple):
     wall_s: float
 
 
-class _Outcomes(Struct, array_like=True):
+class Outcomes(Struct, array_like=True):
     """The beginning of :class:`Mutated`."""
 
     index: int
@@ -51,6 +51,7 @@ class Mount:
         chunks = client.change(m.Op.RESERVE_CHUNKS, m.ReserveChunks(CHUNK_RANGE_MAX), m.ChunksReserved)
         inodes = client.change(m.Op.RESERVE_INODES, m.ReserveInodes(INODE_RANGE_MAX), m.InodesReserved)
         client.call(m.LEASE_WRITE, m.LeaseWrite(client.session, directory))
+        client.renew()
         self._sequences, self._inos = itertools.count(chunks.first_sequence), itertools.count(inodes.first_ino)
         self._chance, self._renewed_s = random.Random(client.session), time.monotonic()
         self._files: dict[int, int] = {}
@@ -74,7 +75,7 @@ class Mount:
         for method, request, steps in self._calls:
             self.keep_session()
             reply = self.client.call(method, request)
-            for outcome, count in zip(decode(reply, type=_Outcomes).outcomes if steps else (), steps, strict=True):
+            for outcome, count in zip(decode(reply, type=Outcomes).outcomes if steps else (), steps, strict=True):
                 assert not outcome.code, outcome
                 applied = decode(outcome.body, type=m.Stepped).outcomes if count else ()
                 assert [one.text for one in applied] == [""] * count, applied[-1:]
@@ -88,7 +89,7 @@ class Mount:
         if isinstance(shape, Link):
             return m.command_of(*self._link(shape), slot, len(self._calls) + 1)
         steps = (m.Step(op, Raw(encode(one)), one.ino, at_ns=time.time_ns()) for op, one in map(self._link, shape))
-        return m.command_of(m.Op.STEPS, m.Steps(tuple(steps)), slot, len(self._calls) + 1)
+        return m.command_of(m.Op.STEPS, m.Steps(self.client.as_sent([*steps])), slot, len(self._calls) + 1)
 
     def _existing(self, file: int) -> int:
         if file not in self._files:
@@ -114,33 +115,41 @@ class Mount:
 
 
 class Cluster:
-    def __init__(self, stack: ExitStack, shoal: Path, root: Path, nodes: int) -> None:
+    def __init__(self, stack: ExitStack, shoal: Path, root: Path, nodes: int, first_node: int = 1) -> None:
         self._context = certify(root)
-        pids = start_nodes(stack, shoal, root, nodes)
-        self._node, first = find_leader(self._context, root, nodes)
+        pids = start_nodes(stack, shoal, root, nodes, first_node)
+        self._node, first = find_leader(self._context, root, nodes, first_node)
         first.end_session()
-        self._pid, self._root = pids[self._node], root
+        self.pid, self._root = pids[self._node], root
+        self.followers = [pid for pid in pids.values() if pid != self.pid]
         self._reports: dict[str, list[m.TargetReport]] = {f"server-{number}": [] for number in range(SERVERS)}
         stopped = threading.Event()
         self._beating = stack.enter_context(ThreadPoolExecutor(1)).submit(self._beat, stopped)
         stack.callback(stopped.set)
-        self._operator().change(m.Op.SET_UPKEEP, m.Upkeep(rebalance_paused=True), object)
+        self.operator().change(m.Op.SET_UPKEEP, m.Upkeep(rebalance_paused=True), object)
         self._register()
         for _ in range(2 * START_S):
-            self._map = self._status().map
+            self._map = self.status().map
             if len(self._map.groups) >= len(self._map.pools) * len(self._map.targets) * PGS_PER_TARGET:
                 return
             time.sleep(1)
         sys.exit(f"the pools have not got their placement groups:\n{(root / 'log').read_text()[-2000:]}")
 
-    def _operator(self) -> Client:
+    def client(self) -> Client:
+        return Client(self._context, self._node)
+
+    def groups(self, pool: str) -> list[m.PlacementGroup]:
+        (pool_id,) = (one.id for one in self._map.pools if one.name == pool)
+        return [group for group in self._map.groups if group.pool == pool_id]
+
+    def operator(self) -> Client:
         return Client(context_of(self._root, "operator"), self._node, role=m.ADMIN)
 
     def _server(self) -> Client:
         return Client(context_of(self._root, "storage"), self._node, role=m.CHUNKSERVER)
 
-    def _status(self) -> m.MdsStatus:
-        return decode(self._operator().call(m.STATUS, m.GetStatus()), type=m.MdsStatus)
+    def status(self) -> m.MdsStatus:
+        return decode(self.operator().call(m.STATUS, m.GetStatus()), type=m.MdsStatus)
 
     def _register(self) -> None:
         """The pools come early, because each further disk brings its groups at once."""
@@ -151,23 +160,24 @@ class Cluster:
                 target = client.change(m.Op.REGISTER_TARGET, request, m.TargetRegistered).target
                 reports.append(m.TargetReport(target.id, target.epoch, _CAPACITY_BYTES, 0, 0))
             for pool in POOLS.values() if disk == 2 else ():
-                self._operator().change(m.Op.CREATE_POOL, pool, object)
+                self.operator().change(m.Op.CREATE_POOL, pool, object)
 
     def _beat(self, stopped: threading.Event) -> None:
-        """Send the targets' heartbeats every second.
+        """Send the targets' heartbeats every second, each with the deletions that the last one has brought.
 
         They have no inventories, so that the leader compares and repairs nothing.
         """
-        client = self._server()
+        client, ordered = self._server(), {}
         while not stopped.wait(1):
             for name, reports in self._reports.items():
-                client.send(REQUEST, m.Heartbeat(name, tuple(reports)), m.HEARTBEAT.number)
+                done = tuple(replace(one, deleted=ordered.pop(one.target, ())) for one in reports)
+                client.send(REQUEST, m.Heartbeat(name, done), m.HEARTBEAT.number)
             for _ in self._reports:
-                client.receive()
+                ordered |= {one.target: one.delete for one in decode(client.receive(), type=m.HeartbeatReply).orders}
 
-    def _directories(self, pool: str, count: int) -> tuple[int, list[int]]:
+    def directories(self, pool: str, count: int) -> tuple[int, list[int]]:
         """A new one in this pool, and so many below it."""
-        client = Client(self._context, self._node)
+        client = self.client()
         top = client.change(m.Op.MKDIR, m.Mkdir(WHO, ROOT_INODE, b"%d" % client.session, 0o755)).inode.ino
         client.change(m.Op.SETXATTR, m.SetXattr(WHO, top, b"trusted.shoal.pool", pool.encode()))
         below = [client.change(m.Op.MKDIR, m.Mkdir(WHO, top, b"%d" % at, 0o755)).inode.ino for at in range(count)]
@@ -179,27 +189,25 @@ class Cluster:
 
         ``shares`` has the parts of each mount.
         """
-        top, directories = self._directories(pool.name, len(shares))
+        top, directories = self.directories(pool.name, len(shares))
         account, mounts = m.Account(m.AccountKind.DIRECTORY, top), list[Mount]()
         if has_quota:
-            self._operator().change(m.Op.SET_QUOTA, m.SetQuota(account, m.Limits(size_bytes=1 << 60)), object)
-        (pool_id,) = (one.id for one in self._map.pools if one.name == pool.name)
-        groups = [group for group in self._map.groups if group.pool == pool_id]
+            self.operator().change(m.Op.SET_QUOTA, m.SetQuota(account, m.Limits(size_bytes=1 << 60)), object)
         for directory, parts in zip(directories, shares, strict=True):
-            mounts.append(Mount(Client(self._context, self._node), directory, groups, pool.data > 1))
+            mounts.append(Mount(self.client(), directory, self.groups(pool.name), pool.data > 1))
             for part in parts:
                 mounts[-1].plan(part)
             for mount in mounts:
                 mount.keep_session()
-        before_bytes, before_ns, began_s = self._status().store.used_bytes, busy_ns(self._pid), time.monotonic()
+        before_bytes, before_ns, began_s = self.status().store.used_bytes, busy_ns(self.pid), time.monotonic()
         with ThreadPoolExecutor(len(mounts)) as threads:
             list(threads.map(Mount.send, mounts))
-        thread_s, wall_s = (busy_ns(self._pid) - before_ns) / 1e9, time.monotonic() - began_s
+        thread_s, wall_s = (busy_ns(self.pid) - before_ns) / 1e9, time.monotonic() - began_s
         for mount in mounts:
             mount.client.end_session()  # with its recorded replies
-        store_bytes = self._status().store.used_bytes - before_bytes
+        store_bytes = self.status().store.used_bytes - before_bytes
         if has_quota:
-            self._operator().change(m.Op.REMOVE_QUOTA, m.RemoveQuota(account), object)
+            self.operator().change(m.Op.REMOVE_QUOTA, m.RemoveQuota(account), object)
         assert not self._beating.done(), self._beating.exception()
         return Result(sum(sum(lengths_in(part)) for parts in shares for part in parts), store_bytes, thread_s, wall_s)
 

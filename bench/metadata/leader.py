@@ -30,6 +30,7 @@ from harness.machine import cgroup
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.packed_files import packed
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.wire.session import Hello
 
@@ -61,7 +62,7 @@ class Client:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._stream = self.socket.makefile("rb")
         self._numbers = itertools.count(1)
-        self.session = 0
+        self.session, self._packs = 0, False
         self.send(HELLO, Hello(cluster_id=cluster, newest=NEWEST_VERSION, reads_only=reads_only, role=role))
         self.receive(HELLO)
         if role == m.CLIENT and not reads_only:
@@ -69,17 +70,24 @@ class Client:
             self.session = self.change(m.Op.OPEN_SESSION, opening, m.SessionOpened).session
 
     def send(self, kind: int, message, method: int = 0) -> None:
-        control = encode(message)
         number, deadline_ms = (next(self._numbers), 30_000) if kind == REQUEST else (0, 0)
+        self._send_frame(kind, encode(message), method, number, deadline_ms)
+
+    def _send_frame(self, kind: int, control: bytes, method: int, number: int, deadline_ms: int) -> None:
         fields = HEADER.pack(b"\x89SHL", 1, kind, 0, method, 0, number, len(control), 0, deadline_ms)
         self.socket.sendall(fields + struct.pack("<I", xxhash.xxh3_64_intdigest(fields) & 0xFFFF_FFFF) + control)
 
     def receive(self, kind: int = REPLY) -> bytes:
-        fields = HEADER.unpack_from(self._stream.read(HEADER.size + 4))
-        control = self._stream.read(fields[7] + fields[8])[: fields[7]]
-        if fields[2] != kind:
-            raise ConnectionError(f"frame of kind {fields[2]}, status {fields[5]}: {control!r}")
-        return control
+        """Recalls are acknowledged meanwhile: this client caches nothing."""
+        while True:
+            fields = HEADER.unpack_from(self._stream.read(HEADER.size + 4))
+            control = self._stream.read(fields[7] + fields[8])[: fields[7]]
+            if fields[2] == kind:
+                return control
+            if fields[2] != REQUEST:
+                raise ConnectionError(f"frame of kind {fields[2]}, status {fields[5]}: {control!r}")
+            answer = m.Invalidated() if fields[4] == m.INVALIDATE.number else m.WrittenBack(True)
+            self._send_frame(REPLY, encode(answer), 0, fields[6], 0)
 
     def _propose(self, op: m.Op, request) -> None:
         command = m.command_of(op, request, 0, next(self._numbers))
@@ -99,7 +107,11 @@ class Client:
         return self.receive()
 
     def renew(self) -> None:
-        self.call(m.RENEW, m.Renew(self.session))
+        self._packs = decode(self.call(m.RENEW, m.Renew(self.session)), type=m.Renewed).takes_packed_files
+
+    def as_sent(self, steps: list[m.Step]) -> tuple[m.Step, ...]:
+        """The steps as a mount sends them after this client's last renewal."""
+        return tuple(packed(steps) if self._packs else steps)
 
     def end_session(self) -> None:
         self.change(m.Op.END_SESSION, m.EndSession(self.session), object)
@@ -141,9 +153,9 @@ def context_of(root: Path, role: str) -> ssl.SSLContext:
     return context
 
 
-def start_nodes(stack: ExitStack, shoal: Path, root: Path, count: int) -> dict[int, int]:
+def start_nodes(stack: ExitStack, shoal: Path, root: Path, count: int, first: int = 1) -> dict[int, int]:
     """Returns their process ids. Sessions last long, because clients renew them only between figures."""
-    addresses = {node: f"tcp:{own_host()}:{PORT + node}" for node in range(1, count + 1)}
+    addresses = {node: f"tcp:{own_host()}:{PORT + node}" for node in range(first, first + count)}
     peers, pids = ", ".join(f'{node} = "{address}"' for node, address in addresses.items()), {}
     for node, address in addresses.items():
         (config := root / f"{node}.toml").write_text(
@@ -160,10 +172,10 @@ def start_nodes(stack: ExitStack, shoal: Path, root: Path, count: int) -> dict[i
     return pids
 
 
-def find_leader(context: ssl.SSLContext, root: Path, count: int) -> tuple[int, Client]:
+def find_leader(context: ssl.SSLContext, root: Path, count: int, first: int = 1) -> tuple[int, Client]:
     for attempt in range(10 * START_S):
         with suppress(ConnectionError):
-            return (node := 1 + attempt % count), Client(context, node)
+            return (node := first + attempt % count), Client(context, node)
         time.sleep(0.1)
     sys.exit(f"no leader within {START_S} s:\n{(root / 'log').read_text()}")
 
