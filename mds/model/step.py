@@ -15,6 +15,7 @@ from shoalfs.mds.messages import packed_files
 from shoalfs.mds.model.later_fields import decoder_of
 from shoalfs.mds.store.replay import RULES, Rules
 
+EARLIER_NS_MAX: Final = 86_400_000_000_000  # a step keeps its time through an outage this long; clocks may be wrong
 PACKED_FILES_PER_STEP: Final = 4  # so many cost the leader as much as one other step
 
 _REQUESTS: Final = {int(op): footprint.request for op, footprint in m.FOOTPRINTS.items() if footprint.is_step}

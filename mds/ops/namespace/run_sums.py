@@ -13,6 +13,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import links, permission, usage
 from shoalfs.mds.model.quota_margins import Margins
+from shoalfs.mds.model.step import EARLIER_NS_MAX
 from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
 from shoalfs.mds.ops.namespace.file_kinds import Kind, Traits
 from shoalfs.mds.store import keys, records
@@ -20,7 +21,6 @@ from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.write_batch import WriteBatch
 
 DONE: Final = m.Outcome(0)
-EARLIER_NS_MAX: Final = 86_400_000_000_000  # a step keeps its time through an outage this long; clocks may be wrong
 
 _OLD_EARLIER_NS_MAX: Final = 60_000_000_000  # without ``late_steps``, when the trash counted from the step's time
 _WRITE_AND_SEARCH: Final = permission.WRITE | permission.EXECUTE

@@ -14,7 +14,7 @@ from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry, quota, scratch, trash
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.ops.namespace.run_sums import EARLIER_NS_MAX
+from shoalfs.mds.model.step import EARLIER_NS_MAX
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn

@@ -11,9 +11,9 @@ from shoalfs.base.errors import BadMessage, LayoutConflict
 from shoalfs.base.ids import ROOT_INODE as TOP
 from shoalfs.base.limits import OUTCOME_BYTES_MAX, STEP_LINKS_MAX
 from shoalfs.mds import messages as m
+from shoalfs.mds.model.step import EARLIER_NS_MAX
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.log_entry import encode_entry
-from shoalfs.mds.ops.namespace.run_sums import EARLIER_NS_MAX
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
