@@ -22,8 +22,11 @@ from shoalfs.mds.messages.operations import NEW_FILES, STEPS_TOGETHER_MAX, Op, S
 from shoalfs.mds.messages.records import Credentials, Extent, Receipt
 
 PACKED_MIN: Final = 4  # fewer files cost less as single steps
+# Unpacking repeats a kind and a part for each file, so their sizes bound the work of a command.
+_GROUPS_MAX: Final = 256
+_RECEIPTS_MAX: Final = 16
 
-Part = tuple[tuple[TargetId, int, bool], ...]
+Part = Annotated[tuple[tuple[TargetId, int, bool], ...], msgspec.Meta(max_length=_RECEIPTS_MAX)]
 """The receipts of a chunk, without its number and hash: target, epoch, and whether the copy is durable."""
 
 
@@ -31,7 +34,7 @@ class FileKind(Message, frozen=True, gc=False, forbid_unknown_fields=True):
     """Fields of a :class:`Create`, of its credentials and of its attributes."""
 
     parent: InodeId
-    who: tuple[int, int, tuple[int, ...], bool]
+    who: tuple[int, int, Annotated[tuple[int, ...], msgspec.Meta(max_length=_GROUPS_MAX)], bool]
     mode: int
     exclusive: bool
     umask: int
@@ -128,7 +131,7 @@ def _row(step: Step) -> _Row | None:
     given, who = request.attributes, request.who
     if given is None or given.size_bytes is not None or request.ino != step.ino:
         return None
-    if (stored := _chunk_of(request)) is None:
+    if len(who.groups) > _GROUPS_MAX or len(request.receipts) > _RECEIPTS_MAX or (stored := _chunk_of(request)) is None:
         return None
     kind = FileKind(
         request.parent, (who.uid, who.gid, who.groups, who.is_checked), request.mode, request.exclusive, request.umask,

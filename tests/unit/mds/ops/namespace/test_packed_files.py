@@ -67,6 +67,15 @@ def test_packing_loses_nothing_and_fits_the_same_command(seed):
     assert runs > 5
 
 
+@pytest.mark.parametrize(("groups", "receipts", "is_packed"), [(256, 16, True), (257, 16, False), (256, 17, False)])
+def test_only_what_the_columns_accept_is_packed(md, groups, receipts, is_packed):
+    files = [decode(one.body, type=m.Create) for one in creates(md, 8)[1::2]]
+    who = m.Credentials(0, 0, tuple(range(groups)))
+    steps = [step(replace(file, who=who, receipts=file.receipts[:1] * receipts), file.ino) for file in files]
+    assert (len(sent := list(packed(steps))) == 1) == is_packed
+    assert list(unpacked(sent)) == steps
+
+
 @pytest.mark.parametrize("is_packed_first", [False, True])
 def test_batch_repeated_in_the_other_form_gets_the_same_reply(md, is_packed_first):
     steps = creates(md, 12)
@@ -123,6 +132,8 @@ def test_unreadable_columns_are_refused_as_a_step(md):
         replace(files, part_of=b"\0\0\0\7"),
         replace(files, kinds=[(*astuple(files.kinds[0]), 0)]),
         (*astuple(files), 0),
+        replace(files, parts=[part * 17 for part in files.parts]),
+        replace(files, kinds=[replace(files.kinds[0], who=(0, 0, (1,) * 257, False))]),
     ]
     nested = b"\xdc\0\x10" + encode(files.kinds) + b"\xc4\0\x90\x90" + b"\x91" * 1_000_000 + b"\xc0"
     runs = [with_columns(run, columns) for columns in (*map(encode, wrong), nested, b"")]
