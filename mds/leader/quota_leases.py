@@ -22,7 +22,7 @@ import errno
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from operator import attrgetter
 from typing import Final
 
@@ -36,6 +36,7 @@ from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.coherence import Coherence
+from shoalfs.mds.messages.packed_files import one_of_each_kind
 from shoalfs.mds.model import links, quota, usage
 from shoalfs.mds.model.inode import is_id, load
 from shoalfs.mds.query import scans
@@ -91,6 +92,7 @@ _account: Final = msgspec.msgpack.Decoder(m.RemoveQuota).decode  # a SetQuota be
 _asked: Final = msgspec.msgpack.Decoder(_Asked).decode
 _entry: Final = msgspec.msgpack.Decoder(m.Entry).decode  # and of their replies
 _of_file: Final = msgspec.msgpack.Decoder(_OfFile).decode
+_steps: Final = msgspec.msgpack.Decoder(m.Steps).decode
 _stepped: Final = msgspec.msgpack.Decoder(m.RawStepped).decode
 
 
@@ -371,6 +373,9 @@ def _directories(txn: ReadTxn, inos: Iterable[InodeId]) -> set[InodeId]:
 def _made(txn: BulkTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> Iterator[usage.Attribution]:
     """Directory, owner and group of what the commands have made. For a create that a quota has refused: of what it
     would have made."""
+    if inos := _samples(commands, outcomes):
+        yield from _places(txn, inos)
+        return
     for command, outcome in zip(commands, outcomes, strict=True):
         if command.op in _MAKING and not outcome.code:
             inode = _entry(outcome.body).inode
@@ -382,10 +387,28 @@ def _made(txn: BulkTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outc
                     yield asked.parent, asked.who.uid, asked.who.gid
         elif command.op == m.Op.STEPS and not outcome.code:
             stepped = _stepped(outcome.body)
-            stored = txn.get_many([keys.inode(ino) for ino, _ in stepped.made])
-            yield from map(_place_of, filter(None, records.INODE.decode_intact(stored)))
+            yield from _places(txn, [ino for ino, _ in stepped.made])
             if stepped.removed:  # temporary files have lost their names already
                 yield from (_place_of(_of_file(body).inode) for body in stepped.with_files())
+
+
+def _samples(commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> list[InodeId]:
+    """One new file of each kind, if the commands have only packed files. Another step might move some of them."""
+    inos = list[InodeId]()
+    for command, outcome in zip(commands, outcomes, strict=True):
+        try:
+            steps = _steps(command.body).steps if command.op == m.Op.STEPS and not outcome.code else ()
+        except msgspec.DecodeError:  # a repetition gets the first outcome, whatever its request is
+            return []
+        if not steps or any(step.op != m.NEW_FILES for step in steps):
+            return []
+        made = set(_stepped(outcome.body).changed)
+        inos += made.intersection(chain.from_iterable(map(one_of_each_kind, steps)))
+    return inos
+
+
+def _places(txn: BulkTxn, inos: Iterable[InodeId]) -> Iterator[usage.Attribution]:
+    return map(_place_of, filter(None, records.INODE.decode_intact(txn.get_many(keys.inodes(inos)))))
 
 
 def _refused(txn: ReadTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> Iterator[usage.Attribution]:

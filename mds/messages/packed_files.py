@@ -191,6 +191,15 @@ def names_in(step: Step) -> tuple[list[tuple[InodeId, bytes]], list[InodeId]]:
     return names, head.inos[:STEPS_TOGETHER_MAX]
 
 
+def one_of_each_kind(step: Step) -> list[InodeId]:
+    """The first file of each kind in a NEW_FILES; none if it is unreadable."""
+    try:
+        head = _names(_body(step.body).columns)
+        return [head.inos[head.kind_of.index(kind)] for kind in set(head.kind_of)]
+    except (*_UNREADABLE, IndexError):
+        return []
+
+
 def files_in(step: Step) -> NewFiles | None:
     """The columns of a NEW_FILES. None: it is unreadable, and is refused as a step of an unknown operation."""
     try:

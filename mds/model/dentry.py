@@ -6,6 +6,8 @@ changed parent and do not store it, so that an operation which changes a directo
 
 import errno
 import stat
+from collections.abc import Sequence
+from typing import Final
 
 from shoalfs.base.errors import DamagedRecord, PosixError
 from shoalfs.base.ids import InodeId
@@ -18,6 +20,7 @@ from shoalfs.mds.store.records import Dentry, ListingRow
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
 DOTS = (b".", b"..")
+_NO_NAMES: Final = frozenset({b"", *DOTS})
 _SLASH = ord("/")  # a number is found in bytes several times as fast
 
 
@@ -36,6 +39,13 @@ def check_name(name: bytes) -> None:
         raise PosixError(errno.ENAMETOOLONG)
     if not name or _SLASH in name or 0 in name:
         raise PosixError(errno.EINVAL)
+
+
+def are_valid(names: Sequence[bytes]) -> bool:
+    """Whether :func:`check_name` accepts all of them, and none is "." or ".."."""
+    joined = b"".join(names)
+    is_short = len(joined) <= NAME_BYTES_MAX or max(map(len, names)) <= NAME_BYTES_MAX
+    return is_short and _SLASH not in joined and 0 not in joined and _NO_NAMES.isdisjoint(names)
 
 
 def find(txn: ReadTxn, parent: Inode, name: bytes) -> Dentry | None:

@@ -6,7 +6,7 @@ The functions return False if they have written nothing. Their loops are the lea
 import stat
 from collections.abc import Iterable, Sequence
 from itertools import count, repeat
-from operator import is_, rshift
+from operator import is_, itemgetter, rshift
 from typing import Final
 
 import msgspec
@@ -29,6 +29,7 @@ from shoalfs.mds.store import keys, records
 
 _FILE: Final = stat.S_IFREG
 _BEFORE_BODY_BYTES: Final = len(msgspec.msgpack.encode(DONE)) - len(DONE.body)
+_name_of: Final = itemgetter(1)
 _encode: Final = msgspec.msgpack.Encoder().encode
 _create: Final = msgspec.msgpack.Decoder(m.Create).decode
 
@@ -111,6 +112,8 @@ def _kind(sums: RunSums, traits: Traits) -> Kind:
 
 def _checked(sums: RunSums, files: list[_File], proofs: Iterable[Proof]) -> _Draft:
     """Raises UNUSUAL."""
+    if not dentry.are_valid(list(map(_name_of, files))):
+        raise UnusualError
     draft, txn, context = _drafted(sums, files), sums.txn, sums.context
     if len(files) > 1:
         require(len(draft.inodes) == len(set(draft.name_keys)) == len(files))
@@ -138,11 +141,10 @@ def _drafted(sums: RunSums, files: list[_File]) -> _Draft:
             sums.reserved = reserved_around(sums.txn, sums.context, ino)
             require(sums.reserved)
             first_ino, end_ino = sums.reserved.start, sums.reserved.stop
-        dentry.check_name(name)
         atime_ns = at_ns if atime_ns is None else atime_ns
         mtime_ns = at_ns if mtime_ns is None else mtime_ns
         ctime_ns = at_ns if ctime_ns is None else ctime_ns
-        if name in dentry.DOTS or not (
+        if not (
             TIME_NS_MIN <= atime_ns <= TIME_NS_MAX
             and TIME_NS_MIN <= mtime_ns <= TIME_NS_MAX
             and TIME_NS_MIN <= ctime_ns <= TIME_NS_MAX

@@ -15,6 +15,7 @@ from shoalfs.base.ids import ROOT_INODE, chunk_id
 from shoalfs.base.limits import COMMAND_OVERHEAD_BYTES
 from shoalfs.base.versions import OLDEST_VERSION
 from shoalfs.mds import messages as m
+from shoalfs.mds.leader import quota_leases
 from shoalfs.mds.messages.packed_files import PACKED_MIN, files_in, packed, unpacked
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.log_entry import decode_entry
@@ -91,6 +92,19 @@ def test_admission_sees_each_file_and_an_entry_takes_more_of_them(md):
     with md.store.read() as txn:
         assert touched_by(txn, [together]) == touched_by(txn, [single])
         assert (items_of(txn, BOUNDS, single), items_of(txn, BOUNDS, together)) == (40, 10)
+
+
+@pytest.mark.parametrize("is_given_away", [False, True])
+def test_quotas_see_the_same_directories_and_owners_in_both_forms(md, is_given_away):
+    steps = creates(md, 8) + creates(md, 8, md.mkdir(b"d").ino)
+    steps[3] = step(replace(decode(steps[3].body, type=m.Create), who=m.Credentials(0, 7)), steps[3].ino)
+    steps += [step(m.SetAttr(ROOT, steps[5].ino, uid=9), steps[5].ino)] * is_given_away
+    single, together = (command(m.Steps(tuple(form)), slot=1) for form in (steps, packed(steps)))
+    outcomes = md.entry([(md.session, together)])
+    with md.store.read() as txn:
+        places, wanted = (set(quota_leases._made(txn, [form], outcomes)) for form in (together, single))
+    assert places == wanted
+    assert len(places) == 3 + is_given_away
 
 
 def test_packed_files_count_towards_the_steps_of_a_command(md):
