@@ -8,6 +8,7 @@ import pytest
 import shoalfs
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.client.loop_thread import LoopThread
+from shoalfs.fs.engine.interface import EXTENT
 
 
 @pytest.fixture
@@ -74,3 +75,16 @@ def test_offers_are_not_used_after_the_leases_have_expired(client, calls, monkey
         calls.clear()
         monkeypatch.setattr("shoalfs.client.leased_reads.boot_time", lambda: float("inf"))
         assert (file.read(4), len(calls)) == (b"mall", 1)
+
+
+def test_extents_are_offered_anew_after_the_engine_has_failed_with_them(client, calls, monkeypatch):
+    monkeypatch.setattr("shoalfs.client.leased_reads._FAILED_S", 0.0)
+    client.write("/f", data := random.Random(1).randbytes(200 * KIB))
+    with client.open("/f", "rb", buffering=0) as file:
+        assert file.read(1) == data[:1]
+        (offer,) = client._running().client.shared.reads._offers.files.values()
+        start, end, chunk, *rest = EXTENT.unpack(offer.windows[0])
+        offer.windows[0] = EXTENT.pack(start, end, chunk + 1_000_000, *rest)  # as if it had been deleted
+        assert file.read(1) == data[1:2]
+        calls.clear()
+        assert (file.read(1), calls) == (data[2:3], [])

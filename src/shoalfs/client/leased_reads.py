@@ -4,7 +4,7 @@ Handing a call to the client's event loop costs several times as much as such a 
 bytes or the extents of open files, as a mount does to its extension, and withdraws them by the same rules
 (`fs/meta/leased_extents.py`). Whatever is not offered, or fails here, the loop reads.
 
-The loop's thread changes the offers, each time with one assignment, and any thread reads them.
+Several threads use the offers, so each change of them is one assignment.
 """
 
 from collections.abc import Sequence
@@ -112,6 +112,7 @@ class LeasedReads:
         )
         if outcome is False:
             offer.failed_until_s = perf_counter() + _FAILED_S
+            offer.windows = {}  # a chunk may have been replaced, or its permit have expired
         return bool(outcome)
 
 
