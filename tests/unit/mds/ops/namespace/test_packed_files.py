@@ -10,20 +10,21 @@ from msgspec.structs import astuple, replace
 
 from harness.daemons import stored
 from harness.in_process.metadata import ROOT, Metadata, command, contents
-from shoalfs.base.errors import BadMessage
+from shoalfs.base.errors import BadMessage, StaleReceipt
 from shoalfs.base.ids import ROOT_INODE, chunk_id
-from shoalfs.base.limits import COMMAND_OVERHEAD_BYTES
+from shoalfs.base.limits import COMMAND_OVERHEAD_BYTES, MIB
 from shoalfs.base.versions import OLDEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import quota_leases
 from shoalfs.mds.messages.packed_files import PACKED_MIN, files_in, packed, unpacked
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.log_entry import decode_entry
+from shoalfs.mds.ops.namespace.file_run import FileRun
 from shoalfs.mds.ops.work import items_of
 from shoalfs.mds.raft.journal import Journal, read_owner
 from shoalfs.mds.raft.messages import payload_of
 from shoalfs.mds.store.bounds import BOUNDS
-from unit.mds.ops.namespace.test_file_run import History, step
+from unit.mds.ops.namespace.test_file_run import ACL, History, step
 
 
 def creates(md, count, parent=ROOT_INODE):
@@ -107,6 +108,48 @@ def test_quotas_see_the_same_directories_and_owners_in_both_forms(md, is_given_a
     assert len(places) == 3 + is_given_away
 
 
+@pytest.mark.parametrize("at", [1, 3, 7])
+@pytest.mark.parametrize("wrong", [None, {"target_epoch": 99}, {"target": 99}, {"chunk_hash": b"x" * 16}, {"chunk": 1}])
+def test_receipts_of_other_files_do_not_vouch_for_a_chunk(md, at, wrong):
+    steps = creates(md, 8)
+    file = decode(steps[at].body, type=m.Create)
+    receipts = tuple(replace(one, **wrong) for one in file.receipts) if wrong else ()
+    steps[at] = step(replace(file, receipts=receipts), file.ino)
+    outcomes = md.do(m.Steps(tuple(packed(steps)))).outcomes
+    assert [outcome.code for outcome in outcomes] == [0] * at + [StaleReceipt.code]
+
+
+INHERITED = {
+    "watched_ns": lambda ino: (m.ScratchRule(ino, expire_ms=60_000), 0),
+    "in_cache": lambda ino: (m.SetScratch(ino, True, MIB), 0),
+    "acl": lambda ino: (m.SetXattr(ROOT, ino, m.ACL_DEFAULT, ACL), None),
+    "gid": lambda ino: (m.SetAttr(ROOT, ino, mode=0o2777, gid=7), None),
+}
+
+
+@pytest.mark.parametrize("field", INHERITED)
+def test_packed_files_inherit_what_their_directory_has_now(field, monkeypatch):
+    """Their kind is known from before the directory has changed."""
+
+    def fill_twice(pack):
+        md, found = Metadata(), []
+        md.add_targets()
+        parent = md.mkdir(b"d").ino
+        for _ in range(2):
+            outcomes = md.do(m.Steps(tuple(pack(creates(md, 8, parent))))).outcomes
+            files = [decode(outcome.body, type=m.Created).inode for outcome in outcomes]
+            found.append(({getattr(file, field) for file in files}, outcomes, contents(md.store)))
+            md.do(m.Steps(tuple(step(m.Unlink(ROOT, parent, b"%d" % one.ino), one.ino) for one in files)))
+            request, session = INHERITED[field](parent)
+            md.do(request, session=session)
+        assert found[0][0].isdisjoint(found[1][0])
+        return found, contents(md.store)
+
+    in_runs = fill_twice(packed)
+    monkeypatch.setattr(FileRun, "apply", lambda *_: 0)
+    assert in_runs == fill_twice(list)
+
+
 def test_packed_files_count_towards_the_steps_of_a_command(md):
     steps = creates(md, m.STEPS_TOGETHER_MAX + 1)
     with pytest.raises(BadMessage, match="at most 256 steps"):
@@ -175,3 +218,32 @@ def test_damaged_columns_that_are_readable_mean_their_single_steps():
     assert contents(nodes[0].store) == contents(nodes[1].store)
     assert readable > 200
     assert not nodes[0].findings()
+
+
+def test_odd_kinds_and_parts_mean_their_single_operations(monkeypatch):
+    numbers = -1, 0, 2, 0o7777, 1 << 32, -1 << 63, (1 << 64) - 1
+
+    def changed(files):
+        (kind,) = files.kinds
+        for odd in numbers:
+            kinds = [replace(kind, **{field: odd}) for field in ("parent", "mode", "umask")]
+            kinds += [replace(kind, who=who) for who in ((odd, 0, (), True), (0, odd, (), True), (5, 5, (odd,), False))]
+            kinds += [replace(kind, rights=one) for one in ((odd, None, None), (None, odd, None), (None, None, odd))]
+            yield from ({"kinds": [one]} for one in kinds)
+            for holder in ((odd, 1, True), (1, odd, False)):
+                yield {"parts": [part and (holder, *part[1:]) for part in files.parts]}
+
+    def apply_all(unpack):
+        md = Metadata()
+        md.add_targets()
+        replies = []
+        for fields in changed(files_in(*packed(creates(md, PACKED_MIN)))):
+            (run,) = packed(creates(md, PACKED_MIN))
+            run = with_columns(run, encode(replace(files_in(run), **fields)))
+            replies.append(md.do(m.Steps(tuple(unpack([run])))))
+        assert not md.findings()
+        return replies, contents(md.store)
+
+    in_runs = apply_all(list)
+    monkeypatch.setattr(FileRun, "apply", lambda *_: 0)
+    assert in_runs == apply_all(unpacked)
