@@ -39,6 +39,7 @@ from shoalfs.chunkserver.store import faults, record, segment_scan
 from shoalfs.chunkserver.store.appender import Appender, NewChunk
 from shoalfs.chunkserver.store.dead_records import DeadRecords
 from shoalfs.chunkserver.store.disk import Disk, RealDisk, Space
+from shoalfs.chunkserver.store.disk_share import DiskShare
 from shoalfs.chunkserver.store.faults import Meaning, SyncFailed
 from shoalfs.chunkserver.store.index import IndexDamaged, IndexFull, Row, row_of
 from shoalfs.chunkserver.store.io_watchdog import Watch, WatchedDisk
@@ -97,7 +98,7 @@ class ChunkStore:
         self.counters: Counter[str] = Counter()
         self._disk = disk
         self._cluster_id = cluster_id
-        self._size_limit_bytes, self._share_percent = size_limit_bytes, share_percent
+        self._share = DiskShare(disk, path, share_percent, size_limit_bytes)
         self._direct_bytes_min = direct_bytes_min
         self._seal_lock = threading.Lock()
         self._space = Space(0, 0)  # the last known one
@@ -224,17 +225,11 @@ class ChunkStore:
         with self._writing():
             capacity, free = self._directory.space().for_chunks
         room = free - capacity + fill_bytes_max(capacity, is_promised=is_promised)
-        if (limit_bytes := self._limit_bytes(capacity)) is not None:
+        if (limit_bytes := self._share.limit_bytes(capacity)) is not None:
             room = min(room, fill_bytes_max(limit_bytes, is_promised=is_promised) - self._used_bytes())
         if size_bytes > room:
             self.counters["puts_full"] += 1
             raise TargetFull(f"{self.path} is full")
-
-    def _limit_bytes(self, disk_bytes: int) -> int | None:
-        """What the records may take; None: all of the disk."""
-        if (percent := self._share_percent()) == 100:
-            return self._size_limit_bytes
-        return min(self._size_limit_bytes or disk_bytes, disk_bytes) * percent // 100
 
     def _used_bytes(self) -> int:
         """The disk space that the records take."""
@@ -415,12 +410,11 @@ class ChunkStore:
         space = self._space
         chunks, quarantined = self._index.counts()
         capacity, used = space.capacity_bytes, space.capacity_bytes - space.free_bytes
-        whole = 0
-        if (limit_bytes := self._limit_bytes(capacity)) is not None:
+        self._share.refresh(space, self._used_bytes)
+        whole = self._share.whole_bytes(capacity)
+        if (limit_bytes := self._share.limit_bytes(capacity)) is not None:
             # What others store on the same filesystem reduces the free space, not what is used here.
             used = self._used_bytes()
-            if limit_bytes != self._size_limit_bytes:
-                whole = min(self._size_limit_bytes or capacity, capacity)
             capacity = min(limit_bytes, used + space.free_bytes)
         foreign = max(0, used - self._used_bytes())
         return Usage(capacity, used, chunks, self._segments.count, quarantined, self._dead.kept_bytes, foreign, whole)

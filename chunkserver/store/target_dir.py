@@ -5,6 +5,7 @@
     target.json          cluster and target id; written once, when the directory is initialised
     state.json           how the last run ended: boot id, clean or not, why it failed
     scrub.json           the progress of scrubbing; may be missing
+    used, filesystems/   if the cluster has several filesystems: see disk_share.py
     lock                 held while a server uses the directory
     segments/            see segments.py
     rows/                see saved_rows.py

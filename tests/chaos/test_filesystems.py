@@ -188,6 +188,7 @@ def fill(machine: Machine, directory: str) -> int:
 @pytest.mark.release
 def test_no_filesystem_fills_the_disks_for_another_also_not_by_its_trash(machines):
     a, train, _ = machines
+    a.run(f"mount -o remount,size={2 * DISK_MIB}m /srv/disk1 && fallocate -l {DISK_MIB}M /srv/disk1/of-another-program")
     for name in ("main", "kv"):
         a.run(f"shoal trash retention 7d --filesystem {name}")
     store(train, "/mnt/shoal/main/removed", os.urandom(8 * MIB))
@@ -198,11 +199,11 @@ def test_no_filesystem_fills_the_disks_for_another_also_not_by_its_trash(machine
     assert int(a.run("du -sm /srv/disk1/shoal/filesystems").split()[0]) <= DISK_MIB // 4
     assert "removed" in a.run("shoal trash list"), "the other's trash stays"
 
-    assert DISK_MIB * 0.55 < fill(train, "/mnt/shoal/main/full") <= DISK_MIB * 0.75
+    assert DISK_MIB * 0.45 < fill(train, "/mnt/shoal/main/full") <= DISK_MIB * 0.75
     a.refuses("shoal filesystem set kv --share 50", "would keep only 50 %")
-    assert DISK_MIB * 0.15 < fill(train, "/mnt/shoal/kv/full") <= DISK_MIB * 0.25
-    rows, (disk,) = a.json("shoal status")["filesystems"], a.json("shoal target list")
-    assert sum(row["share_bytes"] for row in rows) == pytest.approx(disk["capacity_bytes"], abs=2)
+    assert DISK_MIB * 0.12 < fill(train, "/mnt/shoal/kv/full") <= DISK_MIB * 0.25
+    rows = a.json("shoal status")["filesystems"]
+    assert DISK_MIB * 0.6 < sum(row["share_bytes"] for row in rows) / MIB <= DISK_MIB, "shared space counts once"
     for name in ("main", "kv"):
         a.run(f"shoal trash retention 0 --yes --filesystem {name}")
         train.run(f"rm -r /mnt/shoal/{name}/full")

@@ -212,7 +212,10 @@ async def _check_share(local: Installation, table: Filesystems, name: str, perce
     disks = {one.id: one for one in status.map.targets if one.media != m.OBJECT_STORE and not one.leaves}
     for usage in (usage for usage in status.usage if usage.target in disks):
         disk = disks[usage.target]
-        if 100 * usage.stored_bytes > _USED_PERCENT_MAX * (left_bytes := disk.capacity_bytes * percent // 100):
+        share_bytes = usage.capacity_bytes - usage.used_bytes + usage.stored_bytes  # without what others have
+        if 100 * usage.stored_bytes > _USED_PERCENT_MAX * (
+            left_bytes := share_bytes * percent // table.percent_of(name)
+        ):
             raise UserError(
                 f"--share: {name} has {size(usage.stored_bytes)} on a disk of {disk.node}, and would keep only "
                 f"{percent} % of it, {size(left_bytes)}: choose another share, or first remove files or add disks"

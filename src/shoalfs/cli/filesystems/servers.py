@@ -95,8 +95,10 @@ def _paths_of(local: Installation, record: Filesystem) -> Iterator[str]:
 
 
 def _delete(local: Installation, paths: list[str]) -> None:
+    """The chunks go first. Without their target's note they would lower the shares of the other filesystems."""
     if paths:
-        _as_servers(local, "rm", "-rf", "--one-file-system", "--", *paths)
+        chunks = [f"{path}/segments" for path in paths if os.path.isdir(path)]
+        _as_servers(local, "rm", "-rf", "--one-file-system", "--", *chunks, *paths)
         say(f"removed {', '.join(paths)}")
 
 

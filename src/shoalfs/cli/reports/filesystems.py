@@ -60,9 +60,10 @@ def with_option(exact: dict[str, Any], filesystem: str) -> dict[str, Any]:
 
 
 def with_share(found: MdsStatus, percent: int) -> MdsStatus:
-    """Return the status with this share as the capacity of each disk. The map has the whole."""
+    """Return the status with the filesystem's share as the capacity of each disk. The map has the whole."""
+    reported = {usage.target: usage.capacity_bytes for usage in found.usage}
     targets = tuple(
-        one if one.media == OBJECT_STORE else replace(one, capacity_bytes=one.capacity_bytes * percent // 100)
+        replace(one, capacity_bytes=reported.get(one.id, one.capacity_bytes * percent // 100))
         for one in found.map.targets
     )
     return replace(found, map=replace(found.map, targets=targets))
