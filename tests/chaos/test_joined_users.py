@@ -78,7 +78,7 @@ def test_user_of_a_joined_client_has_the_rights_of_its_mount(make_machines):  # 
     train1.refuses(f"{AS_USER} shoal quota get --user 1000", "Permission denied")
     for command in (
         "snapshot list /mnt/shoal/team",
-        "scratch get /mnt/shoal/team",
+        "scratch set /mnt/shoal/team",
         "tier find /mnt/shoal/team",
         "fsck",
     ):
