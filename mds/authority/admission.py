@@ -57,9 +57,14 @@ def is_for_name(roster: Roster, secret: bytes, name: str) -> bool:
     return bool(name) and (ident in roster.tokens or ident in roster.machines)
 
 
+def owns_name(roster: Roster, secret: bytes, machine: Machine) -> bool:
+    """Whether a machine has had its name before, or an operator has made its token for that name."""
+    return record_of(roster, machine.key_id) is not None or is_for_name(roster, secret, machine.name)
+
+
 def check_granted_name(roster: Roster, secret: bytes, machine: Machine) -> None:
     """Check that a machine may take a name that has grants: choosing that name must not be enough to get them."""
-    if record_of(roster, machine.key_id) is None and not is_for_name(roster, secret, machine.name):
+    if not owns_name(roster, secret, machine):
         raise NotAllowed(
             f"the name {machine.name} has grants, so it needs a token of its own: "
             f"`shoal cluster token create client --name {machine.name}`"

@@ -10,20 +10,23 @@ the log for a caller without a token or a certificate.
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 import trio
 from msgspec.structs import replace
 
-from shoalfs.base.errors import NotAllowed, Overloaded, PeerUnreachable, UserError
-from shoalfs.base.filesystems import Filesystems
+from shoalfs.base.errors import NotAllowed, Overloaded, PeerUnreachable, ShoalError, UserError
+from shoalfs.base.filesystems import Filesystem, Filesystems
 from shoalfs.base.method import AnyMethod, Nothing
 from shoalfs.base.metrics.families import Family
 from shoalfs.mds.authority import admission
+from shoalfs.mds.client import grants
 from shoalfs.mds.client.enrolment import ANSWER_MS, enrolment_address, host_of
 from shoalfs.mds.client.heard_members import heard_members
-from shoalfs.mds.client.roster import RosterClient, open_roster, read_roster
+from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.client.roster import RosterClient, open_roster, read_roster, single_error
+from shoalfs.mds.messages import ADMIN
 from shoalfs.mds.messages.grants import LIST_GRANTS, ListGrants
 from shoalfs.mds.messages.roster import (
     ABOUT,
@@ -41,12 +44,14 @@ from shoalfs.mds.messages.roster import (
     Roster,
     Token,
 )
+from shoalfs.process import filesystem_config
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier
 from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths
+from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import Connection, serve
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.wire.session import Hello
@@ -56,6 +61,7 @@ log: Final = logging.getLogger("shoal.mds.authority")
 _CONNECTIONS_MAX: Final = 256
 _WAITING_MAX: Final = 256  # requests that wait for their turn at the roster
 _SWEEP_S: Final = 1.0
+_FURTHER_MS: Final = 3_000  # to find the leader of a further filesystem
 
 
 class _Unmeasured(Service):
@@ -119,7 +125,12 @@ class EnrolmentService:
         async with self._roster(admit) as client:
             roster = await client.read()
             ident, machine = admit(roster)
-            if machine.name in (await client.session.read(LIST_GRANTS, ListGrants(machine.name, 1))).body.names:
+            listing = (await client.session.read(LIST_GRANTS, ListGrants(machine.name, 1))).body
+            if machine.name in listing.names or (
+                machine.role == "client"
+                and not admission.owns_name(roster, request.secret, machine)
+                and await self._has_further_grants(roster, machine.name, must_know=listing.is_enforced)
+            ):
                 admission.check_granted_name(roster, request.secret, machine)
             now_s = int(time.time())
             machine = admission.until(machine, now_s + self._life_s)
@@ -131,6 +142,32 @@ class EnrolmentService:
         log.info("%s joins as %s, with token %s", machine.name, machine.role, ident)
         certificate = self._sign(_holder(machine, request.public_key), now_s)
         return Enrolled(certificate, self._key if machine.role == "metadata" else b"", self._carriers.cipher_bits)
+
+    async def _has_further_grants(self, roster: Roster, name: str, *, must_know: bool) -> bool:
+        """Whether a name has grants in a further filesystem.
+
+        Raises NotAllowed if one does not answer and ``must_know``. Otherwise a client without grants has all files.
+        """
+        hosts = {one.name: one.address for one in roster.members.values() if one.role == "metadata"}
+        stored = Filesystems(records=tuple(roster.filesystems.values()), hosts=hosts)
+        table, answers = filesystem_config.known(self._files).updated(stored), dict[str, bool]()
+
+        async def ask(record: Filesystem) -> None:
+            hello = Hello(cluster_id=bytes.fromhex(record.id), role=ADMIN, name=f"authority of {self._hello.name}")
+            with suppress(ShoalError, UserError), single_error():
+                async with open_network(self._carriers, hello) as network:
+                    leader = LeaderFinder(network, filesystem_config.nodes_of(table, record), _FURTHER_MS)
+                    answers[record.name] = await grants.grants_of(leader, name) is not None
+
+        async with trio.open_nursery() as nursery:
+            for filesystem in table.ready:
+                nursery.start_soon(ask, table.further[filesystem])
+        if must_know and (silent := [one for one in table.ready if one not in answers]):
+            raise NotAllowed(
+                f"the filesystem {silent[0]} does not answer whether {name} has grants: start it, or use a token from "
+                f"`shoal cluster token create client --name {name}`"
+            )
+        return any(answers.values())
 
     async def _renew(self, call: Call, request: Proof, payload: memoryview) -> Enrolled:
         certified, public_key = self._proved(request, RENEW_CERTIFICATE)

@@ -184,6 +184,8 @@ def _restricting(first: Reach, name: str | None, urgency: Urgency) -> Iterator[N
     further = further_of(first) if name else []
     if not name or not further or call(first, lambda operator: grants.grants_of(operator.leader, name)) is not None:
         yield
+        if further:
+            say(f"the other filesystems keep the grants of {name}: change those with --filesystem")
         return
 
     async def restrict(reach: Reach, operator: Operator) -> bool:
