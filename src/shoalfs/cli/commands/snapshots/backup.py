@@ -6,6 +6,7 @@ snapshot is always mounted at the same place, and the leader gives it the same i
 
 import hashlib
 import os
+import re
 import secrets
 import signal
 import socket
@@ -20,6 +21,7 @@ import trio
 import typer
 
 from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.filesystems import FIRST
 from shoalfs.cli.commands import mount as mounting
 from shoalfs.cli.commands.snapshots import backup_settings, backup_survey, restic
 from shoalfs.cli.commands.snapshots.backup_device import usual_device
@@ -38,6 +40,13 @@ from shoalfs.process.progress import say
 app = typer.Typer(rich_markup_mode=None)
 
 _MOUNT_S: Final = 30.0
+_IN_FILESYSTEM: Final = re.compile(r"([a-z0-9][a-z0-9_-]*):(/(?!/).*)", re.DOTALL)
+_OF: Final = "The directory that was backed up, by its path then; NAME:/PATH if that was in another filesystem."
+
+
+def _key(filesystem: str, path: bytes) -> bytes:
+    """What names the backups of a directory. The filesystems of a cluster share a repository, and have equal paths."""
+    return path if filesystem in ("", FIRST) else filesystem.encode() + b":" + path
 
 
 def _digest(data: bytes) -> str:
@@ -62,24 +71,25 @@ def run(
     max_age_s = period_s("backup run: --max-age", max_age)
     reach, path = find(directory, cluster)
     restic.unlock()  # a wrong password shows before anything is done
-    work = Path(StateDir(cluster.state).for_mounts.path, "backup", _digest(path))
+    key, config = _key(reach.filesystem, path), reach.config or cluster.config
+    work = Path(StateDir(cluster.state).for_mounts.path, "backup", _digest(key))
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that snapshot and mount are removed
     with _only_run(work, directory):
         with ExitStack() as stack:
             snapshot = stack.enter_context(_snapshot(reach, path))
             quotas = call(reach, partial(backup_settings.quotas_below, directory=path))
-            point = stack.enter_context(_mounted(snapshot, str(work / "files"), reach, cluster.config, cluster.state))
-            backup = _store(path, point, snapshot, quotas, option or ())
-        restic.mark_whole(path, backup, max_age_s)
+            point = stack.enter_context(_mounted(snapshot, str(work / "files"), reach, config, cluster.state))
+            backup = _store(key, point, snapshot, quotas, option or ())
+        restic.mark_whole(key, backup, max_age_s)
     ask(reach, "backup", lambda snapshots: snapshots.note_backup(OffSiteBackup(path, snapshot.created_ns, max_age_s)))
     say(f"{directory} is backed up as of {date(snapshot.created_ns)}; overdue after {period(1000 * max_age_s)}")
 
 
 def _store(
-    path: bytes, point: str, snapshot: Snapshot, quotas: list[backup_settings.SavedQuota], options: Sequence[str]
+    key: bytes, point: str, snapshot: Snapshot, quotas: list[backup_settings.SavedQuota], options: Sequence[str]
 ) -> restic.Backup:
     """Have restic store a mounted snapshot. Raises ShoalError unless the backup is whole."""
-    what = f"backup: {os.fsdecode(path)}"
+    what = f"backup: {os.fsdecode(key)}"
     if os.path.lexists(f"{point}/{FILE}"):
         raise UserError(f"{what}: it has a file {FILE}, as `restic restore` leaves it: remove that")
     survey, problems = trio.run(backup_survey.survey, point)
@@ -89,9 +99,9 @@ def _store(
         say(f"failed: {problem}")
     settings = msgspec.json.encode(backup_settings.of_snapshot(point, snapshot.name, quotas, survey))
     Path(point).with_name(FILE).write_bytes(settings)
-    if not restic.back_up(path, point, FILE, options) or problems:
+    if not restic.back_up(key, point, FILE, options) or problems:
         raise ShoalError(f"{what}: the backup lacks the files that are named above: run `shoal fsck`")
-    for backup in reversed(restic.backups(path)):  # another machine may have stored one meanwhile
+    for backup in reversed(restic.backups(key)):  # another machine may have stored one meanwhile
         if not backup.is_whole and restic.read(backup, FILE) == settings:
             return backup
     raise ShoalError(f"{what}: restic has stored no backup: check the options of --restic")
@@ -150,7 +160,7 @@ def _mounted(snapshot: Snapshot, point: str, reach: Reach, config: str | None, s
 def restore(
     cluster: ClusterOptions,
     target: Annotated[str, typer.Argument(metavar="TARGET", help="An empty directory in a mount, or its mount point.")],
-    of: Annotated[str, typer.Option(metavar="DIR", help="The directory that was backed up, by its path then.")] = "/",
+    of: Annotated[str, typer.Option(metavar="DIR", help=_OF)] = "/",
     which: Annotated[
         str,
         typer.Option("--id", metavar="ID", help="One from `restic snapshots`, instead of the newest whole one of DIR."),
@@ -170,7 +180,7 @@ def restore(
         if restic.version() < restic.OVERWRITES_FROM:
             remedy = "name an empty directory, or put a release from restic.net first on PATH"
             raise UserError(f"backup restore: --overwrite: restic before 0.17.1 would lose links and ACLs: {remedy}")
-    backup = _choose(of, which)
+    backup = _choose(reach.filesystem, of, which)
     settings = backup_settings.decode(restic.read(backup, FILE))
     failures = _restore_files(backup, settings, real)
     failures += call(reach, partial(backup_settings.set_quotas, settings=settings, directory=path))
@@ -181,11 +191,12 @@ def restore(
         raise typer.Exit(1)
 
 
-def _choose(of: str, which: str) -> restic.Backup:
+def _choose(filesystem: str, of: str, which: str) -> restic.Backup:
     restic.unlock(may_fail=True)  # its keys may only allow reading
-    found = restic.backups(
-        b"/" + os.fsencode(os.path.normpath(of.removeprefix(typed_paths.SCHEME) or "/")).strip(b"/"), which
-    )
+    path = of.removeprefix(typed_paths.SCHEME)
+    if named := _IN_FILESYSTEM.fullmatch(of):
+        filesystem, path = named.groups()
+    found = restic.backups(_key(filesystem, b"/" + os.fsencode(os.path.normpath(path or "/")).strip(b"/")), which)
     if not found:
         raise UserError(f"backup restore: {which or of}: the repository has no such backup: see `restic snapshots`")
     backup = max(found, key=lambda one: (one.is_whole, one.time))
