@@ -14,16 +14,18 @@ import typer
 
 from shoalfs.base import values
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, UserError, leaves
+from shoalfs.base.filesystems import FIRST
 from shoalfs.cli import readable
 from shoalfs.cli.commands import trash_choice, trash_purge, trash_restore
 from shoalfs.cli.commands.trash_sources import MountedTrash, OperatorsTrash, Source, is_within
 from shoalfs.cli.options import ClusterOptions, YesOption, confirm, parsed
 from shoalfs.cli.output import Format, JsonList, OutputOption, print_json, print_line
-from shoalfs.host import mountinfo, trash_attribute, typed_paths, usable_mounts
+from shoalfs.host import joined, mountinfo, trash_attribute, typed_paths, usable_mounts
 from shoalfs.host.connection import ClusterChoice, Operator, Reach, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.typed_paths import TypedPath
 from shoalfs.mds.messages import LIST_TRASH, REPLACEMENT, ListTrash, Op, Trashed, TrashKind, TrashListing, Upkeep
+from shoalfs.process import filesystem_config
 from shoalfs.process.progress import say
 
 app = typer.Typer(rich_markup_mode=None)
@@ -175,6 +177,8 @@ def purge(
             f"trash purge: {path} is the whole filesystem, as an empty variable leaves it: use --all for that"
         )
     way = _Way(cluster.locate()) if cluster.is_named else _way(cluster, typed)
+    if way.reach is not None and (typed is None or typed.mount is None) and not (cluster.filesystem or cluster.mds):
+        _check_working_directory(way.reach)
     if way.mount is not None:
         if query.uid not in (None, os.geteuid()):
             raise UserError(f"trash purge: --user {user}: only operators can purge the files of others")
@@ -305,6 +309,19 @@ def _check_cluster(reach: Reach, typed: TypedPath) -> None:
         raise UserError(
             f"trash: {typed.text}: it is in a mount of another cluster than that at {reach.mds[0]}: "
             "leave out --mds, --config and --state, or write shoal://PATH"
+        )
+
+
+def _check_working_directory(reach: Reach) -> None:
+    """Raise UserError if a purge would default to the first filesystem, while the user works in another one."""
+    here = mountinfo.mount_of(os.path.realpath("/proc/self/cwd"), mountinfo.mounts())
+    if here is None or not here.is_shoal or not reach.config or reach.filesystem:
+        return
+    first, name = filesystem_config.split(joined.config_with(here.mds) or "")
+    if name and first == os.path.abspath(reach.config):
+        raise UserError(
+            f"trash purge: the working directory is in the filesystem {name}: add --filesystem {name} or "
+            f"--filesystem {FIRST}"
         )
 
 
