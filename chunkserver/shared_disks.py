@@ -50,7 +50,7 @@ class SharedDisks:
         self._folder = folder
         self._first_leader = first_leader
         self._busy: set[str] = set()  # the paths that are being tried
-        self._removed: set[bytes] = set()  # the disks whose targets this filesystem refuses
+        self._removed: set[str] = set()  # the uuids of the targets that this filesystem refuses
         self._errors: dict[str, str] = {}
 
     async def run(self) -> None:
@@ -88,8 +88,9 @@ class SharedDisks:
     async def _add(self, first: TargetOptions, path: str) -> bool:
         manager = self._manager
         outer, own = await manager.in_time(path, lambda: [target_in(self._disk, one) for one in (first.path, path)])
-        if outer is None or (uuid := bytes.fromhex(outer.uuid)) in self._removed:
+        if outer is None or (own is not None and own.uuid in self._removed):
             return False
+        uuid = bytes.fromhex(outer.uuid)
         if own is not None and path in manager.targets.dead:
             return False  # the manager knows it, and opens it when it can
         if own is None:
@@ -100,7 +101,9 @@ class SharedDisks:
         try:
             await manager.add(replace(first, path=path, uuid_prefix=uuid[:DISK_ID_BYTES]))
         except TargetRemoved:
-            self._removed.add(uuid)
+            if own is not None:
+                self._removed.add(own.uuid)
+                log.warning("%s was removed from this filesystem: delete it to use that disk again", path)
         return True
 
     def _make(self, path: str) -> None:

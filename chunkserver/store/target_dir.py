@@ -26,12 +26,14 @@ A directory that other users can change does not become a target. No write here 
 
 import errno
 import logging
+from contextlib import suppress
 from typing import Final, NoReturn
 
 import msgspec
 import xxhash
 
 from shoalfs.base.errors import TargetDown, UserError
+from shoalfs.base.filesystems import DISK_ID_BYTES, FOLDER
 from shoalfs.base.limits import PAGE_BYTES
 from shoalfs.chunkserver.store import faults
 from shoalfs.chunkserver.store.disk import Disk, Space, read_file, replace_file
@@ -101,8 +103,22 @@ def cluster_of(disk: Disk, path: str) -> bytes | None:
 
 
 def content_of(disk: Disk, path: str) -> set[str]:
-    """The names in the directory, without those that an interrupted first start leaves. Raises OSError."""
-    return set(disk.list_dir(path)) - _FRESH
+    """The names in the directory, without what an interrupted first start leaves, and without the targets of further
+    filesystems if it is no target itself. Raises OSError."""
+    names = set(disk.list_dir(path)) - _FRESH
+    return set() if names == {FOLDER} and _disk_id(disk, path) else names
+
+
+def _disk_id(disk: Disk, path: str) -> bytes:
+    """How the uuids of the further filesystems' targets in the directory begin; empty if it has none.
+
+    A new target there begins alike. Otherwise it would count as drained while they still have chunks on its disk.
+    """
+    for name in disk.list_dir(f"{path}/{FOLDER}") if FOLDER in disk.list_dir(path) else ():
+        with suppress(UserError, NotADirectoryError):
+            if found := target_in(disk, f"{path}/{FOLDER}/{name}"):
+                return bytes.fromhex(found.uuid)[:DISK_ID_BYTES]
+    return b""
 
 
 class TargetDirectory:
@@ -133,7 +149,8 @@ class TargetDirectory:
             if not disk.lock(self._lock_fd):
                 raise TargetInUse(f"{path} is in use by another chunkserver: stop that one or use another directory")
             if _TARGET_FILE not in foreign:
-                fresh = TargetFile(MAGIC, FORMAT, cluster_id.hex(), fresh_uuid.hex())
+                shared = _disk_id(disk, path)
+                fresh = TargetFile(MAGIC, FORMAT, cluster_id.hex(), (shared + fresh_uuid[len(shared) :]).hex())
                 _write_file(disk, path, _TARGET_FILE, fresh)
             target = read_target_file(disk, path)
             if target.cluster_id != cluster_id.hex():
@@ -232,7 +249,8 @@ def check_owner(disk: Disk, path: str) -> None:
 
 def read_target_file(disk: Disk, path: str) -> TargetFile:
     def refuse(why: str) -> NoReturn:
-        raise UserError(f"{path}/{_TARGET_FILE} {why}: restore the file or start with an empty directory")
+        remedy = f"restore the file or start with an empty directory, but keep {FOLDER}/ if it is there"
+        raise UserError(f"{path}/{_TARGET_FILE} {why}: {remedy}")
 
     try:
         target = _read_file(disk, path, _TARGET_FILE, TargetFile)

@@ -6,7 +6,7 @@ from typing import Final
 import trio
 
 from shoalfs.base.errors import ShoalError
-from shoalfs.cli.filesystems.disks import on_disks, operator_of
+from shoalfs.cli.filesystems.disks import on_disks, operator_of, without_successor
 from shoalfs.cli.reports.diagnosis import stuck_groups
 from shoalfs.host.connection import Operator, Reach
 from shoalfs.host.operator_calls import ask_status, mutate
@@ -49,9 +49,10 @@ async def drain_and_remove(
     for target in targets:
         if not target.leaves:
             await mutate(operator, m.Op.SET_TARGET_STATE, m.SetTargetState(target.id, m.TargetState.DRAINING))
+    disks = without_successor(targets, (await ask_status(operator)).map.targets) if further else []
     for reach in further:
         async with operator_of(reach) as other:
-            shared = on_disks(targets, (await ask_status(other)).map.targets)
+            shared = on_disks(disks, (await ask_status(other)).map.targets)
             await drain_and_remove(other, shared, f"{what} of {reach.filesystem}", (), reach.filesystem)
     await wait_drained(operator, {target.id for target in targets}, what)
     for target in targets:

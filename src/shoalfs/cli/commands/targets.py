@@ -23,7 +23,7 @@ from shoalfs.chunkserver.client.messages import AddTarget
 from shoalfs.cli.cluster import absences
 from shoalfs.cli.cluster.draining import wait_drained
 from shoalfs.cli.cluster.new_targets import add, address_of, replace
-from shoalfs.cli.filesystems.disks import naming, on_disks, wait_added
+from shoalfs.cli.filesystems.disks import naming, on_disks, wait_added, without_successor
 from shoalfs.cli.options import ClusterOptions, parsed
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
 from shoalfs.cli.readable import size
@@ -184,7 +184,7 @@ def resume_target(cluster: ClusterOptions, target: TargetArgument) -> None:
 @target_app.command("remove")
 def remove_target(cluster: ClusterOptions, target: TargetArgument) -> None:
     """Remove a target that was drained or is out. Refused while a placement group needs it."""
-    _with_each(_targets(cluster, target)[::-1], _remove)  # the first is last: its number names the disk
+    _with_each(_targets(cluster, target, removes=True)[::-1], _remove)  # the first is last: its number names the disk
     say(f"target {target} was removed")
 
 
@@ -280,7 +280,7 @@ def remove_node(cluster: ClusterOptions, node: NodeArgument) -> None:
                 text = f"still holds {held} placement groups: `shoal node drain {node}`, and wait until they have moved"
                 raise UserError(f"node {node}: target {target.id} {text}")
 
-    _with_each(each := _targets(cluster, node), check)
+    _with_each(each := _targets(cluster, node, removes=True), check)
     _with_each(each[::-1], _remove)
     say(f"node {node} was removed")
 
@@ -411,7 +411,8 @@ def _describe_all(cluster: ClusterChoice) -> list[dict[str, Any]]:
             own = call(reach, ask_status)
         own_rows = {row["id"]: row for row in describe(own)}
         for disk, row in zip(found.map.targets, rows, strict=True):
-            for other in (own_rows[target.id] for target in on_disks([disk], own.map.targets)):
+            shared = on_disks(without_successor([disk], found.map.targets), own.map.targets)
+            for other in (own_rows[target.id] for target in shared):
                 row |= {
                     key: (row[key] or 0) + (other[key] or 0) for key in ("groups", "leaving", "used_bytes", "chunks")
                 }
@@ -444,21 +445,30 @@ def by_node(targets: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
 type _Chosen = list[tuple[Reach, list[Target]]]
 
 
-def _targets(cluster: ClusterChoice, wanted: int | str) -> _Chosen:
+def _targets(cluster: ClusterChoice, wanted: int | str, *, removes: bool = False) -> _Chosen:
     """The targets of a disk, by its number, or of a node, by its name, in each filesystem that has some.
 
-    The first filesystem comes first. Raises UserError if it has none.
+    The first filesystem comes first. Raises UserError if it has none. ``removes``: also if only the first is named, and
+    another uses the disk, which would then pass for free.
     """
     first = cluster.locate()
-    disks = [one for one in call(first, ask_status).map.targets if wanted in (one.id, one.node)]
+    known = call(first, ask_status).map.targets
+    disks = [one for one in known if wanted in (one.id, one.node)]
     if not disks:
         what = "node" if isinstance(wanted, str) else "target"
         raise UserError(f"{what} {wanted}: not in the cluster map: see `shoal target list`")
     found = [(first, disks)]
-    for reach in cluster.further(first):
+    for reach in further_of(first) if removes else cluster.further(first):
         with naming(reach.filesystem):
             targets = call(reach, ask_status).map.targets
-        if own := [one for one in targets if one.node == wanted] or on_disks(disks, targets):
+        shared = on_disks(without_successor(disks, known), targets)
+        if cluster.filesystem or cluster.mds:
+            if shared:
+                raise UserError(
+                    f"the filesystem {reach.filesystem} uses that disk, too: drain and remove it without --filesystem "
+                    "and --mds"
+                )
+        elif own := [one for one in targets if one.node == wanted] or shared:
             found.append((reach, own))
     return found
 

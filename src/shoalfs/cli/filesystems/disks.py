@@ -45,6 +45,16 @@ def on_disks(disks: Iterable[Target], targets: Iterable[Target]) -> list[Target]
     return [target for target in targets if target.uuid[:DISK_ID_BYTES] in ids]
 
 
+def without_successor(chosen: Sequence[Target], targets: Iterable[Target]) -> list[Target]:
+    """Those ``chosen`` of the first filesystem's ``targets`` that stand for their disks.
+
+    One that was emptied does not, once a new target serves in its directory.
+    """
+    numbers = {one.id for one in chosen}
+    serving = [one for one in targets if one.id not in numbers and one.state in (TargetState.UP, TargetState.SYNCING)]
+    return [one for one in chosen if not on_disks([one], serving)]
+
+
 def lacking(disks: Iterable[Target], targets: Iterable[Target]) -> list[Target]:
     """Those targets of the first filesystem that are up, and whose disks have none of ``targets``."""
     ids = {target.uuid[:DISK_ID_BYTES] for target in targets}

@@ -189,3 +189,14 @@ def test_only_its_owner_can_read_what_lies_in_a_target(tmp_path):
     assert len(found) > 6
     for path in found:
         assert stat.S_IMODE(path.stat().st_mode) == (0o700 if path.is_dir() else 0o600), path
+
+
+def test_target_that_was_emptied_keeps_the_other_filesystems_and_their_disk(tmp_path):
+    (inner := tmp_path / "filesystems/kv.1").mkdir(parents=True, mode=0o700)
+    (inner / "notes").touch()
+    with pytest.raises(UserError, match="is not empty"):
+        open_it(tmp_path)
+    (inner / "notes").unlink()
+    TargetDirectory(RealDisk(), str(inner), cluster_id=b"k" * 16, fresh_uuid=b"the disk" + b"k" * 8).close()
+    (directory := open_it(tmp_path)).close()
+    assert directory.uuid == b"the disk" + UUID[8:]

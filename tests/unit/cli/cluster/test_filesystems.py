@@ -9,12 +9,14 @@ import pytest
 from shoalfs.base.errors import PeerUnreachable, UserError
 from shoalfs.base.filesystems import Filesystem, Filesystems, Stage
 from shoalfs.base.limits import MIB, REPAIR_BYTES_PER_S_DEFAULT
+from shoalfs.cli.filesystems.disks import without_successor
 from shoalfs.cli.filesystems.mounting import options_for
 from shoalfs.cli.reports.filesystems import with_option
 from shoalfs.host import joined
 from shoalfs.host.connection import ClusterChoice, locate
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.authority.admitted_clients import AdmittedClients
+from shoalfs.mds.messages import TargetState
 from shoalfs.mds.node_limits import NodeLimits
 from shoalfs.mds.node_usage import UsageMeter
 from shoalfs.mds.redundancy.re_replication import ReReplication
@@ -139,3 +141,9 @@ def test_advice_of_a_further_filesystem_names_it():
     assert with_option(exact | {"risks": [], "notes": []}, "kv")["reasons"] == [
         "run `shoal target resume 2 --filesystem kv`, or `shoal cluster start`; see `shoal gc status --filesystem kv`"
     ]
+
+
+def test_emptied_target_no_longer_stands_for_its_disk_once_another_serves_there():
+    old = SimpleNamespace(id=1, uuid=b"the disk-old", state=TargetState.OUT)
+    new = SimpleNamespace(id=2, uuid=b"the disk-new", state=TargetState.UP)
+    assert [without_successor(chosen, [old, new]) for chosen in ([old], [new], [old, new])] == [[], [new], [old, new]]
