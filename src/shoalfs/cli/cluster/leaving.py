@@ -40,7 +40,11 @@ def leave(local: Installation, *, purge: bool, force: bool) -> None:
     local.services.uninstall(kinds)
     servers.stop_all(local, uninstalls=True)
     if local.is_server:
-        for directory in _data_of(config, list(local.written())):
+        directories = _data_of(config, list(local.written()))
+        records = filesystem_config.known(local.files).records
+        further = [one for record in records for one in servers.own_targets(local, record)]
+        directories += [one for one in further if not any(map(Path(one).is_relative_to, directories))]
+        for directory in directories:
             if os.path.islink(directory):  # the servers' user may have made it
                 say(f"kept {directory}, which is a symlink")
             elif purge:

@@ -5,12 +5,14 @@ filesystems. It starts a server once: restarts are up to systemd, and a server t
 Data is deleted only for a record that says REMOVED, and never because a record is missing.
 """
 
+import glob
 import logging
 import os
 import pwd
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -53,6 +55,8 @@ def settle(local: Installation, name: str) -> None:
     for removed in (one for one in table.records if one.name == name and one.stage is Stage.REMOVED):
         if (paths := list(_paths_of(local, removed))) or record is None:
             own.services.uninstall(KINDS)
+            for directory in (one for one in own_targets(local, removed) if one not in paths):
+                _delete(local, _content_of(directory))  # it may be a mount point
             _delete(local, paths)
     if record is None:
         return
@@ -91,7 +95,25 @@ def _paths_of(local: Installation, record: Filesystem) -> Iterator[str]:
     above = [config.mds.data_dir] if "mds" in local.written() else []
     above += [*(target.path for target in server.targets), *disks.added_in(added)]
     lists = [f"{added}.{os.path.basename(record.folder)}{end}" for end in ("", ".places") if added]
-    return filter(os.path.lexists, [*(os.path.join(directory, record.folder) for directory in above), *lists])
+    folders = [os.path.join(directory, record.folder) for directory in above]
+    aside = sorted(glob.glob(f"{glob.escape(os.path.join(config.mds.data_dir, record.folder))}.left-*"))
+    return filter(os.path.lexists, [*folders, *aside, *lists])
+
+
+def own_targets(local: Installation, record: Filesystem) -> list[str]:
+    """The directories of all targets that the filesystem has on this machine, also of those that it has alone."""
+    added, found = local.load().chunkserver.added_targets, []
+    for path in disks.added_in(f"{added}.{os.path.basename(record.folder)}") if added else ():
+        with suppress(UserError, OSError):  # what cannot be identified stays
+            if not os.path.islink(path) and disks.is_target_of(path, bytes.fromhex(record.id)):
+                found.append(path)
+    return found
+
+
+def _content_of(target: str) -> list[str]:
+    """The file that identifies it comes last, so that an interrupted deletion goes on."""
+    names = sorted(set(os.listdir(target)) - {"lost+found"}, key=lambda name: name == "target.json")
+    return [os.path.join(target, name) for name in names]
 
 
 def _delete(local: Installation, paths: list[str]) -> None:
