@@ -6,6 +6,7 @@ import errno
 import json
 import os
 import shlex
+import shutil
 
 import pytest
 
@@ -90,6 +91,64 @@ def test_filesystems_are_apart_and_each_can_be_named(machines):
     assert [len(a.json(f"shoal s3 key list --filesystem {name}")) for name in data] == [0, 1]
 
 
+def test_gateway_serves_the_filesystem_that_is_named(machines):
+    a, train, _ = machines
+    key = a.json("shoal s3 key create --user root --filesystem kv")
+    program = f"""
+import subprocess, boto3
+command = "shoal s3 serve --filesystem kv --listen 127.0.0.1:0".split()
+with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
+    try:
+        url = next(word for line in server.stderr for word in line.split() if word.startswith("http://127.0.0.1:"))
+        keys = dict(aws_access_key_id={key["access_key_id"]!r}, aws_secret_access_key={key["secret_access_key"]!r})
+        s3 = boto3.client("s3", endpoint_url=url, region_name="us-east-1", **keys)
+        s3.create_bucket(Bucket="bucket")
+        s3.put_object(Bucket="bucket", Key="object", Body=b"o" * {MIB})
+    finally:
+        server.terminate()
+"""
+    python(a, program)
+    assert train.path("/mnt/shoal/kv/bucket/object").read_bytes() == b"o" * MIB
+    assert not train.path("/mnt/shoal/main/bucket").exists()
+
+
+def test_purge_of_all_in_a_mount_of_another_filesystem_is_refused(machines):
+    a = machines[0]
+    a.run("shoal mount -d --mkdir shoal/kv: /mnt/kv")
+    try:
+        a.refuses("cd /mnt/kv && shoal trash purge --all", "add --filesystem kv or --filesystem main")
+        a.run("cd /mnt/kv && shoal trash purge --all --filesystem kv")
+    finally:
+        a.run("shoal umount /mnt/kv")
+
+
+def test_disk_stays_listed_while_another_filesystem_uses_it(machines):
+    a = machines[0]
+    for line in ("target remove 1 --filesystem main", f"node remove a --mds tcp:{a.host.address}:7400"):
+        a.refuses(f"shoal {line}", "the filesystem kv uses that disk, too")
+
+
+@pytest.mark.release
+@pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+def test_backups_of_one_path_in_two_filesystems_stay_apart(machines):
+    a = machines[0]
+    env = f"RESTIC_REPOSITORY=/srv/repository RESTIC_PASSWORD=secret SHOAL_CONFIG={KEYS}.toml"
+    a.run(f"shoal mount -d -o all shoal: /mnt/shoal && {env} restic init")
+    try:
+        for name in ("main", "kv"):
+            a.run(f"cd /mnt/shoal/{name} && mkdir saved back other && echo {name} >saved/file")
+        a.run(f"{env} shoal backup run /saved")
+        a.run(f"{env} shoal backup run /saved --filesystem kv")
+        a.run(f"{env} shoal backup restore /mnt/shoal/main/back --of /saved")
+        assert a.run("cat /mnt/shoal/main/back/file") == "main"
+        a.run(f"{env} shoal backup run /mnt/shoal/kv/saved")
+        a.run(f"{env} shoal backup restore /mnt/shoal/kv/back --of shoal://saved")
+        a.run(f"{env} shoal backup restore /mnt/shoal/kv/other --of main:/saved")
+        assert a.run("cat /mnt/shoal/kv/back/file /mnt/shoal/kv/other/file").split() == ["kv", "main"]
+    finally:
+        a.run("shoal umount /mnt/shoal")
+
+
 def test_commands_refuse_mistakes(machines):
     a, train, _ = machines
     for line, why in (
@@ -129,6 +188,10 @@ def test_filesystem_that_is_not_mounted_is_an_error_and_never_empty(machines):
     assert (errno_of(train, "/mnt/shoal/main"), errno_of(train, "/mnt/shoal/kv")) == (0, errno.EHOSTDOWN)
     with pytest.raises(OSError, match=os.strerror(errno.EHOSTDOWN)):
         train.path("/mnt/shoal/kv/kept").stat()
+    train.run("mkdir -p /srv/copy/kv && touch /srv/copy/kv/kept")
+    for below in ("", "/kv"):
+        assert train.attempt(f"shoal sync --delete /mnt/shoal{below} /srv/copy{below}").returncode
+        assert train.path("/srv/copy/kv/kept").exists()
     assert health(a) == {"main": "healthy", "kv": "broken"}
     a.run("shoal cluster start")
     eventually(lambda: errno_of(train, "/mnt/shoal/kv") == 0, "it is mounted once it answers")
@@ -174,6 +237,14 @@ def test_restricted_client_gains_nothing_and_revocations_outlast_the_first(machi
     assert health(a) == {"main": "broken", "kv": "healthy"}
     a.run("shoal cluster start")
     wait_healthy(a)
+
+
+def test_name_with_grants_in_another_filesystem_needs_a_token_of_its_own(machines):
+    a, _, guest = machines
+    guest.run("shoal cluster leave --force")
+    a.run("shoal client allow lab --path / --read-only --filesystem kv")
+    guest.refuses(a.run("shoal cluster token create client") + " --name lab", "the name lab has grants")
+    guest.run(a.run("shoal cluster token create client --name lab"))
 
 
 def fill(machine: Machine, directory: str) -> int:
@@ -272,14 +343,19 @@ def test_machine_moves_to_another_address_with_all_its_nodes(machines):
 def test_removed_filesystem_leaves_nothing_and_its_name_can_be_used_again(machines):
     a, train, _ = machines
     store(train, "/mnt/shoal/kv/last", b"l" * MIB)
+    a.run("mkdir -m 700 /srv/own /var/lib/shoalfs/mds/filesystems/kv.1.left-20270101T000000Z")
+    a.run("shoal target add a /srv/own --filesystem kv")
     a.run("shoal filesystem remove kv --yes")
     eventually(lambda: os.listdir(train.path("/mnt/shoal")) == ["main"], "it is unmounted")
     eventually(lambda: not a.run("find /srv/disk1 /var/lib/shoalfs -name '*kv.1*'"), "its data is deleted")
+    assert a.run("ls -A /srv/own") == ""
     a.run("shoal filesystem create kv --on a --share 25")
     eventually(lambda: errno_of(train, "/mnt/shoal/kv") == 0, "the new one appears")
     assert os.listdir(train.path("/mnt/shoal/kv")) == []
 
+    a.run("shoal target add a /srv/own --filesystem kv")
     train.run("shoal cluster leave")
     a.run("shoal cluster leave --force --purge --yes")
     eventually(a.is_idle, "nothing runs on the machine that has left")
     assert a.run("find /srv/disk1 /var/lib/shoalfs -name '*kv.2*'") == ""
+    assert not a.path("/srv/own").exists()
