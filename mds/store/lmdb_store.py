@@ -187,18 +187,18 @@ class LmdbTxn:
         assert max(map(len, rows), default=0) <= _KEY_BYTES_MAX
         assert max(rows, default=b"") < long_values.PIECES
         try:
+            if (longest := max(map(len, kept.values()), default=0)) > _SHORT_BYTES_MAX:
+                assert longest <= _VALUE_BYTES_MAX, longest
+                long = {key: value for key, value in kept.items() if len(value) > _SHORT_BYTES_MAX}
+                kept = {key: value for key, value in kept.items() if key not in long}
+                for key, value in seal_all(long):
+                    long_values.put(txn, key, value)
             with txn.cursor() as cursor:  # it finds a neighbour of the last key without a search from the root
                 writer = txn if isinstance(txn, RecordingTxn) else cursor
-                sealed, pieces = seal_all(kept), list[long_values.Row]()
-                if (longest := max(map(len, kept.values()), default=0)) > _SHORT_BYTES_MAX:
-                    assert longest <= _VALUE_BYTES_MAX, longest
-                    sealed = long_values.first_pieces(sealed, pieces)
-                before = [*starmap(writer.replace, sealed), *map(writer.pop, deleted)]
-                for key, first in zip(compress(chain(kept, deleted), before), filter(None, before), strict=True):
-                    if len(first) == PIECE_BYTES:
-                        long_values.forget(txn, key, first)
-                for piece in pieces:
-                    writer.replace(*piece)
+                before = [*starmap(writer.replace, seal_all(kept)), *map(writer.pop, deleted)]
+            for key, first in zip(compress(chain(kept, deleted), before), filter(None, before), strict=True):
+                if len(first) == PIECE_BYTES:
+                    long_values.forget(txn, key, first)
         except lmdb.Error as error:
             raise _failed("write to", error) from error
 

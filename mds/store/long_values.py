@@ -9,15 +9,11 @@ looked up. A value of any other length is complete: also the longer ones that re
 wrote, which stay as they are.
 """
 
-from collections.abc import Iterable, Iterator
-from itertools import chain
 from typing import Final, Protocol
 
 PIECE_BYTES: Final = 4096 - 16  # a page of the smallest size, less its header
 PIECES: Final = b"\xff"  # no row's key begins with this
 _NUMBER_BYTES: Final = 1
-
-Row = tuple[bytes, bytes]
 
 
 class Readable(Protocol):
@@ -27,7 +23,7 @@ class Readable(Protocol):
 class Rows(Readable, Protocol):
     """What this module needs of an LMDB transaction."""
 
-    def put(self, key: bytes, value: bytes) -> bool: ...
+    def replace(self, key: bytes, value: bytes) -> bytes | None: ...
     def delete(self, key: bytes) -> bool: ...
 
 
@@ -47,20 +43,11 @@ def whole(rows: Readable, key: bytes, first: bytes) -> bytes:
 
 
 def put(rows: Rows, key: bytes, value: bytes) -> None:
-    if (before := rows.get(key)) is not None:
+    """The pieces are written one after another, so that they lie together on the disk."""
+    if (before := rows.replace(key, value[:PIECE_BYTES])) is not None:
         forget(rows, key, before)
-    further: list[Row] = []
-    for row in chain(first_pieces([(key, value)], further), further):
-        rows.put(*row)
-
-
-def first_pieces(rows: Iterable[Row], further: list[Row]) -> Iterator[Row]:
-    """Yield the rows with only their first pieces, and add the other pieces to ``further``."""
-    for key, value in rows:
-        if len(value) > PIECE_BYTES:
-            starts = range(PIECE_BYTES, len(value), PIECE_BYTES)
-            further += [(_place(key, at // PIECE_BYTES), value[at : at + PIECE_BYTES]) for at in starts]
-        yield key, value[:PIECE_BYTES]
+    for start in range(PIECE_BYTES, len(value), PIECE_BYTES):
+        rows.replace(_place(key, start // PIECE_BYTES), value[start : start + PIECE_BYTES])
 
 
 def delete(rows: Rows, key: bytes) -> bool:
