@@ -54,14 +54,15 @@ static PyObject *read_and_wait(struct engine *engine, const struct ranges *wante
                                struct waiter *waiter)
 {
     PyThreadState *unlocked = PyEval_SaveThread();
+    const struct range *next = ahead->count ? ahead->at : NULL;
+    bool is_taken = engine_read_for(engine, FOR_PROGRAM, wanted->at, wanted->count, next, answer, waiter);
     bool has_raised = false, is_filled;
 
-    if (engine_read_for(engine, FOR_PROGRAM, wanted->at, wanted->count, ahead->count ? ahead->at : NULL, answer,
-                        waiter))
+    if (is_taken)
         ranges_prefetch(ahead, &engine->api);
     else
-        answer(waiter, NULL, 0);
-    while (!has_raised && sem_wait(&waiter->answered)) {
+        waiter->users--; /* no answer will come */
+    while (is_taken && !has_raised && sem_wait(&waiter->answered)) {
         PyEval_RestoreThread(unlocked);
         has_raised = PyErr_CheckSignals();
         unlocked = PyEval_SaveThread();
