@@ -385,7 +385,8 @@ class _Forked(subprocess.Popen):
 
 def _popen(arguments, **options) -> subprocess.Popen:
     is_plain = options.keys() == {"stdin", "stdout", "stderr", "cwd", "env", "pass_fds"}
-    may_fork = is_plain and arguments[:4] == [sys.executable, "-P", "-m", "shoalfs"] and threading.active_count() == 1
+    is_alone = len(os.listdir("/proc/self/task")) == 1  # a thread that was joined may not have ended yet
+    may_fork = is_plain and is_alone and arguments[:4] == [sys.executable, "-P", "-m", "shoalfs"]
     return (_Forked if may_fork else subprocess.Popen)(arguments, **options)
 
 
