@@ -40,7 +40,7 @@ _TREE_INODES_MAX: Final = LEASES_PER_SESSION_MAX * 3 // 4  # the inodes of a tre
 _LISTED_MAX: Final = LEASES_PER_SESSION_MAX // 4
 _NAMES_LISTED_MAX: Final = NAMES_MAX * 3 // 4
 _ENTRIES_TOGETHER: Final = 512  # entries of one request for a tree
-_STEP_ENTRIES: Final = 64  # the same for each request that waits, if files are being opened: see `_step_entries`
+_STEP_ENTRIES: Final = 64  # the same while a single program opens files: see `_step_entries`
 _DIRECTORY_ENTRIES: Final = 8  # so many entries take as long as a further directory in that request
 _WITHOUT_SUBDIRECTORIES: Final = 2  # the link count of such a directory
 
@@ -87,6 +87,8 @@ class DirectoryLoader:
                 if (opens := native.opens()) > self._opens:  # Python does not see these
                     self._opens, self._contents_left = opens, UNOPENED_MAX
                     self.missed(inode.ino)
+                elif (known := self._core.cache.inode(parent)) is not None:
+                    self._pay_tree(known)  # several programs have missed before any has opened its file
                 return
             self._core.fetched.put(inode.ino, FetchedFile(inode, found.content.data, found.content.extents, True))
         if parent in self._core.cache.shared.claimable:
@@ -306,8 +308,8 @@ class DirectoryLoader:
         """How many entries to request at a time. A read that arrives while the leader or this mount works on them has
         to wait, so they take about as long as one miss. Programs that queue up anyway gain more from fewer requests.
         Missing names are known only from a listing of one page."""
-        waiting = max(1, self._core.cache.requests_in_flight)
-        return min(waiting * _STEP_ENTRIES, READDIR_ENTRIES_MAX) if tree.has_opens else READDIR_ENTRIES_MAX
+        is_alone = self._core.cache.requests_in_flight <= 1
+        return _STEP_ENTRIES if tree.has_opens and is_alone else READDIR_ENTRIES_MAX
 
     async def _list_next(self, tree: Tree) -> list[tuple[m.Inode, m.Listing]]:
         metadata, (first, cookie), count = self._core.metadata, tree.left.popleft(), self._step_entries(tree)
