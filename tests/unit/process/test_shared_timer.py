@@ -1,8 +1,10 @@
 """Periodic tasks share one timer."""
 
+from itertools import count
+
 import trio
 
-from shoalfs.process.shared_timer import next_period
+from shoalfs.process.shared_timer import next_period, until_next_period
 
 
 async def test_tasks_wake_on_time_also_if_the_first_is_cancelled(autojump_clock):
@@ -19,3 +21,8 @@ async def test_tasks_wake_on_time_also_if_the_first_is_cancelled(autojump_clock)
             nursery.start_soon(sleep, period_s, within_s)
             await trio.sleep(0.001)
     assert woken == [1.0, 1.0, 1.5, 2.0]
+
+
+def test_pause_is_positive_although_the_process_stalls_between_two_looks_at_the_clock(monkeypatch):
+    monkeypatch.setattr(trio, "current_time", count(100.0, 5.0).__next__)
+    assert 0.25 <= until_next_period(0.5) <= 0.75
