@@ -40,6 +40,7 @@ _POLL_MS = 1_000  # an election takes about as long: before that no member could
 _POLLS_PER_REFRESH = 5
 _PROBE_S = 0.5
 _PROBES_MAX = 60  # after one silent attempt; they outlast a session
+_NO_LEADER = "the metadata service has no leader"
 
 
 class Members(Protocol):
@@ -110,20 +111,24 @@ class LeaderFinder:
         ``retry_ms`` is over since the call began, and since :meth:`note_contact`. Each member is asked at least once:
         one that is silent must not use up the time of the others.
 
-        Raises what the service answers, or the last transport error. Cancelled: a mutation may still be applied.
+        Raises what the service answers, or the last transport error. That of a member which is down does not hide that
+        another answers and knows of no leader. Cancelled: a mutation may still be applied.
         """
         began = asked_at = trio.current_time()
         give_up = began + self.retry_ms / 1000
-        hints, tried = 0, set[str]()
+        hints, tried, leaderless = 0, set[str](), set[str]()
         while True:
             asked = self.address
+            leaderless.discard(asked)
             left_ms = (give_up - asked_at) * 1000 if asked in tried else self.retry_ms
             timeout_ms = attempt_ms or max(1, int(min(_ATTEMPT_MS, left_ms)))
             try:
                 return await self.network.call(asked, method, request, timeout_ms=timeout_ms)
             except NotLeader as error:
                 hinted = self._follow(asked, str(error))
-                failure: ShoalError = PeerUnreachable("the metadata service has no leader")
+                failure: ShoalError = PeerUnreachable(_NO_LEADER)
+                if not str(error):
+                    leaderless.add(asked)
             except DeadlineExceeded as error:
                 # A member that sent other messages since is alive, and has a reason: a new leader waits for old leases
                 # to end.
@@ -133,7 +138,7 @@ class LeaderFinder:
                 hinted, failure = False, error
             except PeerUnreachable as error:
                 hinted = self._pass_over(asked)
-                failure = error
+                failure = PeerUnreachable(f"{_NO_LEADER}: {error}") if leaderless else error
             except ShoalError as error:
                 if error.retry is not Retry.SAME:
                     raise

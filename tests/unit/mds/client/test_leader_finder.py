@@ -69,6 +69,20 @@ async def test_members_that_name_each_other_are_asked_with_pauses(autojump_clock
     assert len(members.asked) < 200
 
 
+@pytest.mark.parametrize("order", ["abc", "bca", "cab"])
+@pytest.mark.parametrize("retry_ms", [0, 100, 1_000])
+async def test_members_that_are_down_do_not_hide_that_there_is_no_leader(autojump_clock, order, retry_ms):
+    members = Members({"a": NotLeader(""), "b": PeerUnreachable("refused"), "c": PeerUnreachable("refused")})
+    with pytest.raises(PeerUnreachable, match="has no leader"):
+        await LeaderFinder(members, list(order), retry_ms).call(GET_MAP, GetMap())
+
+
+async def test_leader_that_only_this_client_cannot_reach_is_not_called_missing(autojump_clock):
+    members = Members({"a": NotLeader("b"), "b": PeerUnreachable("refused")})
+    with pytest.raises(PeerUnreachable, match=r"^refused$"):
+        await LeaderFinder(members, ["a", "b"], 0).call(GET_MAP, GetMap())
+
+
 async def test_returning_leader_is_found_soon_with_few_calls(autojump_clock):
     for stalled_s, asked_max in ((1.0, 60), (60.0, 250)):
         began = trio.current_time()
