@@ -4,6 +4,7 @@ in tests/system/test_systemd_filesystems.py."""
 import contextlib
 import errno
 import json
+import json
 import os
 import shlex
 import shutil
@@ -147,6 +148,28 @@ def test_backups_of_one_path_in_two_filesystems_stay_apart(machines):
         assert a.run("cat /mnt/shoal/kv/back/file /mnt/shoal/kv/other/file").split() == ["kv", "main"]
     finally:
         a.run("shoal umount /mnt/shoal")
+
+
+@pytest.mark.release
+@pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+def test_backup_of_the_root_covers_each_filesystem_also_if_one_is_down(machines):
+    a = machines[0]
+    env = f"RESTIC_REPOSITORY=/srv/whole RESTIC_PASSWORD=secret SHOAL_CONFIG={KEYS}.toml"
+
+    def stored() -> int:
+        return len(json.loads(a.run(f"{env} restic snapshots --json")))
+
+    a.run(f"{env} restic init && {env} shoal backup run / --filesystem main")
+    assert stored() == 1
+    a.run(f"{env} shoal backup run /")
+    assert stored() == 3
+    a.run("shoal cluster stop --force --filesystem main")
+    try:
+        done = a.attempt(f"{env} shoal backup run /")
+        assert (done.returncode, "kv:/ is backed up" in done.stderr, stored()) == (1, True, 4), done
+    finally:
+        a.run("shoal cluster start && shoal status --wait")
+    a.run("shoal backup untrack /")
 
 
 def test_commands_refuse_mistakes(machines):

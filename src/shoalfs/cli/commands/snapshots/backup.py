@@ -10,7 +10,7 @@ import re
 import secrets
 import signal
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -27,10 +27,11 @@ from shoalfs.cli.commands.snapshots import backup_settings, backup_survey, resti
 from shoalfs.cli.commands.snapshots.backup_device import usual_device
 from shoalfs.cli.commands.snapshots.backup_settings import FILE
 from shoalfs.cli.commands.snapshots.operating import DIRECTORY_HELP, DirectoryArgument, ask, find
+from shoalfs.cli.filesystems.disks import naming
 from shoalfs.cli.options import ClusterOptions, period_s
 from shoalfs.cli.readable import date, period
 from shoalfs.host import joined, mountinfo, typed_paths
-from shoalfs.host.connection import Reach, call
+from shoalfs.host.connection import ClusterChoice, Reach, call
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client.snapshots import SnapshotClient
 from shoalfs.mds.messages import OffSiteBackup, Snapshot
@@ -67,19 +68,51 @@ def run(
 ) -> None:
     """Take a snapshot, store it with its quotas in the repository that RESTIC_REPOSITORY names, and remove it. Needs
     root, and an operator's rights. Exit code 1 if a file could not be read. Until it is whole, a backup has the tag
-    "incomplete"."""
+    "incomplete". / covers each filesystem of the cluster, unless --filesystem names one."""
     max_age_s = period_s("backup run: --max-age", max_age)
-    reach, path = find(directory, cluster)
+    reaches, path = _covered(directory, cluster)
     restic.unlock()  # a wrong password shows before anything is done
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that snapshot and mount are removed
+    _for_each(reaches, lambda reach: _back_up(cluster, reach, path, max_age_s, option or ()))
+
+
+def _covered(directory: str, cluster: ClusterChoice) -> tuple[list[Reach], bytes]:
+    """The filesystems that ``directory`` stands for, and its path in them. The root of the cluster stands for all, so
+    that a timer also covers those that are added later."""
+    reach, path = find(directory, cluster)
+    if path != b"/" or typed_paths.read_path(directory).mount is not None:
+        return [reach], path
+    try:
+        return [reach, *cluster.further(reach)], path
+    except ShoalError:  # the first does not answer, and its own turn reports that
+        return [reach, *cluster.further(reach, asks=False)], path
+
+
+def _for_each(reaches: Sequence[Reach], work: Callable[[Reach], None]) -> None:
+    """A filesystem that fails does not cost the others their turn. Raises the last error, and prints earlier ones."""
+    failure: ShoalError | UserError | None = None
+    for reach in reaches:
+        try:
+            with naming(reach.filesystem):
+                work(reach)
+        except (ShoalError, UserError) as error:
+            if failure is not None:
+                say(f"failed: {failure}")
+            failure = error
+    if failure is not None:
+        raise failure
+
+
+def _back_up(cluster: ClusterChoice, reach: Reach, path: bytes, max_age_s: int, options: Sequence[str]) -> None:
     key, config = _key(reach.filesystem, path), reach.config or cluster.config
     work = Path(StateDir(cluster.state).for_mounts.path, "backup", _digest(key))
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that snapshot and mount are removed
+    directory = os.fsdecode(key)
     with _only_run(work, directory):
         with ExitStack() as stack:
             snapshot = stack.enter_context(_snapshot(reach, path))
             quotas = call(reach, partial(backup_settings.quotas_below, directory=path))
             point = stack.enter_context(_mounted(snapshot, str(work / "files"), reach, config, cluster.state))
-            backup = _store(key, point, snapshot, quotas, option or ())
+            backup = _store(key, point, snapshot, quotas, options)
         restic.mark_whole(key, backup, max_age_s)
     ask(reach, "backup", lambda snapshots: snapshots.note_backup(OffSiteBackup(path, snapshot.created_ns, max_age_s)))
     say(f"{directory} is backed up as of {date(snapshot.created_ns)}; overdue after {period(1000 * max_age_s)}")
@@ -225,5 +258,6 @@ def _restore_files(backup: restic.Backup, settings: backup_settings.Settings, ta
 @app.command()
 def untrack(cluster: ClusterOptions, directory: DirectoryArgument) -> None:
     """Stop showing the age of a directory's last backup, and warning of it. The backups stay in the repository."""
-    reach, path = find(directory, cluster)
-    ask(reach, "backup untrack", lambda snapshots: snapshots.note_backup(OffSiteBackup(path, 0)))
+    reaches, path = _covered(directory, cluster)
+    untracked = OffSiteBackup(path, 0)
+    _for_each(reaches, lambda reach: ask(reach, "backup untrack", lambda snapshots: snapshots.note_backup(untracked)))
