@@ -245,7 +245,7 @@ def _common(root: Any) -> dict[str, Any]:
 def _commands(name: str, command: Any, common: Mapping[str, Any]) -> Iterator[tuple[str, Any, list[Any]]]:
     """The command and those below it that do something, each with the parameters that are not common."""
     below = getattr(command, "commands", {})
-    own = [p for p in command.params if p.help not in common]
+    own = [p for p in command.params if p.help not in common and not p.hidden]
     if not below or own:
         yield name, command, own
     for inner, child in below.items():

@@ -4,7 +4,6 @@ in tests/system/test_systemd_filesystems.py."""
 import contextlib
 import errno
 import json
-import json
 import os
 import shlex
 import shutil
