@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from shoalfs.base.errors import NotAllowed, PosixError, UnknownMethod, from_wire
+from shoalfs.base.errors import PosixError, UnknownMethod
 from shoalfs.base.ids import InodeId, PgId, chunk_pg
 from shoalfs.base.method import AnyMethod
 from shoalfs.base.snapshot_numbers import is_shown
@@ -26,7 +26,6 @@ from shoalfs.host.mount_attributes import (
     ENTRIES,
     FETCHED,
     INODE,
-    JOB_QUOTA,
     PAGE_WRITES,
     PLACES,
     QUOTA,
@@ -56,7 +55,6 @@ _CHANGES_AFTER: Final = re.compile(re.escape(CHANGES) + rb"\.(-1|[0-9]{1,19})")
 _ARRIVALS_AFTER: Final = re.compile(re.escape(ARRIVALS) + rb"\.((?:-1|[0-9]{1,19})(?:\.[0-9]{1,19}){5})")
 _ENTRIES_AFTER: Final = re.compile(re.escape(ENTRIES) + rb"\.([0-9]{1,18})")
 _ENTRIES_MAX: Final = 128  # so that they fit an attribute, with the longest names
-_JOB_LIMITS: Final = re.compile(re.escape(JOB_QUOTA) + rb"\.([1-9][0-9]{0,18})\.(.*)")
 _OF_ACCOUNT: Final = re.compile(re.escape(QUOTA) + rb"\.(user|group)\.([0-9]{1,10})")
 
 
@@ -127,30 +125,7 @@ class DerivedAttributes:
             page = (await self._metadata.read(m.READDIR, request)).body
             entries = (replace(one, inode=replace(one.inode, acl=b"", default_acl=b"")) for one in page.entries)
             return msgspec.msgpack.encode(m.Listing(tuple(entries), page.eof))
-        if found := _JOB_LIMITS.fullmatch(name):
-            await self._set_job_quota(who, ino, InodeId(int(found[1])), found[2])
-            return b""
         return None
-
-    async def _set_job_quota(self, who: m.Credentials, parent: InodeId, ino: InodeId, text: bytes) -> None:
-        """It is sent outside of the session, like an operator's, so the leader recalls this mount's leases too."""
-        try:
-            limits = msgspec.json.decode(text, type=m.Limits)
-        except msgspec.DecodeError as error:
-            raise PosixError(errno.EINVAL) from error
-        if self._core.settings.table.read_only:
-            raise PosixError(errno.EROFS)
-        if not all(0 <= (number or 0) <= m.LIMIT_MAX for number in msgspec.structs.astuple(limits)):
-            raise PosixError(errno.EINVAL)
-        await self._pending.commit_closed()
-        request = m.SetJobQuota(who, parent, ino, limits)
-        try:
-            mutation = m.without_session(m.Op.SET_JOB_QUOTA, request)
-            (outcome,) = (await self._metadata.read(m.MUTATE, mutation)).body.outcomes
-            if outcome.code:
-                raise from_wire(outcome.code, outcome.text)
-        except NotAllowed as error:
-            raise PosixError(errno.EPERM, "the cluster's version has no job quotas") from error
 
     async def _is_written(self, ino: InodeId) -> bool:
         """Publishers of all releases ask this before they remove older checkpoints, so it fails if a chunk is lost."""

@@ -1,12 +1,11 @@
 """TrashRequests: searches, restores and purges the trash for a mount's users, as `host/trash_attribute.py` describes.
 
 The leader decides what the user may see and do. A restore is sent outside of the session, like an operator's, so
-the leader recalls this mount's leases too. That invalidates names in the kernel, which needs the directory's lock.
-setxattr(2) holds that lock and getxattr(2) does not, which is why a request is carried out only when it is read.
+the leader recalls this mount's leases too, which is why a request is kept until it is read.
 """
 
 import errno
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import chain, repeat
@@ -18,10 +17,9 @@ from shoalfs.base.errors import NotAllowed, PosixError, from_wire
 from shoalfs.base.ids import NO_SESSION, InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs.kept_requests import KeptRequests
 from shoalfs.host.trash_attribute import RENEWAL, Destination, Purge, Request, Restore, Result, Search
 from shoalfs.mds import messages as m
-
-KEPT_MAX: Final = 64  # requests, each with an answer of up to 64 KiB; the user who has the most loses the oldest
 
 _REMOVED_MAX: Final = 65_536
 _decode: Final = msgspec.msgpack.Decoder(Request).decode
@@ -43,7 +41,7 @@ class TrashRequests:
     def __init__(self, metadata: MetadataCache, pending: PendingChanges) -> None:
         self._metadata = metadata
         self._pending = pending
-        self._kept: dict[tuple[int, bytes], _Kept] = {}  # by user and attribute, the oldest first
+        self._kept = KeptRequests[_Kept]()  # each with an answer of up to 64 KiB
         self._removed = deque[InodeId](maxlen=_REMOVED_MAX)
 
     def put(self, who: m.Credentials, ino: InodeId, name: bytes, value: bytes) -> None:
@@ -54,20 +52,17 @@ class TrashRequests:
             raise PosixError(errno.EINVAL) from error
         if isinstance(request, Restore) and not all(_is_name(entry[1]) for entry in request.entries):
             raise PosixError(errno.EINVAL)
-        before = self._kept.pop((who.uid, name), None)
+        before = self._kept.pop(who.uid, name)
         if not isinstance(request, Destination):
-            self._kept[who.uid, name] = _Kept(request, ino, ino)
+            self._kept.put(who.uid, name, _Kept(request, ino, ino))
         elif before is not None and isinstance(before.request, Restore):
-            self._kept[who.uid, name] = _Kept(before.request, before.origin, ino)
+            self._kept.put(who.uid, name, _Kept(before.request, before.origin, ino))
         else:
             raise PosixError(errno.ENODATA)
-        if len(self._kept) > KEPT_MAX:
-            ((busiest, _),) = Counter(uid for uid, _ in self._kept).most_common(1)
-            del self._kept[next(key for key in self._kept if key[0] == busiest)]
 
     async def answer(self, who: m.Credentials, ino: InodeId, name: bytes) -> bytes:
         """As getxattr(2)."""
-        kept = self._kept.get((who.uid, name))
+        kept = self._kept.get(who.uid, name)
         if kept is None or kept.directory != ino:
             raise PosixError(errno.ENODATA)
         if kept.answer is None:
@@ -112,7 +107,7 @@ class TrashRequests:
         inode = await self._metadata.lookup(who, parent, name.removeprefix(RENEWAL))
         if inode is None or not inode.is_dir:
             raise PosixError(errno.ENAMETOOLONG)
-        own = [kept for (uid, _), kept in self._kept.items() if uid == who.uid and inode.ino in kept.restored]
+        own = [kept for kept in self._kept.of(who.uid) if inode.ino in kept.restored]
         if not own and (who.uid or inode.ino not in self._removed):
             raise PosixError(errno.EPERM)
         for kept in own:

@@ -29,6 +29,7 @@ from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.directory_stream import DirectoryStreams
+from shoalfs.fs.vfs.job_quotas import JobQuotas
 from shoalfs.fs.vfs.link_targets import LinkTargets
 from shoalfs.fs.vfs.open_files import Caching, OpenFiles
 from shoalfs.fs.vfs.outsiders import Outsiders
@@ -61,7 +62,8 @@ class Vfs:
         self.whole_files = WholeFiles(core)
         derived = DerivedAttributes(core, pending, files, attributes)
         self.trash = trash = TrashRequests(core.metadata, pending)
-        self.xattrs = Xattrs(core.metadata, pending, derived, trash, attributes.seen, files.commit_written)
+        jobs = JobQuotas(core, pending)
+        self.xattrs = Xattrs(core.metadata, pending, derived, trash, jobs, attributes.seen, files.commit_written)
         self.repeats = RepeatedAnswers(core.handles, attributes)
         self.removals = Removals(core.metadata.now_ns)
         self.still = StillDirectories(core.metadata)

@@ -10,8 +10,10 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
+from shoalfs.fs.vfs.job_quotas import JobQuotas
 from shoalfs.fs.vfs.trash_requests import TrashRequests
 from shoalfs.host import trash_attribute
+from shoalfs.host.mount_attributes import JOB_QUOTA
 from shoalfs.mds import messages as m
 
 _NAMESPACES = (b"user.", b"trusted.", b"security.")
@@ -53,6 +55,7 @@ class Xattrs:
         pending: PendingChanges,
         derived: DerivedAttributes,
         trash: TrashRequests,
+        job_quotas: JobQuotas,
         seen: Callable[[m.Inode], m.Inode],
         commit_written: Callable[[InodeId], Awaitable[None]],
     ) -> None:
@@ -61,6 +64,7 @@ class Xattrs:
         self._pending = pending
         self._derived = derived
         self._trash = trash
+        self._job_quotas = job_quotas
         self._seen = seen
 
     async def _rights_of(self, ino: InodeId) -> m.Inode:
@@ -79,6 +83,8 @@ class Xattrs:
                 raise PosixError(errno.ENODATA) from None
         if name.startswith(trash_attribute.PREFIX):
             return await self._trash.answer(who, ino, name)
+        if name.startswith(JOB_QUOTA):
+            return await self._job_quotas.answer(who, ino, name)
         if name.startswith(b"system.shoal.") and (value := await self._derived.get(who, ino, name)) is not None:
             return value
         if name == m.USAGE_XATTR:
@@ -104,6 +110,9 @@ class Xattrs:
         """
         if name.startswith(trash_attribute.PREFIX):
             self._trash.put(who, ino, name, value)
+            return
+        if name.startswith(JOB_QUOTA):
+            self._job_quotas.put(who, ino, name)
             return
         permissions = _permissions_of(value) if name == m.ACL_ACCESS and not flags else None
         known = None if permissions is None else self._metadata.known(ino)

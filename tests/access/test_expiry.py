@@ -1,6 +1,7 @@
 """Unused files and expiring directories, as an operator, a user and a Slurm prolog meet them."""
 
 import errno
+import itertools
 import json
 import mmap
 import os
@@ -144,7 +145,7 @@ def test_prolog_of_the_manual_gives_a_job_a_quota_without_being_an_operator(clus
     assert run_as(fill, USER, USER, ()) == errno.EDQUOT
 
 
-@pytest.mark.parametrize("confinement", ["volume", "bind mount", "no capabilities"])
+@pytest.mark.parametrize("confinement", ["volume", "bind mount", "read-only bind mount", "no capabilities"])
 def test_root_of_a_job_s_container_cannot_lift_its_quota(cluster, mnt, tmp_path, request, confinement):
     (job := mnt / "jobs/17").mkdir(parents=True)
     cluster.run("scratch", "set", job.parent, "--job-quotas")
@@ -157,10 +158,15 @@ def test_root_of_a_job_s_container_cannot_lift_its_quota(cluster, mnt, tmp_path,
     start = {
         "volume": [],
         "bind mount": ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" "$1" && shift && exec "$@"', job, inside],
+        "read-only bind mount": [
+            *("unshare", "--mount", "sh", "-c", 'mount --bind -o ro "$0" "$1" && shift && exec "$@"'),
+            *(job.parent, inside),
+        ],
         "no capabilities": ["setpriv", "--bounding-set=-all", "--inh-caps=-all"],
     }[confinement]
     inside = job if confinement == "no capabilities" else inside
-    for path in (inside, inside / ".."):
-        words = [*start, sys.executable, "-c", "import os, sys; os.getxattr(*sys.argv[1:])", path, name]
+    calls = ("os.getxattr(*sys.argv[1:])", "os.setxattr(*sys.argv[1:], b''); os.getxattr(*sys.argv[1:])")
+    for path, call in itertools.product((inside, inside / ".."), calls):
+        words = [*start, sys.executable, "-c", f"import os, sys; {call}", path, name]
         assert "Error: [Errno" in subprocess.run(words, capture_output=True, text=True, check=False, timeout=120).stderr
     assert mount_attributes.read(str(job), mount_attributes.QUOTA, AccountStatus).quota.limits.files == 5

@@ -23,7 +23,7 @@ from shoalfs.__main__ import main
 from shoalfs.cli.commands import trash_restore
 from shoalfs.cli.commands.trash_choice import Asked
 from shoalfs.cli.commands.trash_sources import MountedTrash
-from shoalfs.fs.vfs.trash_requests import KEPT_MAX
+from shoalfs.fs.vfs.kept_requests import KEPT_MAX
 from shoalfs.host import mountinfo
 from shoalfs.host.trash_attribute import PREFIX, RENEWAL, Restore, Search, TrashAttribute
 from shoalfs.mds.messages import ListTrash

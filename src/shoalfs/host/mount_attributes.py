@@ -27,7 +27,7 @@ CONTENT: Final = b"system.shoal.content"  # not JSON: files with the same value 
 ENTRIES: Final = b"system.shoal.entries"  # with ".COOKIE": a Listing of a directory as it is stored, as msgpack
 FETCHED: Final = b"system.shoal.fetched"  # int: the bytes that the mount has fetched from chunkservers, for all users
 INODE: Final = b"system.shoal.inode"  # Described
-# Reading it sets the quota of a subdirectory, as SetJobQuota; see :func:`job_quota_of`. Empty
+# Empty, and can be set. Setting and then reading it sets the quota of a subdirectory; see :func:`job_quota_of`
 JOB_QUOTA: Final = b"system.shoal.job_quota"
 LIMITS: Final = b"system.shoal.limits"  # list[OwnLimit]
 LOSSES: Final = b"system.shoal.losses"  # with ".NUMBER": the LossPage after that change, as msgpack

@@ -48,6 +48,7 @@ _JOB_REMEDY: Final = (
 )
 _JOB_REMEDIES: Final[dict[int | None, str]] = {
     errno.EINVAL: "give no soft limit above a hard one",
+    errno.ENODATA: "the mount has dropped the request, as in a handover: try again",
     errno.ENOENT: "make the directory first",
     errno.ENOTDIR: "name a directory",
     errno.EROFS: "use a mount that may write",
@@ -159,7 +160,9 @@ def _set_for_job(subject: Subject, fields: Mapping[str, int | None]) -> AccountS
         before, above = read(), os.path.join(subject.name, os.pardir)
         if os.stat(above).st_dev != os.stat(subject.name).st_dev:
             raise PermissionError(errno.EPERM, "its mount does not show the directory above it")
-        os.getxattr(above, mount_attributes.job_quota_of(before.account.id, _changed_limits(subject, before, fields)))
+        request = mount_attributes.job_quota_of(before.account.id, _changed_limits(subject, before, fields))
+        os.setxattr(above, request, b"")
+        os.getxattr(above, request)
         return read()
     except OSError as error:
         if error.errno == errno.EOPNOTSUPP:
