@@ -94,7 +94,8 @@ class Swift:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._ports = dict(zip((*_KINDS, "memcached"), _free_ports(5), strict=True))
+        self._reserved = {name: _reserve_port() for name in (*_KINDS, "memcached")}
+        self._ports = {name: reserved.getsockname()[1] for name, reserved in self._reserved.items()}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self.endpoint = f"http://127.0.0.1:{self._ports['proxy']}"
 
@@ -104,12 +105,14 @@ class Swift:
             self.start()
             self._make_bucket()
         except BaseException:
-            self.stop()
+            self.__exit__()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
         self.stop()
+        for reserved in self._reserved.values():
+            reserved.close()
 
     def start(self) -> None:
         """Returns when it answers."""
@@ -201,12 +204,12 @@ class Swift:
         assert made.returncode == 0, made.stderr
 
 
-def _free_ports(count: int) -> list[int]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [one.getsockname()[1] for one in sockets]
-    for one in sockets:
-        one.close()
-    return ports
+def _reserve_port() -> socket.socket:
+    """While it is open, Linux gives its port to no other test's connection. A server with SO_REUSEADDR can listen."""
+    reserved = socket.socket()
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind(("127.0.0.1", 0))
+    return reserved
 
 
 def make_rings(directory: str, ports: list[str]) -> None:
