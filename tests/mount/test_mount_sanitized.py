@@ -56,15 +56,16 @@ def test_real_mounts_give_no_report(sanitizer: str, tmp_path: Path):
     try:
         with Cluster() as cluster:
             there = cluster.root / "there"
-            for words in ("up", cluster.point), ("mount", there, "-o", "receivers=8"):
-                subprocess.run([*shoal, *words, "--state", cluster.state, "--mkdir", "-d"], check=True)
             try:
+                for words in ("up", cluster.point), ("mount", there, "-o", "receivers=8"):
+                    subprocess.run([*shoal, *words, "--state", cluster.state, "--mkdir", "-d"], check=True)
                 servers = [record.process for record in cluster.records() if record.kind in ("mds", "chunkserver")]
                 for process in (*servers, *map(cluster.process_at, (cluster.point, there))):
                     assert f"{tmp_path}/shoalfs/" in Path(f"/proc/{process.pid}/maps").read_text()
                 work(cluster.point, there)
             finally:
-                cluster.run("umount", there)  # the cluster has no record of it
+                if there.is_mount():
+                    cluster.run("umount", there)  # the cluster has no record of it
             cluster.down()
     finally:
         reports = "".join(path.read_text() for path in tmp_path.glob("report.*"))

@@ -93,11 +93,13 @@ def answer_of[T](point: str, access: Callable[[], T]) -> T:
         except OSError as error:
             answer.put(error)
 
-    threading.Thread(target=ask, daemon=True).start()
+    thread = threading.Thread(target=ask, daemon=True)
+    thread.start()
     try:
         answered = answer.get(timeout=ANSWER_S)
     except Empty:
         raise TimeoutError(errno.ETIMEDOUT, "does not answer", point) from None
+    thread.join()
     if isinstance(answered, OSError):
         raise answered
     return answered
