@@ -90,7 +90,7 @@ def test_bundled_verbs_carry_traffic(unpacked: Path):
     # This compiles the tests for that Python, which would take the guest minutes.
     subprocess.run([*command, "--collect-only"], cwd=CHECKOUT, check=True)
     command[2] = PYTEST_WITH_VERBS
-    subprocess.run([CHECKOUT / "tests/rdma/run", "--", *command], check=True)
+    subprocess.run([CHECKOUT / "tests/rdma/run", "--steady", "--", *command], check=True)  # other checks run beside it
 
 
 def test_bundled_python_has_the_names_that_are_used(unpacked: Path):
