@@ -43,7 +43,7 @@ def hunt(name: str, history: Callable[[int], Any], seeds: int, first: int = 0) -
     ``first``: the one that found it when somebody last looked. It is tried before all others, so it decides how long
     this takes, and nothing else.
     """
-    crashes = 0
+    crashes, last = 0, ""
     for seed in (first, *(seed for seed in range(seeds) if seed != first)):
         try:
             history(seed)
@@ -53,5 +53,5 @@ def hunt(name: str, history: Callable[[int], Any], seeds: int, first: int = 0) -
         except Exception as error:
             if is_of_a_stale_patch(error):
                 raise
-            crashes += 1
-    pytest.fail(f"{name} went unnoticed in {seeds} histories; {crashes} of them ended by themselves")
+            crashes, last = crashes + 1, f", the last with {error!r}"
+    pytest.fail(f"{name} went unnoticed in {seeds} histories; {crashes} of them ended by themselves{last}")

@@ -80,15 +80,18 @@ def a_question_does_not_wait_for_written_bytes(patch: Patch) -> None:
 
 @mistake()
 def a_second_writer_is_not_in_the_way_of_the_first(patch: Patch) -> None:
-    real = LeaseTable.begin
+    real, real_drop = LeaseTable.begin, LeaseTable.drop_write
 
     def begin(self: Any, *arguments: Any, **options: Any) -> Any:
         change = real(self, *arguments, **options)
         change.writers.clear()
         return change
 
+    def drop_write(self: Any, session: Any, ino: Any) -> None:
+        real_drop(self, self._writers.get(ino, session), ino)
+
     patch.setattr(LeaseTable, "begin", begin)
-    patch.setattr(LeaseTable, "drop_write", lambda self, session, ino: self._writers.pop(ino, None))
+    patch.setattr(LeaseTable, "drop_write", drop_write)
 
 
 @mistake("cut", "stop")

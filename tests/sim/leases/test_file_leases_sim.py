@@ -22,6 +22,7 @@ FOUND_BY = {
     "a_close_reports_an_open_that_is_under_way": 11,
     "a_new_leader_does_not_wait_for_reports": 1,
     "a_lost_session_is_no_matter_to_what_was_written": 2,
+    "a_second_writer_is_not_in_the_way_of_the_first": 7,
 }
 
 
@@ -47,9 +48,14 @@ def test_bytes_are_registers_also_if_closes_do_not_wait(seed: int):
 
 @searches_for(ready_entries_pass_waiting_ones, commands_pass_the_queue)
 def test_a_name_that_overtakes_a_closed_file_is_found(monkeypatch: pytest.MonkeyPatch):
-    ready_entries_pass_waiting_ones(monkeypatch)
-    commands_pass_the_queue(monkeypatch)
-    hunt("no place", lambda seed: simulate(OrderedFileWorld, seed, PLANTED_SECONDS, ()), PLANTED_SEEDS, 16)
+    class PlantedWorld(OrderedFileWorld):
+        async def _make_files(self, mount):
+            monkeypatch.undo()  # with the mistakes, the world would begin before its files are committed
+            await super()._make_files(mount)
+            ready_entries_pass_waiting_ones(monkeypatch)
+            commands_pass_the_queue(monkeypatch)
+
+    hunt("no place", lambda seed: simulate(PlantedWorld, seed, PLANTED_SECONDS, ()), PLANTED_SEEDS, 2)
 
 
 @pytest.mark.long

@@ -11,7 +11,7 @@ FOUND_BY = {
     planted_takeovers.a_close_that_is_committed_in_part_leaves_the_queue: 2,
     planted_takeovers.a_close_is_recorded_only_with_the_next_call: 4,
     planted_takeovers.an_append_that_was_put_off_counts_as_done: 50,
-    planted_takeovers.an_open_file_is_reported_only_after_its_removal: 13,
+    planted_takeovers.an_open_file_is_reported_only_after_its_removal: 31,
     planted_takeovers.stores_end_at_the_size_of_the_open: 8,
 }
 
