@@ -43,8 +43,9 @@ def test_crowd_finds_a_planted_fault(name):
         for seed in range(fault.seed, fault.seed + 4 * SEARCHES, 4):  # these have the same mounts
             run(seed, rounds_of(fault.seed, CROWD_SEEDS[fault.seed]), fault.plant)
 
-    with pytest.raises(Broken, check=lambda verdict: bool(re.search(fault.verdict, str(verdict)))):
+    with pytest.raises(Broken) as found:
         search()
+    assert re.search(fault.verdict, str(found.value)), found.value
 
 
 def in_guest(kernel: str, place: Path, *options: str) -> subprocess.CompletedProcess:

@@ -188,8 +188,9 @@ def test_random_calls_find_an_earlier_fault(fresh, extensions, name):
         for _ in range(3):
             shrunken_run.run(fault.seed, SEEDS[fault.seed], extensions, fault.plant)
 
-    with pytest.raises(Broken, check=lambda verdict: bool(re.search(fault.verdict, str(verdict)))):
+    with pytest.raises(Broken) as found:
         search()
+    assert re.search(fault.verdict, str(found.value)), found.value
 
 
 def test_close_keeps_the_times_of_a_new_file_that_python_has_appended_to(patient, mnt):

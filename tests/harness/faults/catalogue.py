@@ -14,7 +14,7 @@ The same holds for the crowd, with `crowd` in the place of `shrunken`.
 from dataclasses import dataclass
 from pathlib import Path
 
-SEEDS = {5: 2, 9: 8, 10: 5, 21: 10, 27: 2, 41: 6, 45: 6, 49: 4, 1772: 1}
+SEEDS = {5: 2, 10: 5, 21: 10, 40: 6, 41: 6, 42: 2, 45: 6, 49: 4, 1772: 1}
 """Each with as many rounds as it needs to find its faults."""
 
 
@@ -121,6 +121,11 @@ FAULTS = {
             "await self._commit(file, durable=False)",
             "file.committed_inode.nlink and await self._commit(file, durable=False)",
         ),
+        (
+            "fs/pending/closing/closing.py",
+            "await self._commit(file, durable=self._settings.durable_close)",
+            "file.committed_inode.nlink and await self._commit(file, durable=self._settings.durable_close)",
+        ),
         ("fs/pending/closing/late_closes.py", "if file.is_dirty:", "if file.is_dirty and file.committed_inode.nlink:"),
     ),
     "a_late_commit_changes_a_ctime_that_was_shown": _fault(
@@ -130,7 +135,7 @@ FAULTS = {
         41, "'take_capability'", ("fs/vfs/xattrs.py", "if name in _AFTER_WRITES:", "if False:")
     ),
     "an_open_fails_if_the_extents_cannot_be_known": _fault(
-        27, "'open'.*Input/output error", ("fs/vfs/open_files.py", "with suppress(LayoutConflict):", "with suppress():")
+        42, "'open'.*Input/output error", ("fs/vfs/open_files.py", "with suppress(LayoutConflict):", "with suppress():")
     ),
     # Fixed in 0.7.0
     "a_marker_passes_the_stores_of_a_mapping": _fault(
@@ -146,7 +151,7 @@ FAULTS = {
         ("fs/vfs/parts.py", "self._access_times.opened_natively()", "pass"),
     ),
     "a_kill_during_a_takeover_loses_the_queue": _fault(
-        9,
+        40,
         r"\('",
         ("fs/handover/succession.py", "with self._records.together():  # the queue", "if True:  # the queue"),
     ),
@@ -254,7 +259,7 @@ CROWD_FAULTS = {
     ),
     "a_moved_directory_gives_estale": _fault(
         396,
-        "Names: .*Stale file handle",
+        "(Names|Rival): .*Stale file handle",  # rivals rename directories, too
         (
             _MOVED,
             "if former := admit(parent, name, described(reply)):",
