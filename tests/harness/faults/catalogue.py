@@ -259,11 +259,12 @@ CROWD_FAULTS = {
     ),
     "a_moved_directory_gives_estale": _fault(
         396,
-        "(Names|Rival): .*Stale file handle",  # rivals rename directories, too
-        (
+        "Names: .*Stale file handle",
+        (  # renames keep their decoys, or rivals would find another fault first
             _MOVED,
-            "if former := admit(parent, name, described(reply)):",
-            "if (former := admit(parent, name, described(reply))) and not stat.S_ISDIR(reply.st_mode):",
+            "        for _ in range(_ATTEMPTS):",
+            "        if stat.S_ISDIR(reply.st_mode) and call is Call.OTHER:\n            return reply\n"
+            "        for _ in range(_ATTEMPTS):",
         ),
     ),
     "a_removed_directory_gives_estale": _fault(
