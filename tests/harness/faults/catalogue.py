@@ -262,9 +262,8 @@ CROWD_FAULTS = {
         "Names: .*Stale file handle",
         (  # renames keep their decoys, or rivals would find another fault first
             _MOVED,
-            "        for _ in range(_ATTEMPTS):",
-            "        if stat.S_ISDIR(reply.st_mode) and call is Call.OTHER:\n            return reply\n"
-            "        for _ in range(_ATTEMPTS):",
+            "for _ in range(_ATTEMPTS):",
+            "if stat.S_ISDIR(reply.st_mode) and call is Call.OTHER: return reply\n        for _ in range(_ATTEMPTS):",
         ),
     ),
     "a_removed_directory_gives_estale": _fault(
