@@ -1,8 +1,7 @@
 """JobQuotas: sets the quotas of jobs' directories for a mount's users, who are not operators."""
 
 import errno
-import re
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -11,10 +10,9 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.kept_requests import KeptRequests
-from shoalfs.host.mount_attributes import JOB_QUOTA
 from shoalfs.mds import messages as m
 
-_NAME: Final = re.compile(re.escape(JOB_QUOTA) + rb"\.([1-9][0-9]{0,18})\.(.*)")
+_decode: Final = msgspec.json.Decoder(tuple[Annotated[int, msgspec.Meta(ge=1, le=(1 << 63) - 1)], m.Limits]).decode
 
 
 class JobQuotas:
@@ -25,20 +23,18 @@ class JobQuotas:
         self._pending = pending
         self._kept = KeptRequests[m.SetJobQuota]()
 
-    def put(self, who: m.Credentials, parent: InodeId, name: bytes) -> None:
+    def put(self, who: m.Credentials, parent: InodeId, name: bytes, value: bytes) -> None:
         """As setxattr(2)."""
-        if not (found := _NAME.fullmatch(name)):
-            raise PosixError(errno.EINVAL)
         try:
-            limits = msgspec.json.decode(found[2], type=m.Limits)
-        except msgspec.DecodeError as error:
+            job, limits = _decode(value)
+        except (msgspec.DecodeError, RecursionError) as error:
             raise PosixError(errno.EINVAL) from error
         if self._core.settings.table.read_only:
             raise PosixError(errno.EROFS)
         if not all(0 <= (number or 0) <= m.LIMIT_MAX for number in msgspec.structs.astuple(limits)):
             raise PosixError(errno.EINVAL)
         unchecked = msgspec.structs.replace(who, is_checked=False)
-        self._kept.put(who.uid, name, m.SetJobQuota(unchecked, parent, InodeId(int(found[1])), limits))
+        self._kept.put(who.uid, name, m.SetJobQuota(unchecked, parent, InodeId(job), limits))
 
     async def answer(self, who: m.Credentials, parent: InodeId, name: bytes) -> bytes:
         """As getxattr(2). The request is sent outside of the session, like an operator's, so the leader recalls this

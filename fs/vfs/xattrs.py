@@ -112,7 +112,7 @@ class Xattrs:
             self._trash.put(who, ino, name, value)
             return
         if name.startswith(JOB_QUOTA):
-            self._job_quotas.put(who, ino, name)
+            self._job_quotas.put(who, ino, name, value)
             return
         permissions = _permissions_of(value) if name == m.ACL_ACCESS and not flags else None
         known = None if permissions is None else self._metadata.known(ino)

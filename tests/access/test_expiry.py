@@ -145,12 +145,26 @@ def test_prolog_of_the_manual_gives_a_job_a_quota_without_being_an_operator(clus
     assert run_as(fill, USER, USER, ()) == errno.EDQUOT
 
 
+def test_equal_requests_for_a_job_s_quota_may_overlap(cluster, mnt, monkeypatch):
+    (job := mnt / "jobs/17").mkdir(parents=True)
+    cluster.run("scratch", "set", job.parent, "--job-quotas")
+    request, real = (str(job.parent), job.stat().st_ino, Limits(files=5)), os.getxattr
+
+    def after_another(*arguments):
+        monkeypatch.setattr(os, "getxattr", real)
+        mount_attributes.set_job_quota(*request)
+        return real(*arguments)
+
+    monkeypatch.setattr(os, "getxattr", after_another)
+    mount_attributes.set_job_quota(*request)
+    assert mount_attributes.read(str(job), mount_attributes.QUOTA, AccountStatus).quota.limits.files == 5
+
+
 @pytest.mark.parametrize("confinement", ["volume", "bind mount", "read-only bind mount", "no capabilities"])
 def test_root_of_a_job_s_container_cannot_lift_its_quota(cluster, mnt, tmp_path, request, confinement):
     (job := mnt / "jobs/17").mkdir(parents=True)
     cluster.run("scratch", "set", job.parent, "--job-quotas")
     cluster.run("quota", "set", job, "--files", "5")
-    name = mount_attributes.job_quota_of(job.stat().st_ino, Limits()).decode()
     (inside := tmp_path / "work").mkdir()
     if confinement == "volume":
         inside = cluster.mount("volume", f"subdir=/{job.relative_to(cluster.point)}")
@@ -165,8 +179,10 @@ def test_root_of_a_job_s_container_cannot_lift_its_quota(cluster, mnt, tmp_path,
         "no capabilities": ["setpriv", "--bounding-set=-all", "--inh-caps=-all"],
     }[confinement]
     inside = job if confinement == "no capabilities" else inside
-    calls = ("os.getxattr(*sys.argv[1:])", "os.setxattr(*sys.argv[1:], b''); os.getxattr(*sys.argv[1:])")
-    for path, call in itertools.product((inside, inside / ".."), calls):
-        words = [*start, sys.executable, "-c", f"import os, sys; {call}", path, name]
+    lifts = "import sys; from shoalfs.host.mount_attributes import Limits, set_job_quota; "
+    lifts += f"set_job_quota(sys.argv[1], {job.stat().st_ino}, Limits())"
+    reads = f"import os, sys; os.getxattr(sys.argv[1], {mount_attributes.JOB_QUOTA + b'any'})"
+    for path, program in itertools.product((inside, inside / ".."), (lifts, reads)):
+        words = [*start, sys.executable, "-c", program, path]
         assert "Error: [Errno" in subprocess.run(words, capture_output=True, text=True, check=False, timeout=120).stderr
     assert mount_attributes.read(str(job), mount_attributes.QUOTA, AccountStatus).quota.limits.files == 5

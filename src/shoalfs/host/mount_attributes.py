@@ -1,7 +1,7 @@
 """Extended attributes by which a mount answers programs and commands of ordinary users. Both ends use this module.
 
-They can only be read and are not listed. The mount asks the cluster with the credentials that the kernel reports for
-the caller (`fs/vfs/derived_attributes.py`). Values are JSON of the types below.
+They are not listed, and only JOB_QUOTA can be set. The mount asks the cluster with the credentials that the kernel
+reports for the caller (`fs/vfs/derived_attributes.py`). Values are JSON of the types below.
 """
 
 import errno
@@ -27,8 +27,7 @@ CONTENT: Final = b"system.shoal.content"  # not JSON: files with the same value 
 ENTRIES: Final = b"system.shoal.entries"  # with ".COOKIE": a Listing of a directory as it is stored, as msgpack
 FETCHED: Final = b"system.shoal.fetched"  # int: the bytes that the mount has fetched from chunkservers, for all users
 INODE: Final = b"system.shoal.inode"  # Described
-# Empty, and can be set. Setting and then reading it sets the quota of a subdirectory; see :func:`job_quota_of`
-JOB_QUOTA: Final = b"system.shoal.job_quota"
+JOB_QUOTA: Final = b"system.shoal.job_quota."  # then any text: see :func:`set_job_quota`
 LIMITS: Final = b"system.shoal.limits"  # list[OwnLimit]
 LOSSES: Final = b"system.shoal.losses"  # with ".NUMBER": the LossPage after that change, as msgpack
 PAGE_WRITES: Final = b"system.shoal.page_writes"  # tuple[int, int] of the mount: see Mappings.count_writes
@@ -123,9 +122,14 @@ def quota_of(account: Account) -> bytes:
     return b"%s.%s.%d" % (QUOTA, account.kind.name.lower().encode(), account.id)
 
 
-def job_quota_of(job: int, limits: Limits) -> bytes:
-    """The attribute of the directory above ``job``, which a container that has only the job's directory cannot name."""
-    return b"%s.%d.%s" % (JOB_QUOTA, job, msgspec.json.encode(limits))
+def set_job_quota(above: str, job: int, limits: Limits) -> None:
+    """Ask through the directory above ``job``, which a container that has only the job's directory cannot name.
+
+    Reading the attribute carries the request out, once. So each request has a name of its own. Raises OSError.
+    """
+    name = JOB_QUOTA + os.urandom(16).hex().encode()
+    os.setxattr(above, name, msgspec.json.encode((job, limits)))
+    os.getxattr(above, name)
 
 
 def too_old(path: str) -> UserError:

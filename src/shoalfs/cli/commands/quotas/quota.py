@@ -160,9 +160,7 @@ def _set_for_job(subject: Subject, fields: Mapping[str, int | None]) -> AccountS
         before, above = read(), os.path.join(subject.name, os.pardir)
         if os.stat(above).st_dev != os.stat(subject.name).st_dev:
             raise PermissionError(errno.EPERM, "its mount does not show the directory above it")
-        request = mount_attributes.job_quota_of(before.account.id, _changed_limits(subject, before, fields))
-        os.setxattr(above, request, b"")
-        os.getxattr(above, request)
+        mount_attributes.set_job_quota(above, before.account.id, _changed_limits(subject, before, fields))
         return read()
     except OSError as error:
         if error.errno == errno.EOPNOTSUPP:
