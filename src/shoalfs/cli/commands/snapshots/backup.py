@@ -70,31 +70,29 @@ def run(
     root, and an operator's rights. Exit code 1 if a file could not be read. Until it is whole, a backup has the tag
     "incomplete". / covers each filesystem of the cluster, unless --filesystem names one."""
     max_age_s = period_s("backup run: --max-age", max_age)
-    reaches, path = _covered(directory, cluster)
-    restic.unlock()  # a wrong password shows before anything is done
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that snapshot and mount are removed
-    _for_each(reaches, lambda reach: _back_up(cluster, reach, path, max_age_s, option or ()))
+    _for_each(directory, cluster, lambda reach, path: _back_up(cluster, reach, path, max_age_s, option or ()))
 
 
-def _covered(directory: str, cluster: ClusterChoice) -> tuple[list[Reach], bytes]:
-    """The filesystems that ``directory`` stands for, and its path in them. The root of the cluster stands for all, so
-    that a timer also covers those that are added later."""
-    reach, path = find(directory, cluster)
-    if path != b"/" or typed_paths.read_path(directory).mount is not None:
-        return [reach], path
-    try:
-        return [reach, *cluster.further(reach)], path
-    except ShoalError:  # the first does not answer, and its own turn reports that
-        return [reach, *cluster.further(reach, asks=False)], path
+def _for_each(directory: str, cluster: ClusterChoice, work: Callable[[Reach, bytes], None]) -> None:
+    """Call ``work`` for each filesystem that ``directory`` stands for, with its path there. The root of the cluster
+    stands for all, so that a timer also covers those that are added later.
 
-
-def _for_each(reaches: Sequence[Reach], work: Callable[[Reach], None]) -> None:
-    """A filesystem that fails does not cost the others their turn. Raises the last error, and prints earlier ones."""
+    A filesystem that fails does not cost the others their turn. Raises the last error, and prints earlier ones.
+    """
+    first, path = find(directory, cluster)
+    reaches = [first]
     failure: ShoalError | UserError | None = None
+    if path == b"/" and typed_paths.read_path(directory).mount is None:
+        try:
+            reaches += cluster.further(first)
+        except ShoalError as error:
+            failure = error  # this machine's copy of the table may lack a filesystem
+            reaches += cluster.further(first, asks=False)
     for reach in reaches:
         try:
             with naming(reach.filesystem):
-                work(reach)
+                work(reach, path)
         except (ShoalError, UserError) as error:
             if failure is not None:
                 say(f"failed: {failure}")
@@ -104,6 +102,7 @@ def _for_each(reaches: Sequence[Reach], work: Callable[[Reach], None]) -> None:
 
 
 def _back_up(cluster: ClusterChoice, reach: Reach, path: bytes, max_age_s: int, options: Sequence[str]) -> None:
+    restic.unlock()  # a wrong password shows before anything is done
     key, config = _key(reach.filesystem, path), reach.config or cluster.config
     work = Path(StateDir(cluster.state).for_mounts.path, "backup", _digest(key))
     directory = os.fsdecode(key)
@@ -258,6 +257,8 @@ def _restore_files(backup: restic.Backup, settings: backup_settings.Settings, ta
 @app.command()
 def untrack(cluster: ClusterOptions, directory: DirectoryArgument) -> None:
     """Stop showing the age of a directory's last backup, and warning of it. The backups stay in the repository."""
-    reaches, path = _covered(directory, cluster)
-    untracked = OffSiteBackup(path, 0)
-    _for_each(reaches, lambda reach: ask(reach, "backup untrack", lambda snapshots: snapshots.note_backup(untracked)))
+
+    def forget(reach: Reach, path: bytes) -> None:
+        ask(reach, "backup untrack", lambda snapshots: snapshots.note_backup(OffSiteBackup(path, 0)))
+
+    _for_each(directory, cluster, forget)
