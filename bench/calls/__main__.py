@@ -18,7 +18,7 @@ arguments = parser.parse_args()
 with counted() as cluster:
     print(" " * 24, *(f"{name:>14}" for name in COLUMNS))
     for title in (title for title in ROWS if arguments.only in title):
-        mean, least, functions = cluster.measure(ROWS[title], arguments.operations)
+        mean, least, functions, _ = cluster.measure(ROWS[title], arguments.operations)
         cells = [f"{mean[name]:.{int(name == 'requests')}f} ({least[name]:.0f})" for name in COLUMNS]
         print(f"{title:<24}", *(f"{cell:>14}" for cell in cells), flush=True)
         for kind, calls in functions.items():

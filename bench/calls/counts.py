@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import struct
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -34,6 +35,7 @@ class Counts(NamedTuple):
     mean: dict[str, float]
     least: dict[str, float]
     functions: dict[str, Counter[str]]
+    seconds: float
 
 
 class Counted:
@@ -51,11 +53,13 @@ class Counted:
         with closing(row(here, self._points[1] / here.name)) as running:
             list(islice(running, _BEFORE))
             self._functions(operations)
+            began = time.monotonic()
             totals = [self._totals() for _ in islice(running, 0, operations + 1, 2)]  # each mount has had a turn
+            seconds = (time.monotonic() - began) / (operations + 1)
             functions = self._functions(operations + 1)
         each = {name: [(after[name] - before[name]) / 2 for before, after in pairwise(totals)] for name in COLUMNS}
         least = {name: min(counts) for name, counts in each.items()}
-        return Counts({name: fmean(counts) for name, counts in each.items()}, least, functions)
+        return Counts({name: fmean(counts) for name, counts in each.items()}, least, functions, seconds)
 
     def _totals(self) -> Counter[str]:
         totals = Counter[str]()

@@ -21,6 +21,9 @@ REQUESTS_MAX = {
     "count under a lock": 7,
 }
 MEAN_MARGIN = 0.4  # for batches and releases that a timer sends
+# Mounts that contend for a directory ask for its lease and list it again as time passes, about eight times a second in
+# all. On a slow machine that is more than the margin.
+RETRIES_PER_S = 12
 
 
 def test_requests_of_each_operation():
@@ -31,7 +34,8 @@ def test_requests_of_each_operation():
             for _ in range(5):  # where each operation outlasts a timer, all of them have its work
                 counts = cluster.measure(row, 40, until_leased)  # a shared root would add a stat to each path
                 least, mean = int(counts.least["requests"]), counts.mean["requests"]
-                if least <= limit and mean <= limit + MEAN_MARGIN:
+                margin = max(MEAN_MARGIN, RETRIES_PER_S * counts.seconds)
+                if least <= limit and mean <= limit + margin:
                     break
             assert least <= limit, title
-            assert mean <= limit + MEAN_MARGIN, title
+            assert mean <= limit + margin, title

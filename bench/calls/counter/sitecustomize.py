@@ -8,7 +8,7 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
-BY_TIMERS = {"mds.release", "mds.renew", "mds.heartbeat", "mds.report_replicas", "mds.note_reads"}
+BY_TIMERS = {"mds.release", "mds.renew", "mds.heartbeat", "mds.report_replicas", "mds.report_load", "mds.note_reads"}
 by_code = defaultdict(int)
 
 
