@@ -6,7 +6,7 @@ from collections.abc import Callable
 from itertools import product
 from statistics import geometric_mean, median
 
-from bench.peers.report import times_as_fast
+from bench.peers.report import times_as_fast, variation
 from bench.peers.rows import DEFAULTS
 
 SYSTEMS = {
@@ -72,7 +72,7 @@ class Line:
         values = [turn.get("value") for turn in self.turns if turn["system"] == system]
         if not middle or len(values) == 1:
             return _cell(middle)
-        return f"{_cell(middle)}±{max(abs(value / middle - 1) for value in values):.0%}"
+        return f"{_cell(middle)}±{variation(values):.0%}"
 
     def us(self, system: str, process: str, kind: str = "cpu") -> str:
         return _cell(self.figure(system, lambda turn: turn["us"][process][kind]))

@@ -22,7 +22,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from functools import partial
-from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -42,6 +41,7 @@ from bench.peers.systems import (
     System,
     running,
 )
+from bench.peers.turns import turns
 
 PROGRAM = "python -m bench peers"
 CHANGES = ("servers", "copies", "mounts", "mbit", "delay_ms")
@@ -73,7 +73,7 @@ def parse() -> argparse.Namespace:
     add("--python", type=os.path.abspath, metavar="PATH", help="VENV/bin/python, with bench/peers/outside.txt")
     add("--scale", type=float, default=1.0, help="times the files, and the size of large ones")
     add("--seconds", type=float, default=1.0, help="for a row without a fixed amount of work; default: 1")
-    add("--rounds", type=int, default=1, help="turns of each system; default: 1")
+    add("--rounds", type=int, default=1, help="turns of each system; from 3 on, a cell that varies gets two more")
     add("--timeout", type=float, default=600, metavar="SECONDS", help="a row that takes longer fails; default: 600")
     add("--stop-after", type=float, default=math.inf, metavar="SECONDS", help="rows that have not ended by then fail")
     add("--servers", type=int, choices=range(1, 65), metavar="N", help="instead of the table's, as the next four")
@@ -185,8 +185,8 @@ class Run:
     def _take_turns(self, systems: dict[str, System | str], chosen: Rows) -> None:
         """Row by row, so that the systems meet a machine of the same speed: that of a virtual one changes by half."""
         setups, restarts = [*dict.fromkeys(row.setup for row in chosen.values())], Counter()
-        for number, (key, row), name in product(range(self.arguments.rounds), chosen.items(), systems):
-            if not can_run(name, row) or (row.is_input and number):
+        for number, key, name in turns(chosen, [*systems], self.arguments.rounds, self.results):
+            if not can_run(name, row := chosen[key]):
                 continue
             is_kept = row.is_input or any(chosen[need].is_input for need in row.needs)
             first = chosen[row.needs[0]] if row.needs else row  # it has made the files

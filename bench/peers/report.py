@@ -4,6 +4,7 @@ import json
 import os
 import platform
 from datetime import date
+from statistics import median
 
 from bench.peers.measuring import Result
 from bench.peers.rows import Row
@@ -35,6 +36,12 @@ def number(value: float) -> str:
 
 def times_as_fast(unit: str, ours: float, theirs: float) -> float:
     return theirs / ours if unit in ("s", "us") else ours / theirs
+
+
+def variation(values: list[float]) -> float:
+    """How far the farthest of some turns is from their median, as a share of it."""
+    middle = median(values)
+    return max(abs(value / middle - 1) for value in values) if middle else 0
 
 
 def progress(row: Row, result: Result) -> str:
