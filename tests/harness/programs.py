@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[2]
 def programs_in(folder: Path) -> dict[str, Path]:
     """The modules below ``folder`` that can be run. A package with a ``__main__`` is one program."""
     packages = {main.parent for main in folder.glob("*/__main__.py")}
-    modules = [path for path in folder.rglob("[a-z]*.py") if path.parent not in packages]
+    modules = [path for path in folder.rglob("[a-z]*.py") if packages.isdisjoint(path.parents)]
     return {path.stem: path for path in modules} | {path.name: path / "__main__.py" for path in packages}
 
 
