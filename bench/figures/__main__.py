@@ -1,4 +1,4 @@
-"""Measures all that docs/reference/performance.md shows, in at most 90 minutes, and writes it there.
+"""Measures all that docs/reference/performance.md shows, and writes it there.
 
 It needs root, MooseFS, Ceph, bindfs, git, rsync and an idle machine. Each part is a run of `peers`, whose results are
 kept in .shoal/figures. A part can be run alone, by its name: the tables of the others keep their figures and captions.
@@ -62,7 +62,7 @@ def parse() -> argparse.Namespace:
     )
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"default: {', '.join(PARTS)}")
     parser.add_argument("--python", type=os.path.abspath, metavar="PATH", help="as for `peers`")
-    parser.add_argument("--minutes", type=float, default=90, help="for the whole run; default: 90")
+    parser.add_argument("--minutes", type=float, default=240, help="for the whole run; default: 240")
     parser.add_argument("--rounds", type=int, default=3, help="turns of each system; default: 3")
     parser.add_argument("--write-only", action="store_true", help="measure nothing; write the results that are kept")
     arguments = parser.parse_args()
