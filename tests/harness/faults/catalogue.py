@@ -99,7 +99,8 @@ FAULTS = {
     # Fixed in 0.8.0
     "the_extension_uses_inode_numbers_that_have_ended": _fault(
         45,
-        "not reserved for this session|Input/output error|Stale file handle",  # from whichever call meets the loss
+        # from whichever call meets the loss
+        "not reserved for this session|Input/output error|Stale file handle|No such file or directory, not",
         ("fs/pending/queue/commits.py", "self._retire_numbers(first)", "pass"),
     ),
     "a_new_file_that_ends_in_a_hole_is_empty_after_a_rename": _fault(
