@@ -20,6 +20,8 @@ from contextlib import suppress
 from operator import itemgetter
 from typing import Final
 
+import trio
+
 from shoalfs.fs.base.interfaces import ThreadState
 from shoalfs.transport.rpc.threads import Threads
 
@@ -36,7 +38,7 @@ _HARMLESS: Final = sum(
 """Signals whose default action does not end a process (signal(7))."""
 _KILL: Final = 1 << (signal.SIGKILL - 1)
 _IO_URING: Final = (425, 426)  # its workers show the call that has started them
-_RUNNING_LOOKS: Final = 20
+_CALL_S: Final = 1.0
 
 
 class Fate(enum.Enum):
@@ -95,17 +97,20 @@ async def fates_of(threads: Collection[int]) -> dict[int, Fate]:
 
 
 async def call_of(thread: int) -> Call | None:
-    """The system call of a thread that has sent a request. None: unknown, as without the right to trace it."""
-    return await off_loop(lambda: _call(thread)) if thread else None
+    """The system call of a thread that awaits a reply. None: unknown, as without the right to trace it."""
+    with trio.move_on_after(_CALL_S):
+        return await off_loop(lambda: _call(thread)) if thread else None
+    return None
 
 
 def _call(thread: int) -> Call | None:
-    for _ in range(_RUNNING_LOOKS):
+    end_s = time.monotonic() + _CALL_S
+    while time.monotonic() < end_s:
         try:
             call = _read(thread, "syscall").split()[0]
         except OSError:
             return None
-        if call != b"running":  # it has yet to begin its wait for the reply
+        if call != b"running":  # it needs a processor to begin its wait, which a busy machine gives late
             number = int(call)  # 0 or less: a thread of the kernel
             return None if _CALLS is None or number <= 0 or number in _IO_URING else _CALLS.get(number, Call.OTHER)
         time.sleep(0.001)

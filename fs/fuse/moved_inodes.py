@@ -42,12 +42,11 @@ from shoalfs.mds.messages import MOUNT_CREDENTIALS
 _FIRST_DECOY: Final = 1 << 61  # above all inodes, and below those of snapshots
 _DECOYS_MAX: Final = 1_024  # beyond, a call that meets the oldest is repeated in vain
 _DROPS_MAX: Final = 64  # threads that wait for the lock of a former parent
-_PROC_S: Final = 1.0
 _RENAME_S: Final = 60.0  # for the attributes of a rename's decoy: the kernel checks the permissions of a directory
 _LOOK_S: Final = 0.05
-# How often to look before a lookup goes on although the former parent is locked, and no request says why. Its own
-# thread may hold that lock. The kernel's second attempt has released it, so that one waits longer.
-_LOOKS, _LOOKS_AGAIN = 2, 20
+# How often to look before a lookup goes on although the former parent is locked, and no request says why. A rename may
+# hold that lock itself. Other calls do not, nor does the kernel's second attempt, so they wait longer.
+_RENAME_LOOKS, _LOOKS = 2, 20
 _ATTEMPTS: Final = 4  # lookups for one reply, if the name leads to another moved inode each time
 _DOTS: Final = (b".", b"..")
 
@@ -143,9 +142,7 @@ class MovedInodes:
         former: list[FormerName],
     ) -> pyfuse3.EntryAttributes:
         """Return the reply to a lookup that has found an inode with former names. It is made again after each wait."""
-        call = None
-        with trio.move_on_after(_PROC_S):
-            call = await call_of(thread)
+        call = await call_of(thread)
         for _ in range(_ATTEMPTS):
             node, give = reply.st_ino, self._given.give_name
             apart = [one for one in former if one[0] != place[0]] if stat.S_ISDIR(reply.st_mode) else []
@@ -157,7 +154,7 @@ class MovedInodes:
             if may_be_in_call and await self._may_be_renaming(call, reply, others):
                 break
             is_first_attempt = call is Call.OTHER and not is_known
-            if apart and (is_first_attempt or not all([await self._drop_former(node, one) for one in apart])):
+            if apart and (is_first_attempt or not all([await self._drop_former(node, one, call) for one in apart])):
                 give = self._given.try_name
             # The kernel checks an entry that it has without the directory's lock, so also beside a rename.
             is_early = is_known and any(age <= RECENT_TICKS for _, _, age, _ in others)
@@ -202,16 +199,18 @@ class MovedInodes:
         reply.st_ino, reply.entry_timeout, reply.attr_timeout = pyfuse3.InodeT(number), 0.0, attr_s
         return reply
 
-    async def _drop_former(self, node: int, former: FormerName) -> bool:
+    async def _drop_former(self, node: int, former: FormerName, call: Call | None) -> bool:
         """Invalidate the former name of a directory. False: that still waits for the lock of its parent."""
         parent, name, _, is_replaced = former
-        looks = _LOOKS_AGAIN
+        looks = _LOOKS
         if (parent, name) not in self._drops:
             if is_replaced or not self._kernel.forget_attributes(self._root.inode(node)):
                 return True  # the kernel has dropped it already
             if len(self._drops) >= _DROPS_MAX:
                 return False
-            self._drops[parent, name], looks = trio.Event(), _LOOKS
+            if call in (None, Call.RENAMES):
+                looks = _RENAME_LOOKS
+            self._drops[parent, name] = trio.Event()
             self._nursery.start_soon(self._drop, parent, name)
         dropped, reading = self._drops[parent, name], self._metadata.replies.names.reading
         while looks and not dropped.is_set():

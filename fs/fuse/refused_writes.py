@@ -33,7 +33,6 @@ from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.mds.messages import Inode
 
 _PAGES_S: Final = 1.0  # how long the error waits for pages that other requests hold
-_PROC_S: Final = 1.0
 _REPEAT: Final = "the truncation may be the kernel's, after a failed write: repeat it"
 
 
@@ -48,12 +47,6 @@ class _Rollback:
     @property
     def is_over(self) -> bool:
         return self.call_ended is not None and self.call_ended.is_set()
-
-
-async def _call_of(thread: int) -> Call | None:
-    with trio.move_on_after(_PROC_S):
-        return await call_of(thread)
-    return None
 
 
 class RefusedWrites:
@@ -106,7 +99,7 @@ class RefusedWrites:
         rollback = self._rollbacks.pop(number, None)
         if rollback is None or rollback.is_over:
             return await self._ignore_unannounced(ino, number, size_bytes, thread)
-        if size_bytes < rollback.size_bytes_min or await _call_of(thread) is Call.TRUNCATES:
+        if size_bytes < rollback.size_bytes_min or await call_of(thread) is Call.TRUNCATES:
             return None
         inode = await self._attributes.getattr(ino)
         if size_bytes == inode.size_bytes:
@@ -124,7 +117,7 @@ class RefusedWrites:
         refused_bytes, handle.refused_size_bytes = handle.refused_size_bytes, None
         if not self._changing.may_have_size(handle.file, size_bytes):
             return None
-        call = await _call_of(thread)
+        call = await call_of(thread)
         may_lag = handle.file.foreign_changes != handle.foreign_changes  # else the kernel has the size known here
         is_doubtful = bool((handle.flags or 0) & os.O_DIRECT) and size_bytes != refused_bytes
         is_doubtful = is_doubtful and (may_lag or size_bytes == handle.file.size_bytes)

@@ -18,6 +18,18 @@ from harness.waits import sync, wait_until
 FORK = multiprocessing.get_context("fork")
 TASKS = 24
 EXCHANGE = 2
+LATE_DROPS = """
+import sys, trio
+from shoalfs.__main__ import main
+from shoalfs.fs.fuse.kernel_cache import KernelCache
+
+async def late(*arguments, drop=KernelCache.drop_name):
+    await trio.sleep(0.2)
+    await drop(*arguments)
+
+KernelCache.drop_name = late
+sys.exit(main())
+"""
 
 
 @pytest.fixture(scope="module")
@@ -184,6 +196,14 @@ def test_moved_directory_opens_beside_a_busy_program(here: Path, there: Path, wa
         for number in range(10):
             (there / f"staging/{number}").rename(there / f"final/{number}")
             assert (here / f"final/{number}/part").read_text() == "whole"
+
+
+def test_moved_directory_opens_if_the_threads_of_the_mount_are_late(cluster: Cluster, mnt: Path, there: Path):
+    here = cluster.mount("late", program=("-c", LATE_DROPS)) / mnt.name
+    try:
+        test_moved_directory_opens_beside_a_busy_program(here, there, "renames")
+    finally:
+        cluster.umount("late")
 
 
 @pytest.mark.parametrize("target", ["x", "staging"])

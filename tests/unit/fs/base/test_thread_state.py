@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from harness.waits import wait_until
-from shoalfs.fs.base.thread_state import ENDED, Fate, fates_of, reads_of, state_of_own, states_of
+from shoalfs.fs.base import thread_state
+from shoalfs.fs.base.thread_state import ENDED, Call, Fate, call_of, fates_of, reads_of, state_of_own, states_of
 
 
 @pytest.fixture
@@ -48,3 +49,16 @@ async def test_a_read_counts_when_it_returns(cat):
     assert await reads_of(cat.pid, "D") is None
     cat.communicate()
     assert await reads_of(cat.pid, "RSX") is None
+
+
+async def test_call_of_a_thread_that_waits_for_a_processor_before_it_sleeps(monkeypatch):
+    looks = iter([b"running"] * 30 + [b"999 0x0"])
+    monkeypatch.setattr(thread_state, "_CALL_S", 60.0)
+    monkeypatch.setattr(thread_state, "_read", lambda thread, name: next(looks))
+    assert await call_of(1) is Call.OTHER
+
+
+async def test_call_of_a_thread_that_never_sleeps_is_unknown(monkeypatch):
+    monkeypatch.setattr(thread_state, "_CALL_S", 0.01)
+    monkeypatch.setattr(thread_state, "_read", lambda thread, name: b"running")
+    assert await call_of(1) is None
