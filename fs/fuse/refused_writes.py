@@ -58,6 +58,7 @@ class RefusedWrites:
         self._changing = core.changing
         self._attributes = attributes
         self._rollbacks: dict[int, _Rollback] = {}
+        self._abandoned_count = 0
 
     async def drop_bytes(self, number: int, offset_bytes: int, data: Buffer) -> None:
         """A WRITE through the page cache has failed. Of its pages it may hold the last, which is not valid then.
@@ -90,16 +91,22 @@ class RefusedWrites:
 
     def truncation_abandoned(self) -> None:
         """A SETATTR is answered before its handler has run, which ends its call. It may still be a rollback."""
+        self._abandoned_count += 1
         for rollback in self._rollbacks.values():
             if not rollback.is_over:
                 rollback.call_ended = None
+
+    async def _call_of(self, thread: int) -> Call | None:
+        """A thread whose request is abandoned meanwhile may be seen in its next call, and that may truncate."""
+        before, call = self._abandoned_count, await call_of(thread)
+        return None if call is Call.TRUNCATES and self._abandoned_count != before else call
 
     async def ignore_rollback(self, ino: InodeId, number: int, size_bytes: int, thread: int) -> Inode | None:
         """Return the file as it is, if this truncation may be a rollback; else None. Raises ShoalError."""
         rollback = self._rollbacks.pop(number, None)
         if rollback is None or rollback.is_over:
             return await self._ignore_unannounced(ino, number, size_bytes, thread)
-        if size_bytes < rollback.size_bytes_min or await call_of(thread) is Call.TRUNCATES:
+        if size_bytes < rollback.size_bytes_min or await self._call_of(thread) is Call.TRUNCATES:
             return None
         inode = await self._attributes.getattr(ino)
         if size_bytes == inode.size_bytes:
@@ -117,7 +124,7 @@ class RefusedWrites:
         refused_bytes, handle.refused_size_bytes = handle.refused_size_bytes, None
         if not self._changing.may_have_size(handle.file, size_bytes):
             return None
-        call = await call_of(thread)
+        call = await self._call_of(thread)
         may_lag = handle.file.foreign_changes != handle.foreign_changes  # else the kernel has the size known here
         is_doubtful = bool((handle.flags or 0) & os.O_DIRECT) and size_bytes != refused_bytes
         is_doubtful = is_doubtful and (may_lag or size_bytes == handle.file.size_bytes)

@@ -8,6 +8,7 @@ import pytest
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.client.no_kernel import NoKernel
+from shoalfs.fs.base.thread_state import Call
 from shoalfs.fs.fuse.refused_writes import RefusedWrites
 
 FLAGS = os.O_WRONLY | os.O_DIRECT
@@ -36,4 +37,20 @@ async def test_a_truncation_is_in_doubt_only_after_a_change_elsewhere(tmp_path, 
         assert (await here.vfs.attributes.getattr(ino)).size_bytes == 8193
         with pytest.raises(PosixError) as raised:
             await refused.ignore_rollback(ino, number, 8192, HIDDEN)
+        assert raised.value.errno == errno.EINTR
+
+
+async def test_an_abandoned_rollback_does_not_pass_for_the_next_call_of_its_thread(tmp_path, monkeypatch):
+    async def next_call(thread):
+        refused.truncation_abandoned()
+        return Call.TRUNCATES
+
+    monkeypatch.setattr("shoalfs.fs.fuse.refused_writes.call_of", next_call)
+    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as here:
+        ino, number = await here.make(b"f", flags=FLAGS)
+        refused = RefusedWrites(here.parts.core, NoKernel(), here.vfs.attributes)
+        await here.vfs.files.write(number, 0, b"x" * 8192)
+        refused.expect_rollback(number)
+        with pytest.raises(PosixError) as raised:
+            await refused.ignore_rollback(ino, number, 4096, 1)
         assert raised.value.errno == errno.EINTR
