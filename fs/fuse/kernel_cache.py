@@ -179,26 +179,27 @@ class KernelCache:
         def expire() -> None:
             self._locking.update(nodes)
             try:
-                expired.append(all(self._expire(*name) for name in names))
+                expired.append(all(self._expire(*name) in (0, errno.ENOENT) for name in names))
             finally:
                 self._locking.difference_update(nodes)
 
         await self._in_thread(expire)
         return any(expired)
 
-    async def drop_name(self, node: int, name: bytes) -> None:
+    async def drop_name(self, node: int, name: bytes) -> bool:
         """Make the kernel drop a name that no longer exists, and detach what is mounted below it. This waits for the
-        lock of the directory ``node``."""
-        await self._in_thread(self._expire, node, name, 0)
+        lock of the directory ``node``. Returns whether the kernel had the name."""
+        return await self._in_thread(self._expire, node, name, 0) == 0
 
-    def _expire(self, node: int, name: bytes, flags: int = _EXPIRE_ONLY) -> bool:
+    def _expire(self, node: int, name: bytes, flags: int = _EXPIRE_ONLY) -> int | None:
+        """Returns 0 or the errno. ENOENT: the kernel does not have the name."""
         try:
             self._notify(_INVAL_ENTRY, _ENTRY.pack(node, len(name), flags), name + b"\0")
         except OSError as error:
-            if error.errno != errno.ENOENT:  # ENOENT: the kernel does not have the name
+            if error.errno != errno.ENOENT:
                 log.debug("node %d: the kernel did not expire a name: %s", node, error)
-                return False
-        return True
+            return error.errno
+        return 0
 
     def forget_pages(self, ino: InodeId) -> None:
         """Make the kernel request attributes and pages of ``ino`` again, soon."""
@@ -396,12 +397,12 @@ class KernelCache:
             if start < read.span.stop and read.span.start < end:
                 await read.wait_end()
 
-    async def _in_thread(self, function: Callable[..., object], *arguments: object) -> None:
+    async def _in_thread[T](self, function: Callable[..., T], *arguments: object) -> T | None:
         """Call a function that waits for pages in a thread, unless the mount has ended."""
         if self._fd >= 0:
-            await self._threads.run(partial(function, *arguments))
-        else:
-            await trio.lowlevel.checkpoint()
+            return await self._threads.run(partial(function, *arguments))
+        await trio.lowlevel.checkpoint()
+        return None
 
     def _forget(self, node: int, offset_bytes: int, length_bytes: int = 0) -> bool:
         """Invalidate attributes, and pages from ``offset_bytes`` on, unless that is -1. Returns whether it was done."""

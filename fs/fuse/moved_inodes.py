@@ -11,8 +11,9 @@ once, however many of its names have moved. So after an ESTALE a thread gets no 
 **A moved directory can be opened.** The kernel has one entry for a directory, which a lookup in another parent has to
 move. It only tries the locks for that, and fails with ESTALE if a program holds one (__d_unalias() in fs/dcache.c). So
 the old name is invalidated, after which the kernel drops the entry unless a program uses it. That detaches what is
-mounted below, as the next use of the old name would. So a call that Linux repeats gets one attempt without it. A
-rename holds those locks itself, and gets a decoy.
+mounted below, as the next use of the old name would. So a call that Linux repeats gets one attempt without it. Once
+that has failed, the call gets none for the other moved directories in its path. A rename holds those locks itself,
+and gets a decoy.
 
 The native extension records the names that the kernel gets, and passes these lookups on (`fs/native/cache/given.h`).
 """
@@ -22,6 +23,7 @@ import itertools
 import secrets
 import stat
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import trio
@@ -43,6 +45,7 @@ _FIRST_DECOY: Final = 1 << 61  # above all inodes, and below those of snapshots
 _DECOYS_MAX: Final = 1_024  # beyond, a call that meets the oldest is repeated in vain
 _DROPS_MAX: Final = 64  # threads that wait for the lock of a former parent
 _RENAME_S: Final = 60.0  # for the attributes of a rename's decoy: the kernel checks the permissions of a directory
+_REPEAT_NS: Final = 5_000_000_000  # from one lookup of a repeated call to its next, on a busy machine
 _LOOK_S: Final = 0.05
 # How often to look before a lookup goes on although the former parent is locked, and no request says why. A rename may
 # hold that lock itself. Other calls do not, nor does the kernel's second attempt, so they wait longer.
@@ -51,6 +54,14 @@ _ATTEMPTS: Final = 4  # lookups for one reply, if the name leads to another move
 _DOTS: Final = (b".", b"..")
 
 _Handler = Callable[..., Awaitable[Any]]
+
+
+@dataclass
+class _Drop:
+    """The invalidation of a former name."""
+
+    ended: trio.Event = field(default_factory=trio.Event)
+    was_needed: bool = False  # the kernel still had the name
 
 
 def described(reply: pyfuse3.EntryAttributes) -> Described:
@@ -72,7 +83,8 @@ class MovedInodes:
         self._numbers = itertools.count(_FIRST_DECOY + secrets.randbits(60))  # a predecessor may have used some
         self._decoys: dict[int, tuple[int, bytes, Described, int]] = {}  # its name, inode and thread; the oldest first
         self._refused_ns: dict[int, int] = {}  # when each thread last had to begin its call again, the oldest first
-        self._drops: dict[tuple[int, bytes], trio.Event] = {}  # the names that are being invalidated
+        self._failed_ns: dict[int, int] = {}  # when the kernel had last failed to move a directory for it, likewise
+        self._drops: dict[tuple[int, bytes], _Drop] = {}  # those in progress
         self._changing = Tally[int]()  # the directories whose locks the changes in the handlers hold
 
     def watch(self, operations: pyfuse3.Operations) -> None:
@@ -102,10 +114,13 @@ class MovedInodes:
         parent, name, inode, thread = self._decoys.pop(node)
         self._given.try_name(parent, name, inode)
         if thread:  # 0 stands for all threads in other PID namespaces
-            self._refused_ns.pop(thread, None)
-            self._refused_ns[thread] = self._metadata.now_ns()
-            if len(self._refused_ns) > _DECOYS_MAX:
-                del self._refused_ns[next(iter(self._refused_ns))]
+            self._note_time(self._refused_ns, thread)
+
+    def _note_time(self, times_ns: dict[int, int], thread: int) -> None:
+        times_ns.pop(thread, None)
+        times_ns[thread] = self._metadata.now_ns()
+        if len(times_ns) > _DECOYS_MAX:
+            del times_ns[next(iter(times_ns))]
 
     # --- lookups -----------------------------------------------------------------------------------------------------
 
@@ -147,25 +162,34 @@ class MovedInodes:
             node, give = reply.st_ino, self._given.give_name
             apart = [one for one in former if one[0] != place[0]] if stat.S_ISDIR(reply.st_mode) else []
             others = [one for one in former if one not in apart]
-            is_known = self._given.is_given(*place)
-            if apart and call is Call.RENAMES and not is_known:
-                break
+            was_tried = self._given.is_given_last(*place)
+            # The kernel checks an entry that it has without the directory's lock, so also beside a rename.
+            is_early = self._given.is_given(*place) and any(age <= RECENT_TICKS for _, _, age, _ in others)
             may_be_in_call = reply.st_ctime_ns >= self._refused_ns.get(thread, 0)  # the move, which sets the ctime
+            is_new_to_rename = apart and call is Call.RENAMES and not was_tried
+            if is_new_to_rename and (may_be_in_call or not await self._evict(node, apart, thread)):
+                break
             if may_be_in_call and await self._may_be_renaming(call, reply, others):
                 break
-            is_first_attempt = call is Call.OTHER and not is_known
-            if apart and (is_first_attempt or not all([await self._drop_former(node, one, call) for one in apart])):
+            may_try = call is Call.OTHER and not (was_tried or is_early or self._may_be_repeating(thread, reply))
+            if apart and (may_try or not all([await self._drop_former(node, one, thread, call) for one in apart])):
                 give = self._given.try_name
-            # The kernel checks an entry that it has without the directory's lock, so also beside a rename.
-            is_early = is_known and any(age <= RECENT_TICKS for _, _, age, _ in others)
             reply = await look()
             if not reply.st_ino or not (former := self._given.admit_name(*place, described(reply))):
                 return reply
             if reply.st_ino == node:
-                if not is_early:
+                if is_early:
+                    reply.entry_timeout = 0.0  # it is not recorded, so a rename must not find it in the kernel's cache
+                else:
                     give(*place, described(reply))
                 return reply
         return self._decoy(place, thread, reply, _RENAME_S if call is Call.RENAMES else 0.0)
+
+    def _may_be_repeating(self, thread: int, directory: pyfuse3.EntryAttributes) -> bool:
+        """Whether the thread may be in a call that has failed at one moved directory, and has this one in its path."""
+        failed_ns = self._failed_ns.get(thread, 0)
+        has_moved_since = directory.st_mtime_ns != directory.st_ctime_ns >= failed_ns  # a new entry sets both times
+        return not has_moved_since and self._metadata.now_ns() < failed_ns + _REPEAT_NS
 
     async def _may_be_renaming(
         self, call: Call | None, reply: pyfuse3.EntryAttributes, former: list[FormerName]
@@ -199,7 +223,13 @@ class MovedInodes:
         reply.st_ino, reply.entry_timeout, reply.attr_timeout = pyfuse3.InodeT(number), 0.0, attr_s
         return reply
 
-    async def _drop_former(self, node: int, former: FormerName, call: Call | None) -> bool:
+    async def _evict(self, node: int, former: list[FormerName], thread: int) -> bool:
+        """For a rename that Linux may not repeat again. Returns whether the kernel has forgotten the directory."""
+        for one in former:
+            await self._drop_former(node, one, thread, Call.RENAMES)
+        return not self._kernel.forget_attributes(self._root.inode(node))
+
+    async def _drop_former(self, node: int, former: FormerName, thread: int, call: Call | None) -> bool:
         """Invalidate the former name of a directory. False: that still waits for the lock of its parent."""
         parent, name, _, is_replaced = former
         looks = _LOOKS
@@ -210,20 +240,22 @@ class MovedInodes:
                 return False
             if call in (None, Call.RENAMES):
                 looks = _RENAME_LOOKS
-            self._drops[parent, name] = trio.Event()
+            self._drops[parent, name] = _Drop()
             self._nursery.start_soon(self._drop, parent, name)
-        dropped, reading = self._drops[parent, name], self._metadata.replies.names.reading
-        while looks and not dropped.is_set():
+        drop, reading = self._drops[parent, name], self._metadata.replies.names.reading
+        while looks and not drop.ended.is_set():
             with trio.move_on_after(_LOOK_S):
-                await dropped.wait()
+                await drop.ended.wait()
             looks -= parent not in self._changing and self._root.inode(parent) not in reading.values()
-        return dropped.is_set()
+        if drop.was_needed and call is Call.OTHER:
+            self._note_time(self._failed_ns, thread)
+        return drop.ended.is_set()
 
     async def _drop(self, parent: int, name: bytes) -> None:
         try:
-            await self._kernel.drop_name(parent, name)
+            self._drops[parent, name].was_needed = await self._kernel.drop_name(parent, name)
         finally:
-            self._drops.pop((parent, name)).set()
+            self._drops.pop((parent, name)).ended.set()
 
     # --- changes through this mount ----------------------------------------------------------------------------------
 

@@ -25,7 +25,10 @@ class GivenNames(KernelNames, Protocol):
         """Record that the kernel gets the inode under this name."""
 
     def try_name(self, parent: int, name: bytes, inode: Described, /) -> None:
-        """The same, if the kernel may fail to move a directory here. Its former name still counts."""
+        """The same, if the kernel may fail to move a directory here. Its names in other parents still count."""
+
+    def is_given_last(self, parent: int, name: bytes, /) -> bool:
+        """As :meth:`is_given`, and the kernel has not got that inode under another name since."""
 
     def admit_name(self, parent: int, name: bytes, inode: Described, /) -> list[FormerName]:
         """Return the names from which the inode may have moved here. If there are none, do as :meth:`give_name`."""

@@ -3,10 +3,12 @@
 import errno
 import multiprocessing
 import os
+import random
 import stat
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -25,7 +27,7 @@ from shoalfs.fs.fuse.kernel_cache import KernelCache
 
 async def late(*arguments, drop=KernelCache.drop_name):
     await trio.sleep(0.2)
-    await drop(*arguments)
+    return await drop(*arguments)
 
 KernelCache.drop_name = late
 sys.exit(main())
@@ -54,13 +56,15 @@ def error_of(call, *arguments) -> str:
     return ""
 
 
-def race(tops: list[Path], call) -> list[list[str]]:
+def race(tops: list[Path], call, prepare=lambda number: None) -> list[list[str]]:
     """Make ``call(top, number)`` on all mounts at once. Returns the sorted errors for each number."""
     barrier, results = FORK.Barrier(len(tops)), FORK.SimpleQueue()
 
     def work(top: Path) -> None:
         errors = []
         for number in range(TASKS):
+            if top == tops[0]:
+                prepare(number)
             barrier.wait(60)
             errors.append(error_of(call, top, number))
         results.put(errors)
@@ -97,6 +101,22 @@ def test_rename_on_two_mounts_has_one_winner(here: Path, there: Path, make, targ
     os.listdir(here / "todo")
     results = race([here, there] * 2, lambda top, n: os.rename(top / f"todo/{n}", top / f"{target}/taken-{n}"))
     assert results == [["", "ENOENT", "ENOENT", "ENOENT"]] * TASKS
+
+
+@pytest.mark.parametrize("make", [Path.touch, Path.mkdir])
+def test_task_that_was_put_back_has_one_winner(here: Path, there: Path, make):
+    (there / "aside").mkdir()
+    for number in range(TASKS):
+        make(there / str(number))
+
+    def move_about(number: int) -> None:
+        for old, new in pairwise([f"{number}", f"aside/{number}", f"taken-{number}", f"{number}"]):
+            (here / old).stat()
+            (there / old).rename(there / new)
+        (here / str(number)).stat()
+
+    results = race([here, there], lambda top, n: os.rename(top / str(n), top / f"taken-{n}"), move_about)
+    assert results == [["", "ENOENT"]] * TASKS
 
 
 def test_exchanges_on_two_mounts_are_both_applied(here: Path, there: Path):
@@ -198,6 +218,52 @@ def test_moved_directory_opens_beside_a_busy_program(here: Path, there: Path, wa
             assert (here / f"final/{number}/part").read_text() == "whole"
 
 
+@pytest.mark.parametrize("target", ["y/{}", "staging/{}", "staging/{}-again"])
+@pytest.mark.parametrize("look", ["lookup", "listing"])
+def test_directory_opens_after_its_second_move(here: Path, there: Path, look: str, target: str):
+    """The mount does not learn whether the kernel has followed the first one."""
+    stage(here, there, 4)
+    for number in range(4):
+        (there / f"staging/{number}").rename(there / f"final/{number}")
+        os.stat(here / f"final/{number}") if look == "lookup" else os.listdir(here / "final")
+    with neighbour(here, "renames"):
+        for number in range(4):
+            (there / f"final/{number}").rename(there / target.format(number))
+            assert (here / target.format(number) / "part").read_text() == "whole"
+
+
+def test_path_through_several_moved_directories_opens(here: Path, there: Path):
+    """Linux repeats an open only once, however many of its directories it has failed to move."""
+    stage(here, there, 9)
+    with neighbour(here, "renames"):
+        for first in range(0, 9, 3):
+            path = "final"
+            for number in range(first, first + 3):
+                (there / f"staging/{number}").rename(there / (path := f"{path}/{number}"))
+            assert (here / path / "part").read_text() == "whole"
+
+
+@pytest.mark.parametrize("seed", range(6, 10))
+def test_directories_open_after_random_moves(mnt: Path, there: Path, seed: int):
+    """Without a neighbour the kernel follows a move at once. With one it mostly fails to."""
+    chance = random.Random(seed)
+    stage(mnt, there, 4)
+    paths, tops = [Path(f"staging/{number}") for number in range(4)], [Path("staging"), Path("final")]
+    for turn in range(4):
+        with neighbour(mnt, "renames") if turn % 2 else nullcontext():
+            for _ in range(20):
+                path, lot = chance.choice(paths), chance.random()
+                if lot < 0.2:
+                    os.listdir(mnt / path.parent)
+                elif lot < 0.45:
+                    assert (mnt / path / "part").read_text() == "whole"
+                else:
+                    parent = chance.choice([one for one in (*tops, *paths) if not one.is_relative_to(path)])
+                    if (new := parent / str(chance.randrange(4))) not in paths:
+                        os.rename((mount := mnt if lot < 0.5 else there) / path, mount / new)
+                        paths = [new / one.relative_to(path) if one.is_relative_to(path) else one for one in paths]
+
+
 def test_moved_directory_opens_if_the_threads_of_the_mount_are_late(cluster: Cluster, mnt: Path, there: Path):
     here = cluster.mount("late", program=("-c", LATE_DROPS)) / mnt.name
     try:
@@ -241,6 +307,14 @@ def test_file_can_be_renamed_between_several_moved_directories(mnt: Path, there:
     assert "taken" in os.listdir(there / target)
 
 
+def test_file_can_be_renamed_between_several_directories_with_new_parents(mnt: Path, there: Path):
+    stage(mnt, there, 3)
+    for number, path in enumerate(["final/0", "final/0/a", "final/0/b"]):
+        (there / f"staging/{number}").rename(there / path)
+    (mnt / "final/0/a/part").rename(mnt / "final/0/b/taken")
+    assert "taken" in os.listdir(there / "final/0/b")
+
+
 @pytest.mark.parametrize("way", ["replaced", "removed"])
 def test_open_file_shows_the_loss_of_the_name_that_another_mount_gave_it(here: Path, there: Path, way: str):
     (there / "log").touch()
@@ -268,17 +342,20 @@ def test_mount_on_a_new_directory_of_the_old_name_stays(mnt: Path, there: Path):
         subprocess.run(["umount", mnt / "staging/0"], check=True)
 
 
-def test_mount_moves_along_with_its_directory(mnt: Path, there: Path):
+@pytest.mark.parametrize("names", [("staging", "final"), ("staging", "final", "staging")], ids=["once", "and back"])
+def test_mount_moves_along_with_its_directory(mnt: Path, there: Path, names: tuple[str, ...]):
     if os.geteuid():
         pytest.skip("NOT RUN: mounting needs root")
     stage(mnt, there, 1)
     (mnt / "staging/0/inner").mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "inner", mnt / "staging/0/inner"], check=True)
-    (there / "staging/0").rename(there / "final/0")
     try:
-        assert [os.path.ismount(mnt / "final/0/inner") for _ in range(2)] == [True, True]
+        for old, new in pairwise(names):
+            (there / old / "0").rename(there / new / "0")
+            (mnt / new / "0").stat()
+        assert [os.path.ismount(mnt / new / "0/inner") for _ in range(2)] == [True, True]
     finally:
-        subprocess.run(["umount", mnt / "final/0/inner"], check=False)
+        subprocess.run(["umount", mnt / new / "0/inner"], check=False)
 
 
 def test_mkdir_of_a_moved_directory_finds_it_beside_a_busy_program(here: Path, there: Path):

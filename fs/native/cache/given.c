@@ -209,18 +209,30 @@ static PyObject *forget_given(PyObject *module, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static PyObject *is_given(PyObject *module, PyObject *args)
+static PyObject *has_name(PyObject *module, PyObject *args, bool as_last)
 {
     struct session *session = session_of(module);
+    const struct given_name *name;
     struct place place;
     bool is_found;
 
     if (!PyArg_ParseTuple(args, "Ky#", &place.parent, &place.bytes, &place.length))
         return NULL;
     mutex_lock(&session->records.lock);
-    is_found = given_find(&session->given, &place) != NULL;
+    name = given_find(&session->given, &place);
+    is_found = name && (!as_last || given_is_last(&session->given, name));
     mutex_unlock(&session->records.lock);
     return PyBool_FromLong(is_found);
+}
+
+static PyObject *is_given(PyObject *module, PyObject *args)
+{
+    return has_name(module, args, false);
+}
+
+static PyObject *is_given_last(PyObject *module, PyObject *args)
+{
+    return has_name(module, args, true);
 }
 
 /* Copies the names in a directory that are at most so old. False: they are more than fit, or some are forgotten. */
@@ -309,6 +321,7 @@ PyMethodDef given_methods[] = {
     {"move_given", move_given, METH_VARARGS, NULL},
     {"forget_given", forget_given, METH_VARARGS, NULL},
     {"is_given", is_given, METH_VARARGS, NULL},
+    {"is_given_last", is_given_last, METH_VARARGS, NULL},
     {"given_in", given_in, METH_VARARGS, NULL},
     {"given_directory", given_directory, METH_O, NULL},
     {"describe_given", describe_given, METH_VARARGS, NULL},

@@ -6,7 +6,6 @@
 #include "core/session.h"
 
 #define GIVEN_MAX 65536 /* names of directories, and as many of other inodes */
-#define TENTATIVE 1 /* as a moment, it is before all others: the kernel may have failed to move a directory there */
 
 static struct given_name *of_place(const struct hash_link *link)
 {
@@ -133,38 +132,52 @@ static struct given_name *record(struct session *session, const struct place *pl
             return NULL;
     }
     name->inode = *inode;
-    name->moment = TENTATIVE;
+    name->moment = ++given->moment;
     name->tick = session->expiring.now;
     TAILQ_REMOVE(&order->names, name, in_order);
     TAILQ_INSERT_TAIL(&order->names, name, in_order);
     return name;
 }
 
-void given_add(struct session *session, const struct place *place, const struct description *inode)
+static void give(struct session *session, const struct place *place, const struct description *inode, bool is_certain)
 {
     struct given_names *given = &session->given;
     struct given_name *name = record(session, place, inode), *next;
 
-    if (!name)
+    if (!name || !S_ISDIR(inode->mode))
         return;
-    name->moment = TENTATIVE + ++given->moment;
-    for (struct given_name *one = S_ISDIR(inode->mode) ? given_next(given, inode->node, NULL) : NULL; one; one = next) {
+    for (struct given_name *one = given_next(given, inode->node, NULL); one; one = next) {
         next = given_next(given, inode->node, one);
-        if (one != name)
+        if (one != name && (is_certain || one->parent == place->parent))
             forget(given, one);
     }
 }
 
+void given_add(struct session *session, const struct place *place, const struct description *inode)
+{
+    give(session, place, inode, true);
+}
+
 void given_add_tentatively(struct session *session, const struct place *place, const struct description *inode)
 {
-    const struct given_name *other = S_ISDIR(inode->mode) ? given_next(&session->given, inode->node, NULL) : NULL;
+    give(session, place, inode, false);
+}
 
-    while (other && other->parent == place->parent)
-        other = given_next(&session->given, inode->node, other);
-    if (other)
-        record(session, place, inode);
-    else
-        given_add(session, place, inode);
+bool given_is_last(const struct given_names *given, const struct given_name *name)
+{
+    for (const struct given_name *one = NULL; (one = given_next(given, name->inode.node, one));)
+        if (one->moment > name->moment)
+            return false;
+    return true;
+}
+
+/* ``moment``: when the kernel last got the inode at this place. */
+static bool is_former(const struct given_name *name, const struct place *place, const struct description *inode,
+                      uint64_t moment)
+{
+    if (S_ISDIR(inode->mode))
+        return !is_at(name, place);
+    return name->moment > moment && name->inode.ctime_ns != inode->ctime_ns;
 }
 
 struct given_name *given_next_former(const struct given_names *given, const struct place *place,
@@ -177,7 +190,7 @@ struct given_name *given_next_former(const struct given_names *given, const stru
             moment = Py_MAX(moment, own->moment);
     do
         name = given_next(given, inode->node, name);
-    while (name && (name->moment <= moment || (!S_ISDIR(inode->mode) && name->inode.ctime_ns == inode->ctime_ns)));
+    while (name && !is_former(name, place, inode, moment));
     return name;
 }
 

@@ -40,12 +40,16 @@ void given_remove(struct given_names *given, struct given_name *name);
 /* The kernel has only one entry for a directory. */
 void given_add(struct session *session, const struct place *place, const struct description *inode);
 
-/* As given_add(), but a directory keeps a name in another parent until a LOOKUP has dealt with it. */
+/* As given_add(), but a directory keeps its names in other parents: the kernel may fail to move its entry. */
 void given_add_tentatively(struct session *session, const struct place *place, const struct description *inode);
+
+/* Whether the kernel has got the inode under no other name since. */
+bool given_is_last(const struct given_names *given, const struct given_name *name);
 
 /*
  * The next name from which the inode may have moved to this place; pass NULL to begin. That is any other which the
  * kernel has got later than this one. A rename changes the ctime, so links that are used in turn do not count.
+ * For a directory it is any other, because the kernel's entry may be at each.
  */
 struct given_name *given_next_former(const struct given_names *given, const struct place *place,
                                      const struct description *inode, struct given_name *name);
