@@ -162,12 +162,12 @@ class MovedInodes:
             node, give = reply.st_ino, self._given.give_name
             apart = [one for one in former if one[0] != place[0]] if stat.S_ISDIR(reply.st_mode) else []
             others = [one for one in former if one not in apart]
-            was_tried = self._given.is_given_last(*place)
+            is_known, was_tried = self._given.is_given(*place), self._given.is_given_last(*place)
             # The kernel checks an entry that it has without the directory's lock, so also beside a rename.
-            is_early = self._given.is_given(*place) and any(age <= RECENT_TICKS for _, _, age, _ in others)
+            is_early = is_known and any(age <= RECENT_TICKS for _, _, age, _ in others)
             may_be_in_call = reply.st_ctime_ns >= self._refused_ns.get(thread, 0)  # the move, which sets the ctime
             is_new_to_rename = apart and call is Call.RENAMES and not was_tried
-            if is_new_to_rename and (may_be_in_call or not await self._evict(node, apart, thread)):
+            if is_new_to_rename and (may_be_in_call or not (is_known or await self._evict(node, apart, thread))):
                 break
             if may_be_in_call and await self._may_be_renaming(call, reply, others):
                 break

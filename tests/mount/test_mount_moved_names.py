@@ -6,7 +6,9 @@ import os
 import random
 import stat
 import subprocess
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from itertools import pairwise
 from pathlib import Path
@@ -30,6 +32,18 @@ async def late(*arguments, drop=KernelCache.drop_name):
     return await drop(*arguments)
 
 KernelCache.drop_name = late
+sys.exit(main())
+"""
+LATE_TARGETS = """
+import sys, trio
+from shoalfs.__main__ import main
+from shoalfs.fs.fuse.handlers import Operations
+
+async def late(self, parent, name, ctx, lookup=Operations.lookup):
+    await trio.sleep(0.5 if name == b"taken" else 0)
+    return await lookup(self, parent, name, ctx)
+
+Operations.lookup = late
 sys.exit(main())
 """
 
@@ -56,15 +70,13 @@ def error_of(call, *arguments) -> str:
     return ""
 
 
-def race(tops: list[Path], call, prepare=lambda number: None) -> list[list[str]]:
+def race(tops: list[Path], call) -> list[list[str]]:
     """Make ``call(top, number)`` on all mounts at once. Returns the sorted errors for each number."""
     barrier, results = FORK.Barrier(len(tops)), FORK.SimpleQueue()
 
     def work(top: Path) -> None:
         errors = []
         for number in range(TASKS):
-            if top == tops[0]:
-                prepare(number)
             barrier.wait(60)
             errors.append(error_of(call, top, number))
         results.put(errors)
@@ -103,20 +115,22 @@ def test_rename_on_two_mounts_has_one_winner(here: Path, there: Path, make, targ
     assert results == [["", "ENOENT", "ENOENT", "ENOENT"]] * TASKS
 
 
-@pytest.mark.parametrize("make", [Path.touch, Path.mkdir])
-def test_task_that_was_put_back_has_one_winner(here: Path, there: Path, make):
-    (there / "aside").mkdir()
-    for number in range(TASKS):
-        make(there / str(number))
-
-    def move_about(number: int) -> None:
-        for old, new in pairwise([f"{number}", f"aside/{number}", f"taken-{number}", f"{number}"]):
+def test_task_that_was_put_back_has_one_winner(cluster: Cluster, mnt: Path, there: Path):
+    """The other mount wins between the two lookups of the rename here."""
+    here = cluster.mount("slow", program=("-c", LATE_TARGETS)) / mnt.name
+    try:
+        (there / "task").touch()
+        for old, new in pairwise(["task", "taken", "task"]):
             (here / old).stat()
+            time.sleep(1)  # after a recall that meets a cached name, the kernel would get no more to cache
             (there / old).rename(there / new)
-        (here / str(number)).stat()
-
-    results = race([here, there], lambda top, n: os.rename(top / str(n), top / f"taken-{n}"), move_about)
-    assert results == [["", "ENOENT"]] * TASKS
+        (here / "task").stat()
+        with ThreadPoolExecutor(1) as thread:
+            ours = thread.submit(error_of, os.rename, here / "task", here / "taken")
+            time.sleep(0.05)  # for the first of them
+            assert sorted([error_of(os.rename, there / "task", there / "taken"), ours.result()]) == ["", "ENOENT"]
+    finally:
+        cluster.umount("slow")
 
 
 def test_exchanges_on_two_mounts_are_both_applied(here: Path, there: Path):
@@ -313,6 +327,30 @@ def test_file_can_be_renamed_between_several_directories_with_new_parents(mnt: P
         (there / f"staging/{number}").rename(there / path)
     (mnt / "final/0/a/part").rename(mnt / "final/0/b/taken")
     assert "taken" in os.listdir(there / "final/0/b")
+
+
+def move_away_and_back(here: Path, there: Path, name: str) -> None:
+    (there / "staging" / name).rename(there / "final" / name)
+    (here / "final" / name).stat()
+    (there / "final" / name).rename(there / "staging" / name)
+
+
+def test_directory_that_has_come_back_opens_after_a_rename(mnt: Path, there: Path):
+    stage(mnt, there, 4)
+    for name in "0123":
+        move_away_and_back(mnt, there, name)
+        (mnt / "staging" / name).rename(mnt / f"staging/new-{name}")
+    with neighbour(mnt, "renames"):
+        assert [(mnt / f"staging/new-{name}/part").read_text() for name in "0123"] == ["whole"] * 4
+
+
+def test_file_can_be_renamed_between_directories_in_use_that_have_come_back(mnt: Path, there: Path):
+    stage(mnt, there, 2)
+    with (mnt / "staging/0/part").open(), (mnt / "staging/1/part").open():
+        for name in "01":
+            move_away_and_back(mnt, there, name)
+        (mnt / "staging/0/part").rename(mnt / "staging/1/taken")
+    assert "taken" in os.listdir(there / "staging/1")
 
 
 @pytest.mark.parametrize("way", ["replaced", "removed"])

@@ -205,7 +205,7 @@ void given_move(struct session *session, const struct place *from, const struct 
     if (!is_same)
         given_remove(&session->given, target);
     if (moved.node)
-        given_add(session, to, &moved);
+        given_add_tentatively(session, to, &moved);
     if (other.node)
-        given_add(session, from, &other);
+        given_add_tentatively(session, from, &other);
 }

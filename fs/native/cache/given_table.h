@@ -54,5 +54,5 @@ bool given_is_last(const struct given_names *given, const struct given_name *nam
 struct given_name *given_next_former(const struct given_names *given, const struct place *place,
                                      const struct description *inode, struct given_name *name);
 
-/* As the kernel does after a RENAME. */
+/* As the kernel does after a RENAME. It may have moved a decoy, so names in other parents stay. */
 void given_move(struct session *session, const struct place *from, const struct place *to, bool is_exchange);
