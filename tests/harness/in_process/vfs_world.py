@@ -166,7 +166,11 @@ class World:
         notes_reads: bool | None = None,
         is_active: bool = True,
     ) -> AsyncIterator[Client]:
-        """``is_active`` False: the extension neither creates nor loads files."""
+        """``is_active`` False: the extension neither creates nor loads files.
+
+        Unlike a real mount, it commits nothing at its end, and a close may return before its commit. So await
+        ``parts.commit_all()`` if its changes have to outlast it.
+        """
         if ordered_names is None and ordered_close is None:
             ordered_close = self.is_ordered
         compiled = CompiledPart()

@@ -87,7 +87,7 @@ async def clients(tmp_path):
         async with cluster.client() as writer:
             for name in (b"a", b"b"):
                 await writer.write_file(name, b"old")
-            await writer.metadata.readdir(m.ReadDir(ROOT, ROOT_INODE, 0, 9))
+            assert not await writer.parts.commit_all()
         await leased(one, two)
         await two.metadata.getattr(ROOT_INODE)
         await two.metadata.readers.lease([ROOT_INODE])
