@@ -165,6 +165,9 @@ def check_local(module, gate, path: Path) -> None:
                 for target in (1, 2):
                     rig.engine.set_location(target, 2, *right[:field], edge, *right[field + 1 :])
                 assert rig.read((2, 70_000, 9)) == [CHUNKS[2][70_000:70_009]]
+        # The last miss may have earned the whole chunk, depending on measured delays (fs/engine/misses.c).
+        assert rig.read((2,)) == [CHUNKS[2]]  # so that nothing is in flight
+        rig.engine.clear()
         with gate.closed():
             rig.submit(1, (2, 0, 9))
             until(lambda: rig.supply() or gate.is_reached())

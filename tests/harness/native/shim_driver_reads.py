@@ -491,8 +491,18 @@ def check_receivers(rig: Mount) -> None:
     assert session.answer()[0] == 2
 
 
-def check_in_flight(rig: Mount, gate) -> None:
+def cache_all_but_first_block(rig: Mount) -> None:
+    """The gate holds whichever fetch comes first, so that of a READ at 0 has to be the only one. Any miss may earn the
+    rest of its chunk, depending on measured delays (fs/engine/misses.c)."""
+    rig.read(*zip(CHUNKS))  # so that nothing is in flight
     rig.engine.clear()
+    data, start = memoryview(CHUNKS[1]), len(CHUNKS[1]) // 7 // (64 * KIB) * 64 * KIB
+    rig.engine.put(1, 0, 0, data[:start], False)
+    rig.engine.put(1, 0, start + 64 * KIB, data[start + 64 * KIB :], False)
+
+
+def check_in_flight(rig: Mount, gate) -> None:
+    cache_all_but_first_block(rig)
     with gate.closed():
         rig.begin(0)
         until(lambda: rig.supply() or gate.is_reached())
@@ -501,7 +511,7 @@ def check_in_flight(rig: Mount, gate) -> None:
     assert rig.end() == rig.content[:4096]
     until(lambda: not rig.shim.is_reading(NODE))
     rig.offer()
-    rig.engine.clear()
+    cache_all_but_first_block(rig)
     with gate.closed():
         for _ in range(20):
             rig.begin(0)
