@@ -32,6 +32,7 @@ class Rig:
 
     def __init__(self, index_dir: Path, **options) -> None:
         self.disk = options.pop("disk", None) or MemoryDisk()
+        self.path = options.pop("path", TARGET)
         self.index_dir = index_dir
         self._options = options
         self._clock = itertools.count(1)
@@ -47,7 +48,7 @@ class Rig:
             **self._options,
             **changes,
         }
-        self.store = ChunkStore(self.disk, TARGET, **options)
+        self.store = ChunkStore(self.disk, self.path, **options)
         return self.store
 
     def put(self, chunk: int, data: bytes, *, durable: bool = False) -> None:

@@ -218,18 +218,19 @@ class ChunkStore:
                 self._fail(f"cannot withdraw a record: {error}", faults.meaning(error))
 
     def _require_room(self, size_bytes: int, *, is_promised: bool = False) -> None:
-        """Check that a record of this size fits.
+        """Check that a record of this size fits, and announce it to the other filesystems on the disk.
 
         Raises TargetFull; TargetDown if the disk does not report its space.
         """
         with self._writing():
-            capacity, free = self._directory.space().for_chunks
+            capacity, free = space = self._directory.space().for_chunks
         room = free - capacity + fill_bytes_max(capacity, is_promised=is_promised)
         if (limit_bytes := self._share.limit_bytes(capacity)) is not None:
             room = min(room, fill_bytes_max(limit_bytes, is_promised=is_promised) - self._used_bytes())
         if size_bytes > room:
             self.counters["puts_full"] += 1
             raise TargetFull(f"{self.path} is full")
+        self._share.announce(space, self._used_bytes, size_bytes)
 
     def _used_bytes(self) -> int:
         """The disk space that the records take."""
