@@ -20,6 +20,7 @@ from shoalfs.base.filesystems import (
     Filesystems,
     Stage,
 )
+from shoalfs.base.limits import fill_bytes_max
 from shoalfs.base.method import Nothing
 from shoalfs.base.versions import FILESYSTEMS
 from shoalfs.cli.cluster import addresses
@@ -212,7 +213,9 @@ async def _check_share(local: Installation, table: Filesystems, name: str, perce
     disks = {one.id: one for one in status.map.targets if one.media != m.OBJECT_STORE and not one.leaves}
     for usage in (usage for usage in status.usage if usage.target in disks):
         disk = disks[usage.target]
-        share_bytes = usage.capacity_bytes - usage.used_bytes + usage.stored_bytes  # without what others have
+        # The only filesystem reports the whole disk, of which the shares divide less (chunkserver/store/disk_share.py).
+        capacity_bytes = usage.capacity_bytes if table.further else fill_bytes_max(usage.capacity_bytes)
+        share_bytes = capacity_bytes - usage.used_bytes + usage.stored_bytes  # without what others have
         if 100 * usage.stored_bytes > _USED_PERCENT_MAX * (
             left_bytes := share_bytes * percent // table.percent_of(name)
         ):

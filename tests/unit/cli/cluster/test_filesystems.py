@@ -1,5 +1,6 @@
 """The table of filesystems, and what each filesystem derives from it. tests/chaos/test_filesystems.py runs them."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -9,6 +10,7 @@ import pytest
 from shoalfs.base.errors import PeerUnreachable, UserError
 from shoalfs.base.filesystems import Filesystem, Filesystems, Stage
 from shoalfs.base.limits import MIB, REPAIR_BYTES_PER_S_DEFAULT
+from shoalfs.cli.filesystems import changing
 from shoalfs.cli.filesystems.disks import without_successor
 from shoalfs.cli.filesystems.mounting import options_for
 from shoalfs.cli.reports.filesystems import with_option
@@ -17,6 +19,7 @@ from shoalfs.host.connection import ClusterChoice, locate
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.authority.admitted_clients import AdmittedClients
 from shoalfs.mds.messages import TargetState
+from shoalfs.mds.messages.admin import TargetUsage
 from shoalfs.mds.node_limits import NodeLimits
 from shoalfs.mds.node_usage import UsageMeter
 from shoalfs.mds.redundancy.re_replication import ReReplication
@@ -147,3 +150,19 @@ def test_emptied_target_no_longer_stands_for_its_disk_once_another_serves_there(
     old = SimpleNamespace(id=1, uuid=b"the disk-old", state=TargetState.OUT)
     new = SimpleNamespace(id=2, uuid=b"the disk-new", state=TargetState.UP)
     assert [without_successor(chosen, [old, new]) for chosen in ([old], [new], [old, new])] == [[], [new], [old, new]]
+
+
+@pytest.mark.parametrize(("stored_gib", "fits"), [(47, True), (49, False)])
+async def test_first_share_is_checked_against_what_the_targets_will_divide(monkeypatch, stored_gib, fits):
+    """Other programs have 900 GiB of 1,000, so 80 are divided. `main` may fill 80 % of its three quarters."""
+    usage = TargetUsage(1, 1000 * GIB, (900 + stored_gib) * GIB, 1, 0, stored_bytes=stored_gib * GIB)
+    disk = SimpleNamespace(id=1, node="a", media="", leaves=False)
+
+    async def ask_status(operator):
+        return SimpleNamespace(map=SimpleNamespace(targets=[disk]), usage=[usage])
+
+    monkeypatch.setattr(changing, "operator_of", nullcontext)
+    monkeypatch.setattr(changing, "ask_status", ask_status)
+    local = SimpleNamespace(of=lambda name: SimpleNamespace(reach=str))
+    with nullcontext() if fits else pytest.raises(UserError, match="would keep only 75 %"):
+        await changing._check_share(local, Filesystems(), "main", 75)
