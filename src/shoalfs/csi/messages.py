@@ -59,7 +59,7 @@ class Unit(enum.IntEnum):
 
 CONTROLLER_SERVICE: Final = 1
 ONLINE_EXPANSION: Final = 1
-INACCESSIBLE: Final = 1  # of VolumeHealthErrorType
+INACCESSIBLE: Final = 2  # of VolumeHealthErrorType
 READ_ONLY: Final = "readOnly"  # our key in a publish_context: the node may only read the volume
 MANY_WRITERS: Final = "manyWriters"  # likewise: it is attached for writing, with MULTI_NODE_MULTI_WRITER
 

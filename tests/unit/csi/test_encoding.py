@@ -1,6 +1,7 @@
 """Messages are on the wire what the protocol says. The other tests use our own description on both sides."""
 
 import contextlib
+import enum
 
 import pytest
 from hypothesis import given, settings
@@ -80,6 +81,33 @@ KNOWN = [
 def test_a_message_has_these_bytes_and_unknown_fields_are_skipped(message, data):
     assert encode(message) == data
     assert decode(data + field(15, "newer"), type(message)) == message
+
+
+def numbers(text: str) -> dict[str, int]:
+    """Names in the order of their numbers, from 1."""
+    return {name: number for number, name in enumerate(text.split(), 1)}
+
+
+def test_named_numbers_are_those_of_csi_proto():
+    """VOLUME_CONDITION is of 1.12; 1.13 has reserved its numbers."""
+    modes = "SINGLE_NODE_WRITER SINGLE_NODE_READER_ONLY MULTI_NODE_READER_ONLY MULTI_NODE_SINGLE_WRITER"
+    published = {
+        m.Mode: f"{modes} MULTI_NODE_MULTI_WRITER SINGLE_NODE_SINGLE_WRITER SINGLE_NODE_MULTI_WRITER",
+        m.ControllerFeature: """CREATE_DELETE_VOLUME PUBLISH_UNPUBLISH_VOLUME LIST_VOLUMES GET_CAPACITY
+            CREATE_DELETE_SNAPSHOT LIST_SNAPSHOTS CLONE_VOLUME PUBLISH_READONLY EXPAND_VOLUME
+            LIST_VOLUMES_PUBLISHED_NODES VOLUME_CONDITION GET_VOLUME SINGLE_NODE_MULTI_WRITER""",
+        m.NodeFeature: """STAGE_UNSTAGE_VOLUME GET_VOLUME_STATS EXPAND_VOLUME VOLUME_CONDITION SINGLE_NODE_MULTI_WRITER
+            VOLUME_MOUNT_GROUP GET_VOLUME_HEALTH""",
+        m.Unit: "BYTES INODES",
+    }
+    assert published.keys() == {kind for kind in vars(m).values() if isinstance(kind, enum.EnumType)}
+    for kind, names in published.items():
+        assert {one.name: one.value for one in kind}.items() <= numbers(names).items()
+    assert {name: value for name, value in vars(m).items() if type(value) is int} == {
+        "CONTROLLER_SERVICE": numbers("CONTROLLER_SERVICE VOLUME_ACCESSIBILITY_CONSTRAINTS")["CONTROLLER_SERVICE"],
+        "ONLINE_EXPANSION": numbers("ONLINE OFFLINE")["ONLINE"],
+        "INACCESSIBLE": numbers("DEGRADED INACCESSIBLE DATA_LOSS")["INACCESSIBLE"],
+    }
 
 
 def test_every_request_and_reply_is_among_them():
