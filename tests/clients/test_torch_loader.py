@@ -138,6 +138,8 @@ import multiprocessing, sys
 from shoalfs.torch import EpochLoader, FileDataset
 dataset = FileDataset(sys.argv[2:], lambda path, data: len(data), state=sys.argv[1])
 print(*next(iter(EpochLoader(dataset, 1, num_workers=1))).tolist())
+multiprocessing.RLock()  # as a progress bar does, which sets the default start method
+print(*next(iter(EpochLoader(dataset, 1, num_workers=1))).tolist())
 multiprocessing.set_start_method("spawn", force=True)
 assert EpochLoader(dataset, 1, num_workers=1).multiprocessing_context is None
 """
@@ -147,7 +149,7 @@ def test_script_with_workers_needs_no_guard_and_no_pickles(cluster, here, data, 
     (script := tmp_path / "train.py").write_text(SCRIPT)
     command = [sys.executable, script, cluster.state, f"{here}/0"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-    assert (done.returncode, done.stdout) == (0, f"{len(data[0])}\n"), done.stderr
+    assert (done.returncode, done.stdout) == (0, 2 * f"{len(data[0])}\n"), done.stderr
 
 
 @pytest.mark.parametrize("workers", [0, 2])

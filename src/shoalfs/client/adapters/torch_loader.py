@@ -243,8 +243,9 @@ class EpochLoader(DataLoader):
         len(self._order)  # raises ValueError for a wrong rank
         self._hashed: tuple[Sequence[Any], str] | None = None
         options.setdefault("persistent_workers", num_workers > 0)  # they keep their clients and caches
-        if num_workers and multiprocessing.get_start_method(allow_none=True) is None:
-            # Python's default, forkserver, runs the script again, and gives each worker a copy of all paths.
+        if num_workers and multiprocessing.get_start_method(allow_none=True) in (None, "forkserver"):
+            # Python's default, forkserver, runs the script again, and gives each worker a copy of all paths. That it
+            # is set shows no choice of the program: any use of multiprocessing sets it, such as a progress bar's lock.
             options.setdefault("multiprocessing_context", "fork")
         super().__init__(dataset, batch_sampler=_BatchSampler(self._order), num_workers=num_workers, **options)
         # DataLoader refuses to have these set.
