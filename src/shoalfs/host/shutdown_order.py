@@ -21,6 +21,7 @@ from shoalfs.process.progress import say
 _BOOTED: Final = "/run/systemd/system"  # sd_booted(3)
 _NEEDED: Final = "network.target network-online.target shoal-mds.service shoal-chunkserver.service"
 _STOP_S: Final = 150  # as in shoal-mount@.service
+_OUTLIVES_OOM: Final = "--property=OOMPolicy=continue"  # likewise
 _ANSWER_S: Final = 30.0
 
 
@@ -61,7 +62,11 @@ def scope_for(point: str) -> list[str]:
     scope = ["systemd-run", "--scope", "--quiet", "--collect"]
     try:
         unit = _output("systemd-escape", "--path", "--suffix=mount", point)
-        _output(*scope, "true")  # in a chroot, say, systemd is visible and cannot be used
+        try:
+            _output(*scope, _OUTLIVES_OOM, "true")
+            scope.append(_OUTLIVES_OOM)
+        except subprocess.CalledProcessError:  # before systemd 253, which stops no scope for an OOM kill
+            _output(*scope, "true")  # in a chroot, say, systemd is visible and cannot be used
     except (OSError, subprocess.SubprocessError) as error:
         say(f"{point}: systemd will not wait for this mount: unmount it before a shutdown: {error}")
         return []
