@@ -120,18 +120,28 @@ def test_prolog_of_the_manual_gives_a_job_a_quota_without_being_an_operator(clus
     script = script.replace("/mnt/shoal/jobs", str(jobs)).replace("500GiB", "1MiB")
     # Root of a compute node reaches the mount, and not the cluster's state and sockets.
     hidden = f'mount -t tmpfs none {cluster.state} && exec sh -c "$0"'
-    variables = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "HOME": str(tmp_path)}
+    (tmp_path / "logger").write_text("#!/bin/sh\nexec cat\n")
+    (tmp_path / "logger").chmod(0o755)
+    variables = {"PATH": f"{tmp_path}:{Path(sys.executable).parent}:/usr/bin:/bin", "HOME": str(tmp_path)}
     variables |= {"SLURM_JOB_ID": "17", "SLURM_JOB_UID": str(USER), "SLURM_JOB_GID": str(USER)}
 
-    def prolog():
+    def prolog(**other):
+        """What it logs. It must never fail: Slurm would drain the node."""
         words = ["unshare", "--mount", "sh", "-c", hidden, script]
-        return subprocess.run(words, env=variables, capture_output=True, text=True, check=False, timeout=120)
+        return subprocess.check_output(words, env=variables | other, text=True, timeout=120)
 
-    assert "--job-quotas" in (refused := prolog()).stderr
-    assert refused.returncode
+    assert "--job-quotas" in (refused := prolog())
+    assert "job 17 has no directory" in refused
+    assert (jobs / "17").stat().st_uid == 0
     cluster.run("scratch", "set", jobs, "--job-quotas")
     for _ in range(2):  # each node of the job runs it
-        assert (done := prolog()).returncode == 0, done.stderr
+        assert "no directory" not in prolog()
+    os.chown(tempfile.mkdtemp(dir=mnt), full := USER + 119, -1)
+    cluster.run("quota", "set", "--user", full, "--files", "1", "--state", cluster.state)
+    try:
+        assert "quota exceeded\njob 18 has no directory" in prolog(SLURM_JOB_ID="18", SLURM_JOB_UID=str(full))
+    finally:
+        cluster.run("quota", "remove", "--user", full, "--state", cluster.state)
     assert "operator" in as_user("quota", "set", jobs / "17", "--size", "1TiB")[2]
 
     def fill():
