@@ -75,10 +75,20 @@ install_debian() {
     apt_install "${PACKAGES[@]}"
 }
 
+# make_venv: afterwards .venv exists and has pip, which one that uv has made lacks.
+make_venv() {
+    if [ "$PYTHON" = "$VENV/bin/python" ]; then
+        "$PYTHON" -c 'import pip' 2>/dev/null || "$PYTHON" -m ensurepip
+    else
+        # By its real path: tests run it as other users, who may be unable to follow a link in root's home.
+        "$("$PYTHON" -c 'import os, sys; print(os.path.realpath(sys.executable))')" -m venv --clear "$VENV"
+    fi
+}
+
 # install_python EXTRAS: EXTRAS is "", "[dev]" or "[dev,clients]". A stamp holds what was installed, so that a second run is
 # quick.
 install_python() {
-    local extras=$1 log="$WORK/pip.log" real wanted compile=--no-compile stamp="$VENV/installed"
+    local extras=$1 log="$WORK/pip.log" wanted compile=--no-compile stamp="$VENV/installed"
     # With PYTHONDONTWRITEBYTECODE each of thousands of processes would compile the source again. A module with a
     # syntax error is reported by whatever imports it.
     "$PYTHON" -m compileall -qq "$ROOT"/src/shoalfs/{,*/} || true
@@ -87,11 +97,7 @@ install_python() {
         return 0
     fi
     say "installing Python packages into .venv"
-    if [ "$PYTHON" != "$VENV/bin/python" ]; then
-        # By its real path: tests run it as other users, who may be unable to follow a link in root's home.
-        real=$("$PYTHON" -c 'import os, sys; print(os.path.realpath(sys.executable))')
-        "$real" -m venv --clear "$VENV" >"$log" 2>&1 || fail "venv: cannot be made: read $log"
-    fi
+    make_venv >"$log" 2>&1 || fail "venv: cannot be made: read $log"
     # Compiling all of PyTorch and TensorFlow takes minutes, and the tests import a small part.
     [[ $extras == *clients* ]] || compile=--compile
     # If only the extras are new, the native extensions in the checkout are current.
