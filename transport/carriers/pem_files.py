@@ -4,6 +4,9 @@ import os
 import re
 import ssl
 import stat
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import datetime
 from typing import Final
 
@@ -19,6 +22,23 @@ def read_pem(path: str) -> bytes:
     """Return the bytes of a PEM file. Raises OSError, and ValueError if it is too large."""
     with open(path, "rb") as file:
         return read_up_to(file, PEM_BYTES_MAX)
+
+
+@contextmanager
+def unindented(path: str) -> Iterator[str]:
+    """Yield a path by which OpenSSL sees all certificates of a file: it takes one that a paste has indented for a
+    comment. Raises as :func:`read_pem`.
+
+    `cryptography` would read those, too, but also an authority that was retired by a "#" before its first line.
+    """
+    text = read_pem(path)
+    if not re.search(rb"(?m)^[ \t]+-----", text):
+        yield path
+        return
+    with tempfile.TemporaryFile() as copy:
+        copy.write(re.sub(rb"(?m)^[ \t]+", b"", text))
+        copy.flush()
+        yield f"/proc/self/fd/{copy.fileno()}"
 
 
 def why_refused(certificates: list[str], key: str, reason: str) -> str:

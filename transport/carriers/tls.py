@@ -2,12 +2,13 @@
 
 import logging
 import os
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Final, Protocol
 
 from shoalfs.base.errors import UserError
-from shoalfs.transport.carriers.pem_files import certificates_end, everybody_reads, read_pem, why_refused
+from shoalfs.transport.carriers.pem_files import certificates_end, everybody_reads, unindented, why_refused
 from shoalfs.transport.carriers.tls_session import CIPHER_BITS_DEFAULT, Context, Settings
 
 log: Final = logging.getLogger("shoal.transport.tls")
@@ -137,15 +138,19 @@ def own_certificate_ends(paths: TlsPaths) -> datetime:
 
 def _from_files(paths: TlsPaths, settings: Settings) -> Context:
     """Make a TLS context from these files. Raises UserError."""
-    for what, path in (("authority", paths.ca), ("certificate", paths.cert), ("key", paths.key)):
+
+    def readable(what: str, path: str) -> str:
         try:
-            read_pem(path)
+            return copies.enter_context(unindented(path))
         except OSError as error:
             remedy = ": ask an operator" if isinstance(error, PermissionError) else ""
             raise UserError(f"cannot read the TLS {what} {path}: {error.strerror}{remedy}") from error
         except ValueError as error:
             raise UserError(f"cannot read the TLS {what} {path}: {error}") from error
-    try:
-        return Context(replace(settings, files=(paths.ca, paths.cert, paths.key), cipher_bits=paths.cipher_bits))
-    except ValueError as error:
-        raise UserError(why_refused([paths.ca, paths.cert], paths.key, str(error))) from error
+
+    with ExitStack() as copies:
+        files = readable("authority", paths.ca), readable("certificate", paths.cert), readable("key", paths.key)
+        try:
+            return Context(replace(settings, files=files, cipher_bits=paths.cipher_bits))
+        except ValueError as error:
+            raise UserError(why_refused([paths.ca, paths.cert], paths.key, str(error))) from error

@@ -1,6 +1,9 @@
 """Each file that a user edits: ordinary variants work, a wrong line is named, and no size is a problem."""
 
 import gzip
+import ssl
+import textwrap
+from contextlib import suppress
 
 import pytest
 import trustme
@@ -14,7 +17,7 @@ from shoalfs.chunkserver.objects.credentials import aws_keys
 from shoalfs.mds.backup import dump_format
 from shoalfs.process.config import load, read_tables
 from shoalfs.s3.http.tls import ServerCertificate
-from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths
+from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths, own_certificate_ends
 
 PEERS = ("tcp:gpu1:7420", "tcp:gpu2:7420", "tcp:[fd00::3]:7420")
 CREDENTIALS = "[default]\naws_access_key_id = id\naws_secret_access_key = secret\nregion = here\n"
@@ -109,6 +112,40 @@ def test_key_in_another_form_is_refused_with_the_cause(saved, encoding, protecti
     for read in (lambda: TlsContexts(TlsPaths(cert, cert, path)).dialler, lambda: ServerCertificate(cert, path)):
         with pytest.raises(UserError, match=cause):
             read()
+
+
+def pasted(*blobs, before="    "):
+    """The first as it is, and the others with ``before`` in front of each line."""
+    first, *others = (blob.bytes().decode() for blob in blobs)
+    return first + textwrap.indent("".join(others), before)
+
+
+@pytest.mark.parametrize("indentation", [" ", "    ", "\t"])
+def test_indented_authority_and_link_of_a_chain_count(saved, indentation):
+    root = trustme.CA()
+    own = root.create_child_ca().issue_cert("localhost")
+    ca = saved(pasted(trustme.CA().cert_pem, root.cert_pem, before=indentation), "ca")
+    cert = saved(pasted(*own.cert_chain_pems, before=indentation), "cert")
+    key = saved(own.private_key_pem.bytes(), "key")
+    own_certificate_ends(TlsPaths(ca, cert, key))  # shakes hands with itself
+
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    trusting = ssl.create_default_context(cadata=root.cert_pem.bytes().decode())
+    browser = trusting.wrap_bio(back, there, server_hostname="localhost")
+    for side in (browser, ServerCertificate(cert, key).context.wrap_bio(there, back, server_side=True)):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    browser.do_handshake()
+
+
+@pytest.mark.parametrize("lines", [1, -1])
+def test_authority_that_is_commented_out_is_not_trusted(saved, lines):
+    own = (retired := trustme.CA()).issue_cert("localhost")
+    comment = f"\n{retired.cert_pem.bytes().decode()}".replace("\n", "\n# ", lines)
+    ca = saved(pasted(trustme.CA().cert_pem, trustme.CA().cert_pem) + comment, "ca")
+    both = saved(own.private_key_and_cert_chain_pem.bytes())
+    with pytest.raises(UserError, match="refused by others"):
+        own_certificate_ends(TlsPaths(ca, both, both))
 
 
 @pytest.mark.parametrize(

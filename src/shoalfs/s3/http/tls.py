@@ -6,7 +6,7 @@ import ssl
 from typing import Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.transport.carriers.pem_files import everybody_reads, read_pem, why_refused
+from shoalfs.transport.carriers.pem_files import everybody_reads, unindented, why_refused
 
 log: Final = logging.getLogger("shoal.s3.tls")
 
@@ -52,9 +52,8 @@ class ServerCertificate:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_alpn_protocols(["http/1.1"])
         try:
-            for path in (self._cert, self._key):
-                read_pem(path)
-            context.load_cert_chain(self._cert, self._key, password="")  # else OpenSSL would prompt for one
+            with unindented(path := self._cert) as cert, unindented(path := self._key) as key:
+                context.load_cert_chain(cert, key, password="")  # else OpenSSL would prompt for one
         except ssl.SSLError as error:
             raise UserError(why_refused([self._cert], self._key, error.reason or "their content is damaged")) from error
         except ValueError as error:
