@@ -5,14 +5,25 @@ This one fences nothing, as for a client without a kernel. A mount has that of `
 
 from collections.abc import Collection
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import trio
+
+from shoalfs.base.ids import InodeId
+from shoalfs.mds.messages import Credentials
 
 ANY_USER: Final = -1  # stands for a user who is not known
 
 CALL: Final[ContextVar[tuple[int, Any]]] = ContextVar("call")
 """In the handler of a request: :attr:`LossFence.losses` when it began, and the request."""
+
+
+class Naming(NamedTuple):
+    """A call that adds a name. ``inodes``: its directories, and the file of a link. ``moved``: a rename's old name."""
+
+    who: Credentials
+    inodes: Collection[InodeId]
+    moved: tuple[InodeId, bytes] | None = None
 
 
 class LossFence:
@@ -32,7 +43,11 @@ class LossFence:
     def resume(self) -> None:
         if self.resumed is not None:
             self.resumed.set()
-        self.resumed, self.is_up = None, bool(self.names())
+        self.resumed = None
+        self._update()
+
+    def _update(self) -> None:
+        self.is_up = self.resumed is not None
 
     def changed(self, uid: int, name: str, container: str) -> None:
         """The job of this name has written, or made another change. ``container``: as `base/job_names.py` has it."""
@@ -40,7 +55,13 @@ class LossFence:
     def lost(self, users: Collection[int]) -> None:
         """Changes of these users are lost, after their calls had returned."""
 
-    async def admit(self, thread: int, uid: int) -> None:
+    def stores_lost(self, ino: InodeId, users: Collection[int]) -> None:
+        """Mapped pages of a file that these users had open were refused, and no call has returned the error."""
+
+    def forget_file(self, ino: InodeId) -> None:
+        """A program has emptied the file, or got the error of its lost stores."""
+
+    async def admit(self, thread: int, uid: int, naming: Naming | None = None) -> None:
         """Let a change pass, or raise PosixError(EIO) if its caller is fenced."""
 
     def is_overtaken(self) -> bool:

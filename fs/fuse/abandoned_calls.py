@@ -35,7 +35,8 @@ from typing import Any, Final, NamedTuple, Never
 import trio
 
 from shoalfs.base.errors import PosixError
-from shoalfs.fs.base.loss_fence import CALL, LossFence
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.loss_fence import CALL, LossFence, Naming
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.base.thread_state import Fate, fates_of
 from shoalfs.fs.fuse.binding import pyfuse3
@@ -46,6 +47,7 @@ from shoalfs.fs.native.interface import Shim
 from shoalfs.fs.native.protocol import Opcode
 from shoalfs.fs.pending.changes import LateCloses
 from shoalfs.mds.client.outages import Outages
+from shoalfs.mds.messages import Credentials
 from shoalfs.process.shared_timer import next_period
 
 log = logging.getLogger("shoal.fs.abandoned_calls")
@@ -70,6 +72,7 @@ _CHANGES: Final = frozenset(
         "removexattr", "fallocate", "copy_file_range", "copy_file_range_64",
     }
 )  # fmt: skip
+_NAMING: Final = frozenset({"mknod", "mkdir", "symlink", "link", "rename", "create"})
 _LOCKING: Final = frozenset({"flush", "setlk", "setlkw"})  # a FLUSH releases the locks of its owner
 _IN_TURN: Final = _CHANGES | _LOCKING | {"open", "fsync", "fsyncdir"}
 _AFTER_LATE_CLOSES: Final = _IN_TURN - _LOCKING - {"write"}  # the handlers of those decide for themselves
@@ -111,6 +114,14 @@ def _is_pages(name: str, request: wire.Request) -> bool:
 
 def _is_fenceable(name: str, request: wire.Request) -> bool:
     return _is_change(name, request) and not _is_pages(name, request)
+
+
+def _naming(name: str, request: wire.Request, inode_of: Callable[[int], InodeId]) -> Naming | None:
+    if name not in _NAMING:
+        return None
+    who = Credentials(request.uid, request.gid, is_checked=True)
+    moved = (inode_of(request.ino), wire.old_name(request)) if name == "rename" else None
+    return Naming(who, set(map(inode_of, _nodes(name, request))), moved)
 
 
 def _bytes_of(request: wire.Request) -> range:
@@ -167,7 +178,7 @@ class AbandonedCalls:
             setattr(operations, name, self._watched(name, getattr(operations, name), is_native=False))
         for opcode, handler in native.items():
             native[opcode] = self._watched(Opcode(opcode).name.lower(), handler, is_native=True)
-        self._refused = operations.refused
+        self._refused, self._inode_of = operations.refused, operations.inode_of
         self._release = lambda handle: operations.release(pyfuse3.FileHandleT(handle))
         logging.getLogger("pyfuse3").addFilter(_is_no_second_reply)
 
@@ -189,7 +200,8 @@ class AbandonedCalls:
                 if late and (name != "open" or _is_change(name, request_of(key))):
                     await self._before_handler(name, key, self._late.wait)
                 if fence.is_up and _is_fenceable(name, request := request_of(key)):
-                    await self._before_handler(name, key, partial(fence.admit, request.pid, request.uid))
+                    naming = _naming(name, request, self._inode_of)
+                    await self._before_handler(name, key, partial(fence.admit, request.pid, request.uid, naming))
                 result = await handler(*arguments)
             except pyfuse3.FUSEError:
                 if name == "write":

@@ -127,7 +127,8 @@ class Operations(pyfuse3.Operations):
         self.begun = trio.Event()  # the kernel has sent INIT
         self.init_body = b""  # the body of INIT
         self._kernel = kernel
-        self._ino, self._node = root.to_inode, root.node
+        self._ino = self.inode_of = root.to_inode
+        self._node = root.node
         self._mapped = mapped
         self._written = written
         self._tails = ClearedTails(vfs.files.writes.core, kernel)

@@ -8,6 +8,8 @@ user, and so does a job's fence for a caller whose job is not known.
 
 A pod outlives its containers, which the kubelet starts again. So its fence applies only to the containers that it had
 at the loss, and ends with the last of them that was at risk.
+
+Lost stores through a mapping fence only their file (`fs/fuse/incomplete_files.py`).
 """
 
 import errno
@@ -16,17 +18,20 @@ import os
 import shlex
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Never
 
 import trio
 
-from shoalfs.base.errors import PosixError
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import InodeId
 from shoalfs.base.job_names import OTHERS, container_of, job_of
-from shoalfs.fs.base.loss_fence import ANY_USER, CALL, LossFence
+from shoalfs.fs.base.loss_fence import ANY_USER, CALL, LossFence, Naming
 from shoalfs.fs.base.thread_state import off_loop
 from shoalfs.fs.fuse.abandoned_calls import request_of
+from shoalfs.fs.fuse.incomplete_files import IncompleteFiles
 from shoalfs.fs.handover.succession import Succession
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.process.shared_timer import next_period
@@ -101,7 +106,8 @@ class JobFence(LossFence):
         pods = {} if held is None else held.fenced_pods.read().get(0, {})
         # The fenced pods whose containers at risk are all known; the others are fenced as a whole.
         self._pods = {name: FencedPod(*pods[name]) for name in pods.keys() & _names(self._fenced)}
-        self.is_up = bool(self._fenced)
+        self._files = IncompleteFiles(lambda: parts().core, None if held is None else held.incomplete_files)
+        self._update()
         self._round = 0
         self._at_risk: dict[tuple[Job, str], int] = {}  # each job and container, with the round of its last change
         self._callers: dict[int, Caller] = {}  # by thread, cached for _PROC_S
@@ -111,18 +117,35 @@ class JobFence(LossFence):
     def changed(self, uid: int, name: str, container: str) -> None:
         self._at_risk[_UNKNOWN if name == OTHERS else Job(uid, name), container] = self._round
 
+    def _update(self) -> None:
+        self.is_up = bool(self._fenced or self._files) or self.resumed is not None
+
+    def _as_callers(self, users: Collection[int]) -> Collection[int]:
+        """Mapped ids are not those of the callers."""
+        return users if users and not self._parts().core.session.ids.maps_ids else (ANY_USER,)
+
+    def _stop_native_changes(self) -> None:
+        parts = self._parts()
+        parts.pending.hold_back_native_creates()
+        trio.lowlevel.current_trio_token().run_sync_soon(parts.core.drain, None)  # the loss may be within a drain
+
+    def stores_lost(self, ino: InodeId, users: Collection[int]) -> None:
+        self._files.add(ino, self._as_callers(users))
+        self._update()
+        self._stop_native_changes()
+
+    def forget_file(self, ino: InodeId) -> None:
+        self._files.discard(ino)
+        self._update()
+
     def lost(self, users: Collection[int]) -> None:
         self._count_changes()
-        core = self._parts().core
-        if not users or core.session.ids.maps_ids:
-            users = (ANY_USER,)  # mapped ids are not those of the callers
         at_risk = {job for job, _ in self._at_risk}
-        jobs = {job for uid in users for job in losers(uid, at_risk)}
+        jobs = {job for uid in self._as_callers(users) for job in losers(uid, at_risk)}
         if new := jobs - self._fenced | self._note_containers(jobs):
             self.losses += 1
             self._set(self._fenced | new)
-            self._parts().pending.hold_back_native_creates()
-            trio.lowlevel.current_trio_token().run_sync_soon(core.drain, None)  # the loss may be within a drain
+            self._stop_native_changes()
             log.error("%s lost changes, so further ones get EIO: %s", ", ".join(_names(new)), self._remedy)
 
     def _note_containers(self, jobs: set[Job]) -> set[Job]:
@@ -145,7 +168,10 @@ class JobFence(LossFence):
             further.add(job)
         return further
 
-    async def admit(self, thread: int, uid: int) -> None:
+    async def admit(self, thread: int, uid: int, naming: Naming | None = None) -> None:
+        if naming is not None and (ino := await self._files.published_by(naming)) is not None:
+            log.warning("user %d gets EIO for a name beside inode %d, which is incomplete: %s", uid, ino, self._remedy)
+            raise self._refusal()
         if not all(job.is_whole_user for job in self._fenced) and thread not in self._callers:
             self._callers[thread] = await off_loop(partial(_caller_of_thread, thread))
         name, container = self._callers.get(thread, Caller())
@@ -169,7 +195,10 @@ class JobFence(LossFence):
         return _names([job for job in self._fenced if uid is None or job.uid in (uid, ANY_USER)])
 
     def acknowledge(self, uid: int) -> tuple[str, ...]:
-        lifted = {job for job in self._fenced if uid in (0, os.geteuid(), job.uid)}
+        is_admin = uid in (0, os.geteuid())
+        for ino in self._files.of_user(None if is_admin else uid):
+            self.forget_file(ino)
+        lifted = {job for job in self._fenced if is_admin or uid == job.uid}
         self._lift(lifted, f"user {uid} has acknowledged the loss")
         return _names(lifted)
 
@@ -179,7 +208,8 @@ class JobFence(LossFence):
             log.warning("%s may make changes again: %s", ", ".join(_names(jobs)), reason)
 
     def _set(self, fenced: set[Job]) -> None:
-        self._fenced, self.is_up = fenced, bool(fenced) or self.resumed is not None
+        self._fenced = fenced
+        self._update()
         self._pods = {name: self._pods[name] for name in self._pods.keys() & _names(fenced)}
         if self._held is not None:
             self._held.fenced_pods.put_now({0: dict(self._pods)})
@@ -193,6 +223,7 @@ class JobFence(LossFence):
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._lift_ended)
+            nursery.start_soon(self._forget_removed)
             while True:
                 self._round += 1
                 await next_period(_LOOK_S)
@@ -205,6 +236,13 @@ class JobFence(LossFence):
         for (job, container), last in idle.items():
             if self._at_risk[job, container] == last and job.uid not in changing_users:
                 del self._at_risk[job, container]
+
+    async def _forget_removed(self) -> Never:
+        while True:
+            await next_period(_PROC_S)
+            with suppress(ShoalError):  # the next round tries again
+                await self._files.remaining(self._files.of_user(None))
+            self._update()
 
     async def _lift_ended(self) -> Never:
         """Lift the fences of jobs that two scans in a row have not found, because Slurm gives a requeued job its old

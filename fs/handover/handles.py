@@ -105,6 +105,7 @@ class KeptHandles(OpenHandles):
         self.locks = LockRecords(records)
         self._loss_table = Table[InodeId, Loss](records, "loss", InodeId, Loss)
         self.losses = self._loss_table.read()
+        self._refusals = Table[InodeId, int](records, "refused stores", InodeId, int)  # as ``unreported``
         self._watched_table = Table[InodeId, None](records, "watched", InodeId, None)
         self.watched = set(self._watched_table.read())  # open files that others may have changed without a recall
 
@@ -152,6 +153,24 @@ class KeptHandles(OpenHandles):
     def inherit_losses(self, inos: Iterable[InodeId]) -> None:
         """A predecessor has lost locks on these files. Later locks stay, and writers that it has not fenced go on."""
         self._fence(set(inos), fences_writers=False)
+
+    def refuse_stores(self, ino: InodeId, code: int) -> None:
+        if self.unreported.get(ino) != code:
+            self._refusals.put(ino, code)  # in place of a removal that is not committed yet
+            self._refusals.put_now({ino: code})
+        super().refuse_stores(ino, code)
+
+    def end_refusal(self, ino: InodeId) -> bool:
+        if ino in self.unreported:
+            self._refusals.remove(ino)  # with the next commit: until its reply, a successor may get the request again
+        return super().end_refusal(ino)
+
+    def inherit_refusals(self) -> None:
+        for ino, code in self._refusals.read().items():
+            if self.holders(ino):
+                self.refuse_stores(ino, code)
+            else:
+                self._refusals.remove(ino)
 
     def _fence(self, gone: set[InodeId], *, fences_writers: bool) -> None:
         super().lose(gone, fences_writers=fences_writers)

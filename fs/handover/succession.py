@@ -138,6 +138,7 @@ class Succession(Handover):
         self.keeps_names = Table[int, bool](records, "keeps names", int, bool)  # see `fs/fuse/name_caching.py`
         self.fenced_jobs = Table[int, list[tuple[int, str]]](records, "jobs", int, list[tuple[int, str]])  # one row
         self.fenced_pods = Table[int, Containers](records, "pods", int, Containers)  # one row
+        self.incomplete_files = Table[InodeId, list[int]](records, "incomplete", InodeId, list[int])  # and their users
         self.losses = KeptLosses(records)
         if copies is not None:
             first_handle = first_number(inheritance.takeovers)
@@ -300,6 +301,7 @@ class Succession(Handover):
             else:
                 unlocked.append(ino)
         self.handles.inherit_losses(unlocked)
+        self.handles.inherit_refusals()
 
     async def _give_memory_back(self) -> None:
         while True:

@@ -52,6 +52,7 @@ class FileHandle(Struct):
     is_direct: bool = False  # the native extension has expected a small file, and lets writes pass the page cache
     has_pages: bool = True  # False: the kernel drops its pages of the file at this open
     was_closed: bool = False  # close(2) was called; a mapping or a duplicate may keep the handle
+    refusal: int = 0  # the errno of mapped pages that were refused, until an fsync of this handle has returned it
     appending: Lock | None = None  # made by the first append
     unrepeated: tuple[Unrepeated, ...] = ()
     refused_size_bytes: int | None = None  # of the last truncation, if `fs/fuse/refused_writes.py` has refused it
@@ -103,6 +104,8 @@ class OpenHandles:
     _until_writes: dict[trio.CancelScope, set[InodeId]] = field(default_factory=dict)  # see :meth:`until_write_waits`
     # Open files of which a lock was lost. Invariant: each is in ``_held``.
     _lost: set[InodeId] = field(default_factory=set)
+    # Open files with refused pages of which no program knows, and the errno: see `fs/vfs/refused_stores.py`.
+    unreported: dict[InodeId, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.mount_at(Root())
@@ -229,6 +232,17 @@ class OpenHandles:
                 self.mappings.fenced[number] = handle.file.ino
         for ino in gone:
             self.invalidator.contents(ino)
+
+    def refuse_stores(self, ino: InodeId, code: int) -> None:
+        """Mapped pages of the file were refused: all its handles for writing get this errno."""
+        self.unreported[ino] = code
+        for handle in self._files.values():
+            if handle.write and handle.file.ino == ino:
+                handle.refusal = code
+
+    def end_refusal(self, ino: InodeId) -> bool:
+        """The refusal of the file's pages is being reported. Returns whether this is the first report."""
+        return self.unreported.pop(ino, None) is not None
 
     def is_only_read(self, ino: InodeId) -> bool:
         """Whether no handle can write to the file, and each may read it. Its extents are invalidated when that ends."""

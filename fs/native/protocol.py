@@ -249,6 +249,11 @@ def open_flags(body: bytes) -> int:
     return int.from_bytes(body[:4], sys.byteorder)
 
 
+def old_name(rename: Request) -> bytes:
+    """The first name of a RENAME, or of a RENAME2, whose struct is twice as long."""
+    return rename.body[8 if rename.opcode == Opcode.RENAME else 16 :].partition(b"\0")[0]
+
+
 def flush_owner(body: bytes) -> int:
     """Whose fcntl locks end with this close."""
     return _unpack(_FLUSH, body)[3]

@@ -299,9 +299,14 @@ class PendingChanges:
         return self._files.rewrite(file)
 
     def pages_lost(self, file: FileData) -> None:
-        """Stores through a mapping were refused, and their program has no descriptor to get the error."""
-        self._sender.losses.add((file.ino, file.committed_inode.parent), changes=1)
-        self._core.files.report_lost_writes(file)
+        """Stores through a mapping were refused, and their program has not got the error."""
+        self._sender.losses.note((file.ino,), changes=1)
+        self._core.files.list_writes((file,))
+        self._core.files.fence.stores_lost(file.ino, file.opener.users)
+
+    def forget_loss(self, ino: InodeId) -> None:
+        """The file is emptied, so what it has lost before matters no more."""
+        self._sender.losses.forget(ino)
 
     def forget(self, ino: InodeId) -> bool:
         """Drop what is kept for a file whose last handle is gone.
@@ -394,6 +399,11 @@ class PendingChanges:
     async def commit_all(self) -> list[str]:
         """Commit everything durably. Returns what was lost."""
         lost = [f"uncommitted writes are lost: {error}" for error in await self._core.files.flush_all(durable=True)]
+        handles = self._core.handles
+        for ino in list(handles.unreported):
+            if handles.end_refusal(ino) and (file := self._core.files.find(ino)) is not None:
+                self.pages_lost(file)
+                lost.append(f"stores to mapped inode {ino} are lost")
         try:
             await self._commits.commit_these(self._queue.files)
         except ShoalError as error:

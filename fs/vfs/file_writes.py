@@ -6,7 +6,6 @@ is committed before it returns. :meth:`FileWrites._write_at` has this rule; appe
 """
 
 import errno
-import logging
 import os
 import stat
 from collections.abc import Iterator
@@ -20,11 +19,10 @@ from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.page_stores import PageStores, flush_own
+from shoalfs.fs.vfs.refused_stores import RefusedStores
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 from shoalfs.transport.waiting import Lock
-
-log = logging.getLogger("shoal.fs.file_writes")
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
 
@@ -44,6 +42,7 @@ class FileWrites:
         self._fresh = fresh
         self._file_table = core.files
         self._stores = PageStores(core, pending, attributes)
+        self.refused = RefusedStores(core.handles, pending)
         # Open files that were written past the page cache while no other handle could read from it, with their size
         # before the last such write. Linux drops the outdated pages itself only since 6.6.
         self._bypassed_alone: dict[InodeId, int] = {}
@@ -144,11 +143,8 @@ class FileWrites:
         try:
             await self._write_pages(handle, offset_bytes, pages)
         except ShoalError as error:
-            if handle.was_closed and not (handle.lost or file.is_lost):  # those losses are reported already
-                handle.was_closed = False  # one report is enough for all its pages
-                log.error("inode %d: stores through a mapping are lost: %s: write the file again", file.ino, error)
-                self._pending.pages_lost(file)
-            raise
+            if not self.refused.hold_back(handle, error):
+                raise
         late.add(file)
         return len(pages)
 

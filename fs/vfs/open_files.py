@@ -189,6 +189,7 @@ class OpenFiles:
         """Empty a file for O_TRUNC. For a small file that waits for the commit of its new bytes, if there are any."""
         ino, inode, session = file.ino, file.committed_inode, self._session
         self._file_table.fence.check_call()
+        self._pending.forget_loss(ino)
         if flags & os.O_ACCMODE and not flags & (os.O_APPEND | os.O_DSYNC) and self._pending.sizes.resize(file, 0):
             return  # no committed byte is cut off
         is_small = inode.storage is m.Storage.INLINE or (
@@ -371,9 +372,11 @@ class OpenFiles:
             return  # nothing was done with the handle
         handle = self._handles.file(number)
         if handle.write:  # the writers get the errors of their writes
-            handle.was_closed = True
+            was_closed, handle.was_closed = handle.was_closed, True
             await self._pending.closing.close(handle.file, may_queue=may_queue, is_last=is_last)
             handle.check_locks()
+            if handle.refusal:
+                self.writes.refused.report(handle, is_heeded=not was_closed)
         elif self._pending.closing.is_only_created(handle.file):
             await self._pending.closing.close(handle.file, may_queue=may_queue)
 
@@ -382,6 +385,8 @@ class OpenFiles:
         handle = self._handles.file(number)
         self._pending.make_step(handle.file)
         await self._pending.commit(handle.file, durable=True)
+        if handle.refusal:
+            self.writes.refused.report(handle)
         await self._pending.sync(handle, handle.file.ino)
         # Other clients commit before the leader shows the attributes. A commit waits only for ranges that it overlaps.
         if not self._pending.is_leased(handle.file.ino):
@@ -396,7 +401,9 @@ class OpenFiles:
         else:
             if (fenced := self._handles.mappings.fenced.get(number)) is not None:
                 await self._changing.kernel.wait_for_pages(fenced)  # the pages with the handle's refused stores
-            await self._pending.closing.release(self._handles.pop_file(number).file)
+            if (handle := self._handles.pop_file(number)).refusal:
+                self.writes.refused.released(handle)
+            await self._pending.closing.release(handle.file)
 
     def unhold(self, ino: InodeId, file: FileData | None) -> None:
         """Stop counting one handle as open. After the last one, clean up, and report the close to the leader.

@@ -79,11 +79,18 @@ class Losses:
     def report(self, handle: Handle, ino: InodeId) -> None:
         """Raise PosixError(EIO) if an fsync of this handle has a loss to report, and mark the loss as reported."""
         seen, handle.losses_seen = handle.losses_seen, self.count
-        if ino in self._unreported:
-            del self._unreported[ino]
-            self._records.note_loss(ino, is_unreported=False)
+        if self.forget(ino):
             raise _error()
         self.check_since(seen)
+
+    def forget(self, ino: InodeId) -> bool:
+        """No fsync is to report a loss of this inode any more. Returns whether there was one."""
+        if ino not in self._unreported:
+            return False
+        del self._unreported[ino]
+        self._records.note_loss(ino, is_unreported=False)
+        self._files.fence.forget_file(ino)
+        return True
 
     def refused(self, request: m.Create, error: ShoalError) -> None:
         """The leader will never have the file."""
