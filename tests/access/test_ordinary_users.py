@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import pickle  # noqa: TID251 - the client is sent to other processes in this way
 import re
+import signal
 import stat
 import subprocess
 import tempfile
@@ -17,7 +18,7 @@ import trio
 
 import shoalfs
 from harness.users import run_as
-from harness.waits import sync
+from harness.waits import sync, wait_until
 from shoalfs.__main__ import main
 from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import MIB
@@ -28,6 +29,7 @@ from shoalfs.host.connection import ClusterChoice
 from shoalfs.host.mount_attributes import COMMIT
 
 USER, TEAM = 41_000, 42_000
+EVERY_MOUNT = mountinfo.mounts
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 
@@ -307,6 +309,30 @@ def test_a_well_mount_does_not_pass_for_a_healthy_cluster(cluster, mnt, capfd, m
     monkeypatch.setattr(ClusterChoice, "locate", Mock(return_value=reach))
     monkeypatch.setattr(status_command, "call", Mock(side_effect=PeerUnreachable("no node answers")))
     assert as_user(lambda: main(["status"])) == main(["status"]) != 0
+
+
+@pytest.mark.long
+def test_status_and_doctor_answer_while_the_home_is_on_a_mount_that_waits_or_is_dead(fresh, monkeypatch):
+    fresh.up()
+    (home := fresh.point / "home").mkdir()
+    os.chown(home, USER, USER)
+    sync(fresh.point)
+    monkeypatch.setattr(mountinfo, "mounts", lambda: [one for one in EVERY_MOUNT() if one.point == str(fresh.point)])
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.delenv("SHOAL_CONFIG_DIR")
+
+    def shown(name):
+        return json.loads(re.sub("(?m)^shoal: .*", "", as_user(lambda: command(name))))
+
+    os.kill(leader := next(one.process.pid for one in fresh.records() if one.kind == "mds"), signal.SIGSTOP)
+    try:
+        assert [one["state"] for one in shown("status")["mounts"]] == ["waiting"]
+    finally:
+        os.kill(leader, signal.SIGCONT)
+    fresh.kill("mount")
+    wait_until(lambda: outcome(os.statvfs, fresh.point).startswith("ENOTCONN"), "a dead mount")
+    assert [one["state"] for one in shown("status")["mounts"]] == ["failed"]
+    assert [one["mark"] for one in shown("doctor") if one["topic"] == "mount"] == ["wrong"]
 
 
 def test_no_command_sends_a_user_to_an_operators_remedy(cluster, mnt, home):

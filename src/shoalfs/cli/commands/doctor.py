@@ -29,7 +29,8 @@ def doctor(
     """Check this machine: its mounts, FUSE, limits, certificates, RDMA, paths to the servers. Exit code 1 if something
     is wrong. For an ordinary user on a machine where root has mounted, it checks only those mounts."""
     mounts = [] if config or transport or checks_all else usable_mounts.without_access()
-    if mounts and all(map(usable_mounts.is_foreign, mounts)) and StateDir().cluster is None:
+    is_user = mounts and all(map(usable_mounts.is_foreign, mounts))
+    if is_user and (own_mounts.is_home_away() or StateDir().cluster is None):
         lines = chain(examine_for_user(ThisMachine()), _of_mounts(mounts, Mark.WRONG))
     else:
         found = load(config or joined.default_config(StateDir()), {"net.transport": transport})

@@ -23,7 +23,17 @@ from shoalfs.cli.filesystems.disks import naming
 from shoalfs.cli.options import ClusterOptions, period_s
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
-from shoalfs.cli.reports import backups, certificates, connections, filesystems, node_limits, ports, snapshots, space
+from shoalfs.cli.reports import (
+    backups,
+    certificates,
+    connections,
+    filesystems,
+    node_limits,
+    own_mounts,
+    ports,
+    snapshots,
+    space,
+)
 from shoalfs.cli.reports.diagnosis import (
     full_pools,
     full_targets,
@@ -123,6 +133,9 @@ def status(
     if path is not None:
         own_status.show([usable_mounts.containing(path)], os.path.abspath(path), output)
         return
+    if not cluster.is_named and own_mounts.is_home_away():
+        own_status.show(usable_mounts.without_access(), None, output)
+        raise ShoalError(own_mounts.HOME_AWAY)
     _show_cluster(cluster, output)
 
 
@@ -145,7 +158,8 @@ def _show_cluster(cluster: ClusterChoice, output: Format) -> None:
                 return
         elif mounts and is_refused:
             say(f"`shoal status {shlex.quote(mounts[0].point)}` shows how that mount is doing, but not the cluster")
-        for line in mount_waits.of_this_machine(StateDir(cluster.state)) if reach else ():
+        has_waits = reach is not None and (cluster.state or not own_mounts.is_home_away())
+        for line in mount_waits.of_this_machine(StateDir(cluster.state)) if has_waits else ():
             say(line)
         raise
     exact = report(found, members, links, nodes, certificates.check_all(reach, found), reach.filesystem)

@@ -16,11 +16,13 @@ from functools import partial
 from typing import Any, Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.host import lost_changes, mount_attributes, mountinfo
+from shoalfs.host import joined, lost_changes, mount_attributes, mountinfo
 from shoalfs.host.mount_attributes import OwnLimit, Uncommitted
+from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.messages import Account, AccountKind, AccountStatus
 
 ANSWER_S: Final = 6.0  # for each answer; a mount notices an outage sooner
+HOME_AWAY: Final = "your home directory does not answer, so clusters of your own cannot be found: tell an operator"
 _LOOK_S: Final = 0.02
 _DEAD: Final = (errno.ENOTCONN, errno.ECONNABORTED)
 
@@ -81,6 +83,24 @@ def ask(mounts: Sequence[mountinfo.Mount], directories: Sequence[str] | None = N
         if thread.is_alive():  # its call cannot be cancelled, and ends with this process
             _give_up(one)
     return found
+
+
+def is_home_away() -> bool:
+    """Whether the places where commands look for this user's clusters hang, or are on a dead mount. They are in the
+    home directory, which may be on the very mount that the user asks about."""
+    has_answered = threading.Event()
+
+    def look() -> None:
+        try:
+            joined.default_config(StateDir())
+        except (UserError, OSError) as error:  # the command meets any other again
+            if isinstance(error, OSError) and error.errno in _DEAD:
+                return
+        has_answered.set()
+
+    (thread := threading.Thread(target=look, daemon=True)).start()
+    thread.join(ANSWER_S)
+    return not has_answered.is_set()
 
 
 def _give_up(one: OwnMount) -> None:
