@@ -181,7 +181,11 @@ class OpenHandles:
 
     def has_unregistered(self) -> bool:
         """Whether something is open that the leader does not know of."""
-        return self.native.any_open() or not self._held.keys() <= self.registered
+        return self.native.count_open() > 0 or not self._held.keys() <= self.registered
+
+    def count(self) -> int:
+        """All handles, with those that are released and count as open until their commit."""
+        return self.native.count_open() + sum(self._held.values())
 
     def waiting_write(self, ino: InodeId) -> Counting:
         """Return a context within which a write to the inode counts as waiting for the leader."""

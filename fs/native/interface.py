@@ -124,8 +124,8 @@ class Records(Protocol):
     def just_used(self) -> list[int]:
         """As :meth:`just_opened`, the watched files that it has opened in any way, or closed. None is left out."""
 
-    def any_open(self) -> bool:
-        """Whether a handle that the extension has opened is still open."""
+    def count_open(self) -> int:
+        """How many of the handles that the extension has opened, and counts, are still open."""
 
     def offer_name(self, parent: int, name: bytes, attributes: bytes, /) -> bool:
         """From now on the name refers to the inode with these attributes (a struct fuse_attr), or does not exist if
@@ -532,8 +532,8 @@ class NothingNative(Tables):
     def just_used(self) -> list[int]:
         return []
 
-    def any_open(self) -> bool:
-        return False
+    def count_open(self) -> int:
+        return 0
 
     def believe_until(self, boottime_s: float, /) -> None:
         pass

@@ -81,6 +81,7 @@ class Dispatcher:
             is_pending=lambda ino: self.parts.pending.is_private(ino) if self.parts else False,
             is_leased=lambda ino: self.parts.pending.is_leased(ino) if self.parts else False,
             read_bytes=self._read_bytes,
+            open_files=lambda: self.parts.pending.closing.count_open() if self.parts else 0,
             slow=lambda: self.parts.core.files.slow_targets.report() if self.parts else (),
             reserves=lambda: self.parts.reserves if self.parts else False,
             maps_files=lambda: handles.mappings.is_recording,

@@ -147,6 +147,7 @@ class SessionOwner:
     is_pending: Callable[[InodeId], bool] = lambda ino: False  # see LockClient
     is_leased: Callable[[InodeId], bool] = lambda ino: False  # likewise
     read_bytes: Callable[[], int] = int  # see Renew
+    open_files: Callable[[], int] = int  # likewise
     slow: Callable[[], tuple[SlowTarget, ...]] = tuple  # likewise
     reserves: Callable[[], bool] = bool  # likewise
     maps_files: Callable[[], bool] = bool  # likewise
@@ -159,6 +160,18 @@ class SessionOwner:
         """What a new leader has to know, without the session."""
         opens, writes = tuple(self.opens()), tuple(self.writes())
         return Renew(NO_SESSION, opens, writes, claims=tuple(self.claims()), ranges=tuple(self.ranges()))
+
+    def with_figures(self, renew: Renew) -> Renew:
+        """Return the renewal with what operators see of the session."""
+        return msgspec.structs.replace(
+            renew,
+            read_bytes=self.read_bytes(),
+            open_files=self.open_files(),
+            slow=self.slow(),
+            lost=self.lost(),
+            fenced=self.fenced(),
+            unacknowledged=self.unacknowledged(),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -516,24 +529,19 @@ class MdsClient:
             self._pause, (extra_wanted, extra_held) = trio.CancelScope(), self._owner.extra()
             self.room = msgspec.structs.replace(self.room, extra=min(self.room.extra, extra_wanted))
             renew = msgspec.structs.replace(
-                report,
+                self._owner.with_figures(report),
                 session=session,
                 reported_term=term,
                 used=self._owner.take_used(),
                 map_epoch=self.map.epoch,
-                read_bytes=self._owner.read_bytes(),
-                slow=self._owner.slow(),
                 grants=self.ids.serials,
                 waits=self.outages.described(),
                 reserves=self._owner.reserves(),
                 maps_files=self._owner.maps_files(),
-                lost=self._owner.lost(),
                 extra_wanted=extra_wanted,
                 extra_held=extra_held,
                 locks_lost=self.lost_locks.count,
                 last_locks_lost=self.lost_locks.described(),
-                fenced=self._owner.fenced(),
-                unacknowledged=self._owner.unacknowledged(),
             )
             try:
                 with self.outages.waiting("the metadata service", is_for_leader=True):

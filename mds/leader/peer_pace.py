@@ -43,6 +43,11 @@ def renewal_period_ms(sessions: int, ttl_ms: int) -> int:
     return min(max(usual_ms, 1000 * sessions // RENEWALS_PER_S), longest_ms)
 
 
+def renewal_due_ms(sessions: int, ttl_ms: int) -> int:
+    """The time after which a session has missed a renewal."""
+    return 7 * renewal_period_ms(sessions, ttl_ms) // 5
+
+
 def renewal_slack_ms(sessions: int, ttl_ms: int) -> int:
     """Return by how much sessions that renew less often than usual outlast their TTL, so that they survive the same
     cuts.

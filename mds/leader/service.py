@@ -717,7 +717,8 @@ class MdsService:
             "recalls_sent": self._coherence.recalls.sent,
             "recalls_told": self._coherence.recalls.items_recalled,
         }
-        reported = self._state.sessions.reported
+        sessions = self._state.sessions
+        due_ms = peer_pace.renewal_due_ms(sessions.count, sessions.ttl_ms)
         return m.MdsStatus(
             raft=self._log.status(),
             map=index.map,
@@ -729,9 +730,9 @@ class MdsService:
                     opens,
                     ago_ms,
                     self._coherence.table.held_by(one),
-                    *reported(one),
+                    *sessions.reported(one, is_late=ago_ms > due_ms),
                 )
-                for one, client, opens, ago_ms in self._state.sessions.describe(now_ms)
+                for one, client, opens, ago_ms in sessions.describe(now_ms)
             ),
             inodes=counts.inodes,
             inline_files=counts.inline_files,

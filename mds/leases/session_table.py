@@ -63,6 +63,7 @@ class _Live:
     fenced: tuple[str, ...] = ()  # likewise
     unacknowledged: int | None = None  # likewise
     maps_files: bool = True  # likewise
+    open_files: int | None = None  # likewise
 
 
 _Texts = tuple[str, ...]
@@ -374,7 +375,7 @@ class SessionTable:
 
     def note_troubles(self, renewal: Renew) -> None:
         live = self._live[renewal.session]
-        live.maps_files = renewal.maps_files
+        live.maps_files, live.open_files = renewal.maps_files, renewal.open_files
         live.slow, live.lost = renewal.slow[:SLOW_REPORTED_MAX], renewal.lost
         live.waits = tuple(wait[: 2 * WAIT_CHARS_MAX] for wait in renewal.waits[:WAITS_REPORTED_MAX])
         live.locks_lost, locks = renewal.locks_lost, renewal.last_locks_lost[:LOST_LOCKS_REPORTED_MAX]
@@ -383,12 +384,14 @@ class SessionTable:
         live.unacknowledged = renewal.unacknowledged
 
     def reported(
-        self, session: SessionId
-    ) -> tuple[int, tuple[SlowTarget, ...], _Texts, bool, int, int, _Texts, _Texts, int | None]:
-        """As in :class:`SessionInfo`: its rate of reads, slow targets, waits, whether it is silent, and its losses."""
+        self, session: SessionId, *, is_late: bool = False
+    ) -> tuple[int, tuple[SlowTarget, ...], _Texts, bool, int, int, _Texts, _Texts, int | None, int | None]:
+        """As in :class:`SessionInfo`: its rate of reads, slow targets, waits, whether it is silent, its losses, and its
+        open files. ``is_late``: it has missed a renewal, so what it measured before is not current."""
         live = self._live[session]
         losses = live.lost, live.locks_lost, live.last_locks_lost, live.fenced, live.unacknowledged
-        return live.read_bytes_per_s, live.slow, live.waits, session in self.silent, *losses
+        measured = (0, ()) if is_late else (live.read_bytes_per_s, live.slow)
+        return *measured, live.waits, session in self.silent, *losses, live.open_files
 
     def _drop(self, inos: Iterable[InodeId]) -> None:
         holders, removers = self._holders, self._removers

@@ -48,7 +48,7 @@ class TargetUsage(Message, frozen=True):
 class SessionInfo(Message, frozen=True):
     session: SessionId
     client: str
-    opens: int
+    opens: int  # inodes that the leader keeps for it: not the leased ones, and also those that it has closed lately
     renewed_ms_ago: int
     leases: int = 0
     read_bytes_per_s: int = 0  # see Renew
@@ -60,6 +60,11 @@ class SessionInfo(Message, frozen=True):
     last_locks_lost: tuple[str, ...] = ()  # likewise
     fenced: tuple[str, ...] = ()  # likewise
     unacknowledged: int | None = None  # likewise
+    open_files: int | None = None  # likewise
+
+    @property
+    def shown_opens(self) -> int:
+        return self.opens if self.open_files is None else self.open_files
 
 
 class RepairStatus(Message, frozen=True):

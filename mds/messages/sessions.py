@@ -73,6 +73,7 @@ class Renew(Message, frozen=True):
     is_partial: bool = False  # further ``opens`` and ``writes`` follow
     unacknowledged: int | None = None  # the lost changes on its list; None: it keeps none
     maps_files: bool = True  # False: it needs no garbage, and is not asked before an early deletion
+    open_files: int | None = None  # by its programs, for operators; None: it does not say
 
 
 class Room(Message, frozen=True):

@@ -69,7 +69,7 @@ def survey(txn: BulkTxn, state: LeaderState, pools: set[PoolId], now_ms: int) ->
 def _late_sessions(state: LeaderState, now_ms: int) -> set[SessionId]:
     """Return the sessions that are silent, or have missed a renewal."""
     sessions = state.sessions
-    due_ms = 7 * peer_pace.renewal_period_ms(sessions.count, sessions.ttl_ms) // 5
+    due_ms = peer_pace.renewal_due_ms(sessions.count, sessions.ttl_ms)
     return {session for session, _, _, ago_ms in sessions.describe(now_ms) if ago_ms > due_ms}
 
 

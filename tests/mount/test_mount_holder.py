@@ -86,7 +86,7 @@ def is_locked(path: Path, call) -> bool:
 def opens_of(held: Held) -> int:
     """How many files the leader counts as open there."""
     (session,) = (one for one in held.cluster.status()["sessions"] if one["client"].endswith(str(held.point)))
-    return session["opens"]
+    return session["held_inodes"]
 
 
 def test_fifty_kills_are_only_pauses(cluster: Cluster, mnt: Path, tmp_path: Path):

@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import itertools
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -54,6 +55,28 @@ def test_opens_of_a_later_epoch(mnt: Path, here: Path):
                 assert not file.isatty()
 
     until_native(epoch, 50)
+
+
+def test_status_counts_the_files_that_programs_have_open(cluster: Cluster, mnt: Path, here: Path):
+    """Not the closed ones that the leader still keeps for the mount, and also those that it has not heard of."""
+
+    def shown() -> int:
+        (session,) = (one for one in cluster.status()["sessions"] if one["client"].endswith(f":{here.parent}"))
+        return session["opens"]
+
+    (mnt / "read").write_bytes(b"x")
+    warm(here / "read")
+    with open(here / "read"), open(here / "read"), open(here / "log", "w"):
+        counts, names = [], itertools.count()
+
+        def saves_and_has_three() -> bool:
+            for name in itertools.islice(names, 100):
+                (here / str(name)).write_bytes(bytes(20_000))
+            counts.append(shown())
+            return counts[-1] == 3
+
+        wait_until(saves_and_has_three, "a renewal reports them", 90)
+    assert max(counts) < 20, "the kernel's releases may be a few behind"
 
 
 def test_change_elsewhere_is_read_by_new_and_old_handles(mnt: Path, here: Path):

@@ -193,9 +193,9 @@ static PyObject *keep_opens(PyObject *module, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static PyObject *any_open(PyObject *module, PyObject *Py_UNUSED(args))
+static PyObject *count_open(PyObject *module, PyObject *Py_UNUSED(args))
 {
-    return PyBool_FromLong(session_of(module)->opens.held != 0);
+    return PyLong_FromUnsignedLongLong(session_of(module)->opens.held);
 }
 
 static PyObject *opened(PyObject *module, PyObject *Py_UNUSED(args))
@@ -221,7 +221,7 @@ static PyObject *check_opens(PyObject *module, PyObject *root_uid)
 PyMethodDef opens_methods[] = {
     {"just_opened", just_opened, METH_NOARGS, NULL},
     {"keep_opens", keep_opens, METH_VARARGS, NULL},
-    {"any_open", any_open, METH_NOARGS, NULL},
+    {"count_open", count_open, METH_NOARGS, NULL},
     {"opened", opened, METH_NOARGS, NULL},
     {"check_opens", check_opens, METH_O, NULL},
     {"just_used", just_used, METH_NOARGS, NULL},

@@ -118,6 +118,11 @@ class Closing:
         """How many of the handles that count as open are released, and wait for a commit."""
         return self._closes.handles(file.ino) + self._late.handles.get(file, 0)
 
+    def count_open(self) -> int:
+        """How many handles programs have open."""
+        released = sum(map(self._closes.handles, self._closes.inodes)) + self._late.handles.total()
+        return self._core.handles.count() - released
+
     async def closed_attributes(self, file: FileData) -> m.Inode | None:
         """Return the attributes of a closed file as its commit will have them, so that its times do not change later.
 

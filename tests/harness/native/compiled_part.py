@@ -419,8 +419,8 @@ class CompiledPart:
             return None
         return self.data[ino]
 
-    def any_open(self) -> bool:
-        return any(self.opens.values())
+    def count_open(self) -> int:
+        return sum(self.opens.values())
 
     def believe_until(self, boottime_s: float, /) -> None:
         pass

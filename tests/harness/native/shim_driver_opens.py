@@ -54,12 +54,12 @@ def check_opens(shim, session: Session) -> None:
         assert passed_on(), flags
     session.ask(OPEN, 1000, b"short")
     assert passed_on()
-    assert shim.any_open() is False
+    assert shim.count_open() == 0
     first, flags = opened(session, 1000, 7)
     second, _ = opened(session, 1002, 7)
     assert first >= NATIVE < second != first
     assert flags == KEEP_CACHE
-    assert shim.any_open() is True
+    assert shim.count_open() == 2
     assert shim.just_opened() == [7]
     assert shim.just_opened() == []
     for opcode, handle in ((FLUSH, first), (RELEASE, first), (FLUSH, second)):
@@ -69,7 +69,7 @@ def check_opens(shim, session: Session) -> None:
     assert passed_on(), "a handle of Python's"
     assert take_opens(shim, 7) == 1
     assert take_opens(shim, 7) == 0
-    assert shim.any_open() is False
+    assert shim.count_open() == 0
     for opcode in (FLUSH, RELEASE):
         session.ask(opcode, 1000, close_body(second))
         assert passed_on(), "it is Python's now"

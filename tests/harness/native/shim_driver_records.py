@@ -67,7 +67,7 @@ def check_against_model(shim, session: Session, rounds: int) -> None:
         if model.open(node := rng.randrange(10, 30)):
             session.ask(OPEN, 2, open_body(), node)
             assert session.answer()[:2] == (2, 0)
-        assert shim.any_open() == model.any_open()
+        assert shim.count_open() == model.count_open()
     assert taken > rounds
     before = _state(shim)
     for wrong in (([10, "11"], None), (None, [(1, None), 1]), (None, [(1, 2)]), (1, ())):
@@ -78,7 +78,7 @@ def check_against_model(shim, session: Session, rounds: int) -> None:
         else:
             raise AssertionError(f"taken: {wrong!r}")
     shim.invalidate(None, None, Part.ALL)
-    assert (shim.copies(), shim.loaded_bytes(), shim.any_open()) == (([], []), 0, False)
+    assert (shim.copies(), shim.loaded_bytes(), shim.count_open()) == (([], []), 0, 0)
 
 
 def check_many_at_once(shim, session: Session) -> None:
@@ -90,7 +90,7 @@ def check_many_at_once(shim, session: Session) -> None:
         session.ask(OPEN, 2, open_body(), 1_000)
         assert session.answer()[:2] == (2, 0)
         assert shim.invalidate(None, None, Part.ALL) == [(1_000, 1)]
-        assert (shim.copies(), shim.loaded_bytes(), shim.any_open()) == (([], []), 0, False)
+        assert (shim.copies(), shim.loaded_bytes(), shim.count_open()) == (([], []), 0, 0)
 
 
 def check_against_receivers(shim, session: Session, rounds: int) -> None:

@@ -61,7 +61,8 @@ def as_rows(found: MdsStatus) -> list[dict[str, Any]]:
         {
             "id": s.session,
             "client": s.client,
-            "opens": s.opens,
+            "opens": s.shown_opens,
+            "held_inodes": s.opens,
             "lost_changes": s.lost,
             "unacknowledged_changes": open_losses(s),
             "lost_locks": s.locks_lost,

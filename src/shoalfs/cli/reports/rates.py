@@ -109,6 +109,6 @@ def _of_mount(sessions: Sequence[SessionInfo], metadata: _Rate, data: _Rate) -> 
         "read_bytes_per_s": round(metadata.sent_bytes + data.sent_bytes),
         "written_bytes_per_s": round(metadata.received_bytes + data.received_bytes),
         "metadata_written_bytes_per_s": round(metadata.received_bytes),
-        "opens": sum(session.opens for session in sessions),
+        "opens": sum(session.shown_opens for session in sessions),
         "leases": sum(session.leases for session in sessions),
     }
