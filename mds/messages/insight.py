@@ -33,6 +33,7 @@ class EntryUsage(Message, frozen=True, gc=False):
     quota: Quota | None = None
     mtime_ns: int = 0  # of a file
     link: bytes = b""  # the target of a symlink, if it is no longer than a name: the tag of a data set
+    counts_elsewhere: bool = False  # a file with several names counts in the directory of only one
 
 
 class UsageListing(Message, frozen=True):

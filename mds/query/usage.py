@@ -63,7 +63,9 @@ def list_usage(txn: ReadTxn, request: ListUsage) -> UsageListing:
     entries, cookie = [], 0
     for key, value in islice(txn.range(first, end), USAGES_LISTED_MAX):
         row = records.LISTING.decode(key, value)
-        entries.append(_entry_usage(txn, row.name, inodes.load(txn, row.ino)))
+        entry = _entry_usage(txn, row.name, inode := inodes.load(txn, row.ino))
+        is_elsewhere = not inode.is_dir and inode.nlink > 1 and inode.parent != directory.ino
+        entries.append(msgspec.structs.replace(entry, counts_elsewhere=True) if is_elsewhere else entry)
         if len(entries) == USAGES_LISTED_MAX:
             cookie = keys.second_field(key)
     return UsageListing(_entry_usage(txn, b"", directory), max(0, directory.nlink - 2), tuple(entries), cookie)

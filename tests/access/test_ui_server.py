@@ -1,6 +1,7 @@
 """Whom `shoal ui` answers, and what that costs the cluster. tests/clients/test_ui_page.py has the browser."""
 
 import http.client
+import itertools
 import json
 import os
 import ssl
@@ -16,6 +17,8 @@ import trustme
 from harness.cluster import shoal
 from harness.commands import start_server
 from harness.waits import sync, wait_until
+from shoalfs.host.connection import call, locate
+from shoalfs.host.operator_calls import ask_status
 
 
 def get(address, path, method="GET", context=None, **headers):
@@ -62,7 +65,7 @@ def test_outage_before_the_first_look_is_not_dated_back_to_the_start(fresh):
     fresh.kill("mds")
     opened_s = time.time()
     state = json.loads(get(fresh.page(), "api/state")[1])
-    assert state["trouble"]
+    assert state["trouble"] == f"no leader answers at unix:{fresh.state}/sock/mds-1.sock"
     assert state["answered_s"] >= opened_s
 
 
@@ -80,8 +83,42 @@ def test_large_directory_has_whole_sums_and_its_subdirectories(fresh):
     assert (found["files"], found["size_bytes"], found["listed"], found["is_complete"]) == (800, 12_990, 500, False)
     assert found["unread_bytes"] == 3_000
     assert found["entries"][0]["entries"][0]["name"] == "inner"
-    for ino, path in (((fresh.point / "300/inner").stat().st_ino, "/300/inner"), (1 << 50, None)):
-        assert json.loads(get(fresh.page(), f"api/path?{ino}")[1]) == {"path": path}
+    inner = (fresh.point / "300/inner").stat().st_ino
+    for ino, answer in ((inner, {"path": "/300/inner", "key": "300/inner"}), (1 << 50, {"path": None})):
+        assert json.loads(get(fresh.page(), f"api/path?{ino}")[1]) == answer
+
+
+def test_hard_links_count_once_in_the_rows_of_directories(fresh):
+    fresh.up()
+    for name in ("older", "newer"):
+        (fresh.point / name).mkdir()
+    (file := fresh.point / "older/a").write_bytes(bytes(5_000))
+    for name in ("older/b", "newer/c"):
+        os.link(file, fresh.point / name)
+    for path in (file, fresh.point / "older", fresh.point / "newer"):
+        sync(path)
+    found = [json.loads(get(fresh.page(), f"api/directory?/{name}")[1]) for name in ("older", "newer")]
+    assert [sum(row["size_bytes"] for row in one["entries"]) for one in found] == [one["size_bytes"] for one in found]
+    assert sorted(row["counts_elsewhere"] for one in found for row in one["entries"]) == [False, True, True]
+
+
+@pytest.mark.long
+def test_killed_mount_is_no_load(fresh):
+    fresh.up()
+    dying, names = fresh.mount("dying"), itertools.count()
+
+    def reads():
+        (fresh.point / (name := str(next(names)))).write_bytes(bytes(1 << 20))
+        (dying / name).read_bytes()
+        return any(one.read_bytes_per_s for one in call(locate(None, None, str(fresh.state)), ask_status).sessions)
+
+    def shown_rate():
+        clients = json.loads(get(fresh.page(), "api/state")[1])["cluster"]["clients"]
+        return [row["read_bytes_per_s"] for row in clients if row["client"].endswith("dying")]
+
+    wait_until(reads, "the mount reports its reads", 90)
+    fresh.kill_mount("dying")
+    wait_until(lambda: shown_rate() == [0], "its last rate is gone", 60)
 
 
 def test_small_files_count_as_written(fresh):

@@ -2,6 +2,7 @@
 
 import ctypes
 import fcntl
+import json
 import os
 import re
 import shlex
@@ -9,7 +10,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 from playwright.sync_api import Page, expect
@@ -97,7 +98,14 @@ def test_space_shows_soft_limits_the_age_of_its_figures_and_a_way_up():
         (directory / "file").write_bytes(bytes(10 * MIB))
         sync(directory / "file")
         cluster.run("quota", "set", directory.parent, "--size", "1GiB", "--soft", "5MiB", "--grace", "1h")
+        (deep := cluster.point / "a/b/c d").mkdir(parents=True)
+        (deep / "only").touch()
+        sync(deep / "only")
+        cluster.run("quota", "set", deep, "--files", "1")
         page.keyboard.press("4")
+        fullest = page.locator("section", has_text="Quotas of directories").locator("tbody tr")
+        expect(fullest).to_contain_text([re.compile("^/a/b/c d.*, full"), re.compile("^/team")])
+        expect(fullest.first.get_by_role("link")).to_have_attribute("href", "#space/a/b/c%20d")
         row = page.get_by_role("row").filter(has_text="team/")
         expect(row).to_contain_text(re.compile(r"200 % of 5 MiB, gracesoft 5 MiBhard 1 GiBgrace ends \d"))
         expect(page.locator(".age").first).to_contain_text(re.compile(r"As of \d\d:\d\d:\d\d, .* every 30 s"))
@@ -133,6 +141,38 @@ def test_advice_fits_a_job_that_creates_files_and_a_server_that_is_down():
         expect(page.locator(".hero")).to_contain_text(re.compile(r"All files can still be read\. .* s\. Start its"))
         cluster.run(*shlex.split(page.locator(".hero > p > code").inner_text())[1:])
         expect(page.locator("h1")).to_have_text("At risk")
+
+
+def test_verdict_is_for_the_busiest_mount_until_a_row_is_clicked():
+    with opened() as (cluster, page):
+        loop = 'cd "$0"; for n in $(seq 100000); do echo $n >$$.$n; $1; done'
+        page.keyboard.press("3")
+        chosen, busy = page.locator('tr[aria-current="true"]'), cluster.mount("working")
+        with ExitStack() as jobs:
+            for point, pause in ((cluster.point, "sleep 1"), (busy, "true")):
+                jobs.callback(jobs.enter_context(subprocess.Popen(["sh", "-c", loop, point, pause])).kill)
+                expect(chosen).to_contain_text(str(point))
+                expect(chosen.locator("td").nth(2)).not_to_have_text("0 B/s")
+            page.locator("tr.choosable", has_text=str(cluster.point)).locator("td").last.click()
+            expect(chosen).to_contain_text(str(cluster.point))
+
+
+def test_outage_keeps_its_beginning_when_the_server_of_the_page_restarts():
+    with opened() as (cluster, page):
+        cluster.kill("mds")
+        alert = page.get_by_role("alert")
+        expect(alert).to_contain_text(f"Next: shoal raft status --state {cluster.state}")
+        since = re.search(r"The cluster has not answered since [\d:]+", alert.inner_text())[0]
+        cluster.kill("ui")
+        expect(alert).to_contain_text("The server of this page")
+        options = "--state", cluster.state, "--address-file", cluster.state / "run/ui.address"
+        with subprocess.Popen([*SHOAL.split(), "ui", *options]) as server:
+            try:
+                expect(alert).to_contain_text("has not watched all the time")
+                page.reload()
+                expect(alert).to_contain_text(since)
+            finally:
+                server.terminate()
 
 
 @pytest.mark.release
@@ -194,6 +234,43 @@ def test_cluster_of_three_machines_is_healthy_until_one_stops():
                 server.terminate()
 
 
+def test_worst_filesystem_is_named_and_nothing_looks_current_that_is_not():
+    require_hosts()
+    with closing(Hosts(1, disk_mib=1024)) as hosts, ExitStack() as stack:
+        (a,) = boot(hosts, "a")
+        a.run("shoal cluster init --disk /srv/disk1 --replicas 1 && shoal filesystem create kv --on a --share 25")
+        a.run("shoal status --wait")
+        server = stack.enter_context(subprocess.Popen(a.shell(f"exec {SHOAL} ui"), stdout=subprocess.PIPE, text=True))
+        stack.callback(server.terminate)
+        stack.enter_context(in_network_of(a.pid))
+        (page := stack.enter_context(chromium()).new_page()).goto(server.stdout.readline().strip())
+        faults, alert, labels = [], page.get_by_role("alert"), page.locator("#filesystems a")
+        page.on("pageerror", lambda error: faults.append(error))
+
+        def kill(kind: str) -> None:
+            (record,) = a.path("/var/lib/shoalfs/run").glob(f"{kind}*kv*.json")
+            os.kill(json.loads(record.read_text())["process"]["pid"], signal.SIGKILL)
+
+        expect(labels).to_have_text(["main: at risk", "kv: at risk"])
+        kill("chunkserver")
+        expect(page).to_have_title("broken (kv) · shoalfs")
+        expect(page.locator("main h1")).to_have_text("Filesystem main is at risk")
+        alert.get_by_role("link", name="Filesystem kv is broken").click()
+        expect(page.locator("main .hero")).to_contain_text("the chunkservers that are down (a)")
+        expect(page.locator(".figures")).to_contain_text("its share of 25 % of the disks")
+        expect(page.locator("footer")).to_contain_text("Filesystem kv of the cluster shoal")
+        kill("mds")
+        expect(alert).to_contain_text(re.compile("Filesystem kv has not answered.*shoal raft status --filesystem kv"))
+        a.run("shoal cluster start && shoal filesystem remove kv --yes")
+        expect(alert).to_contain_text("The cluster has no filesystem kv")
+        page.reload()
+        expect(alert).to_contain_text("The cluster has no filesystem kv")
+        expect(labels).to_have_text(["main: at risk"])
+        server.terminate()
+        expect(page.locator("#filesystems a.off")).to_have_text(["main: unknown"])
+        assert not faults
+
+
 def test_views_show_names_as_text_and_fit_a_phone():
     with opened() as (cluster, page):
         directory = cluster.point / SCRIPT / os.fsdecode(b"\xff %2f#?\n")
@@ -217,7 +294,7 @@ def test_views_show_names_as_text_and_fit_a_phone():
         ).to_be_visible()
         expect(page.get_by_role("row").filter(has_text=version[:19]).locator(".tag")).to_have_text("v1")
         expect(page.locator(".treemap > .tile > a").first).to_contain_text(f"{SCRIPT}20 MiB25 % of 80 MiB")
-        page.get_by_role("link", name=SCRIPT).press("Enter")
+        page.locator(".entries").get_by_role("link", name=SCRIPT).press("Enter")
         page.get_by_role("link", name=r"\xff %2f#?\x0a").press("Enter")
         expect(page.locator("td").first).to_have_text(SCRIPT)
         expect(page.locator("main img, main script")).to_have_count(0)

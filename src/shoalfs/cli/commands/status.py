@@ -43,6 +43,7 @@ from shoalfs.cli.reports.diagnosis import (
     notes,
     stuck_groups,
     targets_away,
+    unreadable,
 )
 from shoalfs.cli.reports.filesystems import Seen
 from shoalfs.cli.reports.risks import risks
@@ -367,14 +368,10 @@ def assess(found: MdsStatus, members: Mapping[int, bool]) -> Health:
     """What is wrong, worst first. A group is broken if its chunks cannot be read: none of its targets is up, or too few
     are in an erasure-coded pool."""
     broken = unreadable_groups(found.map)
-    reasons: list[str] = []
-    if broken:
-        reasons.append(
-            f"{len(broken)} of {len(found.map.groups)} placement groups are unreadable because too few of their "
-            "targets are up: start the chunkservers that are down"
-        )
+    reasons = unreadable(found)
     if not found.map.targets:
         reasons.append("no chunkserver has registered: only small files can be written")
+    reasons += full_metadata(found)
     voting = {node: up for node, up in members.items() if node not in found.raft.readers}
     spare = sum(voting.values()) - (len(voting) // 2 + 1)
     last = "" if spare > 0 else "; quorum is lost if one more node fails"
@@ -382,11 +379,6 @@ def assess(found: MdsStatus, members: Mapping[int, bool]) -> Health:
     silent = [node for node in found.raft.readers if not members.get(node, True)]
     reasons += [f"mds {node} does not answer: start it, or remove this reader" for node in silent]
     reasons += targets_away(found)
-    if found.repair.lost_chunks:
-        reasons.append(
-            f"{found.repair.lost_chunks} chunks have no readable copy: start the servers that are down; `shoal fsck` "
-            "names the files"
-        )
     missing = found.repair.missing_chunks - found.repair.moving_chunks
     if missing:
         last = f", {found.repair.last_copies} of them from the last good copy" if found.repair.last_copies else ""
@@ -398,7 +390,6 @@ def assess(found: MdsStatus, members: Mapping[int, bool]) -> Health:
     reasons += full_targets(found)
     reasons += stuck_groups(found)
     reasons += full_pools(found)
-    reasons += full_metadata(found)
     reasons += snapshots.problems(found.snapshots)
     if found.upkeep.deletions_held:
         reasons.append(f"deletion of chunks is suspended: {found.upkeep.held_reason}: see `shoal gc status`")

@@ -1,6 +1,5 @@
 """`shoal ui`: serves the web page of a cluster."""
 
-import os
 from functools import partial
 from typing import Annotated
 
@@ -9,6 +8,7 @@ import typer
 from shoalfs.base.errors import UserError
 from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.ui import server
+from shoalfs.cli.ui.watch import Named
 from shoalfs.mds.client.machine_upkeep import with_upkeep
 from shoalfs.process import daemon
 from shoalfs.process.config import HostPort
@@ -55,7 +55,7 @@ def ui(
             certificate,
             address_file,
             on_demand,
-            cluster.state and os.path.abspath(cluster.state),
+            Named.of(cluster),
             not (cluster.filesystem or cluster.mds),
         ),
     )

@@ -10,6 +10,7 @@ from typing import Final
 from shoalfs.base.ids import TargetId
 from shoalfs.cli.readable import date, duration, limit_name
 from shoalfs.cli.reports import space
+from shoalfs.mds.client.availability import unreadable_groups
 from shoalfs.mds.messages import (
     BEING_OPENED,
     OBJECT_STORE,
@@ -24,8 +25,25 @@ from shoalfs.mds.messages import (
 
 _SATURATED_NAMED_MAX: Final = 5
 _LOSERS_NAMED_MAX: Final = 5
+_DOWN_NAMED_MAX: Final = 5
 # Parts of servers' errors about targets that they cannot open. Such errors already say what to do.
 _REMEDIES: Final = ("mount its disk", "is its disk mounted", "replace the disk", "the object store")
+
+
+def unreadable(found: MdsStatus) -> list[str]:
+    """Chunks and placement groups that cannot be read, with the chunkservers that are down."""
+    down = sorted({target.node for target in found.map.targets if target.state is TargetState.DOWN})
+    more = f" and {len(down) - _DOWN_NAMED_MAX} more" if down[_DOWN_NAMED_MAX:] else ""
+    start = "start the chunkservers that are down" + (f" ({', '.join(down[:_DOWN_NAMED_MAX])}{more})" if down else "")
+    lines = []
+    if groups := unreadable_groups(found.map):
+        lines.append(
+            f"{len(groups)} of {len(found.map.groups)} placement groups are unreadable because too few of their "
+            f"targets are up: {start}"
+        )
+    if found.repair.lost_chunks:
+        lines.append(f"{found.repair.lost_chunks} chunks have no readable copy: {start}; `shoal fsck` names the files")
+    return lines
 
 
 def targets_away(found: MdsStatus) -> list[str]:
@@ -36,6 +54,8 @@ def targets_away(found: MdsStatus) -> list[str]:
     stuck = {target for groups in found.stuck for target in groups.targets}  # stuck_groups() reports them
     waited_for = {absence.target for absence in found.absences if absence.kept}
     groups = groups_by_target(found.map)
+    broken = set(unreadable_groups(found.map))
+    sourceless = Counter(target for group in found.map.groups if group.id in broken for target in group.holders)
     reasons: list[str] = []
     for target in found.map.targets:
         if target.draining and not is_missed(target, groups):
@@ -43,9 +63,9 @@ def targets_away(found: MdsStatus) -> list[str]:
         if target.state is TargetState.DOWN and failures.get(target.id) == BEING_OPENED and target.id in waited_for:
             reasons.append(f"target {target.id} on {target.node} is being opened: it will come up automatically")
         elif target.state is TargetState.DOWN:
-            drains = ", and its data is re-replicated to other targets: it is draining" if target.draining else ""
-            failed = failures.get(target.id, "")
-            what = drains or _replaced(absences.get(target.id), failed)
+            is_copied = target.draining and not sourceless[target.id]
+            drains = ", and its data is re-replicated to other targets: it is draining" if is_copied else ""
+            what = drains or _replaced(absences.get(target.id), failures.get(target.id, ""), sourceless[target.id])
             reasons.append(f"target {target.id} on {target.node} is down{what}")
         elif target.state is TargetState.SYNCING:
             reasons.append(f"target {target.id} on {target.node} is syncing: its missing chunks are being copied to it")
@@ -56,16 +76,16 @@ def targets_away(found: MdsStatus) -> list[str]:
     return reasons
 
 
-def _replaced(absence: Absence | None, failed: str) -> str:
+def _replaced(absence: Absence | None, failed: str, sourceless: int) -> str:
     """Return the end of the message on a target that is away: since when, what to do, and when it is replaced.
 
-    ``failed`` is the error that its server reported, if any.
+    ``failed`` is the error that its server reported, if any. ``sourceless``: how many of its groups are unreadable.
     """
     why = f": {failed}" if failed else ""
     if absence is None:
         return why
     since = f" for {duration(absence.away_ms)}{why}"
-    if absence.is_announced and not failed and not absence.kept:
+    if absence.is_announced and not (failed or absence.kept or sourceless):
         left = duration(absence.replaced_in_ms)
         return f"{since}, as announced: its data is re-replicated unless it is back in {left}"
     if "its disk does not answer" in failed:
@@ -74,6 +94,8 @@ def _replaced(absence: Absence | None, failed: str) -> str:
         since += ": check its disk, and restart its chunkserver" if failed else ": start its chunkserver"
     if absence.kept:
         return f"{since}; its data is not re-replicated: {absence.kept}"
+    if sourceless:
+        return f"{since}; {sourceless} placement groups have too few other copies to be re-replicated"
     return f"{since}, or its data is re-replicated in {duration(absence.replaced_in_ms)}"
 
 

@@ -96,9 +96,9 @@ def _row(percent: int, own: Seen, first: Seen) -> dict[str, Any]:
 
 
 def _lines(rows: Sequence[Mapping[str, Any]], key: str) -> list[str]:
-    """Each line once, after the names of the filesystems that have it."""
+    """Each line once, after the names of the filesystems that have it; those of the worst filesystem first."""
     names: dict[str, list[str]] = {}
-    for row in rows:
+    for row in sorted(rows, key=lambda row: -_WORDS.index(row["health"])):
         for line in row[key]:
             names.setdefault(line, []).append(row["name"])
     return [f"{', '.join(own)}: {line}" for line, own in names.items()]

@@ -3,6 +3,7 @@
 import errno
 import os
 import time
+from collections.abc import Iterable, Iterator
 from typing import Final
 from urllib.parse import quote
 
@@ -31,6 +32,7 @@ from shoalfs.tiers.policy import POLICY_XATTR, Policy
 PAGES_MAX: Final = 20  # of one directory
 SHOWN_MAX: Final = 100  # entries, the largest
 _DATASETS_MAX: Final = 30
+_QUOTAS_MAX: Final = 10  # the leader is asked for the path of each
 _OPENED_MAX: Final = 8  # subdirectories of which the first page is read, too
 _SHOWN_INSIDE_MAX: Final = 24
 
@@ -79,6 +81,7 @@ class Browsing:
             entries += page.entries
             if not (cookie := page.cookie) or sum(entry.is_dir for entry in entries) >= page.subdirectories:
                 break
+        entries = [*_counted_once(entries)]
         return page.directory, sorted(entries, key=lambda entry: (-entry.usage.size_bytes, entry.name)), not cookie
 
     async def _policy(self, entry: insight.EntryUsage, names: set[bytes]) -> Row | None:
@@ -128,6 +131,19 @@ class Browsing:
         rows = await trio.to_thread.run_sync(lambda: quotas.owner_rows(limited) + quotas.owner_rows(others))
         return {"rows": rows, "count": limited.count + others.count, "is_complete": page.after is None}
 
+    async def directory_quotas(self) -> Row:
+        """The fullest quotas of directories, at any depth. ``count`` and ``is_complete``: as for :meth:`owners`."""
+        rows, after = list[Row](), None
+        for _ in range(PAGES_MAX):
+            page = await self._call(m.LIST_QUOTAS, m.ListQuotas(after))
+            self._allowance.spend(ENTRY_S * len(page.items))
+            own = (status for status in page.items if status.account.kind is m.AccountKind.DIRECTORY)
+            rows += (quotas.as_json("", status, time.time_ns()) for status in own)
+            if (after := page.after) is None:
+                break
+        fullest = sorted((row for row in rows if row["state"] != "unlimited"), key=_fullness, reverse=True)
+        return {"rows": fullest[:_QUOTAS_MAX], "count": len(fullest), "is_complete": after is None}
+
     async def snapshots(self) -> Row:
         """The newest ones, and the schedules that are missed or due first."""
         found: list[m.Snapshot] = []
@@ -149,7 +165,7 @@ class Browsing:
         return {"rows": rows, "count": len(found), "schedules": schedules, "schedule_count": len(planned)}
 
     async def path(self, ino: InodeId) -> Row:
-        """Return a row with an inode's path, which is None if the inode was removed."""
+        """Return a row with an inode's path, which is None if the inode was removed; ``key`` has it exactly."""
 
         async def ask[Q: msgspec.Struct, A: msgspec.Struct](method: Method[Q, A], request: Q) -> A:
             reply = await self._call(method, request)
@@ -162,7 +178,7 @@ class Browsing:
             if error.errno not in (errno.ENOENT, errno.ESTALE):
                 raise
             path = None
-        return {"path": None if path is None else "/" + os.fsdecode(path)}
+        return {"path": None} if path is None else {"path": "/" + os.fsdecode(path), "key": quote(path)}
 
     async def profile(self, session: SessionId, client: str) -> Row:
         """Profile a session's mount, and return the verdict.
@@ -183,6 +199,24 @@ class Browsing:
         return (await self._operator.leader.call(method, request)).body
 
 
+def _counted_once(entries: Iterable[insight.EntryUsage]) -> Iterator[insight.EntryUsage]:
+    """Further names of a file have no usage, so that the entries add up to their directory."""
+    seen: set[InodeId] = set()
+    for entry in entries:
+        is_further = entry.counts_elsewhere or entry.ino in seen
+        yield msgspec.structs.replace(entry, usage=m.Usage(), counts_elsewhere=True) if is_further else entry
+        seen.add(entry.ino)
+
+
+def _fullness(row: Row) -> tuple[bool, float]:
+    """Whether a quota refuses writes, and how much of its nearest limit is used."""
+    limits = (
+        (row[f"used_{unit}"], row[f"{kind}_{unit}"]) for unit in ("bytes", "files") for kind in ("limit", "soft_limit")
+    )
+    parts = [used / max(1, limit) for used, limit in limits if limit is not None]
+    return row["state"] in ("full", "expired"), max(parts, default=0.0)
+
+
 def _decoded[A: msgspec.Struct](value: bytes, kind: type[A], what: str) -> A:
     try:
         return msgspec.json.decode(value, type=kind)
@@ -197,6 +231,7 @@ def _row(entry: insight.EntryUsage) -> Row:
         "name": os.fsdecode(entry.name),
         "key": quote(entry.name),
         "is_dir": entry.is_dir,
+        "counts_elsewhere": entry.counts_elsewhere,
         "pool": entry.pool,
         "quota": None if entry.quota is None else quotas.as_json("", status, time.time_ns()),
     }

@@ -17,6 +17,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.cli.output import print_line
 from shoalfs.cli.ui.site import Access
 from shoalfs.cli.ui.sites import Sites
+from shoalfs.cli.ui.watch import Named
 from shoalfs.host.connection import Reach
 from shoalfs.process.config import HostPort
 from shoalfs.process.new_file import new_file
@@ -37,7 +38,7 @@ class Options:
     certificate: ServerCertificate | None
     address_file: str | None
     on_demand: bool
-    state: str | None
+    cluster: Named
     covers_all: bool = True  # filesystems
 
 
@@ -57,7 +58,7 @@ async def run(reach: Reach, options: Options, *, task_status: trio.TaskStatus[No
     access = Access(secret or secrets.token_urlsafe(24), "https" if options.certificate else "http", hosts)
     host = f"[{hosts[0]}]" if ":" in hosts[0] else hosts[0]
     async with trio.open_nursery() as nursery:
-        sites = Sites(access, options.state)
+        sites = Sites(access, options.cluster)
         await nursery.start(partial(sites.run, reach, covers_all=options.covers_all))
         _announce(f"{access.scheme}://{host}:{port}/{access.secret}/", options.address_file)
         if not options.on_demand:

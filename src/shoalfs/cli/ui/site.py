@@ -81,10 +81,9 @@ class _Shared:
 
 
 class Site:
-    """The page of one filesystem. ``prefix`` follows the secret in its paths."""
+    """The page of one filesystem."""
 
-    def __init__(self, access: Access, watch: Watch, browsing: Browsing, prefix: str = "") -> None:
-        self._prefix = prefix
+    def __init__(self, access: Access, watch: Watch, browsing: Browsing) -> None:
         self._access = access
         self._watch = watch
         self._browsing = browsing
@@ -103,7 +102,6 @@ class Site:
         _, slash, name = request.path[1:].partition("/")
         if not slash:
             return _response(HTTPStatus.TEMPORARY_REDIRECT, b"", Location=f"/{self._access.secret}/")
-        name = name.removeprefix(self._prefix)
         self._watch.is_wanted.set()
         if name == "api/state":
             return await self._state(request.query)
@@ -142,6 +140,8 @@ class Site:
             raise UserError("this client has left")
         if name in ("api/users", "api/groups"):
             return partial(self._browsing.owners, AccountKind.USER if name == "api/users" else AccountKind.GROUP)
+        if name == "api/quotas":
+            return self._browsing.directory_quotas
         return {"api/snapshots": self._browsing.snapshots, "api/datasets": self._browsing.datasets}.get(name)
 
     async def _ask_once(self, key: tuple[str, str], ask: Callable[[], Awaitable[object]]) -> bytes:

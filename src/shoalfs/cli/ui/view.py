@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from shoalfs.base.printable import printable
-from shoalfs.cli.reports.diagnosis import losses, open_losses
+from shoalfs.cli.reports.diagnosis import losses, open_losses, unreadable
 from shoalfs.cli.reports.filesystems import word_of
 from shoalfs.mds.messages import MdsStatus
 from shoalfs.mds.messages.insight import Holdup
@@ -38,12 +38,13 @@ def of_status(status: MdsStatus, exact: Mapping[str, Any], state: str | None) ->
 
 
 def _health(status: MdsStatus, exact: Mapping[str, Any], state: str | None) -> Row:
-    """The first line is the worst. The page folds the others away, but not ``losses``."""
+    """The worst lines come first. The page folds all away but the first ``unfolded``, and ``losses``."""
     lost = losses(status)
     word = word_of(exact)
     lines = [one for one in dict.fromkeys((*exact["reasons"], *exact["risks"], *exact["notes"])) if one not in lost]
     is_readable = word == "degraded" and not status.repair.lost_chunks
-    shown = {"word": word, "losses": lost, "meaning": "all files can still be read" if is_readable else ""}
+    shown: Row = {"word": word, "losses": lost, "meaning": "all files can still be read" if is_readable else ""}
+    shown |= {"unfolded": max(1, len(unreadable(status)))}
     if word == "healthy":
         return shown | {"lines": ["all servers are up, and all copies are present", *lines], "command": ""}
     if "`" in lines[0]:

@@ -2,23 +2,28 @@
 
 import logging
 import math
+import os
+import shlex
 import time
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
 
-from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError, UserError
+from shoalfs.base.filesystems import FIRST
 from shoalfs.base.method import Nothing
 from shoalfs.cli.commands import status as statuses
 from shoalfs.cli.reports import certificates, jobs, node_limits, ports, space, top
 from shoalfs.cli.reports.rates import Sample, between
 from shoalfs.cli.ui import budget, view
 from shoalfs.cli.ui.trends import History, Point, Tasks
-from shoalfs.host.connection import Operator, Reach
+from shoalfs.host import filesystems, joined
+from shoalfs.host.connection import ClusterChoice, Operator, Reach
 from shoalfs.mds.messages import MDS, MdsStatus
 from shoalfs.mds.messages.insight import LIST_CONTENDED, LIST_HOLDUPS
 from shoalfs.mds.messages.jobs import LIST_JOBS
+from shoalfs.process import filesystem_config
 
 log: Final = logging.getLogger("shoal.ui")
 
@@ -26,15 +31,28 @@ _JOBS_SHOWN: Final = 12
 _CERTIFICATES_S: Final = 600.0  # between two checks, which dial every server
 
 
+class Named(NamedTuple):
+    """How `shoal ui` was given its cluster, for the commands that the page advises. ``options`` includes ``state``."""
+
+    state: str | None
+    options: tuple[str, ...]
+
+    @classmethod
+    def of(cls, cluster: ClusterChoice) -> Named:
+        state = cluster.state and os.path.abspath(cluster.state)
+        config = cluster.config and os.path.abspath(filesystem_config.split(cluster.config)[0])
+        given = (("--state", state), ("--config", config), *(("--mds", node) for node in cluster.mds or ()))
+        return cls(state, tuple(word for option, value in given if value for word in (option, value)))
+
+
 class Watch:
     """Polls the cluster, and keeps its newest state.
 
     ``state``: JSON. ``status``: the leader's last. While no leader answers, the state stays, with ``trouble``.
-    ``directory`` is the state directory that commands on the page name.
     """
 
-    def __init__(self, reach: Reach, operator: Operator, directory: str | None) -> None:
-        self._directory = directory
+    def __init__(self, reach: Reach, operator: Operator, named: Named) -> None:
+        self._named = named
         self._reach = reach
         self._operator = operator
         self._history = History()
@@ -67,16 +85,32 @@ class Watch:
             except (ShoalError, UserError) as error:
                 if not trouble:
                     log.warning("the cluster does not answer: %s", error)
-                trouble = str(error) or type(error).__name__
+                is_silence = isinstance(error, PeerUnreachable | DeadlineExceeded)  # their texts are for the log
+                silence = f"no leader answers at {', '.join(self._reach.mds)}"
+                trouble = silence if is_silence else str(error) or type(error).__name__
                 self._history.add(Point(time.time()), {})
             self.word = "no answer" if trouble or self._cluster is None else self._cluster["health"]["word"]
             interval_s = budget.INTERVAL_S_MIN if self.status is None else budget.interval_s(self.status)
             times = {"now_s": time.time(), "answered_s": answered_s, "interval_s": interval_s}
             state = {"trouble": trouble, "cluster": self._cluster, "history": self._history.columns()}
-            self.state = view.encode(times | state)
+            self.state = view.encode(times | state | self._subject())
             is_first = not self.has_state.is_set()  # rates need a second poll
             self.has_state.set()
             await self._rest(budget.INTERVAL_S_MIN if is_first else interval_s, timed_part)
+
+    def _filesystem(self) -> str:
+        """Its name, if the cluster has several."""
+        config = self._reach.config
+        return self._reach.filesystem or (FIRST if config and filesystems.has_several(config) else "")
+
+    def _subject(self) -> view.Row:
+        """What the page is about, and the ``options`` by which commands mean the same."""
+        name, config, options = self._filesystem(), self._reach.config, self._named.options
+        if not name:
+            return {"filesystem": None, "options": shlex.join(options)}
+        options += () if "--mds" in options else ("--filesystem", name)
+        cluster = joined.name_of(filesystem_config.split(config)[0])
+        return {"filesystem": {"name": name, "cluster": cluster}, "options": shlex.join(options)}
 
     async def _rest(self, interval_s: float, timed_part: float) -> None:
         """Busy metadata nodes time their requests only in the last part of the interval."""
@@ -99,7 +133,7 @@ class Watch:
             self._certificates = await trio.to_thread.run_sync(certificates.check_all, self._reach, status)
         usages = await node_limits.ask(self._operator, status, members)
         nodes = statuses.Nodes(dumps, ports=await ports.ask(self._operator, status, members), usages=usages)
-        exact = statuses.report(status, members, {}, nodes, self._certificates, self._reach.filesystem)
+        exact = statuses.report(status, members, {}, nodes, self._certificates, self._filesystem())
         clients = view.clients(status, load["mounts"])
         used_bytes = {pool["id"]: pool["used_bytes"] for pool in exact["pools"]}
         self._history.add(Point.of(round(time.time(), 1), load["servers"], clients), used_bytes)
@@ -107,7 +141,8 @@ class Watch:
             pool.update(self._history.forecast(pool["id"], pool["capacity_bytes"] - pool["used_bytes"]))
         for row, reply in zip(load["servers"], sample.replies.values(), strict=True):
             row["answers"] = not isinstance(reply, str)
-        return view.of_status(status, exact, self._directory) | {
+        return view.of_status(status, exact, self._named.state) | {
+            "share_percent": self._share_percent(),
             "pools": exact["pools"],
             "parts": space.totals(status),
             "servers": load["servers"],
@@ -117,6 +152,10 @@ class Watch:
             "contended": await self._contended(),
             "tasks": [task._asdict() for task in self._tasks.update(status)],
         }
+
+    def _share_percent(self) -> int:
+        config = self._reach.config
+        return filesystems.table_of(config, asks=False).percent_of(self._reach.filesystem) if config else 100
 
     async def _jobs(self) -> list[view.Row]:
         """Fetch the rows of the jobs. They are made in a thread, since the names of users may come over the network."""

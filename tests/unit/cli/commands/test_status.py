@@ -1,13 +1,19 @@
 """One word for how the cluster is, and the keys that programs rely on."""
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 import trio
 
 from shoalfs.cli.commands.status import as_json, ask_settled, assess, redundancy
 from shoalfs.cli.readable import date, size
+from shoalfs.cli.reports import filesystems
+from shoalfs.cli.reports.filesystems import Seen
 from shoalfs.cli.reports.space import trash_reach
+from shoalfs.cli.ui import view
 from shoalfs.mds.messages import (
+    Absence,
     ClusterMap,
     MdsStatus,
     PlacementGroup,
@@ -80,7 +86,7 @@ BOTH = {1: True, 2: True}
             [
                 (
                     "1 of 3 placement groups are unreadable because too few of their targets are up: "
-                    "start the chunkservers that are down"
+                    "start the chunkservers that are down (node-2, node-3)"
                 ),
                 "target 2 on node-2 is down",
                 "target 3 on node-3 is down",
@@ -99,6 +105,37 @@ def test_health(states, members, word, reasons):
     health = assess(cluster(*states), members)
     assert health.word == word
     assert list(health.reasons) == reasons
+
+
+def test_what_cannot_be_read_or_stored_comes_first():
+    store = StoreRoom(used_bytes=90, bytes_max=100, is_full=True)
+    found = msgspec.structs.replace(cluster(UP, DOWN, DOWN), repair=RepairStatus(lost_chunks=6), store=store)
+    health = assess(found, {1: True, 2: False})
+    starts = ("1 of 3 placement groups", "6 chunks have no readable copy", "the metadata store is full", "mds 2")
+    assert [line[: len(start)] for line, start in zip(health.reasons, starts, strict=False)] == list(starts)
+    assert "(node-2, node-3)" in health.reasons[1]
+    shown = view.of_status(found, as_json(found, BOTH, health, {}), None)["health"]
+    assert shown["lines"][: shown["unfolded"]] == list(health.reasons[:2])
+
+
+def test_lines_of_the_worst_filesystem_come_first():
+    seen = {
+        "main": Seen({"health": "degraded", "reasons": ["slow"], "risks": [], "notes": []}),
+        "kv": Seen.failed("gone"),
+    }
+    table = SimpleNamespace(percent_of=lambda name: 50, further={})
+    assert filesystems.as_json(table, seen)["reasons"] == ["kv: gone", "main: slow"]
+
+
+@pytest.mark.parametrize("more", [{}, {"is_announced": True}])
+def test_only_copy_is_not_promised_to_be_re_replicated(more):
+    found = cluster(UP, DOWN, UP)
+    single = msgspec.structs.replace(found.map, groups=tuple(PlacementGroup(n, 1, (n,)) for n in (1, 2, 3)))
+    found = msgspec.structs.replace(found, map=single, absences=(Absence(2, 90_000, 510_000, **more),))
+    assert assess(found, BOTH).reasons[1] == (
+        "target 2 on node-2 is down for 90 s: start its chunkserver; "
+        "1 placement groups have too few other copies to be re-replicated"
+    )
 
 
 def test_missing_copies_are_told_without_those_of_moves():

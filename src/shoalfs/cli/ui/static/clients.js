@@ -2,10 +2,11 @@
 
 import { h } from "./dom.js";
 import { byName, count, millis, percent, plural, rate, share, size, speed } from "./format.js";
-import { asked, bar, card, choice, empty, search, table } from "./parts.js";
+import { asked, bar, card, choice, empty, pathBy, search, table } from "./parts.js";
 
 const ROWS_SHOWN = 12;
 const CONTENDED_SHOWN = 5; // the leader is asked for the path of each
+const REQUEST_BYTES = 4096; // what a request weighs in the choice of the busiest mount
 const SOURCES = { chunkservers: "chunkservers", cold_tier: "cold tier", node_cache: "node's cache", memory: "mount's memory", metadata: "metadata service" };
 const CAUSES = { lock: "a file lock", write: "uncommitted writes", cache: "a cache to be dropped" };
 const ORDERS = {
@@ -22,24 +23,24 @@ function name(client) {
 }
 
 const isTroubled = (row) => row.has_lost || row.is_fenced || row.is_silent;
-const isIdle = (row) => !ORDERS.bytes(row) && !ORDERS.requests(row);
+const load = (row) => (row.is_silent ? 0 : ORDERS.bytes(row) + REQUEST_BYTES * ORDERS.requests(row));
 const isMount = (row) => row.client.split(":")[2]?.startsWith("/");
 
 export function clients({ cluster }, [chosen]) {
   const weight = ORDERS[settings.order];
   const rows = cluster.clients.filter((row) => row.client.toLowerCase().includes(settings.filter))
     .sort((a, b) => isTroubled(b) - isTroubled(a) || weight(b) - weight(a) || byName(a.client, b.client));
-  // Unless the user has chosen one, the profile stays with a mount while that works, or while no other does.
+  // Unless the user has chosen one, the profile stays with a mount until another is clearly busier.
   const kept = cluster.clients.find((row) => row.sessions[0] === Number(chosen ?? settings.session));
   const mounts = rows.filter((row) => isMount(row) && !row.is_silent);
-  const [busiest] = mounts.filter((row) => !isIdle(row)).sort((a, b) => ORDERS.bytes(b) - ORDERS.bytes(a));
-  const picked = kept && (chosen || !isIdle(kept)) ? kept : (busiest ?? mounts.find((row) => row === kept) ?? mounts[0]);
+  const [busiest] = mounts.toSorted((a, b) => load(b) - load(a));
+  const picked = kept && (chosen || (mounts.includes(kept) && 2 * load(kept) >= load(busiest))) ? kept : busiest;
   settings.session = picked?.sessions[0];
   return [
     card(plural(cluster.clients.length, "client"), [search(settings, "Find a client"), choice(settings, "order", { bytes: "Bytes", requests: "Requests", name: "Name" })],
       rows.length ? traffic(rows.slice(0, ROWS_SHOWN), picked) : empty(cluster.clients.length ? "No client matches." : "No client is connected: mount the cluster with `shoal mount`."),
       rows.length > ROWS_SHOWN && h("small", `${count(rows.length - ROWS_SHOWN)} more: find them by name.`)),
-    picked && card("What limits this mount", h("span", name(picked.client)),
+    picked && card("What limits this mount", [h("span", name(picked.client)), cluster.clients.length > 1 && h("span.tag", "click a client to see another")],
       isMount(picked) ? asked(`profile?${settings.session}`, 2, profile, "Recording its requests…") : empty("This client is no mount, so it has no profile.")),
     card("Busiest jobs", "over all their machines", jobs(cluster.jobs)),
     card("Contended directories and files", "in the last five minutes", contended(cluster.contended)),
@@ -76,7 +77,7 @@ function traffic(rows, picked) {
     ["Data", (row) => rate(row.data_requests_per_s), "number"],
     ["Latency", (row) => millis(row.data_latency_ms), "number"],
     ["Open files", (row) => count(row.opens), "number"],
-  ], rows, (row) => ({ "aria-current": row === picked }));
+  ], rows, (row) => ({ class: "choosable", "aria-current": row === picked, onclick: () => location.assign(`#clients/${row.sessions[0]}`) }));
 }
 
 function profile(found) {
@@ -92,8 +93,6 @@ function profile(found) {
       found.files.slice(0, 6).map((file) => h(".spread",
         h("span.path", { title: file.path }, h("bdi", file.path ?? `inode ${file.ino}`)), h("span", millis(file.total_ms))))));
 }
-
-const pathBy = (ino) => asked(`path?${ino}`, 300, ({ path }) => h("bdi", path ?? `inode ${ino}`), "", `inode ${ino}`);
 
 function contended(rows) {
   if (!rows.length) return empty("No lease was recalled for another client.");

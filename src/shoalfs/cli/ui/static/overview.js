@@ -7,10 +7,10 @@ import { plotCards } from "./plots.js";
 
 const TASKS_SHOWN = 5;
 
-export function overview({ cluster, history, answered_s }) {
+export function overview({ cluster, filesystem, history, answered_s }) {
   const more = cluster.tasks.length - TASKS_SHOWN;
   return [
-    health(cluster.health),
+    health(cluster.health, filesystem),
     figures(cluster, answered_s),
     h(".columns.three", plotCards(history)),
     h(".columns",
@@ -20,10 +20,11 @@ export function overview({ cluster, history, answered_s }) {
   ];
 }
 
-function health({ word, meaning, lines: [first, ...more], losses, command, place }) {
+function health({ word, meaning, lines, unfolded, losses, command, place }, filesystem) {
+  const more = lines.slice(unfolded);
   return h("section.hero", { class: healthTone(word) },
-    h("h1", sentence(word)),
-    h("p", meaning && [sentence(meaning), ". "], sentences(first), "."),
+    h("h1", filesystem ? `Filesystem ${filesystem.name} is ${word}` : sentence(word)),
+    lines.slice(0, unfolded).map((line, at) => h("p", !at && meaning && [sentence(meaning), ". "], sentences(line), ".")),
     command && h("p", place ? `Next, ${place}: ` : "Next: ", h("code", command)),
     losses.map((line) => h("p", h("span.pill.bad", "loss"), " ", sentence(line), ".")),
     more.length > 0 && h("details", h("summary", `${more.length} more`), h("ul", more.map((line) => h("li", sentences(line))))));
@@ -33,6 +34,8 @@ function figures(cluster, now) {
   const figure = (label, value, detail, tone) => h("div", { class: tone }, h("span", label), h("b", value), h("small", detail));
   const disks = cluster.disks.filter((disk) => disk.state !== "out");
   const down = disks.filter((disk) => disk.state === "down").length;
+  const heard = cluster.clients.filter((client) => !client.is_silent);
+  const silent = cluster.clients.length - heard.length;
   const newest = Math.max(0, ...cluster.backups.map((backup) => backup.newest_ns / 1e9));
   const fails = cluster.backups.some((backup) => backup.failure);
   const isUnknown = !newest && cluster.members.some((member) => !member.up);
@@ -40,10 +43,10 @@ function figures(cluster, now) {
   const { snapshots, off_site_backups: offSite } = cluster;
   const oldest = Math.min(...offSite.map((one) => one.snapshot_ns / 1e9));
   return h("section.card.figures",
-    figure("Disk space used", size(sum(cluster.tiers, "used_bytes")), `of ${size(sum(cluster.tiers, "capacity_bytes"))}, with all else on those disks`),
+    figure("Disk space used", size(sum(cluster.tiers, "used_bytes")), `of ${size(sum(cluster.tiers, "capacity_bytes"))}, ${cluster.share_percent < 100 ? `its share of ${percent(cluster.share_percent)} of the disks` : "with all else on those disks"}`),
     figure("Files and directories", count(cluster.inodes - 1), `${count(cluster.trashed)} in the trash${cluster.trashed ? `; ${cluster.parts.trash}` : ""}`),
     figure("Disks up", `${count(disks.length - down)} of ${count(disks.length)}`, `on ${plural(new Set(disks.map((disk) => disk.node)).size, "server")}`, down && "bad"),
-    figure("Clients", count(cluster.clients.length), plural(sum(cluster.clients, "opens"), "open file")),
+    figure("Clients", count(cluster.clients.length), [plural(sum(heard, "opens"), "open file"), silent > 0 && `; ${count(silent)} silent`]),
     figure("Snapshots", count(snapshots.count), snapshots.missed_schedules ? "a schedule is missed" : `${cluster.parts.snapshots}${snapshots.count ? `; the last ${duration(Math.max(0, now - snapshots.newest_ns / 1e9))} ago` : ""}`, snapshots.missed_schedules && "bad"),
     figure("Last off-site backup", offSite.length ? `${duration(Math.max(0, now - oldest))} ago` : "none", offSite.length ? `of ${offSite.map((one) => one.directory).join(", ")}` : "see shoal backup", offSite.some((one) => one.overdue) && "bad"),
     figure("Last metadata backup", newest ? `${duration(now - newest)} ago` : isUnknown ? "unknown" : "none", backups, fails ? "bad" : !newest && "warn"));

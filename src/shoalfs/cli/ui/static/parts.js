@@ -9,6 +9,10 @@ export const empty = (text) => h("p.empty", sentence(text));
 export const fillTone = (percent) => (percent >= 95 ? "bad" : percent >= 85 ? "warn" : "");
 export const healthTone = (word) => ({ healthy: "good", "at risk": "warn" })[word] ?? "bad";
 
+/** The `options` that name the cluster and the filesystem of this page. */
+export const subject = { options: "" };
+export const advised = (command) => `\`${`${command} ${subject.options}`.trim()}\``;
+
 const capital = (text) => text.replace(/^[a-z](?=[a-z]*(:? |$))/, (letter) => letter.toUpperCase());
 
 /** A message of the program, whose commands stand between backticks. */
@@ -77,3 +81,6 @@ export function asked(question, seconds, show, waiting = "Loading…", otherwise
   const age = `As of ${clock(known.at)}, ${duration(Date.now() / 1000 - known.at)} ago`;
   return [show(known.answer), h("small.age", known.error ? [`${age}. `, h("span.failed", sentence(known.error))] : `${age}; renewed every ${duration(seconds)}`)];
 }
+
+/** The path of an inode, as `show(text, answer)` draws it. */
+export const pathBy = (ino, show = (text) => text) => asked(`path?${ino}`, 300, (found) => show(h("bdi", found.path ?? `inode ${ino}`), found), "", `inode ${ino}`);

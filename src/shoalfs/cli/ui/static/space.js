@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { count, duration, moment, percent, plural, share, size, sum } from "./format.js";
-import { asked, bar, card, choice, empty, fillTone, sentence, table } from "./parts.js";
+import { advised, asked, bar, card, choice, empty, fillTone, pathBy, sentence, table } from "./parts.js";
 import { treemap } from "./treemap.js";
 
 const REFRESH_S = 30;
@@ -27,6 +27,7 @@ export function space({ cluster, now_s }, parts) {
           10 * directory.unread_bytes > directory.size_bytes &&
             [" ", sentence(`the others have ${size(directory.unread_bytes)}: in this directory on a mount, \`ls -lhS | head\` lists the largest.`)]),
     ])),
+    card("Quotas of directories", "the fullest, at any depth", asked("quotas", REFRESH_S, directoryQuotas)),
     card("Who has the space", ["without copies", choice(settings, "owners", { users: "Users", groups: "Groups" })], asked(settings.owners, REFRESH_S, owners)),
     card("Data sets", "versions share what they have in common", asked("datasets", 2 * REFRESH_S, (found) => datasets(found, now_s))),
     h(".columns",
@@ -68,7 +69,7 @@ function map(directory, link) {
 
 function entries(directory, link, pools) {
   return h(".entries", table([
-    ["Name", (entry) => (entry.is_dir ? h("a", { href: link(entry.key) }, h("b", entry.name), "/") : entry.name), "text"],
+    ["Name", (entry) => (entry.is_dir ? h("a", { href: link(entry.key) }, h("b", entry.name), "/") : [entry.name, entry.counts_elsewhere && h("span.tag", "hard link, counted under another name")]), "text"],
     ["Size", (entry) => size(entry.size_bytes), "number"],
     ["Share", (entry) => bar(share(entry.size_bytes, directory.size_bytes), entry.name, `c${entry.is_dir ? directory.entries.indexOf(entry) % COLOURS : 0}`), "wide"],
     ["Files", (entry) => count(entry.files), "number"],
@@ -107,6 +108,17 @@ function terms(row) {
   return [(all.length > 1 || all[0]?.isSoft) && all.map((limit) => h("span.tag", `${limit.isSoft ? "soft" : "hard"} ${limit.text}`)), grace(row)];
 }
 
+function directoryQuotas({ rows, count: all, is_complete }) {
+  if (!rows.length && is_complete) return empty("None: `shoal quota set DIR --size 1TiB` sets one.");
+  const columns = [
+    ["Directory", (row) => pathBy(row.id, (text, { key }) => (key == null ? text : h("a", { href: `#space/${key}` }, h("b", text)))), "text"],
+    ["Size", (row) => size(row.used_bytes), "number"],
+    ["Files", (row) => count(row.used_files), "number"],
+    ["Quota", (row) => [quota(row), terms(row)]],
+  ];
+  return [table(columns, rows), (all > rows.length || !is_complete) && empty(`${advised("shoal quota list")} has the others.`)];
+}
+
 function datasets({ rows, is_complete }, now) {
   if (!rows.length && is_complete) return empty("None: `shoal dataset create NAME:TAG DIR` freezes a directory.");
   const columns = [
@@ -115,7 +127,7 @@ function datasets({ rows, is_complete }, now) {
     ["Image", (row) => size(row.size_bytes), "number"],
     ["Created", (row) => `${duration(now - row.created_ns / 1e9)} ago`, "number"],
   ];
-  return [h(".entries", table(columns, rows)), !is_complete && empty("`shoal dataset list` has the others.")];
+  return [h(".entries", table(columns, rows)), !is_complete && empty(`${advised("shoal dataset list")} has the others.`)];
 }
 
 function snapshots({ rows, count: all }, now) {
@@ -126,7 +138,7 @@ function snapshots({ rows, count: all }, now) {
     ["Taken", (row) => `${duration(Math.max(0, now - row.taken_ns / 1e9))} ago`, "number"],
     ["Keeps, one copy", (row) => size(row.kept_bytes), "number"],
   ];
-  return [h(".entries", table(columns, rows)), all > rows.length && empty("`shoal snapshot list` has the older ones.")];
+  return [h(".entries", table(columns, rows)), all > rows.length && empty(`${advised("shoal snapshot list")} has the older ones.`)];
 }
 
 function schedules({ schedules: rows, schedule_count: all }, now) {
@@ -137,7 +149,7 @@ function schedules({ schedules: rows, schedule_count: all }, now) {
     ["Keeps", (row) => count(row.keep), "number"],
     ["Next", (row) => (row.is_missed ? [h("span.pill.bad", "missed"), " ", row.failure] : `in ${duration(Math.max(0, row.due_ns / 1e9 - now))}`), "text"],
   ];
-  return [h(".entries", table(columns, rows)), all > rows.length && empty("`shoal snapshot schedule list` has the others.")];
+  return [h(".entries", table(columns, rows)), all > rows.length && empty(`${advised("shoal snapshot schedule list")} has the others.`)];
 }
 
 function owners({ rows, count: all, is_complete }) {
@@ -153,7 +165,7 @@ function owners({ rows, count: all, is_complete }) {
     ["Quota", (row) => [quota(row) || "–", grace(row), row.is_default && h("span.tag", "default")]],
   ];
   return [h(".entries", table(columns, rows)), (all > rows.length || !is_complete) &&
-    empty(`Those at a limit, and the largest of ${is_complete ? "" : "the first "}${count(all)}: \`shoal quota list --${settings.owners}\` has the others.`)];
+    empty(`Those at a limit, and the largest of ${is_complete ? "" : "the first "}${count(all)}: ${advised(`shoal quota list --${settings.owners}`)} has the others.`)];
 }
 
 const tier = (one) => h(".gauge",
