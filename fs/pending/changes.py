@@ -23,6 +23,7 @@ Three modules are also needed by parts below them, which reach them through the 
 import errno
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import trio
@@ -224,6 +225,7 @@ class PendingChanges:
             return None
         await self._names.before_rename(request)
         if (pending := self._creates.rename(request)) is not None:
+            await self._promise_renamed(pending)
             return pending
         renamed, source = None, self._own.view.name((request.parent, request.name))
         is_whole = isinstance(source, int) and self._files.place(source)
@@ -237,6 +239,15 @@ class PendingChanges:
         if renamed is not None:
             self._records.applied(m.Op.RENAME, renamed)
         return renamed
+
+    async def _promise_renamed(self, ino: InodeId) -> None:
+        """A rename is promised like a close, also if the file stays open: queue what was written, or else commit it."""
+        file = self._core.files.peek(ino)
+        if file is None or self._closes.has_all_of(file) or self._files.place(ino):
+            return
+        with suppress(ShoalError):  # the file has its new name by now, so its writer gets this error
+            await file.flush(durable=False)
+        await self._commits.commit_these(self._queue.files.keys() & {ino})
 
     async def set_attributes(self, request: m.SetAttr) -> m.Inode | None:
         """Set attributes of an inode that the leader knows, or of a directory."""

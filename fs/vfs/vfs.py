@@ -184,9 +184,8 @@ class Vfs:
     ) -> InodeId:
         """Rename as renameat2(2) does, and return the inode that has moved.
 
-        What this mount has written to the source is made durable first, so after any crash the new name leads to the
-        old bytes or to the new ones. The exception is a pending file that gets a free name: like its creation, the new
-        name is on disk when the file or the directory is synced.
+        What this mount has written to the source is durable no later than the rename, so after any crash the new name
+        leads to the old bytes or to the new ones.
         """
         request = m.Rename(who, parent, name, new_parent, new_name, flags)
         was_uncached = all(

@@ -80,6 +80,14 @@ def test_a_single_call_waits_for_its_commit(cluster, here, call):
     assert is_all_committed(cluster, here)
 
 
+@pytest.mark.parametrize("size", [0, 10, 500_000, 3_000_000])
+def test_a_single_rename_of_an_open_file_waits_for_its_commit(cluster, here, size):
+    with open(here / "new.tmp", "wb", buffering=0) as file:
+        file.write(bytes(size))
+        in_new_thread(os.rename, here / "new.tmp", here / "new")
+        assert is_all_committed(cluster, here / "new")
+
+
 def test_the_calls_of_a_burst_do_not_wait(cluster, here):
     """A slow machine may interrupt any one burst."""
     assert any(burst(here) and not is_all_committed(cluster, here) for _ in range(20))

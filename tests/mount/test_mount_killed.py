@@ -89,6 +89,17 @@ def close_a_duplicate(top: Path) -> None:
     leaked.append(fd)
 
 
+def rename_open_files(top: Path) -> None:
+    """They are never closed. The native extension has created the last ones."""
+    (top / "new").mkdir()
+    for number, size in enumerate((*SIZES, 3 << 20) * 2):
+        for small in range(20 if number >= len(SIZES) else 0):
+            (top / "new" / f"{number}.{small}").touch()
+        leaked.append(os.open(path := top / "new" / f"{number}.tmp", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC))
+        os.write(leaked[-1], (DATA * 3)[:size])
+        path.rename(path.with_suffix(".pt"))
+
+
 leaked: list[int] = []
 
 
@@ -120,6 +131,7 @@ def point(cluster: Cluster, tmp_path: Path):
         (change_names, "server"),
         (remove_directories, "server"),
         (close_a_duplicate, "server"),
+        (rename_open_files, "server"),
         (save_new_files, "holder"),
     ],
 )
@@ -175,6 +187,21 @@ def test_an_open_file_does_not_survive_in_part(cluster: Cluster, mnt: Path, poin
     found = {path.name: path.read_bytes() for path in mnt.iterdir()}
     assert found.pop("new", b"") == b"", "the close of its duplicate has promised no more than an empty file"
     assert found == {"step": b"41", "closed": b"closed"}
+
+
+@pytest.mark.parametrize("earlier_files", [0, 40], ids=["in Python", "in the extension"])
+def test_a_write_does_not_take_back_the_rename_of_an_open_file(cluster: Cluster, mnt: Path, point: Path, earlier_files):
+    here = point / mnt.name
+    for number in range(earlier_files):
+        (here / str(number)).touch()
+    leaked.append(os.open(here / "result.tmp", os.O_WRONLY | os.O_CREAT))
+    os.write(leaked[-1], b"42")
+    (here / "result.tmp").rename(here / "result")
+    os.write(leaked[-1], b"43")
+    (here / "later").mkdir()
+    kill(cluster, "killed", "server")
+    assert (mnt / "later").is_dir()
+    assert (mnt / "result").read_bytes() in (b"42", b"4243")
 
 
 def draw_call(chance: random.Random, top: Path, files: dict[str, bytes]):

@@ -49,7 +49,7 @@ struct buffered_file {
     size_t size; /* the length of ``data`` */
     size_t length;
     char name[NAME_MAX]; /* not NUL-terminated */
-    bool keeps_place; /* it was opened again, moved or unmapped, and stays among the closed files when written */
+    bool keeps_place; /* it was opened again, renamed or unmapped, and stays among the closed files when written */
     uint32_t opcode; /* the operation of the request ``unique``; 0: CREATE */
     uint32_t hole_before, hole_after;
     uint64_t origin; /* the directory from which it was moved; 0: none */

@@ -83,8 +83,8 @@ static bool rename_to(struct session *session, const struct request *request, st
     changed.directory_ns = present_ns();
     changed.unique = request->header.unique;
     changed.opcode = FUSE_RENAME;
-    if (from != to) { /* the new time of its first directory needs a place in the order */
-        changed.keeps_place = true;
+    changed.keeps_place |= !file->closed || from != to; /* a rename is promised like a close, and no write undoes it */
+    if (from != to) {
         changed.origin = from->node;
         changed.origin_ns = changed.directory_ns;
     }
@@ -96,8 +96,8 @@ static bool rename_to(struct session *session, const struct request *request, st
     if (from != to) {
         file->origin_ns = (int64_t)inode_count_entry(&session->records, from->node, -1, (uint64_t)file->origin_ns);
         notify_attributes(&session->device, from->node);
-        buffered_files_flush(&session->creates.files, file);
     }
+    buffered_files_flush(&session->creates.files, file);
     show_in_directory(session, to, file, from != to);
     return true;
 }
