@@ -84,6 +84,28 @@ async def make_directory(client: AsyncClient, path: str, sources: Sequence[Permi
     await _change(present, wanted, chgrp, chmod, partial(client.set_xattr, path))
 
 
+async def follow(client: AsyncClient, path: str, sources: Sequence[Permissions]) -> bool:
+    """Let the users read a read-only copy who may read all ``sources`` now, and no others.
+
+    It gets the owner of the first source if this user may give that, and their quota has room. Returns whether it
+    has that owner. A copy of another user stays as it is, unless this is root.
+    """
+    present, user, first = await permissions_at(client, path), client.user, sources[0]
+    if user.uid not in (0, present.uid):
+        return present.uid == first.uid
+    if present.uid != first.uid:
+        try:
+            await client.chown(path, first.uid)
+            present = present._replace(uid=first.uid)
+        except OSError as error:
+            if error.errno not in (errno.EPERM, errno.EDQUOT):
+                raise
+    readable = present._replace(mode=stat.S_IFREG | 0o444, access_list=b"")
+    chgrp, chmod = partial(client.chown, path, None), partial(client.chmod, path)
+    await _change(present, _wanted(readable, 0, user, sources), chgrp, chmod, partial(client.set_xattr, path))
+    return present.uid == first.uid
+
+
 def _wanted(present: Permissions, usual: int, user: Credentials, sources: Sequence[Permissions]) -> Permissions:
     groups = (user.gid, *user.groups) if user.uid else None
     return present._replace(mode=present.mode | usual & 0o77).for_copy(sources, groups)

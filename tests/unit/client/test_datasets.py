@@ -7,6 +7,7 @@ import random
 import tarfile
 import tempfile
 import time
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 
@@ -250,6 +251,51 @@ async def test_mirror_resumes_and_moves_the_tag_last(client, site, monkeypatch, 
     assert await sent(client, site) == [7]
     assert await catalog.tags(site, SET) == await catalog.tags(client, SET)
     assert not await site.exists("/frozen/set/.partial")
+
+
+async def readers(client, version):
+    """Which of the users 1000 to 1003 can read it. The second is in the first's group."""
+    found = []
+    for uid, gid in ((1000, 1000), (1001, 1000), (1002, 1002), (1003, 1003)):
+        with suppress(PermissionError):
+            await client.as_user(uid, gid).read(version.image_path, 0, 1)
+            found.append(uid)
+    return found
+
+
+async def test_mirror_admits_the_users_of_its_source_also_after_changes_there(client, site):
+    await client.makedirs(SET.directory)
+    await client.chown(SET.directory, 1000, 1000)
+    old = (await create(owner := client.as_user(1000, 1000), SMALL)).version
+    await owner.chmod(old.image_path, 0o400)
+    assert await sent(client, site) == [6]
+    assert await readers(site, old) == [1000]
+    new = (await create(owner, SMALL | {b"c": b"three"})).version  # the old one loses its tag
+    assert await sent(client, site) == [5], "it shares what the owner's copy has"
+    named = [(Tag.USER_OBJ, 4), (Tag.USER, 4, 1002), (Tag.GROUP_OBJ, 0), (Tag.MASK, 4), (Tag.OTHER, 0)]
+    listed = acl.encode(tuple(acl.AclEntry(*one) for one in named))
+    for change, expected in (
+        (partial(owner.chmod, old.image_path, 0o440), [1000, 1001]),
+        (partial(owner.set_xattr, old.image_path, ACL_ACCESS.decode(), listed), [1000, 1002]),
+        (partial(owner.remove_xattr, old.image_path, ACL_ACCESS.decode()), [1000, 1001]),
+        (partial(client.chown, old.image_path, 1003, 1002), [1002, 1003]),
+        (partial(client.chmod, old.image_path, 0o444), [1000, 1001, 1002, 1003]),
+    ):
+        await change()
+        assert await sent(client, site) == []
+        assert await readers(site, old) == await readers(client, old) == expected
+    await owner.chmod(SET.directory, 0o750)
+    await sent(client, site)
+    assert await readers(site, new) == await readers(client, new) == [1000, 1001]
+
+
+async def test_mirror_by_an_ordinary_user_stays_closed_and_says_that_the_owner_is_shut_out(client, site):
+    version = (await create(client, SMALL)).version
+    await client.chown(version.image_path, 1000, 1000)
+    await client.chmod(version.image_path, 0o440)
+    await site.chmod("/", 0o777)
+    (done,) = [one async for one in mirror.mirror(client, site.as_user(1003, 1003), SET, lambda count: None)]
+    assert (done.lacks_owner, await readers(site, version)) == (True, [1003])
 
 
 async def test_plain_copy_of_an_image_is_not_taken_for_a_version(client, site):

@@ -469,8 +469,11 @@ def mirror_versions(
                 raise UserError(f"dataset mirror: {source} is also the target: name the target with --config")
             with Meter(f"mirroring {reference}", BYTES) as meter:
                 async with aclosing(mirror(client, target, reference, meter.advance)) as changes:
-                    async for found, tags, sent_bytes in changes:
+                    async for found, tags, sent_bytes, lacks_owner in changes:
                         print_line(f"{found}: {size(sent_bytes)} sent; tags: {', '.join(tags) or 'none'}")
+                        if lacks_owner:
+                            remedy = "run this as root, and give their quota room"
+                            say(f"warning: {found}: its owner may be unable to read this copy: {remedy}")
 
     while True:
         for reference in references:

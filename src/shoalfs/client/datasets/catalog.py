@@ -18,6 +18,7 @@ import msgspec
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.datasets.manifest import BLOCK, BadImage, Header
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.permissions import Permissions
 from shoalfs.client.private_copies import permissions_at
 from shoalfs.host.mount_attributes import INODE, Described
 from shoalfs.mds.messages import Inode
@@ -109,12 +110,15 @@ async def resolve(client: AsyncClient, reference: Reference) -> Reference:
     return choose(reference, names)
 
 
+async def limits_of(client: AsyncClient, dataset: Reference) -> list[Permissions]:
+    """Whom the directory of a data set, and each one above it, lets through to its versions."""
+    return [(await permissions_at(client, up)).for_contents() for up in PurePath(dataset.image_path).parents]
+
+
 async def is_public(client: AsyncClient, version: Reference) -> bool:
     """Whether every user may read the version."""
-    for above in PurePath(version.image_path).parents:
-        if (await permissions_at(client, above)).for_contents().is_private:
-            return False
-    return not (await permissions_at(client, version.image_path)).is_private
+    limits = [await permissions_at(client, version.image_path), *await limits_of(client, version)]
+    return not any(one.is_private for one in limits)
 
 
 async def tags(client: AsyncClient, dataset: Reference) -> dict[str, str]:

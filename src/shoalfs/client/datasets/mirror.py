@@ -21,6 +21,8 @@ from shoalfs.client.datasets.image import Image, hash_range, named, open_image
 from shoalfs.client.datasets.manifest import BLOCK, BadImage, Row
 from shoalfs.client.datasets.writer import Writer, open_writer
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.permissions import Permissions
+from shoalfs.client.private_copies import follow, permissions_at
 from shoalfs.host.mount_attributes import INODE
 
 STEP_BYTES = 32 * MIB  # requested at once, which fills a long link, and kept for the next attempt
@@ -28,27 +30,35 @@ _PARTIAL: Final = ".partial"
 
 
 class Mirrored(NamedTuple):
+    """``lacks_owner``: the copy is private, and does not belong to the owner of its source."""
+
     version: Reference
     tags: tuple[str, ...]
     sent_bytes: int
+    lacks_owner: bool
 
 
 async def mirror(
     source: AsyncClient, target: AsyncClient, reference: Reference, advance: Callable[[int], None]
 ) -> AsyncGenerator[Mirrored]:
     """Copy one version, or all tagged ones of a data set, the oldest first. Yields each for which the target has
-    changed. A tag moves when its version is complete."""
+    changed. A tag moves when its version is complete. All versions that both have get the source's owner and
+    readers."""
     if reference.tag or reference.digest:
         wanted = {(await catalog.resolve(source, reference)).digest: tuple(filter(None, [reference.tag]))}
     else:
         wanted = {one.digest: one.tags for one in await catalog.versions(source, reference) if one.tags}
     if not wanted:
         raise FileNotFoundError(errno.ENOENT, f"{reference}: the source has no tagged version: check the name")
-    present = await catalog.tags(target, reference) if await target.exists(reference.directory) else {}
+    present, limits = {}, await catalog.limits_of(source, reference)
+    if await target.exists(reference.directory):
+        present = await catalog.tags(target, reference)
+        await _follow_all(source, target, reference, limits)
     for digest, tags in wanted.items():
-        version = reference.at(digest)
-        is_missing = not await target.exists(version.image_path)
-        sent_bytes = await _copy(source, target, version, advance) if is_missing else 0
+        version, sent_bytes, lacks_owner = reference.at(digest), 0, False
+        if is_missing := not await target.exists(version.image_path):
+            sent_bytes = await _copy(source, target, version, advance)
+            lacks_owner = not await _follow(source, target, version, limits)
         moved = tuple(tag for tag in tags if present.get(tag) != digest)
         if moved:
             with named(version):  # another program may have put the file there
@@ -56,17 +66,33 @@ async def mirror(
         for tag in moved:
             await catalog.set_tag(target, version, tag, move=True)
         if is_missing or moved:
-            yield Mirrored(version, moved, sent_bytes)
+            yield Mirrored(version, moved, sent_bytes, lacks_owner)
+
+
+async def _follow_all(source: AsyncClient, target: AsyncClient, dataset: Reference, limits: list[Permissions]) -> None:
+    for entry in await target.scandir(dataset.directory):
+        if (digest := catalog.digest_in(entry.name)) and entry.status.is_file:
+            with suppress(FileNotFoundError):  # only the target has it
+                await _follow(source, target, dataset.at(digest), limits)
+
+
+async def _follow(source: AsyncClient, target: AsyncClient, version: Reference, limits: list[Permissions]) -> bool:
+    """Give a copy the readers that its source has within ``limits``. Returns False if its owner may be shut out."""
+    sources = [await permissions_at(source, version.image_path), *limits]
+    return await follow(target, version.image_path, sources) or not any(one.is_private for one in sources)
 
 
 async def _copy(source: AsyncClient, target: AsyncClient, version: Reference, advance: Callable[[int], None]) -> int:
     path = f"{version.directory}/{_PARTIAL}"
+    base = None
+    if await target.exists(version.directory):  # earlier copies belong to the owner, who could also replace this one
+        base = await catalog.newest_of(target, version, (await source.stat(version.image_path)).uid)
     async with (
         open_image(source, version) as image,
-        open_writer(target, version) as writer,
+        open_writer(target, version, base) as writer,
         await target.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600) as partial,
     ):
-        writer.is_private = not await catalog.is_public(source, version)
+        writer.is_private = True  # until it has its owner and group
         transfer = _Transfer(image, writer, partial, advance)
         await transfer.run()
         if (await writer.finish(image.manifest.header.created_s)).version != version:
