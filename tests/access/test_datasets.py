@@ -199,6 +199,17 @@ def test_site_serves_a_mirrored_version_without_its_home(cluster, mnt, fresh):
     assert tree_of(fresh.root / "out") == tree
 
 
+def test_mirror_takes_the_name_of_a_cluster_beside_a_directory_of_that_name(cluster, tmp_path, monkeypatch):
+    (tmp_path / "home").mkdir()
+    (tmp_path / "shoalfs").mkdir()
+    (tmp_path / "shoalfs/home.toml").write_text(f'[mount]\nmds = ["unix:{cluster.state}/sock/mds-1.sock"]\n')
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    assert (
+        "home is also the target" in shoal("dataset", "mirror", "a", "--from", "home", "--state", cluster.state).stderr
+    )
+
+
 def test_digest_is_the_same_from_any_source(cluster, mnt, tree, dataset, tmp_path):
     (local := tmp_path / "local").mkdir()
     fill(local)

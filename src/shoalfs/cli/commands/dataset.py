@@ -39,7 +39,7 @@ from shoalfs.client.mounted.inner_mounts import InnerMounts
 from shoalfs.client.mounted.system_calls import closed_after, syncfs
 from shoalfs.client.private_copies import permissions_of
 from shoalfs.client.transfer.places import Access
-from shoalfs.host import mountinfo, mountpoint, shutdown_order, typed_paths
+from shoalfs.host import joined, mountinfo, mountpoint, shutdown_order, typed_paths
 from shoalfs.host.connection import ClusterChoice
 from shoalfs.host.mount_options import parse_options
 from shoalfs.host.usable_mounts import MOUNT_ENV
@@ -461,10 +461,11 @@ def mirror_versions(
         list(map(_parse, names)),
         None if every is None else max(1, parsed("--every", every, values.duration_s)),
     )
-    home = {"config": source} if os.path.isfile(source) else {"target": source.removesuffix(":")}
+    name = source.removesuffix(":")  # a cluster's, even if the working directory has a directory of that name
+    config = source if os.path.isfile(source) else joined.config_named(name) if joined.is_name(name) else None
 
     async def work(reference: Reference, target: AsyncClient) -> None:
-        async with connect_async(home.get("target"), config=home.get("config"), label="mirror") as client:
+        async with connect_async(None if config else name, config=config, label="mirror") as client:
             if await client.filesystem_id() == await target.filesystem_id():
                 raise UserError(f"dataset mirror: {source} is also the target: name the target with --config")
             with Meter(f"mirroring {reference}", BYTES) as meter:
