@@ -18,7 +18,7 @@ from harness.faults.sides import Stage
 from harness.waits import wait_until
 from harness.workloads.churn import small_cluster
 from shoalfs.base.limits import MIB
-from shoalfs.base.versions import NEWEST_VERSION
+from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
 from sim.broken import Broken
 
 TAKEOVERS_MAX = 80  # a holder gives up after a hundred
@@ -57,7 +57,7 @@ class Setup:
 
         age = draw("age", {0: 17, 1: 3})
         return cls(
-            version=NEWEST_VERSION - age,
+            version=OLDEST_VERSION if age else NEWEST_VERSION,
             writers=draw("writers", {1: 4, 2: 3, 3: 3}),
             options=draw("options", {"": 12, "close=commit": 1}),
             holder=draw("holder", {"": 8, "plain": 1, "dying": 1}) if CAN_RESEND else "",

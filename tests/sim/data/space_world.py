@@ -17,7 +17,7 @@ import trio.testing
 from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import KIB, MIB, SESSION_TTL_MS, fill_bytes_max
-from shoalfs.base.versions import NEWEST_VERSION
+from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.backup import dump_server
 from shoalfs.mds.leader import upgrades
@@ -54,7 +54,7 @@ class SpaceWorld:
     def __init__(self, seed):
         self.chance, self.now_ms, self._skipped_ms, self.met = Random(seed), 0, 0, Counter()
         self.clock = Clock(lambda: self.now_ms, lambda: (1 + self.now_ms + self._skipped_ms) * 1_000_000)
-        self.md = _Log(NEWEST_VERSION - (seed % 3 == 2), self.clock.now_ns)
+        self.md = _Log(OLDEST_VERSION if seed % 3 == 2 else NEWEST_VERSION, self.clock.now_ns)
         self.md.add_targets(2)
         self._targets, self._names = self.md.map().targets, count()
         self.rules = SpaceRules(lambda: self.now_ms + self._skipped_ms, self.met)

@@ -16,7 +16,7 @@ from shoalfs.base.limits import (
     EXTENTS_PER_COMMIT_MAX,
     STEP_ITEMS_MAX,
 )
-from shoalfs.base.versions import NEWEST_VERSION
+from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
 from shoalfs.fs.base.interfaces import Stored
 from shoalfs.fs.data.pending_writes import Unit, commits_of, receipts_of
 from shoalfs.mds import messages as m
@@ -153,7 +153,7 @@ def change_names(md, names, large):
     md.alone(m.Upkeep(trash_retention_ms=60_000))
     md.do(m.Steps(tuple(step(m.Unlink(ROOT, top, name), ino) for name, ino in names.items())))
     md.alone(m.RestoreTrash(inos[0], top, b"restored"))
-    way, md.version = [top], NEWEST_VERSION - 1  # not checked: each of these changes the usage of all above it
+    way, md.version = [top], OLDEST_VERSION  # not checked: each of these changes the usage of all above it
     for _ in range(60):
         way.append(md.do(m.Mkdir(ROOT, way[-1], b"deep", 0o755)).inode.ino)
     beside = md.create(b"beside", parent=way[-2]).ino
