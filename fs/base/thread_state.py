@@ -39,6 +39,8 @@ _HARMLESS: Final = sum(
 _KILL: Final = 1 << (signal.SIGKILL - 1)
 _IO_URING: Final = (425, 426)  # its workers show the call that has started them
 _CALL_S: Final = 1.0
+_CAP_SYS_PTRACE: Final = 1 << 19
+_INITIAL_NAMESPACES: Final = {"pid": 0xEFFFFFFC, "user": 0xEFFFFFFD}  # their inode numbers, in linux/proc_ns.h
 
 
 class Fate(enum.Enum):
@@ -94,6 +96,16 @@ async def reads_of(thread: int, states: str) -> tuple[ThreadState, int] | None:
 
 async def fates_of(threads: Collection[int]) -> dict[int, Fate]:
     return await off_loop(lambda: {thread: _fate(thread) for thread in threads})
+
+
+def sees_all_calls() -> bool:
+    """Whether this process may trace every program: it has the capability, in the machine's own namespaces."""
+    try:
+        status = _read(os.getpid(), "status")
+        is_initial = all(os.stat(f"/proc/self/ns/{kind}").st_ino == ino for kind, ino in _INITIAL_NAMESPACES.items())
+    except OSError:
+        return False
+    return is_initial and bool(int(status.partition(b"\nCapEff:")[2].split()[0], 16) & _CAP_SYS_PTRACE)
 
 
 async def call_of(thread: int) -> Call | None:

@@ -191,6 +191,13 @@ class KernelCache:
         lock of the directory ``node``. Returns whether the kernel had the name."""
         return await self._in_thread(self._expire, node, name, 0) == 0
 
+    async def lock_directory(self, node: int, name: bytes | None = None) -> bool:
+        """Wait until a thread has had the lock of the directory, by the notification for a name that cannot exist.
+        With ``name``, that one expires, and False means that the kernel does not have it."""
+        if name is None:
+            return await self._in_thread(self._expire, node, b"/", 0) == errno.ENOENT
+        return await self._in_thread(self._expire, node, name) == 0
+
     def _expire(self, node: int, name: bytes, flags: int = _EXPIRE_ONLY) -> int | None:
         """Returns 0 or the errno. ENOENT: the kernel does not have the name."""
         try:

@@ -460,7 +460,7 @@ def _handlers(
     options, kernel, parts, vfs = mount.options, mount.kernel, connection.parts, connection.parts.vfs
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     timeouts, always = name_caching.timeouts(options.table), os.O_SYNC if options.table.sync else 0
-    moved = MovedInodes(loader.shim, kernel, parts.core.metadata, root, nursery)
+    moved = MovedInodes(loader.shim, kernel, parts.core, root, nursery)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, moved.listed)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
     bursts = ThreadBursts(loader.shim, parts.pending, 0 if options.table.close == "early" else WAITING_CALLS)

@@ -8,6 +8,11 @@ gives ESTALE, after which Linux repeats the call and gets the real inode. An err
 Linux repeats no mkdir or link for that, and takes it for a changed name if it had an entry. It also repeats a call only
 once, however many of its names have moved. So after an ESTALE a thread gets no decoy for what had moved by then.
 
+**A call that is no rename gets the real inode**, because a descriptor with O_PATH would stay on a decoy. /proc says
+which call it is. Where it does not, a barrier mostly shows that no rename holds the old name
+(`fs/fuse/lock_barriers.py`). If neither tells, the lookup of a directory fails once with ESTALE after all: `cp` and
+`mv` open their target with O_PATH, whereas a mkdir of that name would have failed anyway.
+
 **A moved directory can be opened.** The kernel has one entry for a directory, which a lookup in another parent has to
 move. It only tries the locks for that, and fails with ESTALE if a program holds one (__d_unalias() in fs/dcache.c). So
 the old name is invalidated, after which the kernel drops the entry unless a program uses it. That detaches what is
@@ -32,12 +37,13 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.tally import Tally
 from shoalfs.fs.base.root import Root
-from shoalfs.fs.base.thread_state import Call, call_of
+from shoalfs.fs.base.thread_state import Call, call_of, sees_all_calls
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.fuse.kernel_cache import KernelCache
+from shoalfs.fs.fuse.lock_barriers import LockBarriers
 from shoalfs.fs.fuse.readdirplus import Part
+from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.expiring_names import RECENT_TICKS
-from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.native.given_interface import Described, FormerName, GivenNames
 from shoalfs.mds.messages import MOUNT_CREDENTIALS
 
@@ -72,12 +78,11 @@ def described(reply: pyfuse3.EntryAttributes) -> Described:
 class MovedInodes:
     """Wraps the handlers that give the kernel names, or change them. ``nursery`` runs the invalidations."""
 
-    def __init__(
-        self, given: GivenNames, kernel: KernelCache, metadata: MetadataCache, root: Root, nursery: trio.Nursery
-    ) -> None:
+    def __init__(self, given: GivenNames, kernel: KernelCache, core: Core, root: Root, nursery: trio.Nursery) -> None:
         self._given = given
         self._kernel = kernel
-        self._metadata = metadata
+        self._metadata = core.metadata
+        self._shared = core.cache.shared
         self._root = root
         self._nursery = nursery
         self._numbers = itertools.count(_FIRST_DECOY + secrets.randbits(60))  # a predecessor may have used some
@@ -86,6 +91,11 @@ class MovedInodes:
         self._failed_ns: dict[int, int] = {}  # when the kernel had last failed to move a directory for it, likewise
         self._drops: dict[tuple[int, bytes], _Drop] = {}  # those in progress
         self._changing = Tally[int]()  # the directories whose locks the changes in the handlers hold
+        self._barriers = None
+        if not sees_all_calls():
+            self._barriers = LockBarriers(given, kernel, core.metadata, root, self._changing, nursery)
+            core.metadata.ending_names = self._barriers.recalling
+            self._shared.claims.after_end = self._barriers.unleased
 
     def watch(self, operations: pyfuse3.Operations) -> None:
         """Wrap the handlers. Nothing here waits after a handler has returned the reply that is sent."""
@@ -112,6 +122,9 @@ class MovedInodes:
         if node not in self._decoys:
             return
         parent, name, inode, thread = self._decoys.pop(node)
+        self._begins_again(parent, name, inode, thread)
+
+    def _begins_again(self, parent: int, name: bytes, inode: Described, thread: int) -> None:
         self._given.try_name(parent, name, inode)
         if thread:  # 0 stands for all threads in other PID namespaces
             self._note_time(self._refused_ns, thread)
@@ -133,9 +146,15 @@ class MovedInodes:
                 return reply
             if former := admit(parent, name, described(reply)):
                 try:
-                    return await self._moved(lambda: handler(parent, name, ctx), (parent, name), ctx.pid, reply, former)
+                    reply = await self._moved(
+                        lambda: handler(parent, name, ctx), (parent, name), ctx.pid, reply, former
+                    )
                 except trio.Cancelled:  # as in `fs/fuse/handlers.py`
                     raise pyfuse3.FUSEError(errno.EIO) from None
+            if self._barriers is not None and not reply.entry_timeout:
+                place = self._root.inode(parent), name
+                if not (self._shared.name(*place) or self._metadata.keeps_name(*place, InodeId(reply.st_ino))):
+                    self._barriers.unleased([place])
             return reply
 
         return lookup
@@ -161,10 +180,10 @@ class MovedInodes:
         for _ in range(_ATTEMPTS):
             node, give = reply.st_ino, self._given.give_name
             apart = [one for one in former if one[0] != place[0]] if stat.S_ISDIR(reply.st_mode) else []
-            others = [one for one in former if one not in apart]
+            others = [one for one in former if one not in apart and not one[4]]
             is_known, was_tried = self._given.is_given(*place), self._given.is_given_last(*place)
             # The kernel checks an entry that it has without the directory's lock, so also beside a rename.
-            is_early = is_known and any(age <= RECENT_TICKS for _, _, age, _ in others)
+            is_early = is_known and any(age <= RECENT_TICKS for _, _, age, *_ in others)
             may_be_in_call = reply.st_ctime_ns >= self._refused_ns.get(thread, 0)  # the move, which sets the ctime
             is_new_to_rename = apart and call is Call.RENAMES and not was_tried
             if is_new_to_rename and (may_be_in_call or not (is_known or await self._evict(node, apart, thread))):
@@ -183,6 +202,9 @@ class MovedInodes:
                 else:
                     give(*place, described(reply))
                 return reply
+        if call is None and stat.S_ISDIR(reply.st_mode) and not self._given.is_given(*place):
+            self._begins_again(*place, described(reply), thread)  # without an entry, the caller has the lock
+            raise pyfuse3.FUSEError(errno.ESTALE)
         return self._decoy(place, thread, reply, _RENAME_S if call is Call.RENAMES else 0.0)
 
     def _may_be_repeating(self, thread: int, directory: pyfuse3.EntryAttributes) -> bool:
@@ -200,7 +222,7 @@ class MovedInodes:
         for a name that it may have had as lately as a recall still waits for it.
         """
         has_one_name = reply.st_nlink == 1 or stat.S_ISDIR(reply.st_mode)
-        for parent, name, age, _ in former:
+        for parent, name, age, *_ in former:
             may_have = call is Call.RENAMES or (call is None and age <= RECENT_TICKS)
             if may_have and (has_one_name or not await self._leads_to(parent, name, reply.st_ino)):
                 return True
@@ -231,7 +253,7 @@ class MovedInodes:
 
     async def _drop_former(self, node: int, former: FormerName, thread: int, call: Call | None) -> bool:
         """Invalidate the former name of a directory. False: that still waits for the lock of its parent."""
-        parent, name, _, is_replaced = former
+        parent, name, _, is_replaced, _ = former
         looks = _LOOKS
         if (parent, name) not in self._drops:
             if is_replaced or not self._kernel.forget_attributes(self._root.inode(node)):

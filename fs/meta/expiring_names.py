@@ -199,10 +199,10 @@ class ExpiringNames:
         if not (is_leased and self._native.grant_names(thread, self._node_of(new[0]), [new[1]])):
             await self.wait_out([old], within_s, holds_lock=True)
 
-    def may_have_in(self, directory: InodeId) -> bool:
-        """Whether a recall of all names of the directory may have to wait."""
+    def may_have_in(self, directory: InodeId, name: bytes | None = None) -> bool:
+        """Whether a recall of this name, or of all names of the directory, may have to wait."""
         self._note_expiry()
-        return bool(self.timeout_s) and self._may_have(self._node_of(directory), None)
+        return bool(self.timeout_s) and self._may_have(self._node_of(directory), name)
 
     def _may_have(self, node: int, name: bytes | None) -> bool:
         return self._native.name_age(node, name) <= min(RECENT_TICKS, self._ticks - self._expired_tick)

@@ -46,6 +46,7 @@ class HeldClaims:
         self.contested: OrderedDict[_Name, None] = OrderedDict()  # the last names that other clients have asked for
         self.on_added: Callable[[], None] = lambda: None
         self.before_end: Callable[[Sequence[_Name]], None] = lambda names: None  # may still move these names
+        self.after_end: Callable[[Sequence[_Name]], None] = lambda names: None  # gets those that exist
         self._in: dict[InodeId, dict[bytes, HeldClaim]] = {}  # the held ones by directory; none is empty
         self._on_ended = on_ended
         self._clock = clock
@@ -111,6 +112,7 @@ class HeldClaims:
                     existing.append(name)
         if existing:
             self._on_ended(existing)
+            self.after_end(existing)
 
     def end_in(self, directories: Iterable[InodeId]) -> None:
         if self._in:

@@ -17,6 +17,7 @@ import itertools
 import logging
 import secrets
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import cached_property
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol
@@ -182,6 +183,8 @@ class MetadataCache:
         self.contended = ContendedFiles(clock)
         self.shared = SharedView(cache.shared, self.left_s, lambda: session.has_doubtful, self._own_entries, clock)
         self._asking_to_write: dict[InodeId, trio.Event] = {}
+        # Encloses the wait in which the names of a recall leave the kernel's cache.
+        self.ending_names: Callable[[Names], AbstractAsyncContextManager[object]] = nullcontext
 
     @cached_property
     def _listener(self) -> Listener:
@@ -682,7 +685,8 @@ class MetadataCache:
         if moved:
             self._kernel.forget_names()
         names: Names = [*request.names, *moved.values(), *((ino, None) for ino in {*request.directories} - {*kept})]
-        await self._wait_for_replies(overtaken, names)
+        async with self.ending_names(names):
+            await self._wait_for_replies(overtaken, names)
         self.moved.ended(moved)
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(filter(self._handles.holders, request.inodes))

@@ -7,9 +7,9 @@ from shoalfs.mds.messages import Inode
 type Described = tuple[int, int, int, int, int, int]
 """An inode's number, mode, owner, group, mtime and ctime, the latter in nanoseconds."""
 
-type FormerName = tuple[int, bytes, int, bool]
-"""A directory and a name in it; its age, in the ticks of expiring names; and whether the kernel has since got another
-inode under it."""
+type FormerName = tuple[int, bytes, int, bool, bool]
+"""A directory and a name in it; its age, in the ticks of expiring names; whether the kernel has since got another
+inode under it; and whether a barrier has shown that no rename holds it."""
 
 
 class KernelNames(Protocol):
@@ -32,6 +32,13 @@ class GivenNames(KernelNames, Protocol):
 
     def admit_name(self, parent: int, name: bytes, inode: Described, /) -> list[FormerName]:
         """Return the names from which the inode may have moved here. If there are none, do as :meth:`give_name`."""
+
+    def given_moment(self) -> int:
+        """A number that rises with each name that the kernel gets."""
+
+    def pass_given(self, parent: int, name: bytes | None, moment: int, age: int, /) -> None:
+        """Record a barrier for the name, unless the kernel has got it after that moment. None: for all names in the
+        directory that are at most so old."""
 
     def give_listed(self, parent: int, entries: list[tuple[bytes, Inode, int, bool, bool]], may_keep: bool, /) -> None:
         """Record the directories of a listing and, with ``may_keep``, the other names that the kernel may cache."""

@@ -65,6 +65,10 @@ def shoal(
     return run_command(arguments, env=env, netns=netns, release=release, timeout_s=timeout_s)
 
 
+BLIND = {"untraced": {"may_trace": False}, "unseen": {"own_pids": True}}
+"""The ways in which a mount cannot see the system calls of its programs, as arguments of :meth:`Cluster.mount`."""
+
+
 class Cluster:
     """One metadata node, two chunkservers and a mount, unless ``options`` of `shoal up` say otherwise. A close returns
     before its commit: a test that looks into the servers, or kills the mount, syncs first (tests/harness/waits.py)."""
@@ -111,17 +115,20 @@ class Cluster:
         program: Sequence[object] = ("-m", "shoalfs"),
         *,
         own_pids: bool = False,
+        may_trace: bool = True,
         release: str = "",
     ) -> Path:
         """One more mount of the same cluster, at a directory of this name. The interpreter runs ``program``.
-        ``own_pids``: in a PID namespace, from which it cannot see the programs that use it. ``release``: another than
-        the cluster's."""
+        ``own_pids``: in a PID namespace, from which it cannot see the programs that use it. ``may_trace``: False
+        drops CAP_SYS_PTRACE, which a user's mount lacks. ``release``: another than the cluster's."""
         point = self.root / name
         with suppress(FileExistsError):  # a killed mount may still be there, which fails any stat
             point.mkdir()
         # A fork would have other memory than a mount has, and not the command line that a holder repeats.
         may_fork = "memory" not in options and "holder" not in options
         command = [sys.executable, *program, "mount", point, "--state", self.state, "-o", options]
+        if not may_trace:
+            command, may_fork = ["setpriv", "--bounding-set=-sys_ptrace", "--inh-caps=-sys_ptrace", *command], False
         if own_pids:
             command, may_fork = ["unshare", "--pid", "--fork", "--kill-child", *command], False
         log = self.state / "log" / f"{name}.log"

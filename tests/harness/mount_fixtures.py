@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, require_fuse
+from harness.cluster import BLIND, Cluster, require_fuse
 from harness.waits import until_leased
 
 LOCAL = "SHOAL_TEST_LOCAL"
@@ -91,3 +91,15 @@ def there(mnt: Path, other_root: Path | None) -> Path:
     if other_root is None:
         pytest.skip(f"{LOCAL} is set: there is no second mount")
     return other_root / mnt.name
+
+
+@pytest.fixture(scope="module", params=["seen", *BLIND])
+def blind_root(session_cluster: Cluster | None, request: pytest.FixtureRequest) -> Iterator[Path | None]:
+    """The root of each mount that cannot see the calls of its programs; and once None, for the usual mount."""
+    if request.param not in BLIND:
+        yield None
+        return
+    if session_cluster is None or os.geteuid():
+        pytest.skip("NOT RUN: it needs a cluster, and root")
+    yield session_cluster.mount(request.param, **BLIND[request.param])
+    session_cluster.umount(request.param)

@@ -9,6 +9,7 @@ import time
 import traceback
 from itertools import count, takewhile
 
+from harness.cluster import BLIND
 from harness.crowd.run import CASTS, FAULTS, rounds_of, run
 from harness.faults.catalogue import CROWD_FAULTS, KERNEL_FAULTS
 
@@ -24,6 +25,7 @@ def main() -> int:
     parser.add_argument("--cast", choices=CASTS, help="the programs of all rounds")
     parser.add_argument("--fault", choices=FAULTS, help="of all rounds")
     parser.add_argument("--share", type=float, default=1.0, help="of their usual acts that the programs do")
+    parser.add_argument("--blind", choices=BLIND, default="", help="why the mounts cannot see the programs' calls")
     parser.add_argument("--plant", choices=PLANTS, metavar="FAULT", help="of tests/harness/faults/catalogue.py")
     arguments = parser.parse_args()
     end_s, passed, failed = time.monotonic() + 60 * arguments.minutes, 0, []
@@ -33,7 +35,8 @@ def main() -> int:
             (arguments.cast or cast, arguments.fault or fault) for cast, fault in rounds_of(seed, arguments.rounds)
         ]
         try:
-            print(f"seed {seed} has passed: {dict(run(seed, rounds, plant, arguments.share))}", flush=True)
+            counts = run(seed, rounds, plant, arguments.share, arguments.blind)
+            print(f"seed {seed} has passed: {dict(counts)}", flush=True)
             passed += 1
         except Exception:
             failed.append(seed)

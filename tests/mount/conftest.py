@@ -1,5 +1,5 @@
 """One cluster for the tests of this folder."""
 
-from harness.mount_fixtures import cluster, fresh, mnt, other_root, session_cluster, there
+from harness.mount_fixtures import blind_root, cluster, fresh, mnt, other_root, session_cluster, there
 
-__all__ = ["cluster", "fresh", "mnt", "other_root", "session_cluster", "there"]
+__all__ = ["blind_root", "cluster", "fresh", "mnt", "other_root", "session_cluster", "there"]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.cluster import BLIND
 from harness.crowd.run import Setup, rounds_of, run
 from harness.faults.catalogue import CROWD_FAULTS, CROWD_SEEDS, GUEST_SEED, KERNEL_FAULTS
 from shoalfs.host.kernel_limits import is_before
@@ -25,6 +26,16 @@ GUEST_SHARE = 0.15  # of the programs' acts: QEMU takes five to ten minutes even
 @pytest.mark.parametrize("seed", [*CROWD_SEEDS, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(4))])
 def test_crowd_finds_each_promise_kept(seed):
     run(seed, rounds_of(seed, CROWD_SEEDS.get(seed, 10)))
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("blind", BLIND)
+@pytest.mark.parametrize("seed", [None, *(pytest.param(seed, marks=pytest.mark.release) for seed in CROWD_SEEDS)])
+def test_crowd_on_mounts_that_cannot_see_its_calls(seed, blind):
+    if seed is None:
+        run(0, [("rivals", "no fault"), ("names", "frozen leader")], blind=blind)
+    else:
+        run(seed, rounds_of(seed, CROWD_SEEDS[seed]), blind=blind)
 
 
 @pytest.mark.release

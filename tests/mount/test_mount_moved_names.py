@@ -15,9 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import BLIND, Cluster
 from harness.posix.libc import renameat2
 from harness.waits import sync, wait_until
+from shoalfs.host.kernel_limits import is_before
 
 FORK = multiprocessing.get_context("fork")
 TASKS = 24
@@ -47,19 +48,20 @@ Operations.lookup = late
 sys.exit(main())
 """
 
+# Linux 6.19 to 7.1 take the lock of a directory only for a name that they have.
+BARRIERS_BY_NAME = """
+import sys
+from shoalfs.__main__ import main
+from shoalfs.fs.fuse import lock_barriers
 
-@pytest.fixture(scope="module")
-def blind_root(session_cluster: Cluster | None) -> Iterator[Path]:
-    """A mount that cannot see the programs which use it."""
-    if session_cluster is None or os.geteuid():
-        pytest.skip("NOT RUN: it needs a cluster, and root for a PID namespace")
-    yield session_cluster.mount("blind", own_pids=True)
-    session_cluster.umount("blind")
+lock_barriers._LOCKS_FOR_ANY_NAME = False
+sys.exit(main())
+"""
 
 
-@pytest.fixture(params=["seen", "unseen"])
-def here(request: pytest.FixtureRequest, mnt: Path) -> Path:
-    return mnt if request.param == "seen" else request.getfixturevalue("blind_root") / mnt.name
+@pytest.fixture
+def here(mnt: Path, blind_root: Path | None) -> Path:
+    return mnt if blind_root is None else blind_root / mnt.name
 
 
 def error_of(call, *arguments) -> str:
@@ -115,11 +117,14 @@ def test_rename_on_two_mounts_has_one_winner(here: Path, there: Path, make, targ
     assert results == [["", "ENOENT", "ENOENT", "ENOENT"]] * TASKS
 
 
-def test_task_that_was_put_back_has_one_winner(cluster: Cluster, mnt: Path, there: Path):
+@pytest.mark.parametrize(("blind", "make"), [("", Path.touch), ("untraced", Path.touch), ("unseen", Path.mkdir)])
+def test_task_that_was_put_back_has_one_winner(cluster: Cluster, mnt: Path, there: Path, blind: str, make):
     """The other mount wins between the two lookups of the rename here."""
-    here = cluster.mount("slow", program=("-c", LATE_TARGETS)) / mnt.name
+    if blind and os.geteuid():
+        pytest.skip("NOT RUN: it needs root")
+    here = cluster.mount("slow", program=("-c", LATE_TARGETS), **BLIND.get(blind, {})) / mnt.name
     try:
-        (there / "task").touch()
+        make(there / "task")
         for old, new in pairwise(["task", "taken", "task"]):
             (here / old).stat()
             time.sleep(1)  # after a recall that meets a cached name, the kernel would get no more to cache
@@ -168,15 +173,57 @@ def test_first_call_on_a_moved_file_is_as_on_linux(here: Path, there: Path):
     assert (here / (there / "old").rename(there / "new").name).stat().st_ino == ino
 
 
-def test_descriptor_with_o_path_is_on_the_moved_directory(mnt: Path, there: Path):
-    (there / "old").mkdir()
-    ino = (mnt / "old").stat().st_ino
+@pytest.mark.parametrize("make", [Path.mkdir, Path.touch])
+def test_descriptor_with_o_path_is_on_the_moved_inode(here: Path, there: Path, make):
+    make(there / "old")
+    ino = (here / "old").stat().st_ino
     (there / "old").rename(there / "new")
-    fd = os.open(mnt / "new", os.O_PATH | os.O_DIRECTORY)
+    fd = os.open(here / "new", os.O_PATH)
     try:
         assert os.fstat(fd).st_ino == ino
     finally:
         os.close(fd)
+
+
+def save(top: Path) -> None:
+    (top / "tmp/s").mkdir(parents=True)
+    (top / "tmp/s/f").write_text("weights")
+    (top / "tmp/s/f").stat()
+
+
+@pytest.mark.parametrize("parent", ["leased", "shared", "written elsewhere"])
+def test_tools_put_files_into_a_renamed_directory(here: Path, there: Path, tmp_path: Path, parent: str):
+    """They open their target with O_PATH."""
+    for tool in (["cp"], ["ln", "-s"], ["mv"]):
+        ours, theirs = here / tool[0], there / tool[0]
+        theirs.mkdir()
+        for number, top in enumerate({"leased": [], "shared": [ours, theirs] * 4}.get(parent, [theirs] * 40)):
+            (top / str(number)).touch()
+        save(theirs if parent == "written elsewhere" else ours)
+        (ours / "tmp/s/f").stat()
+        (theirs / "tmp").rename(theirs / "ck")
+        (tmp_path / "config").write_text("text")
+        subprocess.run([*tool, tmp_path / "config", f"{ours}/ck/"], check=True)
+        assert (theirs / "ck/config").read_text() == "text"
+
+
+@pytest.mark.parametrize(("old", "new", "path"), [("s/f", "s/model", "s/model"), ("s", "t", "t/f")])
+@pytest.mark.parametrize("use", [Path.read_text, Path.stat, lambda path: os.close(os.open(path, os.O_PATH))])
+def test_path_with_two_renamed_names_can_be_used(here: Path, there: Path, use, old: str, new: str, path: str):
+    save(here)
+    (there / "tmp" / old).rename(there / "tmp" / new)
+    (there / "tmp").rename(there / "ck")
+    assert error_of(use, here / "ck" / path) == ""
+
+
+def test_barriers_also_pass_by_the_names_that_the_kernel_has(cluster: Cluster, mnt: Path, there: Path):
+    if os.geteuid() or is_before(os.uname().release, "6.5"):
+        pytest.skip("NOT RUN: it needs root, and FUSE_EXPIRE_ONLY")
+    here = cluster.mount("by-name", program=("-c", BARRIERS_BY_NAME), own_pids=True) / mnt.name
+    try:
+        test_path_with_two_renamed_names_can_be_used(here, there, Path.read_text, "s/f", "s/model", "s/model")
+    finally:
+        cluster.umount("by-name")
 
 
 def test_rename_of_one_link_to_another_keeps_both(here: Path, there: Path):
@@ -258,23 +305,23 @@ def test_path_through_several_moved_directories_opens(here: Path, there: Path):
 
 
 @pytest.mark.parametrize("seed", range(6, 10))
-def test_directories_open_after_random_moves(mnt: Path, there: Path, seed: int):
+def test_directories_open_after_random_moves(here: Path, there: Path, seed: int):
     """Without a neighbour the kernel follows a move at once. With one it mostly fails to."""
     chance = random.Random(seed)
-    stage(mnt, there, 4)
+    stage(here, there, 4)
     paths, tops = [Path(f"staging/{number}") for number in range(4)], [Path("staging"), Path("final")]
     for turn in range(4):
-        with neighbour(mnt, "renames") if turn % 2 else nullcontext():
+        with neighbour(here, "renames") if turn % 2 else nullcontext():
             for _ in range(20):
                 path, lot = chance.choice(paths), chance.random()
                 if lot < 0.2:
-                    os.listdir(mnt / path.parent)
+                    os.listdir(here / path.parent)
                 elif lot < 0.45:
-                    assert (mnt / path / "part").read_text() == "whole"
+                    assert (here / path / "part").read_text() == "whole"
                 else:
                     parent = chance.choice([one for one in (*tops, *paths) if not one.is_relative_to(path)])
                     if (new := parent / str(chance.randrange(4))) not in paths:
-                        os.rename((mount := mnt if lot < 0.5 else there) / path, mount / new)
+                        os.rename((mount := here if lot < 0.5 else there) / path, mount / new)
                         paths = [new / one.relative_to(path) if one.is_relative_to(path) else one for one in paths]
 
 
@@ -307,25 +354,25 @@ def test_file_in_a_moved_directory_can_be_renamed(here: Path, there: Path, targe
 
 
 @pytest.mark.parametrize("directories", [("a", "b"), ("a/b/c", "a/b", "a")], ids=["beside", "nested"])
-def test_file_can_be_renamed_between_several_moved_directories(mnt: Path, there: Path, directories: tuple[str, ...]):
+def test_file_can_be_renamed_between_several_moved_directories(here: Path, there: Path, directories: tuple[str, ...]):
     """Linux repeats a call only once or twice, however many of its names have moved."""
     for name in directories:
         (there / name).mkdir(parents=True, exist_ok=True)
         (there / name / "part").touch()
     for name in directories:
-        (mnt / name / "part").stat()
+        (here / name / "part").stat()
     for name in directories:
         (there / name).rename(there / f"{name}2")
     source, target = ("/".join(f"{one}2" for one in name.split("/")) for name in directories[:2])
-    (mnt / source / "part").rename(mnt / target / "taken")
+    (here / source / "part").rename(here / target / "taken")
     assert "taken" in os.listdir(there / target)
 
 
-def test_file_can_be_renamed_between_several_directories_with_new_parents(mnt: Path, there: Path):
-    stage(mnt, there, 3)
+def test_file_can_be_renamed_between_several_directories_with_new_parents(here: Path, there: Path):
+    stage(here, there, 3)
     for number, path in enumerate(["final/0", "final/0/a", "final/0/b"]):
         (there / f"staging/{number}").rename(there / path)
-    (mnt / "final/0/a/part").rename(mnt / "final/0/b/taken")
+    (here / "final/0/a/part").rename(here / "final/0/b/taken")
     assert "taken" in os.listdir(there / "final/0/b")
 
 
@@ -335,21 +382,21 @@ def move_away_and_back(here: Path, there: Path, name: str) -> None:
     (there / "final" / name).rename(there / "staging" / name)
 
 
-def test_directory_that_has_come_back_opens_after_a_rename(mnt: Path, there: Path):
-    stage(mnt, there, 4)
+def test_directory_that_has_come_back_opens_after_a_rename(here: Path, there: Path):
+    stage(here, there, 4)
     for name in "0123":
-        move_away_and_back(mnt, there, name)
-        (mnt / "staging" / name).rename(mnt / f"staging/new-{name}")
-    with neighbour(mnt, "renames"):
-        assert [(mnt / f"staging/new-{name}/part").read_text() for name in "0123"] == ["whole"] * 4
+        move_away_and_back(here, there, name)
+        (here / "staging" / name).rename(here / f"staging/new-{name}")
+    with neighbour(here, "renames"):
+        assert [(here / f"staging/new-{name}/part").read_text() for name in "0123"] == ["whole"] * 4
 
 
-def test_file_can_be_renamed_between_directories_in_use_that_have_come_back(mnt: Path, there: Path):
-    stage(mnt, there, 2)
-    with (mnt / "staging/0/part").open(), (mnt / "staging/1/part").open():
+def test_file_can_be_renamed_between_directories_in_use_that_have_come_back(here: Path, there: Path):
+    stage(here, there, 2)
+    with (here / "staging/0/part").open(), (here / "staging/1/part").open():
         for name in "01":
-            move_away_and_back(mnt, there, name)
-        (mnt / "staging/0/part").rename(mnt / "staging/1/taken")
+            move_away_and_back(here, there, name)
+        (here / "staging/0/part").rename(here / "staging/1/taken")
     assert "taken" in os.listdir(there / "staging/1")
 
 
@@ -364,20 +411,20 @@ def test_open_file_shows_the_loss_of_the_name_that_another_mount_gave_it(here: P
         assert os.fstat(file.fileno()).st_nlink == 0
 
 
-def test_mount_on_a_new_directory_of_the_old_name_stays(mnt: Path, there: Path):
+def test_mount_on_a_new_directory_of_the_old_name_stays(here: Path, there: Path):
     if os.geteuid():
         pytest.skip("NOT RUN: mounting needs root")
-    stage(mnt, there, 1)
-    fd = os.open(mnt / "staging/0", os.O_RDONLY)  # so the kernel keeps the directory
+    stage(here, there, 1)
+    fd = os.open(here / "staging/0", os.O_RDONLY)  # so the kernel keeps the directory
     (there / "staging/0").rename(there / "final/0")
-    (mnt / "staging/0").mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "inner", mnt / "staging/0"], check=True)
+    (here / "staging/0").mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "inner", here / "staging/0"], check=True)
     try:
-        assert os.listdir(mnt / "final/0") == ["part"]
-        assert os.path.ismount(mnt / "staging/0")
+        assert os.listdir(here / "final/0") == ["part"]
+        assert os.path.ismount(here / "staging/0")
     finally:
         os.close(fd)
-        subprocess.run(["umount", mnt / "staging/0"], check=True)
+        subprocess.run(["umount", here / "staging/0"], check=True)
 
 
 @pytest.mark.parametrize("names", [("staging", "final"), ("staging", "final", "staging")], ids=["once", "and back"])

@@ -15,6 +15,11 @@ from harness.refusals import failing
 # --- directories -----------------------------------------------------------------------------------------------------
 
 
+@pytest.fixture
+def mnt(mnt: Path, blind_root: Path | None) -> Path:
+    return mnt if blind_root is None else blind_root / mnt.name
+
+
 def test_a_directory_is_made_and_removed(mnt: Path):
     (mnt / "d").mkdir()
     assert stat.S_ISDIR((mnt / "d").stat().st_mode)

@@ -105,7 +105,7 @@ struct copy {
     struct description inode;
     uint64_t parent;
     uint32_t age;
-    bool is_replaced;
+    bool is_replaced, is_passed;
     Py_ssize_t length;
     char bytes[NAME_BYTES_MAX];
 };
@@ -121,6 +121,7 @@ static void copy_name(const struct session *session, const struct given_name *na
     copy->parent = name->parent;
     copy->age = session->expiring.now - name->tick;
     copy->is_replaced = name->is_replaced;
+    copy->is_passed = name->is_passed;
     copy->length = name->length;
     memcpy(copy->bytes, name->bytes, name->length);
 }
@@ -145,8 +146,8 @@ static PyObject *admit_name(PyObject *module, PyObject *args)
     mutex_unlock(&session->records.lock);
     found = PyList_New(0);
     for (const struct copy *one = former; one < former + count; one++)
-        list_append(&found, Py_BuildValue("Ky#IN", one->parent, one->bytes, one->length, one->age,
-                                          PyBool_FromLong(one->is_replaced)));
+        list_append(&found, Py_BuildValue("Ky#INN", one->parent, one->bytes, one->length, one->age,
+                                          PyBool_FromLong(one->is_replaced), PyBool_FromLong(one->is_passed)));
     return found;
 }
 
@@ -278,6 +279,50 @@ static PyObject *given_in(PyObject *module, PyObject *args)
     return found;
 }
 
+static PyObject *given_moment(PyObject *module, PyObject *Py_UNUSED(args))
+{
+    struct session *session = session_of(module);
+    uint64_t moment;
+
+    mutex_lock(&session->records.lock);
+    moment = session->given.moment;
+    mutex_unlock(&session->records.lock);
+    return PyLong_FromUnsignedLongLong(moment);
+}
+
+static void pass_recent(const struct session *session, struct given_order *order, uint64_t parent, uint64_t moment,
+                        uint32_t age)
+{
+    struct given_name *name;
+
+    TAILQ_FOREACH_REVERSE (name, &order->names, given_list, in_order) {
+        if (session->expiring.now - name->tick > age)
+            return;
+        name->is_passed |= name->parent == parent && name->moment <= moment;
+    }
+}
+
+static PyObject *pass_given(PyObject *module, PyObject *args)
+{
+    struct session *session = session_of(module);
+    unsigned long long moment;
+    struct given_name *name;
+    struct place place;
+    unsigned age;
+
+    if (!PyArg_ParseTuple(args, "Kz#KI", &place.parent, &place.bytes, &place.length, &moment, &age))
+        return NULL;
+    mutex_lock(&session->records.lock);
+    if (!place.bytes) {
+        pass_recent(session, &session->given.directories, place.parent, moment, age);
+        pass_recent(session, &session->given.others, place.parent, moment, age);
+    } else if ((name = given_find(&session->given, &place))) {
+        name->is_passed |= name->moment <= moment;
+    }
+    mutex_unlock(&session->records.lock);
+    Py_RETURN_NONE;
+}
+
 static PyObject *given_directory(PyObject *module, PyObject *number)
 {
     struct session *session = session_of(module);
@@ -323,6 +368,8 @@ PyMethodDef given_methods[] = {
     {"is_given", is_given, METH_VARARGS, NULL},
     {"is_given_last", is_given_last, METH_VARARGS, NULL},
     {"given_in", given_in, METH_VARARGS, NULL},
+    {"given_moment", given_moment, METH_NOARGS, NULL},
+    {"pass_given", pass_given, METH_VARARGS, NULL},
     {"given_directory", given_directory, METH_O, NULL},
     {"describe_given", describe_given, METH_VARARGS, NULL},
     {0},

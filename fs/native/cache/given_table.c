@@ -133,6 +133,7 @@ static struct given_name *record(struct session *session, const struct place *pl
     }
     name->inode = *inode;
     name->moment = ++given->moment;
+    name->is_passed = false;
     name->tick = session->expiring.now;
     TAILQ_REMOVE(&order->names, name, in_order);
     TAILQ_INSERT_TAIL(&order->names, name, in_order);

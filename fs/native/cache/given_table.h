@@ -25,6 +25,7 @@ struct given_name {
     uint64_t parent, moment;
     uint32_t tick; /* of expiring.h */
     bool is_replaced; /* the kernel has since got another inode under this name, so it is not in ``places`` */
+    bool is_passed; /* no rename holds it (fs/fuse/lock_barriers.py) */
     uint8_t length;
     char bytes[];
 };

@@ -23,7 +23,7 @@ from tempfile import TemporaryDirectory
 
 import shoalfs
 from harness import commands
-from harness.cluster import COMMAND_S, PATIENT, Cluster
+from harness.cluster import BLIND, COMMAND_S, PATIENT, Cluster
 from harness.crowd.contents import QUOTA_BYTES, Contents, Mapped, Refused
 from harness.crowd.names import Names
 from harness.crowd.program import DEATHS, Part, Program, Result
@@ -67,14 +67,18 @@ FROZEN = {"frozen leader": "mds", "frozen chunkservers": "chunkserver", "takeove
 class Setup:
     has_holder: bool  # the first mount
     is_patient: bool  # no timer commits anything, so that a slow machine has the queues of a quick one
+    blind: str  # the way in which no mount sees the calls of the programs, if any
 
     @classmethod
-    def of(cls, seed: int) -> Setup:
-        return cls(has_holder=seed % 2 == 1 and CAN_RESEND, is_patient=seed % 4 >= 2)
+    def of(cls, seed: int, blind: str = "") -> Setup:
+        return cls(has_holder=seed % 2 == 1 and CAN_RESEND, is_patient=seed % 4 >= 2, blind=blind)
 
     def instead_of(self, fault: str) -> str:
-        """A patient mount takes all calls for part of a burst, so with its machine any of them may be lost."""
+        """A patient mount takes all calls for part of a burst, so with its machine any of them may be lost. So does one
+        that sees no threads. Its holder is the first process of a PID namespace, whose end kills the server too."""
         if fault.startswith("takeover") and not self.has_holder:
+            return "killed server"
+        if self.blind == "unseen" and fault in DEATHS:
             return "killed server"
         return "killed server" if self.is_patient and fault == "lost machine" else fault
 
@@ -88,24 +92,29 @@ class Stage:
 
     def _mount(self, number: int) -> Path:
         options = "holder" if self.setup.has_holder and number == 0 else ""
-        return self.cluster.mount(f"m{number}", options, (PATIENT,) if self.setup.is_patient else ("-m", "shoalfs"))
+        program = (PATIENT,) if self.setup.is_patient else ("-m", "shoalfs")
+        return self.cluster.mount(f"m{number}", options, program, **BLIND.get(self.setup.blind, {}))
 
     @contextmanager
     def fault(self, name: str, mount: int) -> Iterator[None]:
         """It has begun within the block, and is over afterwards."""
-        holder = self.cluster._mounts[f"m{mount}"]
-        server = server_of(holder.pid)
+        started = self.cluster._mounts[f"m{mount}"]
+        holder = started.pid
+        if self.setup.blind == "unseen":
+            holder = int(Path(f"/proc/{holder}/task/{holder}/children").read_text())
+        server = server_of(holder)
+        own_pid = int(re.search(r"NSpid:.*\s(\d+)", Path(f"/proc/{server}/status").read_text())[1])
         if name == "failover":
             self.cluster.kill("mds")
             yield
             self.cluster.up()
         elif name in DEATHS:
             if name == "lost machine":
-                kill_both(holder.pid)
+                kill_both(holder)
             else:
-                os.kill(holder.pid if name == "killed holder" else server, signal.SIGKILL)
+                os.kill(holder if name == "killed holder" else server, signal.SIGKILL)
             yield
-            holder.wait(COMMAND_S)
+            started.wait(COMMAND_S)
             self._mount(mount)
             wait_until(lambda: os.path.exists(self.points[mount] / "0"), "the new mount answers", COMMAND_S)
         else:
@@ -121,7 +130,7 @@ class Stage:
                     wait_until(lambda: log.read_text().count("took over") > takeovers, "a successor runs", COMMAND_S)
                 time.sleep(OUTAGE_S if frozen else 0)
             if is_takeover:
-                wait_until(partial(self._has_successor, mount, server), "a successor serves", COMMAND_S)
+                wait_until(partial(self._has_successor, mount, own_pid), "a successor serves", COMMAND_S)
 
     def _pids(self, kind: str | None) -> list[int]:
         return [record.process.pid for record in self.cluster.records() if record.kind == kind]
@@ -231,12 +240,16 @@ def rounds_of(seed: int, count: int) -> list[tuple[str, str]]:
 
 
 def run(
-    seed: int, rounds: list[tuple[str, str]], plant: Callable[[Path], None] | None = None, share: float = 1.0
+    seed: int,
+    rounds: list[tuple[str, str]],
+    plant: Callable[[Path], None] | None = None,
+    share: float = 1.0,
+    blind: str = "",
 ) -> Counter:
     """Returns how often what was done. Raises Broken if a program finds a promise broken, a mount has logged a loss,
     or fsck finds anything. A process that crashes gives an AssertionError instead. ``plant`` changes a copy of the
-    package. ``share``: of the programs' usual acts."""
-    setup, counts, release = Setup.of(seed), Counter(), ""
+    package. ``share``: of the programs' usual acts. ``blind``: a key of BLIND."""
+    setup, counts, release = Setup.of(seed, blind), Counter(), ""
     print(f"seed {seed}: {setup}", flush=True)
     with ExitStack() as stack:
         stack.callback(os.umask, os.umask(0o022))

@@ -215,6 +215,12 @@ def _check_moved_names(shim, asker: Asker) -> None:
     shim.give_name(parent, b"old", described)
     assert asker.lookup(parent, b"new") is None
     assert [former[:2] for former in shim.admit_name(parent, b"new", (*described[:5], 1))] == [(parent, b"old")]
+    for name in (b"old", None):  # a barrier covers only what the kernel had got before it
+        moment = shim.given_moment()
+        shim.give_name(parent, b"old", described)
+        for at, is_passed in ((moment, False), (shim.given_moment(), True)):
+            shim.pass_given(parent, name, at, 1)
+            assert [former[4] for former in shim.admit_name(parent, b"new", (*described[:5], 1))] == [is_passed]
     shim.move_given(parent, b"old", parent, b"new", False)
     assert asker.lookup(parent, b"new") is not None
     assert (shim.given_in(parent, 1, 1), shim.given_in(parent, 1, 0)) == ([b"new"], None)
