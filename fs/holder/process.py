@@ -7,10 +7,10 @@ The holder has the memory in which servers keep their records (`fs/handover`), a
 It talks to no cluster, answers no request, and has one thread. It has imported the whole program, so a successor
 begins within milliseconds, shares those pages with it, and is of the same release whatever was installed since.
 
-**A handover** (SIGUSR2) brings the installed release in. The holder first runs it as a trial, which reads the
-configuration and compares the format of the records; if that is older, it also finds out whether it can use the
-cluster. Then the holder executes it, with its descriptors open. The server works all that time; it gives way when the
-new holder is ready to fork.
+**A handover** (SIGUSR2) brings in the installation that `shoal handover` runs from, or else what the holder's own has
+now. The holder first runs it as a trial, which reads the configuration and compares the format of the records; if that
+is older, it also finds out whether it can use the cluster. Then the holder executes it, with its descriptors open. The
+server works all that time; it gives way when the new holder is ready to fork.
 
 **Giving up** (`fs/holder/restart_policy.py`) closes /dev/fuse: programs get ENOTCONN, as from any mount that was
 killed.
@@ -51,12 +51,13 @@ from shoalfs.mds.client.session import NoPreviousSession
 from shoalfs.process.daemon import READY, WAITING, Readiness
 from shoalfs.process.interpreter import installed_python
 from shoalfs.process.log_file import LogFile
+from shoalfs.version import __version__
 
 log = logging.getLogger("shoal.fs.holder")
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD)
 # Modules that other mounts import on demand.
-_IMPORTED_LATE: Final = ("shoalfs.mds.client.renewal", "shoalfs.process.metrics")
+_IMPORTED_LATE: Final = ("shoalfs.mds.client.filesystems", "shoalfs.mds.client.renewal", "shoalfs.process.metrics")
 _LOOK_S: Final = 0.2  # no signal indicates that only the main thread of the server has ended
 _EXIT_S: Final = 10.0  # for the exit status of the last server, whose threads may get little time on a busy machine
 _GIVE_WAY_S: Final = 1.0  # after this time the server is killed
@@ -118,7 +119,8 @@ class _Holder:
         self, arguments: list[str], point: str, session_file_path: str, readiness: Readiness, *, programs_go_on: bool
     ) -> None:
         self._programs_go_on = programs_go_on
-        self._command = [installed_python(), "-P", "-m", "shoalfs", *arguments]
+        self._python = installed_python()
+        self._command = [self._python, "-P", "-m", "shoalfs", *arguments]  # of the last handover that has begun
         self._point = point
         self._session_file_path = session_file_path
         self._readiness = readiness
@@ -343,6 +345,7 @@ class _Holder:
             *(os.getpid(), server.pid, self._takeovers, server.is_serving, identity, self._handovers, self._refusal),
             programs_go_on=self._programs_go_on,
             stopping=self._is_stopping,
+            release=__version__,
         )
         status.write(status.path_of(self._session_file_path), current)
 
@@ -351,6 +354,7 @@ class _Holder:
     def _begin_trial(self) -> None:
         if self._trial is not None or self._is_handing_over or not self._programs_go_on:
             return
+        self._command[0] = status.take_offer(status.path_of(self._session_file_path)) or self._python
         environment = {**os.environ, status.UPGRADE: msgspec.json.encode(_Trial(FORMAT, is_trial=True)).decode()}
         try:
             output = tempfile.TemporaryFile()  # noqa: SIM115 - closed when the trial has ended

@@ -2,7 +2,8 @@
 
 import logging
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,7 @@ log = logging.getLogger("shoal.fs.holder")
 
 # A variable in the environment of the program that a holder executes: what it hands over.
 UPGRADE: Final = "SHOAL_HOLDER"
+_OFFER: Final = ".next"
 
 
 class Status(msgspec.Struct, frozen=True):
@@ -34,6 +36,7 @@ class Status(msgspec.Struct, frozen=True):
     refusal: str = ""
     programs_go_on: bool = True  # the mount has the option `holder`
     stopping: bool = False  # a further SIGTERM would make it give up
+    release: str = ""  # the holder's; those before 0.11.0 leave it out
 
 
 def is_upgrade() -> bool:
@@ -48,12 +51,37 @@ def path_of(session_file_path: str) -> str:
 def read(path: str) -> Status | None:
     """The status in this file; None if there is none, or another user has written it. Its holder may be dead."""
     try:
-        with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
-            if os.fstat(file.fileno()).st_uid != os.geteuid():
-                return None
-            return msgspec.json.decode(file.read(), type=Status)
+        return msgspec.json.decode(_read_own(path), type=Status)
     except FileNotFoundError, msgspec.DecodeError:
         return None
+
+
+def _read_own(path: str) -> bytes:
+    """Nothing if another user has written the file. Raises OSError."""
+    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
+        return file.read() if os.fstat(file.fileno()).st_uid == os.geteuid() else b""
+
+
+@contextmanager
+def offering(path: str, python: str) -> Iterator[None]:
+    """While the block runs, the holder with this status file hands over to that interpreter. Raises OSError."""
+    place = Path(path + _OFFER)
+    with new_file(place.parent, place.name) as new:
+        new.file.write(os.fsencode(python))
+        new.finish(place, durable=False)
+    try:
+        yield
+    finally:
+        place.unlink(missing_ok=True)
+
+
+def take_offer(path: str) -> str:
+    """The interpreter of :func:`offering`, once; empty if there is none."""
+    with suppress(OSError):
+        python = os.fsdecode(_read_own(path + _OFFER))
+        os.unlink(path + _OFFER)
+        return python
+    return ""
 
 
 def running_server(status: Status) -> Identity | None:

@@ -27,6 +27,7 @@ from harness.posix import libc
 from harness.waits import wait_until, waits_for_a_mount
 from harness.written_files import WAYS, just_written, moved_times
 from shoalfs.host import processes
+from shoalfs.version import __version__
 
 MIB = 1 << 20
 DYING = Path(__file__).parents[1] / "harness/faults/dying_mount.py"
@@ -479,6 +480,28 @@ def test_a_handover_replaces_both_programs_and_keeps_all(held: Held, mnt: Path, 
     held.kill()
     assert uncached(fd) == b"bytes"
     assert is_locked(mnt / "f", fcntl.flock)
+
+
+def test_a_handover_brings_in_the_environment_of_its_command(held: Held, tmp_path: Path):
+    (tmp_path / "beside/bin").mkdir(parents=True)
+    for name in ("pyvenv.cfg", "lib", "bin/python"):
+        (tmp_path / "beside" / name).symlink_to(Path(sys.prefix, name))
+    command = [tmp_path / "beside/bin/python", "-m", "shoalfs", "handover", held.point, "--state", held.cluster.state]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
+    assert (done.returncode, done.stderr.split()[-2:]) == (0, ["release", __version__]), done.stderr
+    assert Path(f"/proc/{held.status.server}/cmdline").read_text().startswith(f"{command[0]}\0")
+
+
+def test_a_handover_that_keeps_the_old_environment_fails(cluster: Cluster, tmp_path: Path):
+    """As a holder of 0.10.0 does."""
+    (tmp_path / "old/bin").mkdir(parents=True)
+    for name in ("pyvenv.cfg", "lib", "bin/python"):
+        (tmp_path / "old" / name).symlink_to(Path(sys.prefix, name))
+    older = f"s.take_offer = lambda path: '{tmp_path}/old/bin/python'"
+    program = ("-c", f"import sys, shoalfs.__main__ as m, shoalfs.fs.holder.status as s; {older}; sys.exit(m.main())")
+    with Held(cluster, program=program) as held:
+        done = shoal("handover", held.point, "--state", cluster.state)
+        assert (done.returncode, f"still runs {tmp_path}/old/bin/python" in done.stderr) == (1, True), done.stderr
 
 
 def test_a_handover_to_what_does_not_start_changes_nothing(cluster: Cluster, tmp_path: Path):
