@@ -34,7 +34,7 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import DIRECT_BYTES_MIN, DISK_CALL_MS_MAX, MIB, fill_bytes_max
+from shoalfs.base.limits import DIRECT_BYTES_MIN, DISK_CALL_MS_MAX, MIB, capacity_for, fill_bytes_max
 from shoalfs.chunkserver.store import faults, record, segment_scan
 from shoalfs.chunkserver.store.appender import Appender, NewChunk
 from shoalfs.chunkserver.store.dead_records import DeadRecords
@@ -223,9 +223,9 @@ class ChunkStore:
         Raises TargetFull; TargetDown if the disk does not report its space.
         """
         with self._writing():
-            capacity, free = space = self._directory.space().for_chunks
-        room = free - capacity + fill_bytes_max(capacity, is_promised=is_promised)
-        if (limit_bytes := self._share.limit_bytes(capacity)) is not None:
+            space = self._directory.space().for_chunks
+        room = _disk_room_bytes(space, is_promised=is_promised)
+        if (limit_bytes := self._share.limit_bytes(space.capacity_bytes)) is not None:
             room = min(room, fill_bytes_max(limit_bytes, is_promised=is_promised) - self._used_bytes())
         if size_bytes > room:
             self.counters["puts_full"] += 1
@@ -417,6 +417,8 @@ class ChunkStore:
             # What others store on the same filesystem reduces the free space, not what is used here.
             used = self._used_bytes()
             capacity = min(limit_bytes, used + space.free_bytes)
+            if not whole:  # the shares of several filesystems already lie below the line at which the disk is full
+                whole, capacity = capacity, min(capacity, capacity_for(used + _disk_room_bytes(space)))
         foreign = max(0, used - self._used_bytes())
         return Usage(capacity, used, chunks, self._segments.count, quarantined, self._dead.kept_bytes, foreign, whole)
 
@@ -496,3 +498,8 @@ class ChunkStore:
         self._segments.close()
         self._saved.close()
         self._directory.close()
+
+
+def _disk_room_bytes(space: Space, *, is_promised: bool = False) -> int:
+    """How much more the disk takes; less than nothing if other programs have filled it beyond that."""
+    return space.free_bytes - space.capacity_bytes + fill_bytes_max(space.capacity_bytes, is_promised=is_promised)

@@ -25,7 +25,7 @@ class Usage(NamedTuple):
     quarantined: int
     dead_bytes: int = 0  # disk space of deleted and quarantined chunks
     foreign_bytes: int = 0  # the part of ``used_bytes`` that is not in segments
-    whole_bytes: int = 0  # what ``capacity_bytes`` is a share of, if several filesystems use the disk
+    whole_bytes: int = 0  # what it registers with, if ``capacity_bytes`` is a share or a limit
 
 
 class Reads(Protocol):

@@ -60,6 +60,16 @@ def nearly_full(index: MapIndex, targets: TargetTable) -> tuple[m.NearlyFull, ..
     return tuple(found)
 
 
+def is_crowded_out(index: MapIndex, targets: TargetTable, pool: PoolId) -> bool:
+    """Whether every group has a target that would refuse chunks even if it were empty, as other programs fill its disk.
+
+    Then giving anything up would make no room.
+    """
+    blocked = {target for target, usage in _usages(index, targets) if not usage.capacity_bytes}
+    groups = (group.targets for group in index.map.groups if group.pool == pool)
+    return bool(blocked) and not any(map(blocked.isdisjoint, groups))
+
+
 def _fuller(fill: dict[TargetId, int]) -> Iterator[tuple[int, set[TargetId]]]:
     """Each percentage, from the highest down, with the targets that are at least so full."""
     for least in sorted(set(fill.values()), reverse=True):

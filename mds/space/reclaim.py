@@ -225,8 +225,11 @@ class Reclaim:
                 wanted_bytes -= size_bytes
 
     def _excess_bytes(self, txn: ReadTxn, pool: m.Pool, awaited_bytes: int) -> int:
-        """How much has to leave the pool's disks; 0 unless it is nearly full, or has no room for the awaited chunk."""
+        """How much has to leave the pool's disks; 0 unless it is nearly full, or has no room for the awaited chunk.
+        Also 0 if that would make no room."""
         state, index = self._state, self._state.map_index(txn)
+        if trash_reclaim.is_crowded_out(index, state.targets, pool.id):
+            return 0
         # A sum of rooms may fit on no group.
         short_bytes = 2 * awaited_bytes - state.targets.space(index, pool, self._now_ms()).available_bytes
         excess_bytes = max(0, short_bytes) * pool.replicas // pool.data

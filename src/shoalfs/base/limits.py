@@ -231,6 +231,11 @@ def fill_bytes_max(capacity_bytes: int, *, is_promised: bool = False) -> int:
     return capacity_bytes * TARGET_FULL_PERCENT // 100 + is_promised * reserve_bytes(capacity_bytes)
 
 
+def capacity_for(fill_bytes: int) -> int:
+    """The size of a target that takes so many bytes of ordinary chunks: the inverse of :func:`fill_bytes_max`."""
+    return -(-max(0, fill_bytes) * 100 // TARGET_FULL_PERCENT)
+
+
 assert DIRTY_BYTES_USUAL_MAX <= LARGE_CREDIT_BYTES_MAX  # the first quota takes what mounts have accepted before
 assert DISK_STALL_MS < TARGET_DOWN_MS
 assert 2 * DISK_SHED_MS <= REQUEST_TIMEOUT_MS_DEFAULT

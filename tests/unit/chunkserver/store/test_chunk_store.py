@@ -17,7 +17,7 @@ from shoalfs.base.checksum import block_hashes
 from shoalfs.base.errors import BadMessage, ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import BLOCK_BYTES
+from shoalfs.base.limits import BLOCK_BYTES, MIB, fill_bytes_max
 from shoalfs.chunkserver.store.appender import NewChunk
 from shoalfs.chunkserver.store.disk import Space
 from shoalfs.chunkserver.store.index import Row
@@ -277,6 +277,19 @@ def test_a_target_is_full_at_98_percent_of_its_limit(make_rig):
     rig.store.delete([ChunkId(1)])
     rig.put(1000, b"there is room again")
     assert rig.store.failed == ""
+
+
+@pytest.mark.parametrize(("foreign_mib", "is_limit"), [(58, True), (62.2, False)])
+def test_limited_target_reports_the_room_that_other_programs_leave(make_rig, foreign_mib, is_limit):
+    rig = make_rig(disk=MemoryDisk(capacity_bytes=64 * MIB), size_limit_bytes=MIB)
+    kept_bytes = 64 * MIB - rig.disk.space("/").for_chunks.capacity_bytes
+    rig.disk.pwritev(rig.disk.make("/of-another-program"), [bytes(int(foreign_mib * MIB) - kept_bytes)], 0)
+    before = rig.store.usage()
+    assert (before.capacity_bytes == MIB) is is_limit
+    assert before.whole_bytes == MIB, "it registers with its limit"
+    assert fill_bytes_max(before.capacity_bytes) == pytest.approx(8192 * fill_up(rig), abs=2 * 8192)
+    full = rig.store.usage()
+    assert full.used_bytes + 8192 > fill_bytes_max(full.capacity_bytes), "the leader sees that it is full"
 
 
 def test_only_promised_chunks_use_the_reserve_and_no_more(make_rig):

@@ -188,6 +188,21 @@ def test_protected_garbage_yields_as_far_as_a_nearly_full_pool_needs_and_before_
     assert leader.gives_way(95) == 60 * MIB
 
 
+def test_trash_stays_if_other_programs_leave_no_room_even_for_empty_targets(leader, monkeypatch):
+    leader.md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
+    leader.large(b"f", 3)
+    leader.md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
+
+    def report(capacity_mib):
+        for target in leader.md.map().targets:
+            told = m.TargetReport(target.id, target.epoch, capacity_mib * MIB, 30 * MIB, 0)
+            leader.state.targets.report(told, leader.now_ms)
+
+    monkeypatch.setattr(leader, "fill", report)
+    assert (leader.gives_way(0), leader.is_freeing(), leader.gives_way(0)) == (0, False, 0)
+    assert leader.gives_way(20) >= 30 * MIB, "now a purge makes room"
+
+
 def test_garbage_that_is_being_freed_saves_the_trash(leader):
     leader.md.do(m.Upkeep(trash_retention_ms=GRACE_MS), session=0)
     replace_chunks(leader, leader.large(b"f", 3))
