@@ -64,7 +64,7 @@ class SharedDisks:
                 except (UserError, OSError) as error:
                     self._report("this machine's disks", error)
                     disks = []
-                served = {target.path for target in self._manager.targets.living.values()}
+                served = {target.path for target in self._manager.targets.living.values() if not target.failed}
                 for first in disks:
                     path = os.path.join(first.path, self._folder)
                     if path not in served | self._busy:
@@ -91,8 +91,8 @@ class SharedDisks:
         if outer is None or (own is not None and own.uuid in self._removed):
             return False
         uuid = bytes.fromhex(outer.uuid)
-        if own is not None and path in manager.targets.dead:
-            return False  # the manager knows it, and opens it when it can
+        if own is not None and (path in manager.targets.dead or bytes.fromhex(own.uuid) in manager.targets.living):
+            return False  # the manager knows it: it has failed, or is opened as soon as it can be
         if own is None:
             targets = (await self._first_leader().ask(GET_MAP, GetMap(wants_groups=False))).targets
             if not any(target.uuid == uuid and not target.leaves for target in targets):

@@ -156,6 +156,9 @@ class HeartbeatLoop:
                     if uuid in self._scopes:
                         self._drop(uuid)
                     self._manager.withdraw(uuid)
+                for uuid in list(filter(self._manager.is_displaced, self._scopes)):
+                    self._drop(uuid)
+                    self._manager.retire(uuid)
                 for uuid in [uuid for uuid in self._scopes if self._manager.may_reopen(self._targets[uuid])]:
                     self._drop(uuid)
                     self._manager.reopen(uuid)

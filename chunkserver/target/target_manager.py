@@ -17,7 +17,8 @@ start registers it and is refused again. The data stays in the directory, which 
 emptied.
 
 The server searches for a missing target (target_locations.py) while it runs, and serves it when it is there. It makes a
-new one in its place only on request.
+new one in its place only on request. So it does in the place of a failed target, whose disk was unmounted lazily: until
+then that one stays open, because it may have the last copy of a chunk.
 
 A target whose disk hung is closed and opened again once the disk answers, as a restart would do. So every thread of its
 earlier life has ended, and it registers with a new epoch and is compared before it counts as up.
@@ -107,6 +108,7 @@ class _Open:
     gone: trio.Event = field(default_factory=trio.Event)
     target: Target | None = None
     error: Exception | None = None
+    is_displaced: bool = False  # it has failed, and a new target waits for its path
 
 
 @dataclass(eq=False)
@@ -325,6 +327,7 @@ class TargetManager:
         Raises UserError, OSError, IndexDamaged, TargetDown, TargetRemoved, Overloaded: then it is none. If cancelled,
         it is one or not.
         """
+        await self._vacate(options.path)
         async with self._changing:
             await self.in_time(options.path, partial(self._check_new, options))
             options = self._configured.get(_name(options.path), options)  # as after a restart
@@ -342,6 +345,30 @@ class TargetManager:
         if target.refused is not None:
             raise target.refused
         return target
+
+    async def _vacate(self, path: str) -> None:
+        """Have a failed target closed, if another directory is in its place. Raises UserError, OSError, TargetDown."""
+        for uuid, opened in list(self._open.items()):
+            is_there = _name(opened.options.path) == _name(path) and opened.options.objects is None
+            if is_there and opened.target is not None and opened.target.failed:
+                await self.in_time(path, partial(self._places.check, path, on_request=True))
+                found = await self.in_time(path, partial(target_in, self._disk, path))
+                if found is None or found.uuid != uuid.hex():
+                    opened.is_displaced = True
+                    with trio.move_on_after(_REGISTER_S):
+                        await opened.gone.wait()
+
+    def is_displaced(self, uuid: bytes) -> bool:
+        return self._open[uuid].is_displaced
+
+    def retire(self, uuid: bytes) -> None:
+        """Stop serving a target that :meth:`is_displaced`, and close it."""
+        target = self.targets.living.pop(uuid)
+        _log.warning(
+            "%s: another directory is in the place of the failed target %d: closing that", target.path, target.id
+        )
+        self._note_absent(target.path, target.failed)
+        self._nursery.start_soon(self._close, target)
 
     async def _add_standby(self, options: TargetOptions, owned: str) -> bytes:
         """Serve an object store once its owner stops responding. Returns the target's uuid."""
@@ -368,6 +395,9 @@ class TargetManager:
             target, other = opened.target, opened.real_path
             if target is None:
                 continue
+            if real == other and target.failed:
+                remedy = "for a new disk there, first unmount the old one with `umount -l`"
+                raise UserError(f"{path} has the failed target {target.id}: {remedy}")
             if real == other:
                 raise UserError(f"{path} is target {target.id} of this chunkserver already")
             if os.path.commonpath((real, other)) in (real, other):

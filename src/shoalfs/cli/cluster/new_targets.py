@@ -69,7 +69,7 @@ async def replace(number: int, directory: str, further: Sequence[Reach], operato
             raise
     await wait_added(operator, old.node, further)
     await drain_and_remove(operator, [old], f"target {number}", further)
-    say(f"if the configuration of {old.node} lists the directory of target {number}, remove it there")
+    say(f"if target {number} had another directory, and the configuration of {old.node} lists that, remove it there")
 
 
 def address_of(map_: ClusterMap, node: str) -> str:
