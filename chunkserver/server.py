@@ -169,6 +169,10 @@ async def _follow_cluster(
         manager.share_percent = table.percent_of(name)
         if name:
             service.revoke(table.revoked)
+            if (
+                name in table.further
+            ):  # after a restore on another machine, no node that it knows could name the new one
+                leader.add(filesystem_config.nodes_of(table, table.further[name]))
             if gate is not None:
                 gate.follow_first(table)
 

@@ -153,7 +153,8 @@ A file or directory of the cluster can be named in three ways, unless the comman
 | a path that leads into a mount | that file, in the cluster of that mount |
 | any other absolute path, `/a/b` | `shoal://a/b`, unless a file of this machine could be meant |
 
-So `rm`, `clone` and `publish` refuse `/a/b`, and `sync`, `dataset create` and `bench` take the local directory. Where a
+Of several filesystems, a command takes [one](../operations/filesystems.md#which-one-a-command-means), and names it.
+`rm`, `clone` and `publish` refuse `/a/b`, and `sync`, `dataset create` and `bench` take the local directory. Where a
 mount point has the name of a directory of the cluster, write `shoal://` for the latter. `profile`, `pool use`,
 `warmup --cache` and `backup restore` need a mount. The `--path` of a grant is always one of the cluster.
 
@@ -482,7 +483,9 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal limit list": lambda: limit.as_rows(JobListing((), (Limit("text", 1, 1),), ())),
     "shoal session list": lambda: session.as_rows(_of(MdsStatus)),
     "shoal raft status": lambda: raft.describe({1: _of(GroupStatus)}),
-    "shoal fsck": lambda: fsck.Report(findings=[_finding()], buckets=[_of(BucketSurveyed)]).as_json(),
+    "shoal fsck": lambda: fsck.as_json(
+        dict.fromkeys(("main", "kv"), fsck.Report(findings=[_finding()], buckets=[_of(BucketSurveyed)]))
+    ),
     "shoal fsck repair": lambda: repair.Outcome(True, [repair.Step(_finding(), "text", "repaired")]).as_json(),
     "shoal scrub status": lambda: scrub.describe(_of(MdsStatus)),
     "shoal trash list": lambda: [trash.as_json(_of(Trashed))],

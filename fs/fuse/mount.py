@@ -128,6 +128,8 @@ class MountOptions:
     start_ms: int = START_MS
     is_held: bool = False  # as in MountSettings
     waits: wait_settings.WaitSettings = field(default_factory=wait_settings.read)
+    filesystem: str = ""  # "CLUSTER/NAME" of a further one
+    machine: str = ""  # as in Cluster
 
     @property
     def metadata(self) -> tuple[str, ...]:
@@ -177,13 +179,11 @@ def fuse_options(options: MountOptions) -> set[str]:
     service accepts that. Device nodes and suid programs of the mount are inert, as on every network filesystem that
     users can mount."""
     chosen = set(pyfuse3.default_options)
-    source = ",".join(options.metadata)
-    if options.table.subdir.strip("/"):
-        source += f",subdir=/{options.table.subdir.strip('/')}"  # `shoal info` and others read it from there
+    source = mountinfo.source_of(options.metadata, options.filesystem, options.table.subdir)
     source = source.replace("\\", "\\\\").replace(",", "\\,")  # libfuse splits at commas that are not escaped
     # pyfuse3 takes ASCII only, and libfuse reads octal.
     source = "".join(chr(byte) if byte < 128 else f"\\{byte:o}" for byte in os.fsencode(source))
-    chosen |= {f"fsname={FSTYPE}:{source}", f"subtype={FSTYPE}"}
+    chosen |= {f"fsname={source}", f"subtype={FSTYPE}"}
     chosen |= {"default_permissions", "nosuid", "nodev"}
     if options.table.no_atime:
         chosen.add("noatime")  # access times are kept by this process; this is for the mount table
@@ -236,7 +236,7 @@ async def run(
         _inherit_losses(options, held, losses, end, report)
         with place as previous:
             async with connect(
-                Cluster(options.metadata, options.cluster_id, carriers, options.table.cache),
+                Cluster(options.metadata, options.cluster_id, carriers, options.table.cache, options.machine),
                 name,
                 f"{name}:{options.mountpoint[-_LABEL_CHARS:]}",
                 handles,
@@ -248,6 +248,7 @@ async def run(
                     NoLedger() if kept is None else kept.requests,
                     is_hard=True,
                 ),
+                partial(_end_removed, options, inheritance),
             ) as connection:
                 load: JobLoad = JobLoad(shim, connection.meters, fence)
                 with REGISTRY.reading(partial(metrics.of_mount, connection.parts, options.budget.dirty_bytes)):
@@ -255,6 +256,15 @@ async def run(
                     await (_commit_left(mount, connection.parts) if mount.is_dead else _serve(mount, connection, load))
         if inheritance is not None:
             inheritance.tell(ENDED)
+
+
+def _end_removed(options: MountOptions, inheritance: Inheritance | None) -> None:
+    """End the process without a successor, so that all calls fail. An orderly end would wait for the cluster, and
+    leave a directory that looks empty."""
+    log.error("the filesystem %s was removed, so %s is dead: unmount it", options.filesystem, options.mountpoint)
+    if inheritance is not None:
+        inheritance.tell(ENDED)
+    os._exit(1)
 
 
 def _inherit_losses(

@@ -6,7 +6,8 @@ closed, then the connections.
 
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 import trio
 
@@ -26,6 +27,7 @@ from shoalfs.mds.client.ledger import Ledger
 from shoalfs.mds.client.session import MdsClient, SessionOwner, SessionStart, open_session
 from shoalfs.mds.messages.change_log import LIST_UNFINISHED
 from shoalfs.mds.messages.space import COMPACT, FORGET_EXTENTS, LIST_NEEDED, Compact, Compacted
+from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.path_state import PathState
@@ -49,6 +51,7 @@ class Cluster:
     id: bytes
     carriers: Carriers
     cache: str = ""  # the directory of this machine's cache of chunks
+    machine: str = ""  # for a further filesystem: the directory of this machine's files, whose table names its nodes
 
 
 class Dispatcher:
@@ -166,12 +169,18 @@ async def connect(
     handles: OpenHandles,
     make_parts: Callable[[MdsClient, ChunkClient], Parts],
     start: SessionStart,
+    on_removed: Callable[[], None] = lambda: None,
 ) -> AsyncIterator[Connection]:
     """Open the network and a session, build the client's parts, and yield them.
 
-    ``name`` names the connections, ``label`` the session, both for operators. Raises ShoalError if no metadata node
-    responds within the timeout of ``start``.
+    ``name`` names the connections, ``label`` the session, both for operators. ``on_removed`` is called if the
+    filesystem is removed. Raises ShoalError if no metadata node responds within the timeout of ``start``.
     """
+    if cluster.machine:
+        from shoalfs.mds.client.filesystems import find_nodes
+
+        files = MachineFiles(cluster.machine)
+        start = replace(start, find_nodes=partial(find_nodes, files, cluster.carriers, cluster.id, on_removed))
     hello, calls = Hello(PROTOCOL_VERSION, cluster.id, m.CLIENT, name), Dispatcher(handles, start.ledger)
     puts = PUT, PUT_MANY, PUT_CHAIN
     calls.owner.on_cleartext = calls.service.cleartext.follow

@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
-from shoalfs.base.filesystems import Filesystem, Filesystems
+from shoalfs.base.filesystems import Filesystem, Filesystems, Stage
 from shoalfs.base.versions import FILESYSTEMS
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.roster import open_roster, single_error
@@ -32,6 +32,7 @@ from shoalfs.transport.wire.session import Hello
 log: Final = logging.getLogger("shoal.mds.filesystems")
 
 PERIOD_S: Final = REVOCATION_MS / 1000
+_AWAY_S: Final = 5.0  # between two requests of a machine whose clients wait for a further filesystem
 _LEADER_MS: Final = 3_000
 _HELLO: Final = Hello(role=CLIENT, name="filesystems")
 
@@ -74,6 +75,22 @@ async def _ask(files: MachineFiles, carriers: Carriers, leader: LeaderFinder) ->
         log.warning("the roster lacks the newest record of the filesystem %s: storing it again", record.name)
         await publish(files, carriers, record)
     return table
+
+
+async def find_nodes(
+    files: MachineFiles, carriers: Carriers, filesystem_id: bytes, on_removed: Callable[[], None]
+) -> list[str]:
+    """Where a further filesystem has its nodes now, for a client whose leader is away. It raises nothing."""
+    with suppress(ShoalError, UserError, OSError):
+        if filesystem_config.age_s(files) >= _AWAY_S:
+            await fetch(files, carriers)
+    with suppress(UserError):
+        table = filesystem_config.known(files)
+        for record in (one for one in table.records if one.id == filesystem_id.hex()):
+            if record.stage is not Stage.REMOVED:
+                return filesystem_config.nodes_of(table, record)
+            on_removed()
+    return []
 
 
 async def publish(files: MachineFiles, carriers: Carriers, record: Filesystem) -> None:

@@ -18,7 +18,7 @@ These replies decide only where a request goes first: a member that does not lea
 
 import itertools
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import Any, Protocol
 
@@ -99,6 +99,10 @@ class LeaderFinder:
 
             nursery.start_soon(wait, self._moved.wait)
             nursery.start_soon(wait, self.network.wait_broken, self.address)
+
+    def add(self, addresses: Iterable[str]) -> None:
+        """Try these members, too."""
+        self._addresses += [one for one in addresses if one not in self._addresses]
 
     def note_contact(self) -> None:
         """A leader has renewed the session. Calls that it has not answered are waiting for other clients."""
@@ -264,7 +268,7 @@ class LeaderFinder:
         if members:
             heard_members().note(members if len(members) > 1 else (address,))
         if len(members) > 1:  # a single one may be known by another address only
-            self._addresses += [one for one in members if one not in self._addresses and not is_everywhere(one)]
+            self.add(one for one in members if not is_everywhere(one))
         return reply.body
 
     def _follow(self, asked: str, hint: str) -> bool:

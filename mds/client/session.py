@@ -48,7 +48,7 @@ from shoalfs.mds.client.id_mapping import IdMapping
 from shoalfs.mds.client.leader_finder import RETRY_MS, LeaderFinder
 from shoalfs.mds.client.ledger import Ledger, NoLedger
 from shoalfs.mds.client.lost_locks import LostLocks
-from shoalfs.mds.client.outages import Outages
+from shoalfs.mds.client.outages import NOTICED_S, Outages
 from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.client.readers import Readers
 from shoalfs.mds.client.report_parts import parts_of
@@ -184,6 +184,7 @@ class SessionStart:
     previous: PreviousSession = field(default_factory=NoPreviousSession)
     ledger: Ledger = field(default_factory=NoLedger)
     is_hard: bool = False  # once it is open: see :class:`Outages`
+    find_nodes: Callable[[], Awaitable[Sequence[str]]] | None = None  # asked now and then while no leader answers
 
 
 # Chunk numbers that are reserved at first. Then twice as many each time: a session keeps only its newest ranges.
@@ -219,7 +220,7 @@ class MdsClient:
         self._client = client
         self._range = _RANGE
         self._owner = owner
-        self._previous, self._ledger = start.previous, start.ledger
+        self._previous, self._ledger, self._find_nodes = start.previous, start.ledger, start.find_nodes
         self._reopening = trio.Lock()
         self._until_close = trio.CancelScope()
         self._reserving = trio.Lock()
@@ -503,6 +504,10 @@ class MdsClient:
             nursery.start_soon(self._mutations.run)
             nursery.start_soon(self.renew_forever)
             nursery.start_soon(self.lost_locks.run)
+            while self._find_nodes is not None:
+                await trio.sleep(NOTICED_S)
+                if self.outages.is_leader_away:
+                    self._leader.add(await self._find_nodes())
 
     async def renew_forever(self) -> None:
         """Renew the session until cancelled. For a new leader, invalidate what is cached under the leases of the old

@@ -18,7 +18,7 @@ import typer
 from shoalfs.base import errors
 from shoalfs.base.printable import printable
 from shoalfs.cli.table import Sections
-from shoalfs.process import interpreter, umask
+from shoalfs.process import advice, interpreter, umask
 from shoalfs.process.daemon import Readiness, set_up_logging
 from shoalfs.process.log_format import FORMAT_ENV, LEVEL_ENV, write_failure
 from shoalfs.version import __version__
@@ -92,6 +92,7 @@ def root(
         raise typer.Exit(2)
 
 
+@advice.about("")
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command; returns its exit code."""
     if not __debug__:
@@ -119,7 +120,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     except (Exception, BaseExceptionGroup) as error:
         answers = [_answer(leaf) for leaf in errors.leaves(error)]
-        expected = [(code, printable(line)) for code, line in filter(None, answers)]
+        expected = [(code, printable(advice.qualified(line))) for code, line in filter(None, answers)]
         if len(expected) < len(answers) or _DEBUG in os.environ:
             raise
         for line in dict.fromkeys(line for _, line in expected):

@@ -306,7 +306,7 @@ def test_a_well_mount_does_not_pass_for_a_healthy_cluster(cluster, mnt, capfd, m
     assert main(["status", str(mnt)]) == 0
     assert as_user(lambda: main(["status", "--state", str(cluster.state)])) != 0
     reach = ClusterChoice(state=str(cluster.state)).locate()
-    monkeypatch.setattr(ClusterChoice, "locate", Mock(return_value=reach))
+    monkeypatch.setattr(ClusterChoice, "first", Mock(return_value=reach))
     monkeypatch.setattr(status_command, "call", Mock(side_effect=PeerUnreachable("no node answers")))
     assert as_user(lambda: main(["status"])) == main(["status"]) != 0
 

@@ -112,13 +112,20 @@ with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
     assert not train.path("/mnt/shoal/main/bucket").exists()
 
 
-def test_purge_of_all_in_a_mount_of_another_filesystem_is_refused(machines):
-    a = machines[0]
+def test_purge_of_all_is_for_the_filesystem_of_the_working_directory(machines):
+    a, train, _ = machines
     a.run("shoal mount -d --mkdir shoal/kv: /mnt/kv")
     try:
-        a.refuses("cd /mnt/kv && shoal trash purge --all", "add --filesystem kv or --filesystem main")
-        a.run("cd /mnt/kv && shoal trash purge --all --filesystem kv")
+        a.run("shoal trash retention 1d")
+        assert a.json("shoal trash retention --filesystem kv")["retention_ms"], "it never had one of its own"
+        for name in ("main", "kv"):
+            store(train, f"/mnt/shoal/{name}/purged", b"p")
+            train.run(f"cd /mnt/shoal/{name} && rm purged && sync .")
+        a.run("cd /mnt/kv && shoal trash purge --all")
+        assert [len(a.json(f"shoal trash list --filesystem {name}")) for name in ("main", "kv")] == [1, 0]
     finally:
+        for name in ("main", "kv"):
+            a.run(f"shoal trash retention 0 --yes --filesystem {name}")
         a.run("shoal umount /mnt/kv")
 
 

@@ -63,13 +63,14 @@ class Commands:
         namespaces: Sequence[str],
         timeout_s: float,
         uid: int = 0,
+        cwd: str = "/",
     ) -> subprocess.CompletedProcess[str]:
-        """Run `shoal` with ``arguments`` in ``/``, in the ``namespaces`` at these paths; returns its exit code and
+        """Run `shoal` with ``arguments`` in ``cwd``, in the ``namespaces`` at these paths; returns its exit code and
         what it printed. Raises TimeoutExpired, after it was killed, if it has not ended in time. With ``uid`` it
         runs as that user, in HOME."""
         pipes = [os.pipe() for _ in range(3)]  # stdout, stderr, and what became of it
         try:
-            request = {"arguments": list(arguments), "env": env, "namespaces": namespaces, "uid": uid}
+            request = {"arguments": list(arguments), "env": env, "namespaces": namespaces, "uid": uid, "cwd": cwd}
             self._send(request, [fd for _, fd in pipes])
         finally:
             for _, writing in pipes:
@@ -183,6 +184,7 @@ def run_command(
     namespaces: Sequence[str] = (),
     release: str = "",
     uid: int = 0,
+    cwd: str = "/",
     timeout_s: float,
 ) -> subprocess.CompletedProcess[str]:
     """:meth:`Commands.run`, by a process of our own: a fork of us, which may be another user, has another one. It runs
@@ -190,7 +192,9 @@ def run_command(
     is a cgroup to join."""
     namespaces = [f"/run/netns/{netns}"] if netns else list(namespaces)
     env = {**env, "PYTHONPATH": release} if release else env  # for the processes that it starts
-    return _of(release).run([*map(str, arguments)], env=env, namespaces=namespaces, timeout_s=timeout_s, uid=uid)
+    return _of(release).run(
+        [*map(str, arguments)], env=env, namespaces=namespaces, timeout_s=timeout_s, uid=uid, cwd=cwd
+    )
 
 
 def _of(release: str) -> Commands:
@@ -325,6 +329,7 @@ def _become(request: dict, out: int, err: int, outcome: int) -> None:
         os.environ.update(request["env"])
         for namespace in request["namespaces"]:
             _enter(namespace)
+        os.chdir(request.get("cwd", "/"))
         if uid := request.get("uid"):
             os.setgroups([])
             os.setresgid(uid, uid, uid)

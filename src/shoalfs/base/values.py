@@ -121,7 +121,8 @@ def duration_ms(text: str, *, may_be_months: bool = False) -> int:
     if typed == "0":
         return 0
     if not _AMOUNTS.fullmatch(typed):
-        raise _refused(text, expected, "each number needs a unit" * typed[-1:].isdecimal())
+        hint = "write units in place of colons" if ":" in typed else "each number needs a unit" * typed[-1:].isdecimal()
+        raise _refused(text, expected, hint)
     total, last_ms = Fraction(), 1 << 62
     for number, unit in _AMOUNT.findall(typed):
         is_unclear = unit == "m" and (last_ms == _MILLISECONDS["y"] or (may_be_months and not total))

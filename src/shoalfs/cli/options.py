@@ -9,6 +9,7 @@ import typer
 from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.host.connection import CONFIG_ENV, ClusterChoice
+from shoalfs.process import advice
 
 ConfigOption = Annotated[
     str | None, typer.Option("--config", envvar=CONFIG_ENV, metavar="FILE", help="Configuration file (TOML).")
@@ -56,7 +57,7 @@ def confirm(what: str) -> None:
     """Say what a command would destroy, and ask. Raises UserError without a terminal, and typer.Abort."""
     if not sys.stdin.isatty():
         raise UserError(f"{what}: add --yes to confirm")
-    typer.confirm(f"{what}. Go on?", abort=True, err=True)
+    typer.confirm(f"{advice.qualified(what)}. Go on?", abort=True, err=True)
 
 
 def parsed[T](option: str, text: str, parse: Callable[[str], T]) -> T:

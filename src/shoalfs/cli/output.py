@@ -20,6 +20,7 @@ import typer
 
 from shoalfs.base.printable import printable
 from shoalfs.cli.readable import cell
+from shoalfs.process import advice
 
 if TYPE_CHECKING:  # rich takes a tenth of a second to load: only commands that print need it
     from rich.console import Console
@@ -122,7 +123,7 @@ def _base64(text: str) -> str:
 
 def print_line(line: str = "") -> None:
     """Print one line for people on stdout."""
-    _echo(printable(line))
+    _echo(printable(advice.qualified(line)))
 
 
 def print_name(name: str) -> None:

@@ -19,6 +19,7 @@ from shoalfs.fs.vfs.connection import Cluster
 from shoalfs.host import joined, mountinfo, usable_mounts
 from shoalfs.host.connection import locate
 from shoalfs.mds.messages import Credentials
+from shoalfs.process import filesystem_config
 
 type Target = str | os.PathLike[str] | Sequence[str] | None
 """Which cluster: a path in a mount, whose cluster it is, and then the directory is the root of the client's paths; the
@@ -73,8 +74,8 @@ async def connect_async(
     >>> trio.run(main)
     b'hello'
     """
-    if target is None and config is None and state is None:
-        target = os.environ.get(usable_mounts.MOUNT_ENV) or None
+    if target is None and state is None:
+        target = _mount_of_environment(config)
     if snapshot:
         check_name(snapshot)
         is_relative = _in_mount(target) is not None
@@ -90,7 +91,9 @@ async def connect_async(
             client.umask = None  # that of the process; services keep 022
         except _NotAdmitted as refusal:
             is_named = any((target, config, state, os.environ.get("SHOAL_CONFIG"), os.environ.get("SHOAL_STATE")))
-            tree = await in_thread(partial(_mounted_tree, target, root, refusal, is_named=is_named), abandon=True)
+            tree = await in_thread(
+                partial(_mounted_tree, target, config, root, refusal, is_named=is_named), abandon=True
+            )
             client = MountClient(tree, own_user())
         yield client
 
@@ -132,6 +135,15 @@ async def connect_direct(
         raise ConnectionError(text) from error
 
 
+def _mount_of_environment(config: str | None) -> str | None:
+    """The path in SHOAL_MOUNT. A configuration overrides it, except that of the further filesystem which it shows."""
+    path = os.environ.get(usable_mounts.MOUNT_ENV) or None
+    if path is None or config is None:
+        return path
+    inside = _in_mount(path) if filesystem_config.split(config)[1] else None
+    return path if inside and joined.filesystem_shown(inside[1]) == joined.filesystem_of(config) else None
+
+
 async def _check_root(client: AsyncClient, target: Target) -> None:
     """A mount keeps its ``subdir`` when that is renamed, but the client has looked it up by its old name. Raises
     ConnectionError."""
@@ -143,14 +155,18 @@ async def _check_root(client: AsyncClient, target: Target) -> None:
         raise ConnectionError(f"{mount.point}: {mount.subdir} was replaced since it was mounted: mount it again")
 
 
-def _mounted_tree(target: Target, root: str, refusal: _NotAdmitted, *, is_named: bool) -> MountedTree:
+def _mounted_tree(
+    target: Target, config: str | None, root: str, refusal: _NotAdmitted, *, is_named: bool
+) -> MountedTree:
     """The files of the cluster that has refused this process. A cluster that was named and cannot be identified is
     never replaced by whichever is mounted. Raises ConnectionError, and OSError for the root."""
     if (inside := _in_mount(target)) is not None:
         tree = MountedTree.below(*inside)
     else:
+        config = config or (_config_named(target) if isinstance(target, str) else None)
+        named = usable_mounts.of_filesystem(joined.filesystem_of(config)) if config and not refusal.nodes else []
         try:
-            mounts = (
+            mounts = named or (
                 usable_mounts.of_cluster(refusal.nodes)
                 if is_named or refusal.nodes
                 else usable_mounts.of_only_cluster()
@@ -199,7 +215,9 @@ def find_cluster(target: Target, root: str, config: str | None, state: str | Non
         config = config or (None if nodes or mount or state else os.environ.get("SHOAL_CONFIG"))
         reach = locate(nodes, config, state or os.environ.get("SHOAL_STATE"), mount)
         known = reach.mds
-        return Cluster(reach.mds, reach.cluster_id, reach.carriers(), os.environ.get("SHOAL_CACHE", reach.cache)), root
+        machine = str(reach.machine.directory) if reach.machine and reach.filesystem else ""
+        cache = os.environ.get("SHOAL_CACHE", reach.cache)
+        return Cluster(reach.mds, reach.cluster_id, reach.carriers(), cache, machine), root
     except (UserError, PermissionError) as error:
         raise _NotAdmitted(str(error), known) from error
 

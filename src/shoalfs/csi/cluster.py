@@ -30,7 +30,7 @@ class Cluster:
 
     def reach(self) -> connection.Reach:
         """Return how to reach the cluster as an operator. Raises UserError."""
-        return self.choice.locate()
+        return self.choice.first()
 
     def further(self) -> list[str]:
         """The names of the further filesystems. Raises UserError and ShoalError."""

@@ -2,24 +2,27 @@
 
 It takes the first of these that is given: --mds, the mount that contains a path, --config, --state, the default state
 directory, the cluster that this machine has joined. Addresses of a joined cluster are enough to find its certificates.
-Of a cluster's filesystems it takes that of the addresses or the mount, else that of --filesystem, else the first.
+`host/filesystem_choice.py` says which of a cluster's filesystems it takes.
 """
 
 import os
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from copy import copy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from shoalfs.base.errors import ForOperators, UserError
 from shoalfs.base.filesystems import FIRST
-from shoalfs.host import filesystems, joined, mountinfo, usable_mounts
+from shoalfs.host import filesystem_choice, filesystems, joined, mountinfo, usable_mounts
 from shoalfs.host.local_cluster import peers
 from shoalfs.host.state_dir import StateDir
-from shoalfs.process import filesystem_config
+from shoalfs.host.typed_paths import TypedPath
+from shoalfs.process import advice, filesystem_config
 from shoalfs.process.config import Address, Config, TlsTable, load
 from shoalfs.process.machine_files import MachineFiles
+from shoalfs.process.progress import say
 from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric
 
 if TYPE_CHECKING:
@@ -76,14 +79,16 @@ class Operator:
 @dataclass(frozen=True)
 class ClusterChoice:
     """What the options --mds, --config, --state and --filesystem of a command say. With the last, ``config`` becomes
-    that filesystem's. Raises UserError."""
+    that filesystem's. ``is_named``: one of the others is given. Raises UserError."""
 
     mds: list[str] | None = None
     config: str | None = None
     state: str | None = None
     filesystem: str | None = None
+    is_named: bool = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "is_named", bool(self.mds or self.config or self.state))
         if self.filesystem is None:
             return
         if self.mds:
@@ -93,20 +98,63 @@ class ClusterChoice:
         elif self.filesystem != FIRST:
             raise UserError("--filesystem: this machine has joined no cluster: run `shoal cluster init` or `join`")
 
-    @property
-    def is_named(self) -> bool:
-        return bool(self.mds or self.config or self.state)
+    def at(self, path: TypedPath | None = None) -> ClusterChoice:
+        """The options for a command about one filesystem, by the rule of `host/filesystem_choice.py`.
 
-    def locate(self, mount: mountinfo.Mount | None = None) -> Reach:
-        """As :func:`locate`. ``mount`` contains the path that the command was given."""
-        return locate(self.mds, self.config, self.state, mount)
+        Of several filesystems, this says which. Raises UserError.
+        """
+        if self.filesystem:
+            os.environ.pop(usable_mounts.MOUNT_ENV, None)  # the option overrides it, also for the command's clients
+        place = None if self.is_named else os.environ.get(usable_mounts.MOUNT_ENV)
+        chosen = filesystem_choice.choose(self._named(), self._joined(), path, place)
+        if chosen.name and advice.turn_to(chosen.name):
+            say(f"filesystem {chosen.name}{chosen.why}")
+        options = copy(self)
+        object.__setattr__(options, "config", chosen.config or self.config)
+        return options
+
+    def locate(self, path: TypedPath | None = None) -> Reach:
+        """How to reach the filesystem that :meth:`at` chooses. Raises UserError."""
+        return locate(self.mds, self.at(path).config, self.state, path.mount if path else None)
+
+    def first(self) -> Reach:
+        """Where a command for the whole cluster begins: at the first filesystem, unless an option names another.
+
+        Raises UserError.
+        """
+        reach = locate(self.mds, self.config, self.state)
+        advice.turn_to(reach.filesystem or self.filesystem or "")
+        return reach
 
     def further(self, first: Reach, *, asks: bool = True) -> list[Reach]:
         """The other filesystems that a command for the whole cluster covers: none if one is named.
 
-        ``first`` is from :meth:`locate`. Otherwise as :func:`further_of`.
+        ``first`` is from :meth:`first`. Otherwise as :func:`further_of`.
         """
         return [] if self.filesystem or self.mds else further_of(first, asks=asks)
+
+    def mounts(self) -> list[mountinfo.Mount]:
+        """The mounts of the chosen filesystem, for a user whom the servers do not admit. Raises UserError."""
+        config = self.at().config
+        if config and (self.filesystem or filesystem_config.split(config)[1]):
+            found = usable_mounts.of_filesystem(joined.filesystem_of(config))
+            if found or self.filesystem != FIRST:
+                return found
+        return usable_mounts.of_only_cluster()
+
+    def _joined(self) -> str | None:
+        """The configuration that the options lead to, if there is just one."""
+        with suppress(UserError):
+            if self.mds:
+                return joined.config_with(self.mds)
+            return self.config or joined.default_config(StateDir(self.state))
+        return None
+
+    def _named(self) -> str:
+        """The filesystem that the options name, if any."""
+        if self.mds:
+            return joined.filesystem_of(config).partition("/")[2] if (config := self._joined()) else ""
+        return self.filesystem or filesystem_config.split(self.config or "")[1]
 
 
 def further_of(first: Reach, *, asks: bool = True) -> list[Reach]:

@@ -1,12 +1,13 @@
 """Finds the filesystems of a cluster that this machine has joined, and their configurations."""
 
+import os
 from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
 
 from shoalfs.base.errors import ShoalError, UserError
-from shoalfs.base.filesystems import FIRST, Filesystems, Stage
+from shoalfs.base.filesystems import FIRST, Filesystems, Stage, check_name
 from shoalfs.process import filesystem_config
 from shoalfs.process.config import load
 from shoalfs.process.machine_files import MachineFiles
@@ -46,7 +47,15 @@ def last_table_of(config: str) -> Filesystems:
 
 
 def config_of(config: str, name: str) -> str:
-    """The configuration of the filesystem with this name, in the cluster of ``config``. Raises UserError, OSError."""
+    """The configuration of the filesystem with this name, in the cluster of ``config``. Raises UserError, OSError.
+
+    An ordinary user cannot read the table, and gets a path whose name leads to the mounts.
+    """
+    if is_closed(config):
+        try:
+            return filesystem_config.path_of(config, check_name(name))
+        except ValueError as error:
+            raise UserError(str(error)) from error
     if name != FIRST and name not in (table := last_table_of(config)).ready:
         try:
             table = table_of(config)
@@ -77,4 +86,14 @@ def config_at(config: str, nodes: Collection[str], *, is_ours: bool = False) -> 
 
 def has_several(config: str) -> bool:
     """Whether this machine has a copy of the table."""
-    return MachineFiles(filesystem_config.split(config)[0].removesuffix(".toml")).has_filesystems
+    return _files_of(config).has_filesystems
+
+
+def is_closed(config: str) -> bool:
+    """Whether this machine has joined the cluster, and this user may not read its files."""
+    directory = _files_of(config).directory
+    return os.path.isdir(directory) and not os.access(directory, os.X_OK, effective_ids=True)
+
+
+def _files_of(config: str) -> MachineFiles:
+    return MachineFiles(filesystem_config.split(config)[0].removesuffix(".toml"))

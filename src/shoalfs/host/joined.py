@@ -6,7 +6,8 @@ from collections.abc import Collection
 from typing import Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.host import filesystems
+from shoalfs.base.filesystems import FIRST
+from shoalfs.host import filesystems, mountinfo
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import filesystem_config
 from shoalfs.process.config import load, read_tables
@@ -52,6 +53,19 @@ def split_source(source: str) -> tuple[str, str] | None:
 
 def name_of(config: str) -> str:
     return os.path.basename(config).removesuffix(".toml")
+
+
+def filesystem_of(config: str) -> str:
+    """Return "CLUSTER/FILESYSTEM" for a configuration."""
+    first, name = filesystem_config.split(config)
+    return f"{name_of(first)}/{name or FIRST}"
+
+
+def filesystem_shown(mount: mountinfo.Mount) -> str:
+    """Return "CLUSTER/FILESYSTEM" for a shoalfs mount; nothing if this user cannot tell, or its cluster has no name."""
+    if named := mountinfo.filesystem_of(mount, mountinfo.mounts()):
+        return named
+    return filesystem_of(config) if (config := config_with(mount.mds)) else ""
 
 
 def configs() -> list[str]:

@@ -3,7 +3,8 @@
 No mount is accessed, so one that has failed or hangs is listed like any other.
 
 A shoalfs mount has the source ``shoalfs:<address>[,<address>...]``. These are the addresses of the metadata service, by
-which commands find the cluster that a path belongs to.
+which commands find the cluster that a path belongs to. Behind them may be ``,filesystem=CLUSTER/NAME`` for a further
+filesystem, and ``,subdir=/PATH``.
 """
 
 import re
@@ -14,6 +15,7 @@ from typing import Final
 PATH: Final = "/proc/self/mountinfo"
 SOURCE_PREFIX: Final = "shoalfs:"
 PLACEHOLDER_TYPE: Final = "fuse.shoalfs-absent"
+_FILESYSTEM: Final = ",filesystem="
 _SUBDIR: Final = ",subdir="  # after the addresses, if the mount shows a directory of the cluster
 
 _ESCAPED: Final = re.compile(r"\\([0-7]{3})")
@@ -72,12 +74,27 @@ class Mount:
     def mds(self) -> tuple[str, ...]:
         """The addresses in a shoalfs mount's source."""
         assert self.is_shoal, self
-        return tuple(self.source.removeprefix(SOURCE_PREFIX).partition(_SUBDIR)[0].split(","))
+        return tuple(self.source.removeprefix(SOURCE_PREFIX).partition(_SUBDIR)[0].partition(_FILESYSTEM)[0].split(","))
 
     @property
     def subdir(self) -> str:
         """The directory of the cluster that is the root of a shoalfs mount: "" or "/path"."""
         return self.source.partition(_SUBDIR)[2].rstrip("/")
+
+
+def source_of(nodes: Sequence[str], filesystem: str, subdir: str) -> str:
+    """The source of a shoalfs mount. ``filesystem``: "CLUSTER/NAME" of a further one, or empty."""
+    name, below = filesystem and _FILESYSTEM + filesystem, subdir.strip("/")
+    return SOURCE_PREFIX + ",".join(nodes) + name + (below and f"{_SUBDIR}/{below}")
+
+
+def filesystem_of(mount: Mount, mounts: Sequence[Mount]) -> str:
+    """Return "CLUSTER/NAME" of a shoalfs mount, by its source or by its place among all filesystems; else nothing."""
+    if named := mount.source.partition(_SUBDIR)[0].partition(_FILESYSTEM)[2]:
+        return named
+    above, _, name = mount.point.rpartition("/")
+    top = mounted_at(above, mounts)
+    return f"{top.cluster_of_all}/{name}" if top is not None and top.cluster_of_all else ""
 
 
 def mounts() -> list[Mount]:

@@ -6,7 +6,7 @@ A command that unmounts a dead mount knows that its process has ended, and can c
 import logging
 import os
 
-from shoalfs.base.errors import ShoalError
+from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.host import mountinfo
 from shoalfs.host.connection import LEADER_TIMEOUT_MS, locate, own_name
 from shoalfs.host.state_dir import StateDir
@@ -44,6 +44,6 @@ def end_session(mounted: mountinfo.Mount, state: str | None, config: str | None 
 
         try:
             trio.run(end)
-        except* ShoalError as errors:
+        except* (ShoalError, UserError) as errors:
             log.info("cannot close the session of %s, it will expire: %s", mounted.point, errors.exceptions[0])
             say(f"{mounted.point}: the cluster is unreachable: other clients may wait a few seconds for its open files")

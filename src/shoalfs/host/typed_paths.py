@@ -11,7 +11,7 @@ Two slips are refused: a place elsewhere that would pass for a relative path, an
 import errno
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
@@ -25,6 +25,7 @@ HELP: Final = "in a mount, or in the cluster as shoal://a/b or /a/b"
 HELP_NOT_BARE: Final = "in a mount, or in the cluster as shoal://a/b"
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9]*://")
 _MISTYPED_URL: Final = re.compile(r"(shoal|s3|gs|az)(?::|//)/*(.*)", re.IGNORECASE | re.DOTALL)
+_MOUNT_SOURCE: Final = re.compile(r"(\w[\w.-]*)/([a-z0-9][a-z0-9_-]*):(?:/+(.*))?", re.DOTALL)  # shoal/kv:/x
 _ON_HOST: Final = re.compile(r"(?:[\w.-]+@)?(?:[A-Za-z][\w.-]*|\d+(?:\.\d+){3}|\[[\w:.%]+\]):(?!\d)")  # 10:30 is a time
 
 
@@ -82,6 +83,9 @@ def check_local(text: str, *, is_target: bool = False) -> None:
     first, escape = text.partition("/")[0], f"for a file of that name here, write ./{text}"
     if found := _MISTYPED_URL.fullmatch(text):
         raise UserError(f"{text}: not a URL: write {found[1].lower()}://{found[2]}; {escape}")
+    if (found := _MOUNT_SOURCE.fullmatch(text)) and not os.path.lexists(f"{found[1]}/{found[2]}:"):
+        remedy = f"write {SCHEME}{found[3] or '.'} with --filesystem {found[2]}"
+        raise UserError(f"{text}: only `shoal mount` names a filesystem so: {remedy}; {escape}")
     if first.endswith(":") or (is_target and _ON_HOST.match(first) and not os.path.lexists(first)):
         raise UserError(f"{text}: other machines cannot be named so: use a mount, or {SCHEME}PATH; {escape}")
     if first == "~" and not os.path.lexists(first):
@@ -109,6 +113,12 @@ def read_mounted(text: str) -> tuple[mountinfo.Mount, str]:
             f"{text}: not in a mount of shoalfs, which this command needs: `findmnt -t fuse.shoalfs` lists them"
         )
     return found.mount, found.local
+
+
+def first_mounted(texts: Iterable[str]) -> TypedPath | None:
+    """The first of these places that is in a mount; the others may be anywhere, also URLs."""
+    paths = (text for text in texts if text != "-" and "://" not in text)
+    return next(filter(None, (_in_mount(text, os.path.realpath(text)) for text in paths)), None)
 
 
 @contextmanager

@@ -5,7 +5,8 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from shoalfs.base.errors import NotAllowed, PosixError, UserError, leaves
-from shoalfs.host import mountinfo
+from shoalfs.base.filesystems import FIRST
+from shoalfs.host import joined, mountinfo
 
 MOUNT_ENV: Final = "SHOAL_MOUNT"
 ASK_OPERATOR: Final = "ask an operator; `shoal status` shows what concerns you"
@@ -36,14 +37,29 @@ def of_cluster(nodes: Collection[str]) -> list[mountinfo.Mount]:
     return [mount for mount in trusted(mountinfo.mounts()) if not set(mount.mds).isdisjoint(nodes) and _admits(mount)]
 
 
+def of_filesystem(name: str) -> list[mountinfo.Mount]:
+    """The usable mounts that go by "CLUSTER/FILESYSTEM"."""
+    mounts = mountinfo.mounts()
+    return [mount for mount in trusted(mounts) if mountinfo.filesystem_of(mount, mounts) == name and _admits(mount)]
+
+
 def of_only_cluster() -> list[mountinfo.Mount]:
-    """All usable mounts, or the one that MOUNT_ENV names. Raises UserError if they are of several clusters."""
+    """The usable mounts of the first filesystem, or the one that MOUNT_ENV names.
+
+    A further filesystem stands in only where nothing shows that there is a first, as in a container that has only its
+    volume. Raises UserError if the mounts are of several clusters.
+    """
     if chosen := os.environ.get(MOUNT_ENV):
         mount = mountinfo.mount_of(os.path.realpath(chosen), mountinfo.mounts())
         if mount is None or not mount.is_shoal:
             raise UserError(f"{MOUNT_ENV}: {chosen} is not in a mount of shoalfs: `findmnt -t fuse.shoalfs` lists them")
         return [mount]
-    found = [mount for mount in trusted(mountinfo.mounts()) if _admits(mount)]
+    mounts = mountinfo.mounts()
+    found = trusted(mounts)
+    first = [one for one in found if mountinfo.filesystem_of(one, mounts).partition("/")[2] in ("", FIRST)]
+    if first != found and (first or any(one.cluster_of_all for one in mounts) or joined.configs()):
+        found = first
+    found = list(filter(_admits, found))
     if any(set(mount.mds).isdisjoint(found[0].mds) for mount in found):
         points = ", ".join(mount.point for mount in found)
         raise UserError(f"several clusters are mounted here: name one of {points}, or set {MOUNT_ENV} to it")

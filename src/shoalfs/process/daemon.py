@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final
 
-from shoalfs.process import log_format
+from shoalfs.process import advice, log_format
 from shoalfs.process.log_file import LogFile
 from shoalfs.process.service_manager import ServiceManager
 from shoalfs.process.settings import Settings
@@ -155,6 +155,7 @@ def run(
     _collect_seldom(in_short_pauses=is_metadata_node)
     with ExitStack() as stack:
         if settings is not None:
+            stack.enter_context(advice.about(settings.config.cluster.filesystem))
             stack.enter_context(settings.followed_by(lambda new: log_format.choose(new.log.level, new.log.format)))
         trio.run(_supervise, serve, readiness, settings, is_metadata_node or is_chunkserver)
 

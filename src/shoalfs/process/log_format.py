@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from shoalfs.base.printable import printable
+from shoalfs.process import advice
 
 LEVEL_ENV: Final = "SHOAL_LOG_LEVEL"
 FORMAT_ENV: Final = "SHOAL_LOG_FORMAT"
@@ -21,7 +22,7 @@ class _Lines(logging.Formatter):
     to_journal = False
 
     def format(self, record: logging.LogRecord) -> str:
-        message = printable(record.getMessage())
+        message = printable(advice.qualified(record.getMessage()))
         trace = self.formatException(record.exc_info) if record.exc_info else ""
         if self.is_json:
             fields = {

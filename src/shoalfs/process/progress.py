@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, Self
 
 from shoalfs.base.printable import printable
 from shoalfs.base.units import duration, size
+from shoalfs.process import advice
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -126,4 +127,4 @@ def metered(what: str, file: BinaryIO) -> Iterator[BinaryIO]:
 
 def say(line: str) -> None:
     """Print a step that was taken, for people: on stderr, so that stdout has only data."""
-    print(printable(line), file=sys.stderr, flush=True)
+    print(printable(advice.qualified(line)), file=sys.stderr, flush=True)

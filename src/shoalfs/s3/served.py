@@ -41,6 +41,7 @@ def find(directory: str, cluster: ClusterChoice) -> ServedDirectory:
         found = typed_paths.read_path(directory)
     except UserError:  # a gateway also takes a relative path from the root
         found = typed_paths.read_path(typed_paths.SCHEME + directory)
+    cluster = cluster.at(found)
     if found.mount is not None:
         return ServedDirectory(directory, "", cluster.config, None)
     return ServedDirectory(cluster.mds, found.path, cluster.config, cluster.state)

@@ -15,7 +15,7 @@ from shoalfs.client.errors import ungrouped
 from shoalfs.client.left_sessions import directory_of
 from shoalfs.client.shared import Budget, share
 from shoalfs.fs.vfs.connection import Cluster
-from shoalfs.host import connection, typed_paths
+from shoalfs.host import connection, mountinfo, typed_paths
 from shoalfs.host.connection import Reach, connect
 from shoalfs.host.operator_calls import ask_status
 from shoalfs.host.typed_paths import TypedPath
@@ -49,28 +49,32 @@ class ClusterPaths:
 def locate(paths: Sequence[str], choice: connection.ClusterChoice) -> ClusterPaths:
     """The cluster of these paths; without any, the one that ``choice`` names. Raises UserError,
     ConnectionError."""
-    config, state = choice.config, choice.state
     unseen: list[TypedPath] = []
-    cluster_of = cache(lambda point: find_cluster(point, "", config, state)[0])
+    known: dict[mountinfo.Mount | None, Cluster] = {}
     read_directory = cache(typed_paths.read_path)  # a list may have a million files
+
+    def cluster_of(typed: TypedPath | None) -> Cluster:
+        if (mount := typed.mount if typed else None) not in known:
+            known[mount] = find_cluster(mount.point if mount else None, "", choice.at(typed).config, choice.state)[0]
+        return known[mount]
 
     def find(path: str) -> tuple[Cluster, str]:
         above, name = os.path.split(real := os.path.realpath(path))
         is_plain = os.path.isfile(real) and os.stat(real).st_dev == os.stat(above).st_dev
         if is_plain and (directory := read_directory(above)).mount is not None:
-            return cluster_of(directory.mount.point), f"{directory.path.rstrip('/')}/{name}"
+            return cluster_of(directory), f"{directory.path.rstrip('/')}/{name}"
         if (typed := typed_paths.read_path(path)).mount is None:
             unseen.append(typed)
         elif not os.path.lexists(path):
             raise UserError(f"{path}: there is no such file or directory")
         with typed_paths.naming_both_readings(typed):
-            return cluster_of(typed.mount and typed.mount.point), typed.path
+            return cluster_of(typed), typed.path
 
-    found = [find(path) for path in paths] or [find_cluster(None, "", config, state)]
+    found = [find(path) for path in paths] or [(cluster_of(None), "")]
     if len({cluster.nodes for cluster, _ in found}) > 1:
         raise UserError("these paths are in mounts of several clusters: name those of one cluster at a time")
     cluster = found[0][0]
-    reach = replace(connection.locate(list(cluster.nodes), config, state), cluster_id=cluster.id)
+    reach = replace(connection.locate(list(cluster.nodes), choice.config, choice.state), cluster_id=cluster.id)
     inside = tuple(os.fsencode(path).rstrip(b"/") or b"/" for _, path in found)
     return ClusterPaths(cluster, inside, reach, tuple(unseen))
 

@@ -76,10 +76,9 @@ class Machine:
         env = {name: value for name, value in os.environ.items() if not name.startswith(("SHOAL_", "XDG_"))}
         env |= {"PATH": f"{os.path.dirname(sys.executable)}:{env['PATH']}", "HOME": "/srv"}
         env |= {"PYTHONPATH": self.release} if self.release else {}
-        if re.fullmatch(r"shoal [\w /:.-]+", line):  # needs no shell, and so no new interpreter
-            return run_command(
-                line.split()[1:], env=env, namespaces=self.namespaces(), release=self.release, timeout_s=_COMMAND_S
-            )
+        if plain := re.fullmatch(r"(?:cd (/[\w/]*) && )?shoal ([\w /:.-]+)", line):  # needs no shell, nor interpreter
+            where = {"namespaces": self.namespaces(), "cwd": plain[1] or "/"}
+            return run_command(plain[2].split(), env=env, release=self.release, timeout_s=_COMMAND_S, **where)
         return subprocess.run(
             self.shell(line),
             stdin=subprocess.DEVNULL,

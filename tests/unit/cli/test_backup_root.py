@@ -14,7 +14,8 @@ def test_run_fails_if_only_this_machine_s_table_of_filesystems_is_known():
             raise PeerUnreachable("main was away")
         return [SimpleNamespace(filesystem="kv")]
 
-    cluster, done = SimpleNamespace(locate=lambda mount: SimpleNamespace(filesystem=""), further=further), []
+    options = dict.fromkeys(("mds", "config", "filesystem"))
+    cluster, done = SimpleNamespace(first=lambda: SimpleNamespace(filesystem=""), further=further, **options), []
     with pytest.raises(PeerUnreachable, match="main was away"):
         _for_each("/", cluster, lambda reach, path: done.append(reach.filesystem))
     assert done == ["", "kv"]

@@ -179,7 +179,9 @@ async def remove(local: Installation, name: str, *, keeps_targets: bool = False)
         raise UserError(f"{name} has the only metadata node: first add another with `shoal cluster add-metadata`")
     for record in (records := _further_nodes(machine, roster)):
         if record.machines == (name,):
-            remedy = f"first move it with `shoal filesystem set {record.name} --on NODE`, or remove that filesystem"
+            remedy = (
+                f"first move it with `shoal filesystem set {record.name} --on NODE`; {changing.if_lost(record.name)}"
+            )
             raise UserError(f"{name} has the only metadata node of {record.name}: {remedy}")
     further = [] if keeps_targets else further_of(local.reach())
     if not keeps_targets:

@@ -12,11 +12,14 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from shoalfs.base.errors import PeerUnreachable, UserError
-from shoalfs.base.filesystems import FOLDER
+import trio
+
+from shoalfs.base.errors import PeerUnreachable, ShoalError, UserError
+from shoalfs.base.filesystems import FIRST, FOLDER
 from shoalfs.cli.cluster.installation import Installation
 from shoalfs.cli.commands import raft
 from shoalfs.cli.commands.mds import server_options
+from shoalfs.cli.filesystems import changing, servers
 from shoalfs.host.connection import call, locate
 from shoalfs.mds.backup import restore
 from shoalfs.mds.messages.membership import GroupStatus
@@ -30,9 +33,16 @@ _FORMER: Final = "before-restore-"
 
 
 def from_dump(local: Installation, dump: BinaryIO) -> None:
-    """Replace this machine's metadata by a dump. Raises UserError, ShoalError, StorageFailed, OSError."""
-    if running := _other_nodes(local):
-        raise UserError(f"a metadata node runs at {', '.join(running)}: first run `shoal cluster stop --force` there")
+    """Replace this machine's metadata by a dump. A further filesystem that has no node here gets its only one.
+
+    Raises UserError, ShoalError, StorageFailed, OSError.
+    """
+    is_moving = bool(local.filesystem) and "mds" in local.written() and "mds" not in local.kinds()
+    if running := _other_nodes(local, may_lack_node=is_moving):
+        stop = f"shoal cluster stop --force{f' --filesystem {local.filesystem}' if local.filesystem else ''}"
+        raise UserError(f"a metadata node runs at {', '.join(running)}: first run `{stop}` there")
+    if is_moving:
+        trio.run(changing.table_of, local.of(FIRST))  # nothing changes unless the first filesystem answers
     options, directory = server_options(local.load()), _prepare(local)
     loaded = directory / _LOADED
     with local.services.as_servers():
@@ -50,7 +60,10 @@ def from_dump(local: Installation, dump: BinaryIO) -> None:
         loaded.rmdir()
         sync_directory(directory)
     say(f"{directory} holds the metadata as of entry {header.index}")
-    local.services.start(local.kinds())
+    if is_moving:  # only now, or the follower would start a node without the store
+        trio.run(changing.replace_machines, local.of(FIRST), local.filesystem, local.machine)
+        local.services.install(local.kinds(), ())
+    _start(local)
 
 
 def rejoin(local: Installation) -> None:
@@ -68,7 +81,31 @@ def rejoin(local: Installation) -> None:
     local.services.stop(["mds"])
     with local.services.as_servers():
         _put_aside(directory)
-    local.services.start(local.kinds())
+    _start(local)
+
+
+def _start(restored: Installation) -> None:
+    """Start this machine's servers. Another filesystem that has lost its metadata, too, waits for its own restore."""
+    restored.services.start(restored.kinds())
+    first = restored.of(FIRST)
+    others = [one for one in (first, *first.further()) if one.filesystem != restored.filesystem]
+    lost = [one for one in others if "mds" in one.kinds() and not _has_store(one)]
+    for one in others:
+        name = one.filesystem or FIRST
+        if one in lost:
+            remedy = f"`shoal cluster restore FILE --filesystem {name}`, or `shoal cluster start` if it runs elsewhere"
+            say(f"{name} has no metadata here, and stays stopped: run {remedy}")
+            continue
+        try:
+            servers.start(one, one.kinds())
+        except (ShoalError, UserError, OSError) as error:
+            say(f"{name} does not start: {error}; then run `shoal cluster start`")
+    if others and not lost:
+        first.start_follower()
+
+
+def _has_store(local: Installation) -> bool:
+    return os.path.exists(os.path.join(local.load().mds.data_dir, STORE))
 
 
 def check_has_metadata(local: Installation) -> None:
@@ -77,13 +114,16 @@ def check_has_metadata(local: Installation) -> None:
     """
     config = local.load()
     is_alone = "mds" in local.kinds() and set(config.mount.mds) <= {config.mds.listen}
-    if is_alone and not os.path.exists(os.path.join(config.mds.data_dir, STORE)):
+    if is_alone and not _has_store(local):
         raise UserError(f"{config.mds.data_dir} has no metadata: mount its disk, or run `shoal cluster restore`")
 
 
-def _other_nodes(local: Installation) -> dict[str, GroupStatus]:
+def _other_nodes(local: Installation, *, may_lack_node: bool = False) -> dict[str, GroupStatus]:
     """Return the other metadata nodes that answer, by address. Raises UserError if this is no metadata machine."""
-    if "mds" not in local.kinds():
+    if "mds" not in local.kinds() and not may_lack_node:
+        if local.filesystem and "mds" in local.written():
+            remedy = f"add one with `shoal filesystem set {local.filesystem} --on NODE,...`"
+            raise UserError(f"this machine has no metadata node of {local.filesystem}: {remedy}")
         raise UserError(f"{local.config} has no metadata node: run this on a metadata machine")
     reach, found = locate(None, local.config, None), {}
     for address in sorted(set(reach.mds) - {local.load().mds.listen}):

@@ -32,7 +32,7 @@ async def ask(operator: Operator, *, finish: bool) -> Versions:
 
 def of_all(cluster: ClusterChoice, *, finish: bool) -> Versions:
     """As :func:`ask`, for all filesystems together. None is finished while one has an obstacle. Raises the same."""
-    reaches = [first := cluster.locate(), *cluster.further(first)]
+    reaches = [first := cluster.first(), *cluster.further(first)]
 
     def ask_each(*, finish: bool) -> Versions:
         found = {}

@@ -83,7 +83,7 @@ def run(
 ) -> None:
     """Run a cache server in the foreground. A mount starts its own: this is for machines with Python clients only."""
     config = cluster.config or (None if cluster.mds else joined.default_config(StateDir(cluster.state)))
-    reach = cluster.locate()
+    reach = cluster.first()
     loaded = load(config, parse_options(options) | {"mount.mds": list(reach.mds)})
     if not loaded.mount.cache:
         raise UserError("cache run: no directory: add -o cache=DIR,cache_size=SIZE")

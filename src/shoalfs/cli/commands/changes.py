@@ -59,7 +59,7 @@ def changes(
     """List the creates, finished writes, renames, removals and changes of permissions below a directory, in their
     order. JSON has one object in each line; the last is of the kind `end`, and has the cursor for the next call."""
     start, named = _start(since), typed_paths.read_path(directory)
-    path = named.path if named.mount is None else directory
+    path, cluster = named.path if named.mount is None else directory, cluster.at(named)
     with ExitStack() as stack:
         with typed_paths.naming_both_readings(named):
             client = (

@@ -158,7 +158,7 @@ def enforce(
     async def switch(operator: Operator) -> GrantsChanged:
         return await grants.enforce(operator.leader, not off, Urgency.SOON if force else Urgency.HARMLESS)
 
-    for other in cluster.further(reach := cluster.locate()):  # first, so that their mounts can still commit
+    for other in cluster.further(reach := cluster.first()):  # first, so that their mounts can still commit
         with naming(other.filesystem):
             call(other, switch)
     _change(reach, None, "enforce", switch, output)

@@ -41,6 +41,7 @@ from shoalfs.host.connection import ClusterChoice, call
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client import renewal
 from shoalfs.mds.messages.roster import check_name
+from shoalfs.process import filesystem_config
 from shoalfs.process.progress import metered, say
 
 app = typer.Typer(rich_markup_mode=None)
@@ -246,7 +247,8 @@ def restore(
     filesystem: FilesystemOption = None,
 ) -> None:
     """Restore the metadata from a dump, and start this machine's servers. First stop all metadata machines; then run
-    this with FILE on one, and with --rejoin on the others. The previous metadata is kept in a subdirectory."""
+    this with FILE on one, and with --rejoin on the others. The previous metadata is kept in a subdirectory. A further
+    filesystem that had no node on this machine gets its only one here."""
     if rejoin == (dump is not None):
         raise UserError("restore: name a FILE on the first metadata machine, or give --rejoin on the others")
     local = _existing(cluster, filesystem)
@@ -255,8 +257,11 @@ def restore(
         return
     with nullcontext(sys.stdin.buffer) if dump == "-" else open(dump, "rb") as file, metered("loading", file) as read:
         restoring.from_dump(local, read)
-    which = f" --filesystem {local.filesystem}" if local.filesystem else ""
-    say(f"on each other metadata machine, run `shoal cluster restore --rejoin{which}`")
+    which = f" --filesystem {local.filesystem or FIRST}" if local.further() else ""
+    if not local.filesystem:
+        say(f"on each other metadata machine, run `shoal cluster restore --rejoin{which}`")
+    elif others := set(filesystem_config.known(local.files).further[local.filesystem].machines) - {local.machine}:
+        say(f"on {', '.join(sorted(others))}, run `shoal cluster restore --rejoin{which}`")
     say(f"no chunk is deleted until `shoal gc release{which}`: check first, with `shoal fsck{which}`")
 
 
@@ -426,7 +431,7 @@ def set_cleartext(
         wanted = ip_networks.checked(networks or ()) if off or networks else None
     except ValueError as error:
         raise UserError(str(error)) from error
-    setting = call(first := cluster.locate(), partial(cleartext.change, wanted))
+    setting = call(first := cluster.first(), partial(cleartext.change, wanted))
     for reach in cluster.further(first) if wanted is not None else ():
         with naming(reach.filesystem):
             setting["chunkservers_behind"] += call(reach, partial(cleartext.change, wanted))["chunkservers_behind"]

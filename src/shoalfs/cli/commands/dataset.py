@@ -29,7 +29,7 @@ from shoalfs.cli.options import (
 from shoalfs.cli.output import Format, OutputOption, print_json, print_json_list, print_line, print_rows
 from shoalfs.cli.readable import cell, size
 from shoalfs.client.client import AsyncClient
-from shoalfs.client.connect import Target, connect_async
+from shoalfs.client.connect import connect_async
 from shoalfs.client.datasets import catalog, sources
 from shoalfs.client.datasets.catalog import SHORT, Reference
 from shoalfs.client.datasets.image import Image, open_image
@@ -42,6 +42,7 @@ from shoalfs.client.transfer.places import Access
 from shoalfs.host import joined, mountinfo, mountpoint, shutdown_order, typed_paths
 from shoalfs.host.connection import ClusterChoice
 from shoalfs.host.mount_options import parse_options
+from shoalfs.host.typed_paths import TypedPath, first_mounted
 from shoalfs.host.usable_mounts import MOUNT_ENV
 from shoalfs.process import umask
 from shoalfs.process.progress import BYTES, Meter, say
@@ -76,7 +77,10 @@ def _parse(text: str) -> Reference:
         raise UserError(f"dataset: {error}") from None
 
 
-def _run[T](cluster: ClusterChoice, work: Callable[[AsyncClient], Awaitable[T]], target: Target = None) -> T:
+def _run[T](cluster: ClusterChoice, work: Callable[[AsyncClient], Awaitable[T]], source: TypedPath | None = None) -> T:
+    """``source``: a path in the mount whose filesystem is meant."""
+    cluster, target = cluster.at(source), source.mount.mds if source and source.mount else None
+
     async def connected() -> T:
         async with connect_async(target, config=cluster.config, state=cluster.state, label="dataset") as client:
             return await work(client)
@@ -155,10 +159,9 @@ def create(
         await catalog.set_tag(client, written.version, reference.tag, move=move)
         return written
 
-    mounted = mountinfo.mount_of(os.path.realpath(places[0]), mountinfo.mounts()) if os.path.isdir(places[0]) else None
-    is_named = cluster.is_named or os.environ.get(MOUNT_ENV)
+    is_named = cluster.is_named or cluster.filesystem or os.environ.get(MOUNT_ENV)
     gc.set_threshold(_YOUNG_OBJECTS)
-    written = _run(cluster, work, mounted.mds if mounted and mounted.is_shoal and not is_named else None)
+    written = _run(cluster, work, None if is_named else first_mounted(filter(os.path.isdir, places[:1])))
     stored = f"{size(written.header.new_bytes)} new" if written.is_new else "this version existed already"
     say(f"{reference}: {written.header.files} files, {size(written.header.size_bytes)}; {stored}")
     if written.is_private:
@@ -415,7 +418,9 @@ def mount(
     if (above := mountinfo.mount_of(point, mountinfo.mounts())) is not None and above.is_shoal:
         raise UserError(f"dataset mount: {point}: in a shoalfs mount, which would detach it: name another directory")
     # The cluster is mounted there until the image is open. Detached, that mount lasts as long as the image is in use.
-    options = f"{options},ro,subdir=".lstrip(",")
+    if source and cluster.filesystem:
+        raise UserError(f"dataset mount: {source} already names a filesystem: leave out --filesystem")
+    options, cluster = f"{options},ro,subdir=".lstrip(","), cluster if source else cluster.at()
     mount_command.mount(
         context, [*filter(None, [source]), point], True, wait_s, options, cluster.config, cluster.state, mkdir
     )

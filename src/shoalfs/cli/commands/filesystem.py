@@ -52,7 +52,8 @@ def create(
     ] = None,
     timeout: TimeoutOption = "3min",
 ) -> None:
-    """Add a filesystem with its own metadata nodes, on all disks of the cluster, and wait until it serves."""
+    """Add a filesystem with its own metadata nodes, on all disks of the cluster, and wait until it serves. It gets
+    the trash retention and the mass-deletion limit of main."""
     local, timeout_s = _existing(cluster), period_s("--timeout", timeout)
     try:
         check_name(name)

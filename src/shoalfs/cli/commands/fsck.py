@@ -7,7 +7,7 @@ page of the namespace and one page of a target's chunks at a time.
 import errno
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -31,6 +31,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import Method
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, BucketSurveyed, SurveyBucket
 from shoalfs.chunkserver.client.messages import LIST, VERIFY, ListChunks, VerifiedChunk, VerifyChunks
+from shoalfs.cli.filesystems import safeguards
 from shoalfs.cli.options import ClusterOptions, seconds_option
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.readable import size
@@ -46,7 +47,7 @@ from shoalfs.cli.reports.fsck_findings import (
     unreachable,
     with_paths,
 )
-from shoalfs.host.connection import Operator, call
+from shoalfs.host.connection import Operator, Reach, call
 from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds.messages import (
     CLASSIFY_CHUNKS,
@@ -69,6 +70,7 @@ from shoalfs.mds.messages import (
     Target,
     TargetState,
 )
+from shoalfs.process import advice
 from shoalfs.process.progress import Meter
 
 FINDINGS_MAX: Final = 10_000  # kept and shown; further ones are only counted
@@ -113,6 +115,8 @@ class Report:
         }
 
 
+_PLACES: Final = ("mds", "config", "state", "filesystem")
+
 app = typer.Typer(rich_markup_mode=None)
 
 
@@ -127,20 +131,38 @@ def fsck(
     ] = GARBAGE_GRACE_MS_DEFAULT // 1000,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Check the filesystem while it is in use. Exit code 0 if it is clean, 1 if anything was found."""
+    """Check the filesystem while it is in use; all of them, unless --filesystem names one. Exit code 0 if it is clean,
+    1 if anything was found."""
     if context.invoked_subcommand is not None:
+        if any(context.get_parameter_source(name).name == "COMMANDLINE" for name in _PLACES):  # type: ignore[union-attr]
+            raise UserError(f"fsck: options before `{context.invoked_subcommand}` are not for it: put them behind it")
         return
-    report = call(cluster.locate(), partial(check, deep=deep, grace_ms=round(grace_s * 1000)))
+    reports: dict[str, Report] = {}
+
+    def check_one(reach: Reach, name: str) -> None:
+        report = reports[name] = call(reach, partial(check, deep=deep, grace_ms=round(grace_s * 1000)))
+        if output is not Format.JSON:
+            lines = [found.line() for found in report.findings]
+            for one in report.buckets:
+                lines.append(f"{one.url}: {one.objects} objects, {size(one.stored_bytes)}, {len(one.orphans)} orphans")
+            for line in (*lines, _summary(report)):
+                print_line(line if safeguards.is_narrowed(cluster) else safeguards.prefix(name) + line)
+
+    safeguards.for_each(cluster, check_one)
     if output is Format.JSON:
-        print_json(report.as_json())
-    else:
-        for found in report.findings:
-            print_line(found.line())
-        for one in report.buckets:
-            print_line(f"{one.url}: {one.objects} objects, {size(one.stored_bytes)}, {len(one.orphans)} orphans")
-        print_line(_summary(report))
-    if report.findings:
+        print_json(as_json(reports))
+    if any(report.findings for report in reports.values()):
         raise typer.Exit(1)
+
+
+def as_json(reports: Mapping[str, Report]) -> dict[str, Any]:
+    """The first report. Of several, ``clean`` is for all, and each is under ``filesystems``."""
+    each = {name: report.as_json() for name, report in reports.items()}
+    for name, found in ((name, found) for name, report in each.items() for found in report["findings"]):
+        found["remedy"] = advice.qualified(found["remedy"], name)
+    rows = [{"name": name} | report for name, report in each.items()]
+    several = {"clean": all(row["clean"] for row in rows), "filesystems": rows} if len(rows) > 1 else {}
+    return next(iter(each.values())) | several
 
 
 async def check(operator: Operator, *, deep: bool, grace_ms: int) -> Report:

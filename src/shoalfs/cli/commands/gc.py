@@ -8,9 +8,10 @@ import typer
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, DELETION_DELAY_MS, REQUEST_TIMEOUT_MS_MAX, TRASH_YIELDS_PERCENT
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, SurveyBucket
+from shoalfs.cli.filesystems import safeguards
 from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
-from shoalfs.host.connection import Operator, call
+from shoalfs.host.connection import Operator, Reach, call
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.mds.messages import NOW, OBJECT_STORE, MdsStatus, Op, Target, TargetState, Upkeep
 from shoalfs.process.progress import say
@@ -45,19 +46,46 @@ def hold(
     cluster: ClusterOptions,
     reason: Annotated[str, typer.Option(help="Reason, which `shoal status` shows.")] = "requested by an operator",
 ) -> None:
-    """Suspend the deletion of chunks until `release`. Files can still be removed, but their space is not freed."""
-    request = Upkeep(deletions_held=True, held_reason=" ".join(reason.split()))  # one line wherever it is shown
-    call(cluster.locate(), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
-    say("no chunk is deleted until `shoal gc release`")
+    """Suspend the deletion of chunks until `release`, in all filesystems unless --filesystem names one. Files can still
+    be removed, but their space is not freed."""
+    reason = " ".join(reason.split())  # one line wherever it is shown
+
+    def suspend(reach: Reach, name: str) -> None:
+        is_common = bool(name) and not safeguards.is_narrowed(cluster)
+        before = call(reach, ask_status).upkeep if is_common else Upkeep()
+        if before.deletions_held and not safeguards.is_common_hold(before):
+            say(f"{name}: deletion stays suspended until `shoal gc release`: {before.held_reason}")
+            return
+        request = Upkeep(deletions_held=True, held_reason=safeguards.COMMON_HOLD * is_common + reason)
+        call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+        held.append(name)
+
+    held: list[str] = []
+    try:
+        safeguards.for_each(cluster, suspend)
+    finally:
+        if held:
+            say(f"{safeguards.prefix(', '.join(held))}no chunk is deleted until `shoal gc release`")
 
 
 @app.command()
 def release(cluster: ClusterOptions) -> None:
-    """Resume the deletion of chunks. Chunks that are already waiting no longer count towards the mass-deletion
-    limit."""
+    """Resume the deletion of chunks. Chunks that are already waiting no longer count towards the mass-deletion limit.
+    Without --filesystem, the other filesystems resume too if one `hold` has suspended all, but not after a restore."""
     request = Upkeep(deletions_held=False, deletions_released_ns=NOW)
-    call(cluster.locate(), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+    call(own := cluster.locate(), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     say("deletion of unreferenced chunks is resumed")
+
+    def resume(reach: Reach, name: str) -> None:
+        if reach.filesystem == own.filesystem or not (before := call(reach, ask_status).upkeep).deletions_held:
+            return
+        if safeguards.is_common_hold(before):
+            call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(deletions_held=False)))
+            say(f"{name}: deletion is resumed, too")
+        else:
+            say(f"{name}: deletion stays suspended until `shoal gc release`: {before.held_reason}")
+
+    safeguards.for_each(cluster, resume)
 
 
 @app.command()

@@ -60,10 +60,10 @@ def info(
     """Show the inode of a path, its extents, and the targets that store them. A symlink is not followed. Users who
     are not operators see everything except the extents."""
     found = typed_paths.read_path(path, follow=False)
-    mount, inside = found.mount, found.path
+    mount, inside, cluster = found.mount, found.path, cluster.at(found)
     try:
         with typed_paths.naming_both_readings(found):
-            stored = call(cluster.locate(mount), lambda operator: ask(operator, os.fsencode(inside)))
+            stored = call(cluster.locate(found), lambda operator: ask(operator, os.fsencode(inside)))
         exact = as_json(path, stored)
     except Exception as error:
         if cluster.is_named or mount is None or not usable_mounts.may_answer(error, mount):

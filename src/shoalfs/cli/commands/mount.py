@@ -194,7 +194,12 @@ def mount_options(config: Config, point: str, session_file_path: str = "", wait_
 
     table = config.mount
     is_held = table.holder or is_upgrade()
-    return MountOptions(point, table, config.cluster.id_bytes, session_file_path, round(wait_s * 1000), is_held)
+    cluster = config.cluster
+    options = MountOptions(point, table, cluster.id_bytes, session_file_path, round(wait_s * 1000), is_held)
+    if not cluster.filesystem:
+        return options
+    name = f"{os.path.basename(cluster.directory)}/{cluster.filesystem}"
+    return dataclasses.replace(options, filesystem=name, machine=cluster.directory)
 
 
 def _serve(

@@ -102,7 +102,7 @@ def bundle(
     """Write an archive with the state of the cluster and this machine's versions, configuration, metrics and logs. Keys
     and credentials are left out. This also works while the cluster is down."""
     path = file or time.strftime("shoal-debug-%Y%m%d-%H%M%S.tar.gz")
-    config = cluster.config
+    config = cluster.at().config
     if config is None and not cluster.mds:
         config = joined.default_config(StateDir(cluster.state))
     missing = bundling.write(path, bundling.parts(cluster.mds or [], config, cluster.state))

@@ -45,6 +45,7 @@ def publish(
     is_url = old.mount is None
     if is_url != (new.mount is None):
         raise UserError(f"publish: {staged}, {final}: name both in a mount, or both as shoal://PATH")
+    cluster = cluster.at(old).at(new)
     with (
         umask.for_others(),
         connect(cluster.mds, config=cluster.config, state=cluster.state) if is_url else nullcontext() as client,

@@ -42,6 +42,10 @@ def rm(
     if not paths and not force:
         raise UserError("rm: no path is given: name a directory or file")
     named = _outermost([_read(text) for text in paths or ()])
+    config = cluster.config
+    for path in {one.mount: one for one in named}.values():
+        chosen = cluster.at(path)
+        config = config if path.mount else chosen.config
     run = _Run(is_forced=force, is_dry=dry_run, lists=dry_run and output is not Format.JSON)
     by_mount = run.by_mount(named)
 
@@ -50,7 +54,7 @@ def rm(
             connecting = (
                 connect_async(point, label="rm")
                 if point
-                else connect_async(cluster.mds, config=cluster.config, state=cluster.state, label="rm")
+                else connect_async(cluster.mds, config=config, state=cluster.state, label="rm")
             )
             async with connecting as client:
                 for tree in trees:

@@ -5,9 +5,10 @@ from typing import Any, Final
 
 import typer
 
+from shoalfs.cli.filesystems import safeguards
 from shoalfs.cli.options import ClusterOptions
 from shoalfs.cli.output import Format, OutputOption, print_rows
-from shoalfs.host.connection import call
+from shoalfs.host.connection import Reach, call
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.mds.messages import NOW, MdsStatus, Op, ScrubReport, Upkeep
 from shoalfs.process.progress import say
@@ -30,10 +31,14 @@ app = typer.Typer(rich_markup_mode=None)
 
 @app.command()
 def start(cluster: ClusterOptions) -> None:
-    """Start a new scrub of all chunks on every target. Damaged chunks are replaced from good copies."""
-    request = Upkeep(scrub_requested_ns=NOW)
-    call(cluster.locate(), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
-    say("scrub started on all targets: see `shoal scrub status`")
+    """Start a new scrub of all chunks on every target, in all filesystems unless --filesystem names one. Damaged chunks
+    are replaced from good copies."""
+
+    def begin(reach: Reach, name: str) -> None:
+        call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(scrub_requested_ns=NOW)))
+        say(f"{safeguards.prefix(name)}scrub started on all targets: see `shoal scrub status`")
+
+    safeguards.for_each(cluster, begin)
 
 
 @app.command()

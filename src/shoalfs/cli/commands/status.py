@@ -53,6 +53,7 @@ from shoalfs.host.connection import ClusterChoice, Operator, Reach, call, own_na
 from shoalfs.host.filesystems import table_of
 from shoalfs.host.operator_calls import ask_gaps, ask_status, machines_of
 from shoalfs.host.state_dir import StateDir
+from shoalfs.host.typed_paths import TypedPath
 from shoalfs.mds.client.availability import unreadable_groups
 from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.messages import STATUS, Gaps, GetStatus, MdsStatus, Target, TargetState, TargetUsage
@@ -132,6 +133,8 @@ def status(
             raise ShoalError(f"not healthy after {timeout}: {awaited}")
         return
     if path is not None:
+        if cluster.filesystem:
+            cluster.at(TypedPath(path, "", usable_mounts.containing(path)))
         own_status.show([usable_mounts.containing(path)], os.path.abspath(path), output)
         return
     if not cluster.is_named and own_mounts.is_home_away():
@@ -144,7 +147,7 @@ def _show_cluster(cluster: ClusterChoice, output: Format) -> None:
     """Raises typer.Exit unless it is healthy."""
     reach = None
     try:
-        reach = cluster.locate()
+        reach = cluster.first()
         found, members, links, nodes = call(reach, partial(_ask_all, reach))
     except (ShoalError, UserError, PermissionError, ExceptionGroup) as error:
         is_refused, is_named = usable_mounts.is_not_admitted(error), cluster.is_named
@@ -202,7 +205,7 @@ def _show_all(first: Reach, seen: Mapping[str, Seen], output: Format) -> dict[st
 def _wait_all(cluster: ClusterChoice, timeout_s: float, output: Format) -> str:
     """Wait for each filesystem in turn, and show the status. Returns what is left to wait for. Raises as
     :func:`_wait`."""
-    first, deadline_s = cluster.locate(), time.monotonic() + timeout_s
+    first, deadline_s = cluster.first(), time.monotonic() + timeout_s
     found, exact, awaited = _wait(first, timeout_s)
     seen, left = {FIRST: Seen(exact, found)}, awaited[:1]
     for reach in cluster.further(first):

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Annotated, Any, Final
 
@@ -29,6 +29,7 @@ from shoalfs.client.transfer.report import Options, Report
 from shoalfs.client.transfer.selection import Part, Selection
 from shoalfs.client.transfer.sync import sync as sync_trees
 from shoalfs.host import mountinfo, typed_paths
+from shoalfs.host.connection import ClusterChoice
 from shoalfs.host.path_list import read_paths_below
 from shoalfs.process import umask
 from shoalfs.process.progress import BYTES, Meter, say
@@ -76,6 +77,7 @@ def sync(
     """Copy the files of SOURCE that TARGET lacks, or has in another version. Each file appears whole. After an
     interruption, run it again. Exit code 1 if any file has failed."""
     bytes_per_s = parsed("sync: --rate", rate, values.bytes_per_s)
+    cluster = _chosen(cluster, [target, *(sources if from_cluster is None else ())])
     to = from_ = places.Access(
         cluster.mds, cluster.config, cluster.state, endpoint or "", region or "", credentials_file or ""
     )
@@ -103,6 +105,14 @@ def sync(
         _reporting(run, options, output)
 
 
+def _chosen(cluster: ClusterChoice, places: Sequence[str]) -> ClusterChoice:
+    """A copy may lead from one filesystem to another. The options are for shoal://, else for the first of ``places``
+    that is in a mount."""
+    urls = (typed_paths.read_path(text) for text in places if text.startswith(typed_paths.SCHEME))
+    path = next(urls, None) or typed_paths.first_mounted(places)
+    return cluster if path is None else cluster.at(path)
+
+
 def clone(
     cluster: ClusterOptions,
     source: Annotated[str, typer.Argument(metavar="DIR", help="A directory in a mount, or shoal://PATH.")],
@@ -120,6 +130,7 @@ def clone(
     if old.mount != new.mount or (old.mount is not None and old.mount.is_read_only):
         remedy = "name both in one writable mount of shoalfs, or both as shoal://PATH; `shoal sync` copies elsewhere"
         raise UserError(f"clone: {source}, {copy}: {remedy}")
+    cluster = cluster.at(old)
     if old.mount is None:
         connecting = connect_async(cluster.mds, config=cluster.config, state=cluster.state, label="clone")
     else:

@@ -129,7 +129,7 @@ def add_target(
         raise UserError("--endpoint, --region, --credentials-file, --compression and --pool need --object")
     else:
         request = AddTarget(directory or "", size_bytes)
-    reach = cluster.locate()
+    reach = cluster.locate() if url else cluster.first()  # filesystems share disks, but no object store
     local = None if cluster.mds or cluster.config or reach.machine else StateDir(cluster.state)
     further = [] if url else cluster.further(reach)
     call(reach, partial(add, request, node, pool, local))
@@ -200,7 +200,7 @@ def replace_target(
     remove it. If the command is interrupted, repeat it."""
     if not os.path.isabs(directory):
         raise UserError(f"{directory}: expected an absolute path, as it is on the machine of target {target}")
-    reach = cluster.locate()
+    reach = cluster.first()
     if reach.filesystem:
         raise UserError("--filesystem: all filesystems share a disk: leave it out, and see `shoal target list`")
     call(reach, partial(replace, target, directory, further_of(reach)))
@@ -328,7 +328,7 @@ def balance(found: MdsStatus) -> dict[str, Any]:
 
 
 def _pause(cluster: ClusterChoice, *, paused: bool) -> None:
-    for reach in (first := cluster.locate(), *cluster.further(first)):
+    for reach in (first := cluster.first(), *cluster.further(first)):
         with naming(reach.filesystem):
             call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(rebalance_paused=paused)))
 
@@ -403,7 +403,7 @@ def describe(found: MdsStatus) -> list[dict[str, Any]]:
 
 def _describe_all(cluster: ClusterChoice) -> list[dict[str, Any]]:
     """As :func:`describe`, with what the further filesystems have on each disk."""
-    first = cluster.locate()
+    first = cluster.first()
     found = call(first, ask_status)
     rows = describe(found)
     for reach in cluster.further(first):
@@ -451,7 +451,7 @@ def _targets(cluster: ClusterChoice, wanted: int | str, *, removes: bool = False
     The first filesystem comes first. Raises UserError if it has none. ``removes``: also if only the first is named, and
     another uses the disk, which would then pass for free.
     """
-    first = cluster.locate()
+    first = cluster.first()
     known = call(first, ask_status).map.targets
     disks = [one for one in known if wanted in (one.id, one.node)]
     if not disks:

@@ -13,19 +13,18 @@ import trio
 import typer
 
 from shoalfs.base import values
-from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, UserError, leaves
-from shoalfs.base.filesystems import FIRST
+from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError, UserError, leaves
 from shoalfs.cli import readable
 from shoalfs.cli.commands import trash_choice, trash_purge, trash_restore
 from shoalfs.cli.commands.trash_sources import MountedTrash, OperatorsTrash, Source, is_within
+from shoalfs.cli.filesystems import safeguards
 from shoalfs.cli.options import ClusterOptions, YesOption, confirm, parsed
 from shoalfs.cli.output import Format, JsonList, OutputOption, print_json, print_line
-from shoalfs.host import joined, mountinfo, trash_attribute, typed_paths, usable_mounts
+from shoalfs.host import mountinfo, trash_attribute, typed_paths, usable_mounts
 from shoalfs.host.connection import ClusterChoice, Operator, Reach, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.typed_paths import TypedPath
 from shoalfs.mds.messages import LIST_TRASH, REPLACEMENT, ListTrash, Op, Trashed, TrashKind, TrashListing, Upkeep
-from shoalfs.process import filesystem_config
 from shoalfs.process.progress import say
 
 app = typer.Typer(rich_markup_mode=None)
@@ -176,9 +175,9 @@ def purge(
         raise UserError(
             f"trash purge: {path} is the whole filesystem, as an empty variable leaves it: use --all for that"
         )
-    way = _Way(cluster.locate()) if cluster.is_named else _way(cluster, typed)
-    if way.reach is not None and (typed is None or typed.mount is None) and not (cluster.filesystem or cluster.mds):
-        _check_working_directory(way.reach)
+    way = _way(cluster, typed)
+    if cluster.is_named and not (named := locate(cluster.mds, cluster.config, cluster.state)).config:
+        way = _Way(named)  # a path in another cluster's mount is refused
     if way.mount is not None:
         if query.uid not in (None, os.geteuid()):
             raise UserError(f"trash purge: --user {user}: only operators can purge the files of others")
@@ -223,7 +222,8 @@ def retention(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Show or set how long deleted files stay in the trash. A new value also applies to files that are already
-    there, so it asks first if a shorter one would purge some."""
+    there, so it asks first if a shorter one would purge some. A value for main also goes to the filesystems that were
+    never given one, unless --filesystem is there."""
     reach = cluster.locate()
     if duration is not None:
         request = Upkeep(trash_retention_ms=(new_ms := parsed("trash retention", duration, values.retention_ms)))
@@ -233,10 +233,28 @@ def retention(
     kept_ms = call(reach, ask_status).upkeep.trash_retention_ms or 0
     if output is Format.JSON:
         print_json(retention_as_json(kept_ms))
-    elif kept_ms:
-        print_line(f"removed files are kept for {readable.period(kept_ms)}")
     else:
-        print_line("removed files are not kept")
+        print_line(_kept(kept_ms))
+
+    def cover(other: Reach, name: str) -> None:
+        if other.filesystem:
+            own_ms = call(other, ask_status).upkeep.trash_retention_ms
+            if own_ms is None and duration is not None and kept_ms:
+                call(other, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(trash_retention_ms=kept_ms)))
+                own_ms = kept_ms
+            say(f"{name}: {_kept(own_ms)}")
+
+    try:
+        if not (reach.filesystem or safeguards.is_narrowed(cluster)):
+            safeguards.for_each(cluster, cover)
+    except ShoalError as error:
+        if duration is not None:
+            raise
+        say(str(error))  # what was asked for is printed
+
+
+def _kept(retention_ms: int | None) -> str:
+    return f"removed files are {f'kept for {readable.period(retention_ms)}' if retention_ms else 'not kept'}"
 
 
 async def _outlived(operator: Operator, *, retention_ms: int) -> trash_purge.Plan:
@@ -287,17 +305,20 @@ def _uid(user: str) -> int:
 
 def _way(cluster: ClusterChoice, typed: TypedPath | None) -> _Way:
     """As an operator if the options name a cluster, or if the servers admit this process as one."""
-    mount = None if typed is None else typed.mount
+    mount, cluster = None if typed is None else typed.mount, cluster.at(typed)
     if cluster.is_named:
-        return _Way(cluster.locate(mount))
+        return _Way(cluster.locate(typed))
     try:
-        reach = locate(None, None, None, mount)
+        reach = cluster.locate(typed)
         call(reach, lambda operator: operator.leader.call(LIST_TRASH, ListTrash(count=1, until_ns=0)))
     except Exception as error:
         is_cut_off = mount is not None and all(
             isinstance(one, PeerUnreachable | DeadlineExceeded) for one in leaves(error)
         )
-        if not (is_cut_off or usable_mounts.may_answer(error, mount)) or (mount := mount or _mount_for(typed)) is None:
+        if (
+            not (is_cut_off or usable_mounts.may_answer(error, mount))
+            or (mount := mount or _mount_for(cluster, typed)) is None
+        ):
             raise
         return _Way(None, mount)
     return _Way(reach)
@@ -312,25 +333,13 @@ def _check_cluster(reach: Reach, typed: TypedPath) -> None:
         )
 
 
-def _check_working_directory(reach: Reach) -> None:
-    """Raise UserError if a purge would default to the first filesystem, while the user works in another one."""
-    here = mountinfo.mount_of(os.path.realpath("/proc/self/cwd"), mountinfo.mounts())
-    if here is None or not here.is_shoal or not reach.config or reach.filesystem:
-        return
-    first, name = filesystem_config.split(joined.config_with(here.mds) or "")
-    if name and first == os.path.abspath(reach.config):
-        raise UserError(
-            f"trash purge: the working directory is in the filesystem {name}: add --filesystem {name} or "
-            f"--filesystem {FIRST}"
-        )
-
-
-def _mount_for(typed: TypedPath | None) -> mountinfo.Mount | None:
-    """Return a mount to ask: that of the working directory, or else one of the only cluster; if possible one that shows
-    the path.
+def _mount_for(cluster: ClusterChoice, typed: TypedPath | None) -> mountinfo.Mount | None:
+    """Return a mount to ask: that of the working directory unless an option names a filesystem, or else one of the
+    chosen filesystem; if possible one that shows the path.
     """
     here = mountinfo.mount_of(os.path.realpath("/proc/self/cwd"), mountinfo.mounts())
-    mounts = [here] if here is not None and here.is_shoal else usable_mounts.of_only_cluster()
+    is_here = here is not None and here.is_shoal and not cluster.filesystem
+    mounts = [here] if here is not None and is_here else cluster.mounts()
 
     def fitness(mount: mountinfo.Mount) -> tuple[bool, bool, int]:
         shown = mountinfo.path_inside(mount.point, mount)

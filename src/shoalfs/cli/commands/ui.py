@@ -48,7 +48,7 @@ def ui(
         raise UserError(f"--listen: {error}") from error
     certificate = None if tls_cert is None or tls_key is None else ServerCertificate(tls_cert, tls_key)
     reach, options = (
-        cluster.locate(),
+        cluster.first(),
         server.Options(
             address,
             host or (),

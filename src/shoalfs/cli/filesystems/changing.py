@@ -25,10 +25,11 @@ from shoalfs.base.method import Nothing
 from shoalfs.base.versions import FILESYSTEMS
 from shoalfs.cli.cluster import addresses
 from shoalfs.cli.cluster.installation import Installation
+from shoalfs.cli.filesystems import safeguards
 from shoalfs.cli.filesystems.disks import lacking, operator_of
 from shoalfs.cli.readable import size
 from shoalfs.host.connection import carriers_of, locate, own_name
-from shoalfs.host.operator_calls import ask_all, ask_status
+from shoalfs.host.operator_calls import ask_all, ask_status, mutate
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import filesystems
 from shoalfs.mds.client.enrolment import host_of
@@ -95,12 +96,21 @@ async def set_machines(local: Installation, name: str, machines: Sequence[str], 
     if record.stage is not Stage.READY:
         raise UserError(f"filesystem {name}: it is not founded yet: remove it, and create it on other machines")
     if added := [machine for machine in machines if machine not in record.machines]:
+        await _check_answers(local, name)
         await _check_machines(local, table, added)
         await _store(local, record.changed(machines=(*record.machines, *added)))
     await _wait(partial(_without_vote, local, name, machines), timeout_s)
     for machine in record.machines:
         if machine not in machines:
             await drop_node(local, name, machine)
+
+
+async def replace_machines(local: Installation, name: str, machine: str) -> None:
+    """Record that a filesystem has only the node that was restored on this machine. Its old ones retire when they hear
+    of that."""
+    record = filesystem_config.named(await table_of(local), name)
+    await _store(local, record.changed(machines=(machine,)))
+    say(f"{name} has its metadata node on {machine} now, in place of {', '.join(record.machines)}")
 
 
 async def drop_node(local: Installation, name: str, machine: str, *, comes_back: bool = False) -> None:
@@ -122,12 +132,14 @@ async def remove(local: Installation, name: str) -> None:
 
 
 async def wait_serving(local: Installation, name: str, timeout_s: float) -> None:
-    """Wait until all nodes of a filesystem vote, and it has a target on each disk that is up."""
+    """Wait until all nodes of a new filesystem vote, and it has a target on each disk that is up. It gets the first
+    one's safeguards as soon as it answers."""
 
     async def awaited() -> str:
         record = filesystem_config.named(await table_of(local), name)
         if record.stage is not Stage.READY:
             return f"{record.machines[0]} has not founded {name}"
+        await _inherit_safeguards(local, name)
         if late := await _without_vote(local, name, record.machines):
             return late
         async with operator_of(local.reach()) as first, operator_of(local.of(name).reach()) as own:
@@ -135,6 +147,24 @@ async def wait_serving(local: Installation, name: str, timeout_s: float) -> None
         return f"{missing[0].node} does not serve {name} from target {missing[0].id}" if missing else ""
 
     await _wait(awaited, timeout_s)
+
+
+async def _inherit_safeguards(local: Installation, name: str) -> None:
+    """Give a new filesystem the first one's trash retention and mass-deletion limit, and a hold that is for all.
+
+    What it has been given already stays.
+    """
+    async with operator_of(local.reach()) as operator:
+        first = (await ask_status(operator)).upkeep
+    async with operator_of(local.of(name).reach()) as operator:
+        own = (await ask_status(operator)).upkeep
+        request = m.Upkeep(
+            trash_retention_ms=first.trash_retention_ms if own.trash_retention_ms is None else None,
+            brake_percent=first.brake_percent if own.brake_percent is None else None,
+            deletions_held=True if safeguards.is_common_hold(first) and not own.deletions_held else None,
+            held_reason=first.held_reason,
+        )
+        await mutate(operator, m.Op.SET_UPKEEP, request)
 
 
 async def _without_vote(local: Installation, name: str, machines: Sequence[str]) -> str:
@@ -171,6 +201,20 @@ async def _store(local: Installation, record: Filesystem, *, is_new: bool = Fals
         if not await roster.put(str(record.number), record, is_new=is_new):
             raise ShoalError("another filesystem was created at the same time: repeat the command")
     await table_of(local)
+
+
+async def _check_answers(local: Installation, name: str) -> None:
+    """A new node copies the metadata from the present ones."""
+    try:
+        async with operator_of(local.of(name).reach()) as operator:
+            await operator.leader.ask(GET_GROUP, GetGroup())
+    except ShoalError as error:
+        raise ShoalError(f"{error}: start its nodes; {if_lost(name)}") from error
+
+
+def if_lost(name: str) -> str:
+    """The remedy for a filesystem whose metadata machines are gone."""
+    return f"if its metadata is lost, run `shoal cluster restore FILE --filesystem {name}` on another metadata machine"
 
 
 async def _check_machines(local: Installation, table: Filesystems, machines: Sequence[str]) -> None:

@@ -12,6 +12,7 @@ from shoalfs.host.connection import Operator, Reach, connect
 from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.messages import OBJECT_STORE, Target, TargetState
+from shoalfs.process import advice
 
 _ADDING_S: Final = 90.0
 _POLL_S: Final = 0.5
@@ -27,7 +28,7 @@ def naming(filesystem: str) -> Iterator[None]:
         if not filesystem or str(error).startswith("filesystem "):
             raise
         raise (UserError if isinstance(error, UserError) else ShoalError)(
-            f"filesystem {filesystem}: {error}"
+            advice.qualified(f"filesystem {filesystem}: {error}", filesystem)
         ) from error
 
 

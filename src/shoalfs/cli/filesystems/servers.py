@@ -61,16 +61,17 @@ def settle(local: Installation, name: str) -> None:
     if record is None:
         return
     if record.is_founded_by(local.machine):
-        _start(own, ["mds"])
+        start(own, ["mds"])
         ready = record.changed(stage=Stage.READY)
         trio.run(filesystems.publish, local.files, carriers_of(local.load()), ready)
     elif record.stage is Stage.READY:
         if "mds" in own.written() and "mds" not in own.kinds():
             _retire_node(own)
-        _start(own, own.kinds()[::-1])  # a node that joins may take long, and the chunkserver does not wait for it
+        start(own, own.kinds()[::-1])  # a node that joins may take long, and the chunkserver does not wait for it
 
 
-def _start(own: Installation, kinds: list[str]) -> None:
+def start(own: Installation, kinds: list[str]) -> None:
+    """Start these servers, after installing their services if those are missing."""
     if kinds:
         if not own.services.is_installed(kinds):
             own.services.install(kinds, ())

@@ -1,6 +1,5 @@
 """The status of a cluster with several filesystems, from that of each."""
 
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -12,12 +11,10 @@ from shoalfs.cli.filesystems.disks import lacking
 from shoalfs.cli.output import Format, print_line, print_rows
 from shoalfs.cli.readable import size
 from shoalfs.mds.messages import OBJECT_STORE, MdsStatus, TargetState
+from shoalfs.process import advice
 
 _WORDS: Final = ("healthy", "degraded", "broken")
 _LINES: Final = ("reasons", "risks", "notes")
-_COMMAND: Final = re.compile(
-    r"(?<=`)shoal (?:backup|dump|fsck|gc|mds|pool|quota|raft|scrub|session|snapshot|trash|target(?! add))\b[^`]*"
-)
 _COLUMNS: Final = {
     "name": "filesystem",
     "word": "health",
@@ -47,16 +44,8 @@ def word_of(exact: Mapping[str, Any]) -> str:
 
 
 def with_option(exact: dict[str, Any], filesystem: str) -> dict[str, Any]:
-    """Return a further filesystem's report, with its name in the commands that it advises. Without that they would be
-    for the first, in which the same number is another target."""
-    if not filesystem:
-        return exact
-
-    def named(line: str) -> str:
-        line = line.replace("`shoal cluster add-metadata`", f"`shoal filesystem set {filesystem} --on NODE,...`")
-        return _COMMAND.sub(rf"\g<0> --filesystem {filesystem}", line)
-
-    return exact | {key: list(map(named, exact[key])) for key in _LINES}
+    """Return a filesystem's report, with its name in the commands that it advises."""
+    return exact | {key: [advice.qualified(line, filesystem) for line in exact[key]] for key in _LINES}
 
 
 def with_share(found: MdsStatus, percent: int) -> MdsStatus:
@@ -72,7 +61,9 @@ def with_share(found: MdsStatus, percent: int) -> MdsStatus:
 def as_json(table: Filesystems, seen: Mapping[str, Seen]) -> dict[str, Any]:
     """The first filesystem's report, with the health of all, and each one's report under ``filesystems``. Keys are only
     ever added."""
-    rows = [{"name": name} | _row(table.percent_of(name), one, seen[FIRST]) for name, one in seen.items()]
+    rows = [
+        {"name": name} | with_option(_row(table.percent_of(name), one, seen[FIRST]), name) for name, one in seen.items()
+    ]
     whole = {**seen[FIRST].exact, **{key: _lines(rows, key) for key in _LINES}}
     whole["notes"] += [
         f"{name}: {one.machines[0]} has not founded it yet: run `shoal cluster start` there"

@@ -25,7 +25,7 @@ def test_replacement_of_a_failed_disk_is_not_put_off(states, within_ms, numbers)
 
 def test_time_needs_a_unit_and_has_a_limit():
     assert [absences.back_in_ms(text) for text in ("0", "1h30m")] == [0, 5_400_000]
-    for text, why in (("60", "needs a unit"), ("8d", "at most 7d")):
+    for text, why in (("60", "needs a unit"), ("01:00:00", "1h30m.*in place of colons"), ("8d", "at most 7d")):
         with pytest.raises(UserError, match=why):
             absences.back_in_ms(text)
 

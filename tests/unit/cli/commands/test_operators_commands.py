@@ -34,7 +34,8 @@ def told(monkeypatch):
         asked.append(request)
 
     operator = SimpleNamespace(leader=SimpleNamespace(call=answer), network=None)
-    monkeypatch.setattr(ClusterChoice, "locate", lambda *_: Reach(()))
+    for method in ("first", "locate"):
+        monkeypatch.setattr(ClusterChoice, method, lambda *_: Reach(()))
     for module in (gc, session, targets):
         monkeypatch.setattr(module, "call", lambda _, work: trio.run(work, operator))
     for module in (gc, targets):

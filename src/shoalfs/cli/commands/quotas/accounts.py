@@ -16,7 +16,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.host import mountinfo
 from shoalfs.host.connection import Operator
-from shoalfs.host.typed_paths import read_path
+from shoalfs.host.typed_paths import TypedPath, read_path
 from shoalfs.mds.client.inode_path import find_links, find_names, path_in
 from shoalfs.mds.messages import (
     DEFAULT_ID,
@@ -40,18 +40,22 @@ class Order(enum.StrEnum):
 class Subject(NamedTuple):
     """The directory, user or group that a command is about.
 
-    ``which`` is an account, or a path from the root of the filesystem. ``mount`` contains that path.
+    ``which`` is an account, or a path from the root of the filesystem. ``path`` is how that was typed.
     """
 
     name: str
     which: Account | bytes
-    mount: mountinfo.Mount | None = None
+    path: TypedPath | None = None
+
+    @property
+    def mount(self) -> mountinfo.Mount | None:
+        return None if self.path is None else self.path.mount
 
 
 def at_path(path: str) -> Subject:
     """Return the directory that a typed path means. Raises UserError."""
     found = read_path(path)
-    return Subject(path, os.fsencode(found.path), found.mount)
+    return Subject(path, os.fsencode(found.path), found)
 
 
 def choose(

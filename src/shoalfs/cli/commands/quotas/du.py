@@ -76,9 +76,10 @@ def du(
     survey = _Survey(int(walks and not only_tops) if depth is None else depth, owner, unused_ms)
     rows: list[tuple[Key, Usage]] = []
     for path in map(typed_paths.read_path, paths or ["."]):
+        chosen = cluster.at(path)
         if path.mount is None:
             with _pointing_to_mount(path):
-                found = call(cluster.locate(), partial(survey.in_cluster, path))
+                found = call(chosen.locate(path), partial(survey.in_cluster, path))
         else:
             found = trio.run(survey.in_mount, path.text)
         rows += sorted(found.items(), key=_KEYS[Order.NAME])

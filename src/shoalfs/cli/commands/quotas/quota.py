@@ -123,9 +123,9 @@ def set_(
 
 def _set(cluster: ClusterOptions, subject: Subject, fields: Mapping[str, int | None]) -> AccountStatus:
     """As an operator, or else through the directory's mount. A prolog must not wait for sockets that it cannot see."""
-    mount = None if cluster.is_named else subject.mount
+    mount, cluster = None if cluster.is_named else subject.mount, cluster.at(subject.path)
     try:
-        reach = cluster.locate(subject.mount)
+        reach = cluster.locate(subject.path)
         if mount is None or not usable_mounts.has_no_socket(reach.mds):
             return _ask("set", reach, subject, partial(_change, subject, fields))
     except Exception as error:
@@ -194,13 +194,14 @@ def get(
     """Show the usage of a directory, user or group, and its limits if it has any. Where the cluster is mounted, any
     user may ask about their own usage, their groups, and directories that they may read."""
     subject = choose(path, user, group, default_user=default_user, default_group=default_group)
+    cluster = cluster.at(subject.path)
     try:
-        status = _ask("get", cluster.locate(subject.mount), subject, lambda quotas: quotas.get(subject.which))
+        status = _ask("get", cluster.locate(subject.path), subject, lambda quotas: quotas.get(subject.which))
     except Exception as error:
         is_named = cluster.is_named
         if is_named or not usable_mounts.may_answer(error, subject.mount):
             raise
-        status = _ask_mount(subject, error)
+        status = _ask_mount(cluster, subject, error)
     row = as_json(path or user or group or owner_name(status.account), status, time.time_ns())
     if output is Format.JSON:
         print_json(row)
@@ -267,7 +268,7 @@ def remove(
         await quotas.remove(account := await quotas.account(subject.which))
         return await quotas.get(account)
 
-    status = _ask("remove", cluster.locate(subject.mount), subject, change)
+    status = _ask("remove", cluster.locate(subject.path), subject, change)
     if status.quota is not None:
         say(f"{subject.name} has the default quota: {typed_limits.as_text(status.quota.limits)}")
     else:
@@ -287,11 +288,11 @@ def _ask[T](command: str, reach: Reach, subject: Subject, work: Callable[[QuotaC
     return call(reach, asked)
 
 
-def _ask_mount(subject: Subject, refusal: Exception) -> AccountStatus:
+def _ask_mount(cluster: ClusterOptions, subject: Subject, refusal: Exception) -> AccountStatus:
     """Ask a mount for an account's usage and quota. Raises UserError, and ``refusal`` if there is no mount to ask."""
     if subject.mount is not None:
         path, name = subject.name, mount_attributes.QUOTA
-    elif not (mounts := usable_mounts.of_only_cluster()):
+    elif not (mounts := cluster.mounts()):
         raise refusal
     elif isinstance(subject.which, bytes):
         raise UserError(f"quota get: {subject.name}: name the directory below a mount, such as {mounts[0].point}")

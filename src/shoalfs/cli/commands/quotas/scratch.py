@@ -92,7 +92,7 @@ def set_(
         if rule != old:
             await quotas.set_scratch_rule(rule)
 
-    reach = cluster.locate(subject.mount)
+    reach = cluster.locate(subject.path)
     if size_bytes and not yes:
         found = _ask(reach, subject, partial(_state, subject))
         if size_bytes < min(found["evict_above_bytes"] or 0, found["used_bytes"]):
@@ -108,7 +108,7 @@ def set_(
 def unset(cluster: ClusterOptions, path: PathArgument) -> None:
     """Make a scratch directory or a cache an ordinary directory again. Its files stay."""
     subject = at_path(path)
-    reach = cluster.locate(subject.mount)
+    reach = cluster.locate(subject.path)
     _ask(reach, subject, lambda operator: QuotaClient(operator.leader).set_scratch(subject.which, is_scratch=False))
     say(_as_text(path, _ask(reach, subject, partial(_state, subject))))
 
@@ -127,8 +127,9 @@ def get(
     Any user may query a path inside a mount. The list exits with 1 if a directory below cannot be read."""
     subject = at_path(path)
     soon = None if expiring is None else _Soon(parsed("scratch get: --expiring", expiring, values.retention_ms), output)
+    cluster = cluster.at(subject.path)
     try:
-        found = _ask(reach := cluster.locate(subject.mount), subject, partial(_state, subject))
+        found = _ask(reach := cluster.locate(subject.path), subject, partial(_state, subject))
     except Exception as error:
         if cluster.is_named or subject.mount is None or not usable_mounts.may_answer(error, subject.mount):
             raise

@@ -27,7 +27,7 @@ from shoalfs.cli.commands.snapshots import backup_settings, backup_survey, resti
 from shoalfs.cli.commands.snapshots.backup_device import usual_device
 from shoalfs.cli.commands.snapshots.backup_settings import FILE
 from shoalfs.cli.commands.snapshots.operating import DIRECTORY_HELP, DirectoryArgument, ask, find
-from shoalfs.cli.filesystems.disks import naming
+from shoalfs.cli.filesystems import safeguards
 from shoalfs.cli.options import ClusterOptions, period_s
 from shoalfs.cli.readable import date, period
 from shoalfs.host import joined, mountinfo, typed_paths
@@ -76,29 +76,12 @@ def run(
 
 def _for_each(directory: str, cluster: ClusterChoice, work: Callable[[Reach, bytes], None]) -> None:
     """Call ``work`` for each filesystem that ``directory`` stands for, with its path there. The root of the cluster
-    stands for all, so that a timer also covers those that are added later.
-
-    A filesystem that fails does not cost the others their turn. Raises the last error, and prints earlier ones.
-    """
-    first, path = find(directory, cluster)
-    reaches = [first]
-    failure: ShoalError | UserError | None = None
-    if path == b"/" and typed_paths.read_path(directory).mount is None:
-        try:
-            reaches += cluster.further(first)
-        except ShoalError as error:
-            failure = error  # this machine's copy of the table may lack a filesystem
-            reaches += cluster.further(first, asks=False)
-    for reach in reaches:
-        try:
-            with naming(reach.filesystem):
-                work(reach, path)
-        except (ShoalError, UserError) as error:
-            if failure is not None:
-                say(f"failed: {failure}")
-            failure = error
-    if failure is not None:
-        raise failure
+    stands for all, so that a timer also covers those that are added later."""
+    typed = typed_paths.read_path(directory)
+    if typed.mount is None and os.path.normpath(typed.path) == "/":
+        safeguards.for_each(cluster, lambda reach, _: work(reach, b"/"))
+    else:
+        work(*find(directory, cluster))
 
 
 def _back_up(cluster: ClusterChoice, reach: Reach, path: bytes, max_age_s: int, options: Sequence[str]) -> None:

@@ -19,7 +19,7 @@ DirectoryArgument = Annotated[str, typer.Argument(metavar="DIR", help=DIRECTORY_
 def find(directory: str, cluster: ClusterChoice) -> tuple[Reach, bytes]:
     """The cluster, and the directory's path in it. Raises UserError."""
     found = typed_paths.read_path(directory)
-    return cluster.locate(found.mount), os.fsencode(os.path.normpath(found.path))
+    return cluster.locate(found), os.fsencode(os.path.normpath(found.path))
 
 
 def ask[T](reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T]]) -> T:

@@ -40,16 +40,19 @@ class _Place(NamedTuple):
 
     top: str
     path: str
+    typed: typed_paths.TypedPath
 
 
 def _place(text: str, *, may_be_bare: bool = True) -> _Place:
     """The last name is not followed: it may be a symlink that is to be restored. Raises UserError."""
     found = typed_paths.read_path(text, follow=False, may_be_bare=may_be_bare)
-    return _Place(_CLUSTER if found.mount is None else found.mount.point, os.path.normpath(found.of_client))
+    return _Place(_CLUSTER if found.mount is None else found.mount.point, os.path.normpath(found.of_client), found)
 
 
 def _run[T](place: _Place, cluster: ClusterChoice, work: Callable[[AsyncClient], Awaitable[T]]) -> T:
     from shoalfs.client.connect import connect_async
+
+    cluster = cluster.at(place.typed)
 
     async def connected() -> T:
         target = cluster.mds if place.top == _CLUSTER else place.top

@@ -134,6 +134,7 @@ def find(
 @app.command("where")
 def where(choice: FileOptions, path: PathArgument, output: OutputOption = Format.TABLE) -> None:
     """Show how much of a file, or of all files below a directory, is in which pool."""
+    choice = choice.at(typed_paths.read_path(path))
     _report_mounts([path])
     try:
         rows = with_cluster([path], choice, _where)
