@@ -34,9 +34,10 @@ typedef void (*engine_answer)(void *context, const struct iovec *parts, size_t c
 /* No function waits for a disk or a server. */
 struct engine_api {
     /* Calls ``answer`` exactly once, possibly before it returns. False: it never will, because only Python can read
-     * these. ``ahead``: the range that the caller is about to prefetch, or NULL. */
+     * these. ``ahead``: the range that the caller is about to prefetch, or NULL. ``is_direct``: the kernel will not
+     * cache the bytes. */
     bool (*read)(struct engine_api *engine, const struct range *ranges, size_t count, const struct range *ahead,
-                 engine_answer answer, void *context);
+                 bool is_direct, engine_answer answer, void *context);
     /* Fetches into the cache, after all that programs wait for. This is a hint. */
     void (*prefetch)(struct engine_api *engine, const struct range *ranges, size_t count);
     /* Lets the cache hold so much for a while, as far as ``extra_bytes_max`` allows. */

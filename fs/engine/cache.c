@@ -5,14 +5,16 @@
  * runs that are cached or being fetched; those do not overlap. Chunks never change, so no run is ever stale. The index
  * and each request that uses a run hold a reference to it.
  *
- * A run that has its bytes lies on one of three *shelves*, which are lists in the order of use:
+ * A run that has its bytes lies on one of four *shelves*, which are lists in the order of use:
  *
- *   FETCHED  it came from a server, and programs have yet to read it
- *   WRITTEN  this client has written it
- *   SPENT    programs have got as many bytes of it as it has
+ *   FETCHED         it came from a server, and programs have yet to read it
+ *   WRITTEN         this client has written it
+ *   SPENT           programs have got as many bytes of it as it has
+ *   SPENT_DIRECTLY  likewise, but with O_DIRECT
  *
  * The limit of FETCHED is that of the whole cache. Spent runs are evicted first. On a mount, where the kernel has their
- * bytes, only a few are kept: so a stream goes through the same buffers, and pushes nothing else out.
+ * bytes, only a few are kept: so a stream goes through the same buffers, and pushes nothing else out. The kernel
+ * lacks what was read with O_DIRECT, so that stays while there is room, for the next program that loads the same model.
  * While reads are degraded, no fragment is spent: a later one of its chunk may have to be computed from it.
  */
 #include "engine.h"
@@ -143,14 +145,18 @@ static struct run *oldest(struct engine *engine, enum shelf shelf)
 
 size_t cache_used_bytes(const struct engine *engine)
 {
+    size_t bytes = 0;
+
     assert_held(&engine->lock);
-    return engine->shelves[FETCHED].bytes + engine->shelves[WRITTEN].bytes + engine->shelves[SPENT].bytes;
+    for (int shelf = 0; shelf < SHELVES; shelf++)
+        bytes += engine->shelves[shelf].bytes;
+    return bytes;
 }
 
 /* Returns the oldest spent run, or else the run that was unused for longest. */
 static struct run *next_victim(struct engine *engine)
 {
-    struct run *spent = oldest(engine, SPENT);
+    struct run *spent = oldest(engine, oldest(engine, SPENT) ? SPENT : SPENT_DIRECTLY);
     struct run *fetched = oldest(engine, FETCHED);
     struct run *written = oldest(engine, WRITTEN);
 
@@ -243,16 +249,18 @@ void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf s
 
 void cache_use(struct engine *engine, struct run *run, size_t read_bytes)
 {
+    enum shelf spent = run->is_read_directly ? SPENT_DIRECTLY : SPENT;
+
     assert_held(&engine->lock);
     if (run->state != READY || !run->is_indexed)
         return;
     if (read_bytes && run->at.fragment && stream_now_ms() < engine->degraded_until_ms)
         return;
     unshelve(engine, run);
-    if (run->shelf == SPENT && !read_bytes) { /* it is about to be read again */
+    if ((run->shelf == SPENT || run->shelf == SPENT_DIRECTLY) && !read_bytes) { /* it is about to be read again */
         run->shelf = FETCHED;
         run->unread_bytes = run->at.length;
     }
     run->unread_bytes -= smaller(run->unread_bytes, read_bytes);
-    shelve(engine, run, run->unread_bytes ? run->shelf : SPENT);
+    shelve(engine, run, run->unread_bytes ? run->shelf : spent);
 }

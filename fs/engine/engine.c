@@ -207,6 +207,7 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
     engine->shelves[FETCHED].bytes_max = cache_bytes;
     engine->shelves[WRITTEN].bytes_max = cache_bytes / WRITTEN_SHARE;
     engine->shelves[SPENT].bytes_max = spent_bytes_max;
+    engine->shelves[SPENT_DIRECTLY].bytes_max = SIZE_MAX;
     STAILQ_INIT(&engine->answerable);
     STAILQ_INIT(&engine->finished);
     TAILQ_INIT(&engine->hash_lists.order);

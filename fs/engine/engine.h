@@ -53,8 +53,8 @@ void hash_lists_shrink(struct hash_lists *lists, size_t bytes_max);
 
 /* --- given.c --- */
 
-/* Records that the kernel has asked for this range. */
-void given_note(struct engine *engine, const struct range *range);
+/* Records that the kernel has asked for this range: for its page cache, unless ``is_direct``. */
+void given_note(struct engine *engine, const struct range *range, bool is_direct);
 /* Whether the kernel probably has the block with this byte of the chunk. */
 bool given_has(struct engine *engine, const struct range *of, size_t offset);
 
@@ -221,7 +221,7 @@ bool engine_read_for(struct engine *engine, enum purpose purpose, const struct r
                      const struct range *ahead, engine_answer answer, void *context);
 /* These implement ``read`` and ``prefetch`` of api.h. They take the lock. */
 bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, const struct range *ahead,
-                 engine_answer answer, void *context);
+                 bool is_direct, engine_answer answer, void *context);
 void engine_make_room(struct engine_api *api, size_t bytes);
 void engine_prefetch(struct engine_api *api, const struct range *ranges, size_t count);
 

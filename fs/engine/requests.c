@@ -117,12 +117,14 @@ static struct run *find_run(struct engine *engine, const struct request *request
  * that goes on where the last miss has ended, as the page faults in a record do, gets whole blocks. */
 static struct run *add_run(struct engine *engine, const struct request *request, const struct range *range, size_t at)
 {
+    enum purpose purpose = request->purpose;
     size_t unit = engine->unit_bytes;
     struct run *run;
 
     if (bypasses_cache(engine, request))
         return add_run_in_place(engine, request->sink, range, at);
-    if ((request->purpose != FOR_KERNEL && request->purpose != FOR_PROGRAM) || range->length == range->chunk_bytes)
+    if ((purpose != FOR_KERNEL && purpose != FOR_DIRECT_READ && purpose != FOR_PROGRAM) ||
+        range->length == range->chunk_bytes)
         return cache_add(engine, range, at, unit);
     if (unit == BLOCK_BYTES && !misses_ended_at(engine, range, at) && routes_allow_exact(engine, range))
         run = cache_add_exact(engine, range, at);
@@ -151,6 +153,7 @@ static void add_parts(struct engine *engine, struct request *request, const stru
         at += part->length;
         request->count++;
         run_retain(engine, run);
+        run->is_read_directly |= request->purpose == FOR_DIRECT_READ;
         if (run->state == PENDING) {
             SLIST_INSERT_HEAD(&run->waiters, part, in_run);
             request->pending++;
@@ -183,8 +186,8 @@ struct request *request_begin(struct engine *engine, const struct range *ranges,
         if (purpose == AHEAD)
             cache_widen_for(engine, &ranges[i]);
         add_parts(engine, request, &ranges[i], (uint32_t)i);
-        if (purpose == FOR_KERNEL)
-            given_note(engine, &ranges[i]);
+        if (purpose == FOR_KERNEL || purpose == FOR_DIRECT_READ)
+            given_note(engine, &ranges[i], purpose == FOR_DIRECT_READ);
     }
     request->pending--;
     return request;
@@ -329,9 +332,11 @@ bool engine_read_for(struct engine *engine, enum purpose purpose, const struct r
 }
 
 bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, const struct range *ahead,
-                 engine_answer answer, void *context)
+                 bool is_direct, engine_answer answer, void *context)
 {
-    return engine_read_for((struct engine *)api, FOR_KERNEL, ranges, count, ahead, answer, context);
+    enum purpose purpose = is_direct ? FOR_DIRECT_READ : FOR_KERNEL;
+
+    return engine_read_for((struct engine *)api, purpose, ranges, count, ahead, answer, context);
 }
 
 void engine_make_room(struct engine_api *api, size_t bytes)

@@ -58,6 +58,7 @@ enum shelf {
     FETCHED,
     WRITTEN,
     SPENT,
+    SPENT_DIRECTLY,
     SHELVES
 };
 
@@ -96,6 +97,7 @@ struct run {
     enum shelf shelf;
     uint64_t used_at;
     size_t unread_bytes;
+    bool is_read_directly;
 };
 
 struct part {
@@ -109,7 +111,8 @@ struct part {
 enum purpose {
     AHEAD, /* no program waits for it yet */
     FOR_PYTHON,
-    FOR_KERNEL,
+    FOR_KERNEL, /* for its page cache */
+    FOR_DIRECT_READ, /* of a mount, past the page cache */
     FOR_PROGRAM, /* a thread of the program waits in the engine (program_reads.c) */
     FOR_NODE_CACHE /* its context is a ``keep`` */
 };

@@ -9,6 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
+import psutil
 import pytest
 
 from harness.cluster import COMMAND_S, require_fuse, shoal
@@ -121,6 +122,28 @@ def test_a_restricted_mount_reads_natively_at_random_and_in_order(site):
         os.posix_fadvise(reader.fd, 0, 0, os.POSIX_FADV_DONTNEED)
         assert (reader.point / "f").read_bytes() == CONTENT
         assert python_requests("read") == before
+
+
+@pytest.mark.parametrize("size_bytes", [len(CONTENT), 300 * MIB], ids=["fits the cache", "widens the cache"])
+def test_programs_that_load_a_model_with_o_direct_share_one_fetch(site, size_bytes):
+    if size_bytes > 256 * MIB and psutil.virtual_memory().available < 6 << 30:
+        pytest.skip("NOT TESTED: the cache grows only by a sixteenth of the free memory")
+    pieces = [CONTENT[at % 4096 :][: min(MIB, size_bytes - at * MIB)] for at in range(-(-size_bytes // MIB))]
+    with open(site.whole / "data/model", "wb") as file:
+        file.writelines(pieces)
+        os.fsync(file.fileno())
+
+    def load():
+        with open(os.open(reader.point / "model", os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as file:
+            assert all(file.read(MIB) == piece for piece in pieces)
+
+    with Reader(site, cache="256MiB") as reader:
+        reader.until_native()
+        before = events("fetched_bytes")
+        for _ in range(4):
+            load()
+        assert size_bytes // 2 < events("fetched_bytes") - before < 2 * size_bytes
+    (site.whole / "data/model").unlink()
 
 
 def test_reads_have_the_bytes_of_the_last_change_elsewhere(site):

@@ -142,7 +142,8 @@ bool in_flight_add(struct in_flight *reads, const struct request *request)
     mutex_lock(&reads->lock);
     TAILQ_INSERT_TAIL(&reads->all, read, in_list);
     mutex_unlock(&reads->lock);
-    if (request->engine->read(request->engine, request->wanted.at, request->wanted.count, ahead, answer, read))
+    if (request->engine->read(request->engine, request->wanted.at, request->wanted.count, ahead,
+                              reads_directly(&read->request.body), answer, read))
         return true;
     mutex_lock(&reads->lock);
     unlist(read);

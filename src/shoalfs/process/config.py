@@ -262,7 +262,7 @@ class MountTable(_Table, frozen=True, kw_only=True):
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
     """Memory for the read cache and read-ahead. Small files that were just written use at most a quarter of it.
     With the default, a mounted data set may use more (docs/guide/datasets.md), and so may the read-ahead of large
-    chunks: a sixteenth of the free memory, up to 4 GiB."""
+    chunks, or programs that read the same file with O_DIRECT: a sixteenth of the free memory, up to 4 GiB."""
     cache: str = ""
     """Directory on a local disk for a cache of chunks, which outlasts restarts and is shared by the clients that name
     it (docs/guide/node_cache.md). Empty: none."""
