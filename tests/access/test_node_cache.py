@@ -243,6 +243,7 @@ def test_warmup_follows_links_and_checks_the_cache(site):
     for number in range(5):  # the mount keeps these in its memory
         (point / f"written/{number}").write_bytes(SMALL[f"/data/{number}"])
     (job / "label").write_bytes(b"1")
+    (job / "_SUCCESS").touch()
     for name, target in {"train": "../written", "loop": ".", "gone": "nothing", "local": cache}.items():
         (job / name).symlink_to(target)
     for _ in range(2):

@@ -38,7 +38,8 @@ class CacheWarmup:
         Raises OSError, and UserError for a path that is not of a cluster, or whose mount has no cache.
         """
         files = (file for path in paths for file in self._files(path))
-        pieces = ((path, start) for path, size_bytes in files for start in range(0, size_bytes, WARM_BYTES))
+        # An empty file is opened too, which keeps it from expiring.
+        pieces = ((path, start) for path, size_bytes in files for start in range(0, size_bytes or 1, WARM_BYTES))
         with ThreadPoolExecutor(_THREADS) as threads:
             while batch := list(islice(pieces, 8 * _THREADS)):
                 for read_bytes, warmed in threads.map(lambda piece: _warm(*piece), batch):

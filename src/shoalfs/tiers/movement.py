@@ -115,12 +115,11 @@ class Movement:
         return await self._tiers.move(allowed, pool, control) | refused
 
     async def _note_use(self, inodes: Sequence[Inode]) -> None:
-        """Warming a file up counts as reading it: otherwise a policy would take it away before the job begins."""
+        """Warming a file up counts as reading it: otherwise a policy or an expiry would take it before the job."""
         access_times = self._client.shared.vfs.attributes.access_times
         if access_times is not None:
             for inode in inodes:
-                if inode.extents:
-                    access_times.read(inode)
+                access_times.read(inode)
             await access_times.send_all()
 
     async def _groups(self) -> AsyncGenerator[tuple[Pool, list[tuple[bytes, Inode]]]]:
