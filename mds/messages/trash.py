@@ -8,6 +8,7 @@ from shoalfs.base.method import Message
 from shoalfs.mds.messages.records import Credentials, Inode
 
 PROGRAM_BYTES_MAX: Final = 16  # as of a process in Linux; a part of the log's format
+LOST: Final = b"?"  # stands in a listed path for directories that are not known any more
 
 TrashPosition = tuple[int, InodeId]
 """The time and the inode of an entry. No two entries have the same."""
@@ -26,6 +27,10 @@ class Removal(Message, frozen=True, gc=False):
 
 REPLACEMENT: Final = Removal(0, b"", is_command=False, at_ns=0, listed_ns=0)
 """The name was not removed: it leads to another file."""
+
+FROM_SCRATCH: Final = Removal(0, b"scratch", is_command=False, at_ns=0, listed_ns=0)
+"""A directory whose files have skipped the trash. It is kept only for the paths of other entries, such as expired
+files, and comes back only with them: alone it would pass for a restored tree."""
 
 
 class TrashKind(enum.IntEnum):

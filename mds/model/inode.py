@@ -11,7 +11,9 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId
-from shoalfs.mds.messages import REPLACEMENT, Credentials, Inode, Removal, new_inode
+from shoalfs.base.removed_names import known_name
+from shoalfs.base.versions import TRASH_PATHS
+from shoalfs.mds.messages import FROM_SCRATCH, REPLACEMENT, Credentials, Inode, Removal, new_inode
 from shoalfs.mds.model import links, scratch, trash, usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -164,12 +166,16 @@ def unlinked(
 ) -> Inode:
     """Remove the link ``name`` in ``parent`` (of a directory, all links), and store the inode. Without links, it goes
     to the trash, or becomes an orphan, which keeps its bytes until the last close. ``has_expired``: the trash takes it
-    also from a scratch directory."""
+    also from a scratch directory. So it does with directories, whose names earlier entries may need; except in a cache,
+    where programs make one for each file."""
     nlink = 0 if inode.is_dir else inode.nlink - 1
     row = records.TrashRow(context.now_ns + context.late_ns, parent, name, who.uid, removal)
     inode = changed(inode, context.now_ns, nlink=nlink, parent=links.move(txn, inode, lost=parent))
     assert inode.nlink >= 0, inode.ino
     is_scratch = inode.nlink == 0 and not has_expired and scratch.covers(txn, parent)
+    if inode.is_dir and TRASH_PATHS.is_in(context.cluster_version):
+        row = msgspec.structs.replace(row, name=known_name(name), removal=FROM_SCRATCH if is_scratch else removal)
+        is_scratch = is_scratch and inode.in_cache and not inode.watched_ns
     if is_scratch:
         inode = msgspec.structs.replace(inode, is_scratch=True)
     store(txn, inode)

@@ -1,7 +1,8 @@
 """Scratch directories, whose removed files skip the trash and the mass-deletion limit, and caches among them. Pure.
 
 Only the top of a scratch tree is marked. What counts is where a file is when it loses its last name, so a file or
-directory that was moved out is protected like any other.
+directory that was moved out is protected like any other. Directories still go to the trash, unlisted, because the
+paths of expired files and of earlier removals lead through them.
 """
 
 import errno

@@ -15,6 +15,7 @@ from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import TRASH_DEPTH_MAX, TRASH_LIST_MAX
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds.messages import (
+    LOST,
     ROOT_CREDENTIALS,
     Credentials,
     Inode,
@@ -85,9 +86,9 @@ def _kept_since_ns(txn: ReadTxn, now_ns: int) -> int:
 
 
 def list_trash(txn: ReadTxn, request: ListTrash, names: DirectoryNames | None = None) -> TrashListing:
-    """A page for an operator. A path begins with "?" where its directories are unknown."""
+    """A page for an operator. Where the way to a directory is unknown, a path begins with "?/" and its inode."""
     root, budget = records.INODE.require(txn, keys.inode(ROOT_INODE)), PAGE_ROWS if request.is_resumable else inf
-    view = _View(txn, ROOT_CREDENTIALS, root, (), names or DirectoryNames(), Budget(budget), _UNKNOWN)
+    view = _View(txn, ROOT_CREDENTIALS, root, (), names or DirectoryNames(), Budget(budget), shows_lost=True)
     return view.page(request, _start(request), _REPLY_BYTES_MAX)
 
 
@@ -96,7 +97,8 @@ def list_own_trash(txn: ReadTxn, request: ListOwnTrash, names: DirectoryNames, s
     if is_shown(request.ino):
         raise PosixError(errno.EROFS, "a snapshot has no trash")
     who = replace(request.who, is_checked=False)
-    view = _View(txn, who, dentry.search(txn, who, request.ino), request.grants, names, Budget(PAGE_ROWS), None)
+    top = dentry.search(txn, who, request.ino)
+    view = _View(txn, who, top, request.grants, names, Budget(PAGE_ROWS), shows_lost=False)
     start = _start(request.query)
     page = view.page(request.query, searches.take(request, start), _OWN_REPLY_BYTES_MAX)
     named = view.last_counted or start
@@ -114,12 +116,9 @@ class _Place(NamedTuple):
     depth: int = 0
 
 
-_UNKNOWN: Final = _Place(None, b"?")
-
-
 class _View:
-    """The trash below ``top`` as a user sees it. ``elsewhere`` stands for the directories that are not known to be
-    below; None hides what was in them. ``last_counted``: the last entry that was listed or withheld."""
+    """The trash below ``top`` as a user sees it. ``shows_lost``: also what was in directories that are not known to
+    be below. ``last_counted``: the last entry that was listed or withheld."""
 
     def __init__(
         self,
@@ -129,15 +128,16 @@ class _View:
         grants: tuple[InodeId, ...],
         names: DirectoryNames,
         budget: Budget,
-        elsewhere: _Place | None,
+        *,
+        shows_lost: bool,
     ) -> None:
         self._txn = txn
         self._who = who
         self._grants = grants
         self._names = names
         self._budget = budget
-        self._elsewhere = elsewhere
-        self._places: dict[InodeId, _Place | None] = {ROOT_INODE: elsewhere, top.ino: _Place(top, b"")}
+        self._shows_lost = shows_lost
+        self._places: dict[InodeId, _Place | None] = {ROOT_INODE: None, top.ino: _Place(top, b"")}
         self._covered: dict[InodeId, bool] = {}
         self._withheld = 0
         self.last_counted: Position | None = None
@@ -208,7 +208,7 @@ class _View:
         while at not in self._places:
             inode, row = self._load(at)
             if inode is None or not inode.is_dir or not (inode.nlink or row) or len(chain) == TRASH_DEPTH_MAX:
-                place = self._elsewhere
+                place = self._lost(at)
                 break
             chain.append((inode, row))
             at = inode.parent if row is None else row.parent
@@ -229,9 +229,12 @@ class _View:
             return None
         name = row.name if row is not None else self._find_name(directory)
         if name is None or parent.depth == TRASH_DEPTH_MAX or len(parent.path) + len(name) >= _PATH_BYTES_MAX:
-            return self._elsewhere
+            return self._lost(directory.ino)
         removed = () if row is None else (*parent.removed, directory.ino)
         return _Place(directory, parent.path + b"/" + name, removed, parent.depth + 1)
+
+    def _lost(self, directory: InodeId) -> _Place | None:
+        return _Place(None, LOST + b"/%d" % directory) if self._shows_lost else None
 
     def _find_name(self, directory: Inode) -> bytes | None:
         self._budget.rows -= 1

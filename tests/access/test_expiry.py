@@ -113,6 +113,26 @@ def test_unused_files_expire_and_those_of_every_kind_of_reader_stay(fresh: Clust
     fresh.fsck()
 
 
+def test_owner_restores_expired_files_whose_empty_directories_were_removed(fresh: Cluster):
+    fresh.up()
+    home, names = fresh.point / "tmp/alice", ("labels/a", "data/train/a", "data/train/b", "data/test/a")
+    for name in names:
+        make(home / name, 100)
+    subprocess.run(["chown", "-R", f"{USER}:{USER}", home], check=True)
+    fresh.run("trash", "retention", "1d", "--state", fresh.state)
+    fresh.run("scratch", "set", home.parent, "--expire", "1s", "--yes")
+    wait_until(lambda: not any((home / name).exists() for name in names), "all have expired", timeout_s=120)
+    fresh.run("scratch", "set", home.parent, "--expire", "never")
+    subprocess.run(["find", home / "data", "-type", "d", "-empty", "-delete"], check=True)
+    listed = json.loads(as_user("trash", "list", home, "--json")[1])
+    assert sorted(row["path"] for row in listed) == sorted(str(home / name) for name in names)
+    code, _, err = as_user("trash", "restore", home)
+    assert (code, "stay in the trash" in err) == (0, False), err
+    assert [(home / name).read_bytes() for name in names] == [b"x" * 100] * len(names)
+    assert "ordinary" not in fresh.run("scratch", "get", home / "data/train")
+    fresh.fsck()
+
+
 def test_prolog_of_the_manual_gives_a_job_a_quota_without_being_an_operator(cluster, mnt, tmp_path):
     (jobs := mnt / "jobs").mkdir()
     page = (Path(__file__).parents[2] / "docs/operations/quotas.md").read_text()

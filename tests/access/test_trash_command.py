@@ -1,6 +1,10 @@
 """`shoal trash` with paths inside a mount."""
 
 import json
+import os
+import shutil
+
+import pytest
 
 from harness.cluster import shoal
 from harness.waits import sync
@@ -55,3 +59,20 @@ def test_purge_refuses_a_path_with_two_meanings(fresh):
     for options in (state, ()):
         assert "and another in the cluster" in shoal("trash", "purge", typed, *options).stderr
     assert len(json.loads(fresh.run("trash", "list", "--json", *state))) == 2
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_lost_directory_is_named_as_the_list_shows_it(fresh):
+    fresh.up()
+    state, top = ("--state", fresh.state), fresh.point / "top"
+    fresh.run("trash", "retention", "1d", *state)
+    top.mkdir(0o755)
+    (top / "result").write_text("kept")
+    os.chown(top / "result", 41_000, 41_000)
+    shutil.rmtree(top)
+    sync(fresh.point)
+    fresh.run("trash", "purge", "--all", "--user", "0", *state)
+    [row] = json.loads(fresh.run("trash", "list", "--json", *state))
+    assert "--to" in shoal("trash", "restore", row["path"], *state).stderr
+    fresh.run("trash", "restore", row["path"], "--to", fresh.point / "saved", *state)
+    assert (fresh.point / "saved").read_text() == "kept"

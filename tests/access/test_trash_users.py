@@ -16,6 +16,7 @@ import msgspec
 import pytest
 import trio
 
+import shoalfs
 from harness.cluster import require_fuse
 from harness.daemons.certified import Certified
 from harness.users import run_as
@@ -441,3 +442,24 @@ def test_mount_keeps_the_requests_of_users_apart_and_refuses_bad_ones(team):
         with pytest.raises(OSError, match="Invalid argument"):
             os.setxattr(team, name, msgspec.msgpack.encode(Restore(entries)))
     assert TrashAttribute().restore(bytes(team), bytes(team), (((1 << 64) - 1, b"a", 0),))[0][0] == errno.ENOENT
+
+
+@pytest.mark.parametrize("mode", [0o775, 0o555])
+def test_rotated_checkpoint_comes_back_under_its_name_and_stays(team, mode):
+    def save(*steps):
+        for step in steps:
+            fill(team / "staged", {"weights": str(step), "sub/state": "{}"})
+            (team / "staged/sub").chmod(mode)
+            shoalfs.publish(team / "staged", team / f"step-{step}", keep=2)
+
+    assert shoalfs.latest_checkpoint(team) is None  # loads the modules
+    by(ALICE, save, 1, 2, 3)
+    assert str(team / "step-1/weights") in listed(ALICE, team)
+    code, _, errors = by(ALICE, command, "restore", team / "step-1")
+    assert code == 0, errors
+    by(ALICE, save, 4)
+    assert sorted(path.name for path in team.glob("step-*")) == ["step-1", "step-3", "step-4"]
+    assert [(team / "step-1" / name).read_text() for name in ("weights", "sub/state")] == ["1", "{}"]
+    for name in ("step-3", "step-4"):  # the run goes back to it
+        shutil.rmtree(team / name)
+    assert shoalfs.latest_checkpoint(team) == str(team / "step-1")

@@ -36,6 +36,7 @@ PACKED_FILES: Final = Feature("packed-files", 16)
 SHARED_GARBAGE: Final = Feature("shared-garbage", 16)
 SCRATCH_RULES: Final = Feature("scratch-rules", 16)
 FILESYSTEMS: Final = Feature("filesystems", 16)
+TRASH_PATHS: Final = Feature("trash-paths", 17)
 FEATURES: Final[tuple[Feature, ...]] = (
     NODE_USAGE,
     REMOVALS,
@@ -47,6 +48,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     SCRATCH_RULES,
     FILESYSTEMS,
     PACKED_FILES,
+    TRASH_PATHS,
 )
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

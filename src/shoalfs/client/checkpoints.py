@@ -7,7 +7,8 @@ The steps of publishing, after any of which the process may die and the call be 
    so a checkpoint that a user renames is never removed here. Release 0.3.0 writes and reads only the mark.
 3. Rename it, and make that durable.
 4. Check that the checkpoint with the highest number is complete, and point ``latest`` at it.
-5. Rename each checkpoint beyond the last few to a hidden name, and remove it.
+5. Rename each checkpoint beyond the last few to a hidden name, and remove it. The trash keeps it under its own name
+   (`base/removed_names.py`), and with an attribute by which no save removes it again once it is restored.
 6. List the remaining names in the lock file. A copy takes this file early, whether it goes by name or by age, so it
    identifies a checkpoint whose manifest has not arrived.
 """
@@ -15,6 +16,7 @@ The steps of publishing, after any of which the process may die and the call be 
 import errno
 import os
 import secrets
+import stat
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -23,6 +25,7 @@ from typing import Final, NamedTuple
 import trio
 
 from shoalfs.base.limits import MIB
+from shoalfs.base.removed_names import REMOVED_PREFIX, hidden_name
 from shoalfs.client import checkpoint_manifest as manifests
 from shoalfs.client.checkpoint_manifest import IncompleteCheckpoint, ListedFile, Manifest
 from shoalfs.client.client import AsyncClient
@@ -36,9 +39,9 @@ _LATEST: Final = "latest"
 _OWN_PREFIX: Final = ".publish-"
 _LOCK: Final = ".publish-lock"
 _STAGED_PREFIX: Final = ".publish-staged-"
-_REMOVED_PREFIX: Final = ".publish-removed-"
 _MARK: Final = "user.shoal.published"
 _HAS_MANIFEST: Final = "user.shoal.manifest"  # or a copy that lacks its manifest would pass for one of 0.3.0
+_WAS_REMOVED: Final = "user.shoal.removed"
 _LISTINGS_MAX: Final = 10
 _ASK_AGAIN_S: Final = 0.05
 
@@ -146,8 +149,8 @@ class Checkpoints:
         await self._check_free(name)
         async with self._locked() as lock:
             for other in await self._subdirectories():
-                if other.startswith(_STAGED_PREFIX):
-                    with suppress(FileNotFoundError):  # its save has just removed it
+                with suppress(FileNotFoundError):  # its save has just removed it
+                    if other.startswith(_STAGED_PREFIX) and not await self._is_restored(other):
                         await self._hide(other)
             with suppress(IncompleteCheckpoint):  # the older ones stay until this save is published
                 await self._rotate(lock, keep, spared)
@@ -174,6 +177,8 @@ class Checkpoints:
                 number = max((mark.number for mark in marks.values()), default=0) + 1
                 names = os.fsencode(name), os.fsencode(os.path.basename(staged))
                 await manifests.write_manifest(client, staged, Manifest(1, number, *names, files, symlinks))
+                if _WAS_REMOVED in await client.list_xattrs(staged):
+                    await client.remove_xattr(staged, _WAS_REMOVED)
                 await client.set_xattr(staged, _HAS_MANIFEST, b"1")
                 await client.set_xattr(staged, _MARK, b"%d %s" % (number, os.fsencode(name)))
                 await client.rename(staged, final, replace=False)
@@ -257,7 +262,7 @@ class Checkpoints:
                 await self._client.unlink(link)
             await self._client.symlink(names[-1], link)
             await self._client.rename(link, self._path(_LATEST))
-        old = [name for name in names[:-keep] if name != spared] if keep else []
+        old = [name for name in names[:-keep] if name != spared and not await self._is_restored(name)] if keep else []
         for name in old:
             await self._hide(name)
         await self._remove_hidden()
@@ -267,17 +272,27 @@ class Checkpoints:
         return old
 
     async def _hide(self, name: str) -> None:
-        await self._client.rename(self._path(name), self._path(f"{_REMOVED_PREFIX}{name[:40]}-{secrets.token_hex(4)}"))
+        hidden = os.fsdecode(hidden_name(os.fsencode(name), secrets.randbits(32)))
+        await self._client.rename(self._path(name), self._path(hidden))
+
+    async def _is_restored(self, name: str) -> bool:
+        return _WAS_REMOVED in await self._client.list_xattrs(self._path(name))
 
     async def _remove_hidden(self) -> None:
         for name in await self._subdirectories():
-            if name.startswith(_REMOVED_PREFIX):
+            if os.fsencode(name).startswith(REMOVED_PREFIX):
                 await self._remove(self._path(name))
 
     async def _remove(self, top: str) -> None:
+        """Read-only directories are opened first: the trash would take a second attempt for another removal."""
+        client = self._client
+        for directory in [directory async for directory, _ in client.walk(top)]:
+            if ~(mode := (await client.stat(directory)).mode) & stat.S_IRWXU:
+                with suppress(PermissionError):  # its group may be allowed to empty it
+                    await client.chmod(directory, stat.S_IMODE(mode) | stat.S_IRWXU)
         try:
-            await self._client.remove_tree(top)
-        except PermissionError:  # it may have read-only directories
-            for directory in [directory async for directory, _ in self._client.walk(top)]:
-                await self._client.chmod(directory, 0o700)
-            await self._client.remove_tree(top)
+            await client.set_xattr(top, _WAS_REMOVED, b"1")
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EPERM):  # the removal is what makes room
+                raise
+        await client.remove_tree(top)

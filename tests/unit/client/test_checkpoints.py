@@ -7,7 +7,7 @@ import pytest
 
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import world
-from shoalfs.client.checkpoints import Checkpoints
+from shoalfs.client.checkpoints import Checkpoints, staging_name
 from shoalfs.client.client import AsyncClient
 
 
@@ -177,3 +177,15 @@ async def test_manifest_names_no_file_to_users_who_cannot_list_it(tmp_path, mode
         await client.chmod("/staged/sub", mode)
         await publish(client, "1")
         assert (await client.stat("/1/.publish-manifest")).mode & 0o777 == expected
+
+
+async def test_restored_save_is_spared_until_it_is_published_again(tmp_path):
+    async with world(tmp_path) as cluster, connected(cluster) as client:
+        run, restored = Checkpoints(client, "/"), f"/{staging_name()}"
+        await stage(client, "1")
+        await client.set_xattr("/staged", "user.shoal.removed", b"1")
+        await client.rename("/staged", restored)
+        await run.begin_save("1", keep=1)
+        await run.publish(restored, "1", keep=1, expect_files=2, wait_s=0)
+        await stage(client, "2")
+        assert (await publish(client, "2")).removed == ["1"]

@@ -24,7 +24,18 @@ from shoalfs.host import mountinfo, trash_attribute, typed_paths, usable_mounts
 from shoalfs.host.connection import ClusterChoice, Operator, Reach, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.typed_paths import TypedPath
-from shoalfs.mds.messages import LIST_TRASH, REPLACEMENT, ListTrash, Op, Trashed, TrashKind, TrashListing, Upkeep
+from shoalfs.mds.messages import (
+    FROM_SCRATCH,
+    LIST_TRASH,
+    LOST,
+    REPLACEMENT,
+    ListTrash,
+    Op,
+    Trashed,
+    TrashKind,
+    TrashListing,
+    Upkeep,
+)
 from shoalfs.process.progress import say
 
 app = typer.Typer(rich_markup_mode=None)
@@ -92,7 +103,7 @@ def list_(
 
     def print_page(page: TrashListing) -> None:
         nonlocal count, withheld
-        items = [item for item in page.items if item.kind is not TrashKind.RESTORED]
+        items = [item for item in page.items if item.kind is not TrashKind.RESTORED and item.removal != FROM_SCRATCH]
         if output is Format.JSON:
             rows.add([as_json(item) for item in items])
         else:
@@ -274,6 +285,8 @@ def _amount(plan: trash_purge.Plan) -> str:
 def _read(path: str) -> TypedPath:
     if len(os.fsencode(path)) > _PATH_BYTES_MAX:
         raise UserError(f"trash: {path[:60]}...: it is longer than {_PATH_BYTES_MAX} bytes: name a directory above it")
+    if is_within(os.fsencode(path), LOST):  # as an operator has copied it from the list
+        return TypedPath(path, path.rstrip("/"))
     return typed_paths.read_path(path, follow=False)
 
 
@@ -367,7 +380,7 @@ def _renew(directory: bytes) -> None:
 
 def _destination(way: _Way, to: str) -> bytes:
     typed = _read(to)
-    if typed.path == "/":
+    if typed.path == "/" or not typed.path.startswith("/"):
         raise UserError(f"trash: --to {to}: expected the new PATH, including its name")
     return way.path_of(typed)
 

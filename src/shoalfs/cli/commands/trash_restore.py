@@ -12,7 +12,7 @@ from shoalfs.cli.commands import trash_choice
 from shoalfs.cli.commands.trash_choice import Asked, Candidate, Entry
 from shoalfs.cli.commands.trash_sources import Source, is_within, origin_of
 from shoalfs.host.trash_attribute import ENTRIES_TOGETHER_MAX
-from shoalfs.mds.messages import ListTrash, TrashKind, TrashListing
+from shoalfs.mds.messages import FROM_SCRATCH, LOST, ListTrash, TrashKind, TrashListing
 from shoalfs.process.progress import Meter
 
 _PURGED: Final = "it was purged early, because its pool was nearly full, or went with its last hard link"
@@ -65,11 +65,14 @@ class Report:
 async def restore(
     source: Source, path: bytes, to: bytes | None, query: ListTrash, asked: Asked, on_restored: OnRestored
 ) -> Report:
-    """Restore one removal at ``path`` and below it, there or as ``to``. A failure stops only what lies below it.
-    Raises UserError, ShoalError."""
-    report = Report()
+    """Restore one removal at ``path`` and below it, there or as ``to``. What was in a lost directory goes into
+    ``to``, which exists. A failure stops only what lies below it. Raises UserError, ShoalError."""
+    report, is_lost_directory = Report(), os.path.dirname(path) == LOST
+    if is_within(path, LOST) and (to is None or path == LOST):
+        remedy = "name one file or one ?/NUMBER of `shoal trash list`, and where it goes with --to"
+        raise UserError(f"trash: {os.fsdecode(path)}: its directory is not known any more: {remedy}")
     entries = await _search(source, path, query, report)
-    if to is not None and entries:
+    if to is not None and entries and not is_lost_directory:
         entries = [one for one in entries if one.kind is not TrashKind.RESTORED]
         entries = [one for one in entries if not is_within(origin_of(one.path, one.removed_above), path)]
         if not entries:
@@ -91,10 +94,10 @@ async def restore(
     report.others -= sum(one.ino in on_the_way and one.kind is TrashKind.INODE for one in entries)
     with Meter("restoring", "files", len(chosen)) as meter:
         run = _Run(source, report, meter, lambda new, ino: on_restored(new, ino in directories))
-        if to is not None and chosen:
+        if to is not None and chosen and not is_lost_directory:
             top = {path: (chosen.pop(path), os.path.basename(to))}
             await run.restore(os.path.dirname(to), top, origin_of(waiting[-1].path, waiting[-1].removed_above))
-        await run.restore_in_place(chosen, lambda old: old if to is None else to + old[len(path) :])
+        await run.restore_in_place(chosen, lambda old: old if to is None else to + old[len(path) :], is_lost_directory)
     return report
 
 
@@ -104,7 +107,7 @@ async def _search(source: Source, path: bytes, query: ListTrash, report: Report)
     def take(page: TrashListing) -> None:
         report.withheld += page.withheld
         report.dropped_ns = max(report.dropped_ns, page.dropped_ns)
-        entries.extend(map(Entry.of, page.items))
+        entries.extend(Entry.of(item) for item in page.items if item.removal != FROM_SCRATCH)
 
     await source.search(path, query, take)
     return sorted(entries, key=lambda one: one.deleted_ns)
@@ -130,8 +133,11 @@ class _Run:
         self._on_restored = on_restored
         self._left: set[int] = set()
 
-    async def restore_in_place(self, chosen: dict[bytes, _Chosen], path_now: Callable[[bytes], bytes]) -> None:
-        """Restore the chosen entries under their old names. ``path_now`` says where a directory is once it is back."""
+    async def restore_in_place(
+        self, chosen: dict[bytes, _Chosen], path_now: Callable[[bytes], bytes], is_lost: bool
+    ) -> None:
+        """Restore the chosen entries under their old names. ``path_now`` says where a directory is once it is back, or
+        which one takes the place of one that ``is_lost``."""
         by_directory = defaultdict[tuple[bytes, int], list[bytes]](list)
         for path, one in chosen.items():
             by_directory[os.path.dirname(path), one.removed_parent].append(path)
@@ -143,7 +149,7 @@ class _Run:
             for at in range(0, len(paths), ENTRIES_TOGETHER_MAX):
                 some = paths[at : at + ENTRIES_TOGETHER_MAX]
                 entries = {path: (chosen[path], os.path.basename(path)) for path in some}
-                await self.restore(path_now(directory), entries, None)
+                await self.restore(path_now(directory), entries, directory if is_lost and not removed_parent else None)
 
     async def restore(
         self, directory: bytes, entries: dict[bytes, tuple[_Chosen, bytes]], origin: bytes | None

@@ -9,11 +9,15 @@ from harness.in_process.mending import Desk
 from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import BadMessage, PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import MIB
+from shoalfs.base.removed_names import hidden_name
+from shoalfs.base.versions import TRASH_PATHS
 from shoalfs.cli.commands import trash as command
 from shoalfs.cli.commands import trash_purge, trash_restore
 from shoalfs.cli.commands.trash_choice import Asked
 from shoalfs.cli.commands.trash_sources import OperatorsTrash
 from shoalfs.mds import messages as m
+from shoalfs.mds.model import store_format
 from shoalfs.mds.query import reads, scans, trash
 from shoalfs.mds.store import keys
 
@@ -225,3 +229,70 @@ async def test_restore_says_what_was_purged_early(md, cause):
     if cause is m.PurgeCause.FULL_POOL:
         assert [(path, "purged early" in why) for path, why in report.failed] == [(b"/out/large", True)]
     assert bool(report.dropped_ns) == (cause is m.PurgeCause.FULL_STORE)
+
+
+@pytest.mark.parametrize("way", ["moved", "marked"])
+async def test_file_keeps_its_path_if_its_directories_are_removed_from_scratch(md, way):
+    top = md.mkdir(b"top").ino
+    run = md.mkdir(b"run", parent=top if way == "marked" else ROOT_INODE).ino
+    md.create(b"f", parent=(sub := md.mkdir(b"sub", parent=run).ino))
+    md.mkdir(b"other", parent=run)
+    md.do(m.Unlink(ROOT, sub, b"f"))
+    md.do(m.SetScratch(top, True), session=0)
+    if way == "moved":
+        md.do(m.Rename(ROOT, ROOT_INODE, b"run", top, b"run"))
+    for parent, name in ((run, b"sub"), (run, b"other"), (top, b"run")):
+        md.do(m.Rmdir(ROOT, parent, name))
+    operator = Desk(md).operator
+    assert not (await restore(operator, b"/top/run/other")).has_found
+    report = await restore(operator, b"/top/run")
+    assert (report.restored, report.others) == ([b"/top/run", b"/top/run/sub", b"/top/run/sub/f"], 0)
+    assert not md.read(reads.getattr_, m.GetAttr(sub)).inode.is_scratch
+    assert md.findings() == []
+
+
+def test_directory_of_a_cache_skips_the_trash(md):
+    md.do(m.SetScratch(cache := md.mkdir(b"cache").ino, True, MIB), session=0)
+    md.mkdir(b"temporary", parent=cache)
+    md.do(m.Rmdir(ROOT, cache, b"temporary"))
+    assert counts(md)[:2] == (0, 1)
+
+
+@pytest.mark.parametrize("name", [b"step-1", b"a-0123abcd", b"\n" * 229, b".", b".."])
+def test_directory_that_was_hidden_for_its_removal_is_kept_under_its_name(md, name):
+    md.mkdir(hidden := hidden_name(name, 7))
+    md.do(m.Rmdir(ROOT, ROOT_INODE, hidden))
+    assert [item.name for item in listed(md)] == [hidden if name in (b".", b"..") else name]
+
+
+def test_version_before_keeps_hidden_names_and_no_directory_of_scratch(monkeypatch):
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", TRASH_PATHS.version - 1)
+    md = Metadata()
+    md.do(m.Upkeep(trash_retention_ms=HOUR_MS), session=0)
+    md.do(m.SetScratch(top := md.mkdir(b"top").ino, True), session=0)
+    for parent in (ROOT_INODE, top):
+        md.mkdir(hidden := hidden_name(b"step-1", 7), parent=parent)
+        md.do(m.Rmdir(ROOT, parent, hidden))
+    assert [item.path for item in listed(md)] == [b"/" + hidden]
+
+
+async def test_operator_restores_what_was_in_a_lost_directory(md):
+    saved, lost = md.mkdir(b"saved").ino, []
+    for name in (b"one", b"two"):
+        lost.append(top := md.mkdir(name).ino)
+        sub = md.mkdir(b"sub", parent=top).ino
+        for parent in (top, sub):
+            md.create(b"result", parent=parent)
+            md.do(m.Unlink(ROOT, parent, b"result"))
+        md.do(m.Rmdir(ROOT, top, b"sub"))
+        md.do(m.Rmdir(ROOT, ROOT_INODE, name))
+    md.do(m.PurgeTrash(tuple(lost)), session=0)
+    operator, (one, two) = Desk(md).operator, (b"?/%d" % ino for ino in lost)
+    assert {item.path for item in listed(md)} >= {one + b"/result", two + b"/sub/result"}
+    for path, to in ((one, None), (b"?", b"/saved")):
+        with pytest.raises(UserError, match="--to"):
+            await restore(operator, path, to)
+    assert (await restore(operator, one, b"/saved")).restored == [b"/saved/result", b"/saved/sub", b"/saved/sub/result"]
+    assert (await restore(operator, two + b"/result", b"/saved/second")).restored == [b"/saved/second"]
+    assert (await restore(operator, two + b"/sub", b"/sub")).restored == [b"/sub", b"/sub/result"]
+    assert (listed(md), len(names(md, saved)), md.findings()) == ((), 3, [])
