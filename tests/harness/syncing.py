@@ -1,6 +1,7 @@
 """`shoal sync` in this process, and small sources for it."""
 
 import io
+import os
 import tarfile
 from unittest.mock import patch
 
@@ -38,3 +39,17 @@ def fill(top, *names):
 
 def files(top):
     return {str(path.relative_to(top)) for path in top.rglob("*") if path.is_file()}
+
+
+def once_listed(monkeypatch, top, change):
+    """Call ``change`` when ``top`` has been listed, and nothing of it is copied yet."""
+    scan = local.LocalTree.scan
+
+    async def changing(tree, wanted):
+        pages = [page async for page in scan(tree, wanted)]
+        if tree._top == os.fsencode(top):
+            change()
+        for page in pages:
+            yield page
+
+    monkeypatch.setattr(local.LocalTree, "scan", changing)

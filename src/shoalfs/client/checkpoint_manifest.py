@@ -22,8 +22,9 @@ from shoalfs.client.status import FileStatus
 from shoalfs.client.transfer.entries import ancestors
 
 MANIFEST: Final = ".publish-manifest"
+MANIFEST_BYTES_MAX: Final = 256 * MIB
+MARK: Final = "user.shoal.published"  # the attribute of a checkpoint's directory
 
-_BYTES_MAX: Final = 256 * MIB
 _TAIL_BYTES: Final = 4 * KIB
 
 
@@ -78,7 +79,7 @@ async def describe(file: AsyncFile) -> ListedFile:
 async def write_manifest(client: AsyncClient, top: str, manifest: Manifest) -> None:
     """It names all files, so it is closed to the users who may not list one of their directories."""
     path, data = os.path.join(top, MANIFEST), msgspec.msgpack.encode(manifest)
-    if len(data) > _BYTES_MAX:
+    if len(data) > MANIFEST_BYTES_MAX:
         raise OSError(errno.EFBIG, "too many files for a checkpoint: pack them into archives", top)
     with suppress(FileNotFoundError):
         await client.unlink(path)  # after `cp -l` it is also the manifest of another checkpoint
@@ -97,11 +98,16 @@ async def write_manifest(client: AsyncClient, top: str, manifest: Manifest) -> N
 async def read_manifest(client: AsyncClient, top: str) -> Manifest | None:
     """Read a checkpoint's manifest. Returns None if it is missing or damaged."""
     try:
-        return msgspec.msgpack.decode(await client.read(os.path.join(top, MANIFEST), 0, _BYTES_MAX), type=Manifest)
+        return decode_manifest(await client.read(os.path.join(top, MANIFEST), 0, MANIFEST_BYTES_MAX))
     except FileNotFoundError:
         await client.stat(top)  # raises if the whole checkpoint was removed
-    except msgspec.DecodeError:
-        pass
+    return None
+
+
+def decode_manifest(data: bytes) -> Manifest | None:
+    """Returns None if it is damaged."""
+    with suppress(msgspec.DecodeError):
+        return msgspec.msgpack.decode(data, type=Manifest)
     return None
 
 

@@ -27,10 +27,11 @@ import trio
 from shoalfs.base.limits import MIB
 from shoalfs.base.removed_names import REMOVED_PREFIX, hidden_name
 from shoalfs.client import checkpoint_manifest as manifests
-from shoalfs.client.checkpoint_manifest import IncompleteCheckpoint, ListedFile, Manifest
+from shoalfs.client.checkpoint_manifest import MARK, IncompleteCheckpoint, ListedFile, Manifest
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import do_each
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.transfer.entries import is_temporary_name
 from shoalfs.host.mount_attributes import WRITTEN
 
 WAIT_S: Final = 30.0  # longer than a session lasts: until then a silent client, or any after a failover, may be writing
@@ -39,7 +40,6 @@ _LATEST: Final = "latest"
 _OWN_PREFIX: Final = ".publish-"
 _LOCK: Final = ".publish-lock"
 _STAGED_PREFIX: Final = ".publish-staged-"
-_MARK: Final = "user.shoal.published"
 _HAS_MANIFEST: Final = "user.shoal.manifest"  # or a copy that lacks its manifest would pass for one of 0.3.0
 _WAS_REMOVED: Final = "user.shoal.removed"
 _LISTINGS_MAX: Final = 10
@@ -64,6 +64,11 @@ class _Mark(NamedTuple):
 def _in_order(marks: dict[str, _Mark]) -> list[str]:
     """The checkpoints that were not renamed, oldest first."""
     return sorted((name for name, mark in marks.items() if mark.name == name), key=marks.__getitem__)
+
+
+def _is_arriving(name: str) -> bool:
+    """Whether `shoal sync` copies a checkpoint into this directory (`client/transfer/arrivals.py`)."""
+    return is_temporary_name(os.fsencode(name))
 
 
 def staging_name() -> str:
@@ -109,6 +114,9 @@ class Checkpoints:
         if names:
             await self._check_complete(names[-1])
             return names[-1]
+        if arriving := next(filter(_is_arriving, await self._subdirectories()), None):
+            text = "the only checkpoint has not arrived whole: let `shoal sync` finish, or remove this directory"
+            raise IncompleteCheckpoint(errno.ENODATA, text, self._path(arriving))
         if linked:
             text = f"the checkpoint {linked!r} is missing: restore it, or remove this symlink to start the run again"
             raise IncompleteCheckpoint(errno.ENODATA, text, self._path(_LATEST))
@@ -138,7 +146,7 @@ class Checkpoints:
 
     async def _check_complete(self, name: str) -> None:
         attributes = await self._client.list_xattrs(self._path(name))
-        if _HAS_MANIFEST in attributes or _MARK not in attributes:
+        if _HAS_MANIFEST in attributes or MARK not in attributes:
             await manifests.check_complete(self._client, self._path(name))
         elif not await self._client.scandir(self._path(name)):
             raise manifests.incomplete(self._path(name), "the checkpoint is empty")
@@ -180,7 +188,7 @@ class Checkpoints:
                 if _WAS_REMOVED in await client.list_xattrs(staged):
                     await client.remove_xattr(staged, _WAS_REMOVED)
                 await client.set_xattr(staged, _HAS_MANIFEST, b"1")
-                await client.set_xattr(staged, _MARK, b"%d %s" % (number, os.fsencode(name)))
+                await client.set_xattr(staged, MARK, b"%d %s" % (number, os.fsencode(name)))
                 await client.rename(staged, final, replace=False)
                 await lock.sync()
             size_bytes = sum(file.size_bytes for file in files.values())
@@ -236,14 +244,16 @@ class Checkpoints:
         return await self._listed_marks()
 
     async def _listed_marks(self) -> dict[str, _Mark]:
-        names = [name for name in await self._subdirectories() if not name.startswith(_OWN_PREFIX)]
+        names = [
+            name for name in await self._subdirectories() if not (name.startswith(_OWN_PREFIX) or _is_arriving(name))
+        ]
         return {name: mark for name, mark in zip(names, await do_each(self._mark, names), strict=True) if mark}
 
     async def _mark(self, name: str) -> _Mark | None:
         """Return a directory's mark, or None if it is not known to be a checkpoint."""
         path = self._path(name)
-        if _MARK in await self._client.list_xattrs(path):  # which needs no permission
-            number, _, marked = (await self._client.get_xattr(path, _MARK)).partition(b" ")
+        if MARK in await self._client.list_xattrs(path):  # which needs no permission
+            number, _, marked = (await self._client.get_xattr(path, MARK)).partition(b" ")
             return _Mark(int(number), os.fsdecode(marked)) if number.isdigit() and len(number) < 19 else None
         with suppress(PermissionError):  # a private directory of another user
             if manifest := await manifests.read_manifest(self._client, path):

@@ -1,5 +1,6 @@
 """Reads a list of paths in the encoding of file names, with the line ends of any system."""
 
+import codecs
 import os
 import re
 import unicodedata
@@ -14,6 +15,7 @@ from shoalfs.host.typed_paths import SCHEME
 LIST_BYTES_MAX: Final = 256 * MIB
 LINES_MAX: Final = 4_000_000  # all paths are checked before the first is used, so they are kept in memory
 _PATH_CHARS_MAX: Final = 4_096
+_UTF_16_LINE: Final = re.compile(rb"\0?(?:[^\0\n]\0){1,4096}\n")
 _TOO_LONG: Final = "name directories instead of their files, or split the list"
 
 
@@ -59,15 +61,25 @@ def read_paths_below(source: str, top: str) -> list[bytes]:
     return paths
 
 
+def likely_mistake(path: bytes) -> str:
+    """What to do about a path of :func:`read_paths_below` that does not exist. Only its form is looked at."""
+    text = os.fsdecode(path)
+    causes = (f"perhaps {cause}" for meant, cause in _mistakes(text) if meant != text)
+    return next(causes, "write it from the top of the source")
+
+
 def _read_lines(option: str, source: str) -> tuple[Iterator[tuple[int, str]], bool]:
     """The lines that are not blank, with their numbers; and whether they end with newlines. Raises UserError."""
     try:
         with open(0 if source == "-" else source, "rb", closefd=source != "-") as file:
-            text = os.fsdecode(read_up_to(file, LIST_BYTES_MAX))
+            data = read_up_to(file, LIST_BYTES_MAX)
     except OSError as error:
         raise UserError(f"{option} {source}: {error.strerror}") from error
     except ValueError as error:
         raise UserError(f"{option} {source}: {error}: {_TOO_LONG}") from error
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or _UTF_16_LINE.match(data):
+        raise UserError(f"{option} {source}: it is in UTF-16: convert it with `iconv -f UTF-16 -t UTF-8`")
+    text = os.fsdecode(data)
     end = "\0" if "\0" in text else "\n"
     if end == "\n":
         text = text.replace("\r\n", end).replace("\r", end)

@@ -5,6 +5,7 @@ import shutil
 import stat
 import tarfile
 import time
+import tracemalloc
 from contextlib import asynccontextmanager
 
 import pytest
@@ -12,7 +13,7 @@ import trio
 
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import world
-from harness.syncing import files, fill, packed, run
+from harness.syncing import files, fill, once_listed, packed, run
 from harness.waits import wait_until
 from harness.workloads.varied_tree import kept, make
 from shoalfs.base.errors import UserError
@@ -36,20 +37,6 @@ def aged(top, *names):
 
 def chmod_after(path, mode, other):
     wait_until(lambda: path.chmod(mode) or path.stat().st_ctime_ns > other.stat().st_ctime_ns, "the clock has moved")
-
-
-def once_listed(monkeypatch, top, change):
-    """Call ``change`` when ``top`` has been listed, and nothing of it is copied yet."""
-    scan = local.LocalTree.scan
-
-    async def changing(tree, wanted):
-        pages = [page async for page in scan(tree, wanted)]
-        if tree._top == os.fsencode(top):
-            change()
-        for page in pages:
-            yield page
-
-    monkeypatch.setattr(local.LocalTree, "scan", changing)
 
 
 def listing(*paths, exclude=()):
@@ -84,8 +71,18 @@ async def test_update_keeps_newer_files_and_a_plain_run_warns(source, target):
     dry, report = [await run(source, target, updates=True, is_dry=is_dry) for is_dry in (True, False)]
     assert (report.skips, report.failures, report.counts) == ([("theirs", NEWER)], [], dry.counts)
     assert [(target / name).read_text() for name in ("theirs", "ours", "new")] == ["moved", "late", "new"]
+    assert [warning.partition(" by ")[0] for warning in report.warnings] == ["ours: replaced"]
     [warning] = (await run(source, target)).warnings
     assert (warning.startswith("theirs: "), "--update" in warning, kept(target)) == (True, True, kept(source))
+
+
+async def test_every_newer_file_that_is_replaced_is_named(source, target):
+    os.link(aged(source, "a", "b", "d/c", "same") / "a", source / "link")
+    await run(source, target)
+    for name in ("a", "b", "d/c", "link"):
+        (fill(target, "saved") / "saved").rename(target / name)
+    named = sorted(warning.partition(": ")[0] for warning in (await run(source, target)).warnings)
+    assert named == ["a", "b", "d/c", "link"]
 
 
 async def test_update_does_not_open_what_a_user_has_closed(source, target):
@@ -207,8 +204,8 @@ async def test_new_file_with_the_number_of_a_removed_one_is_no_link_to_it(source
 
 async def test_many_vanished_files_do_not_end_the_run(source, target, monkeypatch):
     monkeypatch.setattr("shoalfs.client.transfer.sync.FAILURES_KEPT_MAX", 2)
-    once_listed(monkeypatch, fill(source, "d/a", "d/b", "d/c"), lambda: shutil.rmtree(source / "d"))
-    assert (await run(source, fill(target, "stale"), deletes=True)).counts["deleted"] == 1
+    once_listed(monkeypatch, fill(source, "d/a", "d/b", "d/c", "e/a"), lambda: shutil.rmtree(source / "d"))
+    assert (await run(source, fill(target, "e/stale"), deletes=True)).counts["deleted"] == 1
 
 
 async def test_delete_keeps_a_name_that_the_listing_has_missed(source, target, monkeypatch):
@@ -226,8 +223,8 @@ async def test_delete_keeps_the_copy_of_a_directory_that_left_unlisted(source, t
         return list_directory(tree, path)
 
     monkeypatch.setattr(local.LocalTree, "_list", moving)
-    report = await run(fill(source, "d/e/a"), fill(target, "d/e/a", "stale"), deletes=True)
-    assert (report.failures, files(target)) == ([("d", GONE)], {"d/e/a"})
+    report = await run(fill(source, "d/e/a", "f/a"), fill(target, "d/e/a", "f/stale"), deletes=True)
+    assert (report.failures, files(target)) == ([("d", GONE)], {"d/e/a", "f/a"})
 
 
 async def test_delete_stops_if_the_source_is_unmounted_meanwhile(source, target, monkeypatch):
@@ -309,6 +306,33 @@ def test_list_takes_paths_as_find_and_editors_write_them(tmp_path):
         path.write_text(f"a\n{line}\n")
         with pytest.raises(UserError, match="line 2"):
             read_paths_below(str(path), "/old")
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [("d/a ", "spaces"), ('"d/a"', "quotes"), ("d\\a", "backslash"), ("d/a,cat", "columns"), ("a", "top")],
+)
+async def test_slip_in_a_list_is_named(source, target, line, cause):
+    [(_, problem)] = (await run(fill(source, "d/a"), target, selection=listing(line))).failures
+    assert cause in problem
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+def test_list_in_utf_16_is_refused_as_that(tmp_path, encoding):
+    (tmp_path / "list").write_bytes("d/a\r\n".encode(encoding))
+    with pytest.raises(UserError, match="in UTF-16"):
+        read_paths_below(str(tmp_path / "list"), "/old")
+
+
+def test_memory_for_a_list_does_not_grow_with_the_depth_of_its_paths():
+    paths = [f"{number}/{'a/' * 2_000}f" for number in range(10)]
+    tracemalloc.start()
+    try:
+        selection, (_, peak_bytes) = listing(*paths), tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 100 * sum(map(len, paths))
+    assert [selection.enters(path) for path in (b"1", b"1/a/a", b"1/b", b"10")] == [True, True, False, False]
 
 
 # --- parts ------------------------------------------------------------------------------------------------------------

@@ -59,6 +59,7 @@ class ClusterTree(Filesystem):
         self._meter = client.shared.meter
         self._follows = follows
         self._avoided: tuple[InodeId, ...] = ()
+        self.hidden = {}
 
     async def follow_symlinks(self, target: Target) -> None:
         self._follows = True
@@ -91,7 +92,7 @@ class ClusterTree(Filesystem):
 
     async def _find(self, path: bytes) -> m.Inode:
         inode = await self._client.shared.walker.inode(self._who, self._top)
-        for name in filter(None, path.split(b"/")):
+        for name in filter(None, self.stored(path).split(b"/")):
             if not inode.is_dir:
                 raise PosixError(errno.ENOTDIR)
             permission.check(self._who, inode, permission.EXECUTE)
@@ -169,7 +170,7 @@ class ClusterTree(Filesystem):
 
     async def load(self, entries: Sequence[Entry]) -> None:
         client, top = (self._client, self._top) if self._follows else (await self._below(Entry(b"", 0)), b"")
-        paths = [top + b"/" + entry.path for entry in entries]
+        paths = [top + b"/" + self.stored(entry.path) for entry in entries]
         contents = await client.read_many(paths)
         found = zip(contents, await client.stat_many(paths, follow_symlinks=self._follows), strict=True)
         for entry, (data, now) in zip(entries, found, strict=True):
@@ -304,8 +305,15 @@ class ClusterTree(Filesystem):
 
     @metered(changes=1)
     async def make_directory(self, entry: Entry) -> None:
+        name = os.path.basename(self.stored(entry.path))
         with suppress(FileExistsError), os_errors():
-            await self._vfs.mkdir(self._who, (await self._find(entry.parent)).ino, entry.name, stat.S_IMODE(entry.mode))
+            await self._vfs.mkdir(self._who, (await self._find(entry.parent)).ino, name, stat.S_IMODE(entry.mode))
+
+    @metered(changes=1)
+    async def rename(self, path: bytes, name: bytes) -> None:
+        with os_errors():
+            parent = (await self._find(os.path.dirname(path))).ino
+            await self._vfs.rename(self._who, parent, os.path.basename(path), parent, name, 0)
 
     async def _existing(self, entry: Entry) -> InodeId:
         inode = await self._find(entry.path)

@@ -38,7 +38,6 @@ from shoalfs.client.transfer.entries import (
 from shoalfs.client.transfer.report import Action, Options, Report
 
 _BATCH_BYTES: Final = 8 * MIB
-_OVERWRITTEN: Final = "the target's version was newer, and is replaced: --update keeps such files"
 
 
 def batches(pairs: Sequence[Pair]) -> Iterator[list[Pair]]:
@@ -160,8 +159,8 @@ class Copier:
                 new.problem = f"not replaced, because the target cannot say whether it is newer: {old.problem}"
             elif self._options.updates and is_newer:
                 new.problem = NEWER
-            elif is_newer and not old.problem and isinstance(self._target, Filesystem):
-                self._report.gather(_OVERWRITTEN, new.path)
+            elif isinstance(self._target, Filesystem):
+                self._options.note_replacement(new, old)
         same = {new.path: old for new, old in both if looks_same(new, old) and not (new.problem or old.problem)}
         doubted = [new for new, old in both if new.path in same and new.is_file and self._doubts(new, old)]
 

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, 
 from typing import Final, Protocol
 
 import msgspec
+from xxhash import xxh3_64_hexdigest
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import MIB, NAME_BYTES_MAX, PATH_BYTES_MAX
@@ -25,6 +26,7 @@ VANISHED: Final = "files that were removed or renamed meanwhile are left out: st
 # Problems of a source that is in use. They are failures, but say nothing about its other names.
 CHANGED: Final = "it changed while it was copied"
 GONE: Final = "it was removed or renamed before it was copied"
+UNMOVED: Final = "the symlink stays as it is, because what it leads to now has not arrived whole"
 # Problems that are no failures: the entry is skipped, and no data is missing.
 NEWER: Final = "the target has a newer version"
 NO_DATA: Final = "sockets and fifos are not copied"
@@ -67,6 +69,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     device: int = 0  # as st_rdev
     atime_ns: int | None = None  # None: a copy gets the present time
     spares_newer: bool = False  # a filesystem leaves a file with a later mtime at this path alone
+    replaces: str = ""  # why the user should know that its copy takes the place of another file
 
     @property
     def is_dir(self) -> bool:
@@ -99,7 +102,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def is_temporary(self) -> bool:
-        return not self.is_dir and bool(_TEMPORARY.fullmatch(self.name))
+        return not self.is_dir and is_temporary_name(self.name)
 
     @property
     def is_plain_directory(self) -> bool:
@@ -188,6 +191,14 @@ class Filesystem(Target):
     tree ends where another filesystem is mounted."""
 
     exact: Callable[[bytes], bool] | None = None
+    hidden: dict[bytes, bytes]  # directories that a copy fills under another path than their own
+
+    def stored(self, path: bytes) -> bytes:
+        """Where this path is for now."""
+        for above in (path, *ancestors(path)) if self.hidden else ():
+            if (hidden := self.hidden.get(above)) is not None:
+                return hidden + path[len(above) :]
+        return path
 
     @abstractmethod
     async def look_up(self, path: bytes) -> Entry: ...
@@ -202,6 +213,10 @@ class Filesystem(Target):
     @abstractmethod
     async def chmod(self, entry: Entry) -> None:
         """Give a directory the entry's mode, and change nothing else."""
+
+    @abstractmethod
+    async def rename(self, path: bytes, name: bytes) -> None:
+        """Give a directory another name in the same place. It replaces at most an empty one."""
 
     @abstractmethod
     async def touch(self, entry: Entry) -> None:
@@ -259,8 +274,18 @@ def is_hole(piece: Buffer) -> bool:
     return _ZEROS.startswith(piece)
 
 
-def temporary_name() -> bytes:
-    return _TEMPORARY_PREFIX + secrets.token_hex(8).encode()
+def temporary_name(key: bytes = b"") -> bytes:
+    """A random name, or the one that every run gets for ``key``."""
+    return _TEMPORARY_PREFIX + (xxh3_64_hexdigest(key) if key else secrets.token_hex(8)).encode()
+
+
+def is_temporary_name(name: bytes) -> bool:
+    return bool(_TEMPORARY.fullmatch(name))
+
+
+def is_unfinished(path: bytes) -> bool:
+    """Whether a run has yet to give it, or a directory above it, its name."""
+    return _TEMPORARY_PREFIX in path and any(map(is_temporary_name, path.split(b"/")))
 
 
 def unfollowed(link: bytes, error: OSError) -> OSError:

@@ -15,9 +15,10 @@ import msgspec
 from shoalfs.base.errors import leaves
 from shoalfs.client.transfer.entries import PAGE_ENTRIES, Entry, Pair
 
-Mark = Literal["changed", "kept", "failed"]
+Mark = Literal["changed", "kept", "failed", "new", "broken", "unsettled", "losing"]
 Postponed = Literal[
-    "link", "symlink", "directory", "skipped directory", "implied directory", "leftover",
+    "link", "symlink", "directory", "skipped directory", "implied directory",
+    "hidden", "moving symlink", "old symlink",
     "removal", "opened directory", "new directory", "changed directory", "file", "attributes",
 ]  # fmt: skip
 
@@ -32,6 +33,7 @@ CREATE TABLE marks (kind TEXT, path BLOB, PRIMARY KEY (kind, path)) WITHOUT ROWI
 -- Batches that wait for a job, so that the listing need not wait for the copying.
 CREATE TABLE queue (number INTEGER PRIMARY KEY, batch BLOB);
 """
+_WITHIN: Final = "kind = ?1 AND path >= ?2 AND path < ?3 AND (path = ?2 OR path > ?4)"
 _decode_batch: Final = msgspec.msgpack.Decoder(list[Pair]).decode
 _decode: Final = msgspec.msgpack.Decoder(Entry).decode
 
@@ -90,6 +92,10 @@ class Ledger:
         last."""
         return self._pages("postponed WHERE kind = ?", kind, order="ASC" if from_top else "DESC")
 
+    def postponed_within(self, kind: Postponed, top: bytes) -> Iterator[list[Entry]]:
+        """As :meth:`postponed`, at ``top`` and below it."""
+        return self._pages(f"postponed WHERE {_WITHIN}", kind, top, top + b"0", top + b"/")
+
     def note(self, key: bytes, value: bytes) -> None:
         self._run("REPLACE INTO notes VALUES (?, ?)", (key, value))
 
@@ -108,10 +114,15 @@ class Ledger:
         return _decode_batch(row[1])
 
     def mark(self, kind: Mark, paths: Iterable[bytes]) -> None:
-        self._database.executemany("REPLACE INTO marks VALUES (?, ?)", [(kind, path) for path in paths])
+        self._database.executemany("REPLACE INTO marks VALUES (?, ?)", ((kind, path) for path in paths))
 
     def is_marked(self, kind: Mark, path: bytes) -> bool:
         return self._run("SELECT 1 FROM marks WHERE kind = ? AND path = ?", (kind, path)).fetchone() is not None
+
+    def is_marked_within(self, kind: Mark, top: bytes) -> bool:
+        """Whether it is marked, or a path below it."""
+        found = self._run(f"SELECT 1 FROM marks WHERE {_WITHIN}", (kind, top, top + b"0", top + b"/"))  # noqa: S608 - a constant
+        return found.fetchone() is not None
 
     def _pages(self, rows: str, *values: object, order: str = "DESC") -> Iterator[list[Entry]]:
         """SQLite has sorted all rows before it returns the first, so the tables may change meanwhile."""

@@ -57,6 +57,7 @@ class LocalTree(Filesystem):
         self._top = os.fsencode(top)
         self._follows = follows
         self._avoided: tuple[bytes, ...] = ()  # identities of directories
+        self.hidden = {}
 
     async def follow_symlinks(self, target: Target) -> None:
         self._follows = True
@@ -84,7 +85,7 @@ class LocalTree(Filesystem):
     @contextmanager
     def _found(self, path: bytes) -> Iterator[int]:
         """A descriptor that only names the file, so that it needs no permission, and may be of any type."""
-        above, _, name = path.rpartition(b"/")
+        above, _, name = self.stored(path).rpartition(b"/")
         with self._directory(above) as directory:
             file = self._open(name, directory, os.O_PATH | os.O_NOFOLLOW) if name else os.dup(directory)
         with closed_after(file):
@@ -93,7 +94,7 @@ class LocalTree(Filesystem):
     @contextmanager
     def _directory(self, path: bytes) -> Iterator[int]:
         directory = os.open(self._top, os.O_PATH | os.O_DIRECTORY)
-        for name in filter(None, path.split(b"/")):
+        for name in filter(None, self.stored(path).split(b"/")):
             with closed_after(directory):
                 directory = self._open(name, directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
         with closed_after(directory):
@@ -292,9 +293,16 @@ class LocalTree(Filesystem):
     async def make_directory(self, entry: Entry) -> None:
         def make() -> None:
             with self._directory(entry.parent) as directory, suppress(FileExistsError):
-                os.mkdir(entry.name, stat.S_IMODE(entry.mode), dir_fd=directory)
+                os.mkdir(os.path.basename(self.stored(entry.path)), stat.S_IMODE(entry.mode), dir_fd=directory)
 
         await in_thread(make)
+
+    async def rename(self, path: bytes, name: bytes) -> None:
+        def rename() -> None:
+            with self._directory(os.path.dirname(path)) as directory:
+                os.rename(os.path.basename(path), name, src_dir_fd=directory, dst_dir_fd=directory)
+
+        await in_thread(rename)
 
     async def put_link(self, entry: Entry) -> bool:
         def link() -> bool:

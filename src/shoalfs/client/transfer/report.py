@@ -13,6 +13,9 @@ from shoalfs.client.transfer.selection import Part, Selection
 
 FAILURES_KEPT_MAX: Final = 1_000
 
+_REPLACES_NEWER: Final = "the target's version was newer, and is replaced: --update keeps such files"
+_REPLACES_OLDER: Final = "replaced by the source's later version: if it had changed in the target too, merge the two"
+
 Action = Literal["copied", "updated", "unchanged", "deleted"]
 
 
@@ -50,6 +53,12 @@ class Options:
         if self.deletes and self.part is not None:
             remedy = "when all parts have ended, run it once without --part"
             raise UserError(f"sync: --delete cannot know whether another part has failed: {remedy}")
+
+    def note_replacement(self, new: Entry, old: Entry) -> None:
+        """Have the report name a file whose copy may replace somebody's work. --update is for targets that are in use,
+        and no attribute says whether a file has changed there, so it names all."""
+        if not old.problem and (self.updates or old.mtime_ns > new.mtime_ns):
+            new.replaces = _REPLACES_OLDER if self.updates else _REPLACES_NEWER
 
     def restrict(self, entry: Entry) -> None:
         """Drop the attributes that are not copied. Set-id bits would give away the rights of the user who copies."""
@@ -113,6 +122,8 @@ class Report:
             self.counts["copied_bytes"] += entry.size_bytes
         if entry.problem and len(named := self.failures if outcome == "failed" else self.skips) < FAILURES_KEPT_MAX:
             named.append((os.fsdecode(entry.path), entry.problem))
+        if entry.replaces and outcome == "copied":
+            self.warn(f"{os.fsdecode(entry.path)}: {entry.replaces}")
         if entry.warning:
             self.gather(entry.warning, entry.path)
         self.on_entry(outcome, entry)

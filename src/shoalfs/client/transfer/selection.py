@@ -5,6 +5,7 @@ import fnmatch
 import os
 import re
 import stat
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
@@ -12,8 +13,10 @@ from xxhash import xxh3_64_intdigest
 
 from shoalfs.base.errors import UserError
 from shoalfs.client.transfer.entries import Entry, ancestors
+from shoalfs.host.path_list import likely_mistake
 
 _GLOBS_MAX: Final = 1_000
+_MISSING: Final = "--files-from names it, but the source has no such path"
 _CHOICE: Final = re.compile(r"\{([^{}]*,[^{}]*)\}|(?<![^/])\*\*/")
 _UNSUPPORTED: Final = re.compile(r"\[:[a-z]+:\]|\{\{.*\}\}|\{\w+\.\.\w+\}|(^|/)\.\.(/|$)")
 
@@ -98,7 +101,7 @@ class Selection:
         listed: Collection[bytes] | None = None,
     ) -> None:
         self.listed = None if listed is None else frozenset(listed)
-        self._above_listed = {above for path in listed or () for above in ancestors(path)}
+        self._sorted = sorted(self.listed or ())
         self.include = [Pattern("--include", text) for text in include]
         self.exclude = [Pattern("--exclude", text) for text in exclude]
         self.tops = tops
@@ -112,12 +115,16 @@ class Selection:
         """Whether the list has the path or a directory above it. Without a list, all paths count as listed."""
         return self.listed is None or path in self.listed or not self.listed.isdisjoint(ancestors(path))
 
+    def _is_above_listed(self, directory: bytes) -> bool:
+        at = bisect_left(self._sorted, prefix := directory + b"/")
+        return at < len(self._sorted) and self._sorted[at].startswith(prefix)
+
     def enters(self, directory: bytes) -> bool:
-        is_on_the_way = directory in self._above_listed or self.is_listed(directory)
+        is_on_the_way = self.is_listed(directory) or self._is_above_listed(directory)
         return is_on_the_way and not any(one.find(directory, is_file=False) for one in self.exclude)
 
     def excludes(self, entry: Entry) -> bool:
-        if not (self.is_listed(entry.path) or (entry.is_dir and entry.path in self._above_listed)):
+        if not (self.is_listed(entry.path) or (entry.is_dir and self._is_above_listed(entry.path))):
             return True
         return bool(self.exclude) and any(one.matches(entry) for one in self.exclude)
 
@@ -185,8 +192,9 @@ class PatternCheck:
 
     def missing(self) -> list[Entry]:
         """An entry with a problem for each listed path that the source lacks, unless it is excluded."""
-        problem = "--files-from names it, but the source has no such path: write it from the top of the source"
-        files = (Entry(path, stat.S_IFREG, problem=problem) for path in sorted(self._unseen))  # fewer patterns match
+        files = (  # fewer patterns match a file
+            Entry(path, stat.S_IFREG, problem=f"{_MISSING}: {likely_mistake(path)}") for path in sorted(self._unseen)
+        )
         return [entry for entry in files if not self._selection.excludes(entry)]
 
     def check_emptied(self, entries: Iterable[Entry]) -> None:

@@ -2,9 +2,10 @@
 
 1. List the target into the ledger.
 2. For each page of the source: create its directories, and queue its files for concurrent jobs (`copier.py`).
-3. Make hard links. Warn of patterns that match nothing, and of symlinks to what was not copied.
-4. Remove temporary files of killed runs. If asked to, remove what the source lacks: only if nothing has failed but
-   files that were changing, and only names that the source still lacks when it is asked again.
+3. Make hard links. Remove what killed runs have left. Give new checkpoints their names, and then move symlinks
+   (`arrivals.py`). Warn of patterns that match nothing, and of symlinks to what was not copied.
+4. If asked to, remove what the source lacks: only if nothing has failed but files that were changing, and only names
+   that the source still lacks when it is asked again.
 5. Give directories their attributes, the deepest first.
 
 Runs that share a copy do not communicate. Each lists both trees, makes all directories and copies its own files. The
@@ -15,6 +16,7 @@ import errno
 import stat
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from itertools import chain, groupby
 from typing import Final
 
@@ -23,6 +25,7 @@ from msgspec.structs import replace
 
 from shoalfs.client.errors import try_each
 from shoalfs.client.transfer import rights
+from shoalfs.client.transfer.arrivals import Arrivals
 from shoalfs.client.transfer.comparison import has_attributes, has_later_attributes
 from shoalfs.client.transfer.copier import Copier, batches
 from shoalfs.client.transfer.entries import (
@@ -35,6 +38,7 @@ from shoalfs.client.transfer.entries import (
     PLAIN_DIRECTORY,
     SKIPS,
     SMALL_BYTES,
+    UNMOVED,
     Entry,
     Filesystem,
     Pair,
@@ -42,13 +46,14 @@ from shoalfs.client.transfer.entries import (
     Target,
     ancestors,
     for_each,
+    is_unfinished,
 )
 from shoalfs.client.transfer.ledger import Ledger, new_ledger
 from shoalfs.client.transfer.report import FAILURES_KEPT_MAX, Action, Options, Report
 from shoalfs.client.transfer.selection import PatternCheck
 from shoalfs.client.transfer.symlinks import warn_of_symlinks
 
-_HARMLESS: Final = ("", CHANGED, GONE, *SKIPS)  # problems that neither stop a run nor its deletions
+_HARMLESS: Final = ("", CHANGED, GONE, UNMOVED, *SKIPS)  # problems that neither stop a run nor its deletions
 
 
 async def sync(source: Source, target: Target, options: Options, report: Report) -> None:
@@ -69,6 +74,7 @@ class _Run:
         self._report = report
         self._ledger = ledger
         self._copier = Copier(source, target, options, report)
+        self._arrivals = Arrivals(source, target, options, report, ledger, partial(self._note, "copied"))
         self._patterns = PatternCheck(options.selection, report.warn)
         self._slots = trio.Semaphore(options.jobs)
         # Planned, and not begun.
@@ -96,9 +102,12 @@ class _Run:
         if self._fatal is not None:
             raise self._fatal
         await self._make_links()
-        self._warn()
         try:
-            await self._clean_up()
+            await self._remove_leftovers()
+            await self._arrivals.reveal()
+            await self._move_symlinks()
+            self._warn()
+            await self._delete()
         except OSError as error:  # a refused deletion must not leave directories open
             self._fatal = error
         for page in self._ledger.postponed("directory"):
@@ -128,15 +137,13 @@ class _Run:
 
     async def _list_target(self) -> None:
         selection = self._options.selection
-        async with aclosing(self._target.scan(selection.enters)) as pages:
+        async with aclosing(self._target.scan(lambda path: is_unfinished(path) or selection.enters(path))) as pages:
             async for page in pages:
                 recorded = []
                 for entry in page:
                     self._patterns.see_target(entry)
-                    if entry.is_temporary:
-                        # Another part, or a run with another list, may be writing it.
-                        if self._options.part is None and selection.is_listed(entry.path):
-                            self._ledger.postpone("leftover", entry)
+                    if is_unfinished(entry.path):
+                        self._ledger.postpone("hidden", entry)
                     elif entry.is_described or not entry.is_dir:
                         recorded.append(entry)
                 self._ledger.record(recorded, is_claimed=False)
@@ -146,13 +153,15 @@ class _Run:
 
     async def _copy(self) -> None:
         selection = self._options.selection
-        async with aclosing(self._source.scan(selection.enters)) as pages:
+        async with aclosing(
+            self._source.scan(lambda path: selection.enters(path) and not is_unfinished(path))
+        ) as pages:
             async for page in pages:
                 self._listed += len(page)
                 self._report.on_bytes(0)
                 for entry in page:
                     self._patterns.see_source(entry)
-                    if entry.is_temporary or selection.excludes(entry):
+                    if is_unfinished(entry.path) or selection.excludes(entry):
                         continue
                     try:
                         if entry.problem:
@@ -224,6 +233,8 @@ class _Run:
                 raise OSError(errno.ENOTDIR, "refused: the source has a symlink or a file in place of its directory")
             await self._make_way(old)
             old = None
+        if old is None:
+            old = self._arrivals.begin_directory(path, listed)
         if old is not None and old.problem:
             raise OSError(errno.EIO, f"in the target: {old.problem}")
         if listed is not None:
@@ -301,6 +312,7 @@ class _Run:
         elif old is not None and is_claimed:  # an archive has the name again, and the later one counts
             await self._finish_jobs()
             await self._make_links()
+            self._ledger.take("moving symlink", entry.path)
             old = replace(self._ledger.find(entry.path)[0] or old, problem="superseded")
         if entry.identity and self._filesystem is not None and (first := self._first_name(entry)) != entry.path:
             entry.link = first
@@ -308,11 +320,15 @@ class _Run:
             linked, is_claimed = self._ledger.find(entry.link)
             if linked is None or linked.is_dir or not is_claimed:
                 raise OSError(errno.ENOENT, "a hard link to a file that is not copied")
+            if linked.is_symlink and (moving := self._ledger.take("moving symlink", linked.path)):
+                self._files.append((moving, self._ledger.take("old symlink", linked.path)))
             entry.link = linked.link if linked.is_hardlink else entry.link
             entry.identity = old.identity if old else b""
             entry.spares_newer = self._options.updates
             if self._options.updates and old is not None and old.mtime_ns > entry.mtime_ns:
                 raise OSError(errno.EEXIST, NEWER)
+            if old is not None:
+                self._options.note_replacement(entry, old)
             self._ledger.postpone("link", entry)
         elif old is not None and not self._source.is_stream and self._copier.is_unchanged(entry, old):
             self._report.note("unchanged", entry)
@@ -320,6 +336,10 @@ class _Run:
                 self._ledger.postpone("symlink", entry)
             self._ledger.claim(entry.path)
             return
+        elif old is not None and not old.problem and _may_move_symlink(entry, old):
+            self._queued_files += 1
+            self._ledger.postpone("moving symlink", entry)
+            self._ledger.postpone("old symlink", old)
         else:
             self._files.append((entry, old))
         self._ledger.record([entry], is_claimed=True)
@@ -389,7 +409,10 @@ class _Run:
             self._note(action, entries)
         if self._filesystem is None:  # it cannot compare again when a later entry of an archive has the same name
             self._ledger.record([old for new, old in batch if old and new.problem == NEWER], is_claimed=True)
-        news = list(chain.from_iterable(done.values()))
+        news, known = list(chain.from_iterable(done.values())), {old.path for _, old in batch if old}
+        for new in news:
+            if new.problem and new.problem not in SKIPS and new.path not in known:
+                self._arrivals.failed(new, is_new=True)
         for new in news:  # of an object this is known only now
             if new.is_symlink and not new.problem:
                 self._ledger.postpone("symlink", new)
@@ -439,10 +462,28 @@ class _Run:
         else:
             raise OSError(errno.ENOENT, "a hard link to a file that --update has skipped: unpack the archive elsewhere")
 
-    async def _clean_up(self) -> None:
-        for page in self._ledger.postponed("leftover"):
-            await self._change(self._target.remove, page)
-            self._ledger.mark("changed", {entry.parent for entry in page})
+    async def _remove_leftovers(self) -> None:
+        """Another part, or a run with another list, may still be writing them."""
+        if self._options.part is not None:
+            return
+        is_listed = self._options.selection.is_listed
+        for page in self._ledger.postponed("hidden"):
+            await self._open_up([entry for entry in page if is_listed(entry.path)])
+        for page in self._ledger.postponed("hidden"):
+            await self._change(self._target.remove, own := [entry for entry in page if is_listed(entry.path)])
+            self._ledger.mark("changed", {entry.parent for entry in own})
+
+    async def _move_symlinks(self) -> None:
+        for page in self._ledger.postponed("moving symlink"):
+            olds = {new.path: self._ledger.take("old symlink", new.path) or new for new in page}
+            await self._source.describe(page)
+            await self._target.describe(list(olds.values()))
+            await for_each(partial(self._arrivals.check_symlink, olds), page)
+            self._note("copied", [new for new in page if new.problem])
+            for batch in batches([(new, olds[new.path]) for new in page if not new.problem]):
+                await self._copy_batch(batch)
+
+    async def _delete(self) -> None:
         if self._options.deletes and self._has_failed:
             self._report.warn("--delete was not completed, because files have failed: correct or exclude them")
         elif self._options.deletes:
@@ -458,6 +499,8 @@ class _Run:
                     errno.ENOENT, "the patterns leave nothing of the source, so --delete has stopped: check them"
                 )
             self._patterns.check_emptied(chain.from_iterable(self._ledger.unclaimed()))
+            await self._check_source()
+            await self._arrivals.hold_deletions()
             await self._delete_below(b"")
 
     async def _delete_below(self, path: bytes) -> None:
@@ -490,13 +533,19 @@ class _Run:
                 entry.problem = APPEARED
             elif not isinstance(found, FileNotFoundError | NotADirectoryError):
                 entry.problem = f"not deleted, because the source cannot say whether it has it: {found.strerror}"
-        before, now = self._top, await source.describe_top()
-        assert before is not None
-        if now is None or (now.ino, now.identity) != (before.ino, before.identity):
-            text = "the source was unmounted or replaced meanwhile, so --delete has stopped: check it, and run again"
-            raise OSError(errno.ESTALE, text)
+        await self._check_source()
         self._note("deleted", [entry for entry in entries if entry.problem])
         return [entry for entry in entries if not entry.problem]
+
+    async def _check_source(self) -> None:
+        if (before := self._top) is None:
+            return
+        if (now := await self._source.describe_top()) is None or (now.ino, now.identity) != (
+            before.ino,
+            before.identity,
+        ):
+            text = "the source was unmounted or replaced meanwhile, so --delete has stopped: check it, and run again"
+            raise OSError(errno.ESTALE, text)
 
     async def _open_up(self, entries: Sequence[Entry]) -> None:
         """Let the owner write to those that are read-only directories."""
@@ -514,6 +563,8 @@ class _Run:
     def _note(self, action: Action, entries: Sequence[Entry]) -> None:
         for entry in entries:
             self._report.note(action, entry)
+            if entry.problem and entry.problem not in SKIPS:
+                self._arrivals.failed(entry)
             if entry.problem not in _HARMLESS:
                 self._has_failed = True
             elif entry.problem:  # its hard links have the same
@@ -521,6 +572,11 @@ class _Run:
         self._ledger.mark("failed", [entry.path for entry in entries if entry.problem])
         if action != "unchanged":
             self._ledger.mark("changed", {entry.parent for entry in entries if entry.problem != NO_DATA})
+
+
+def _may_move_symlink(new: Entry, old: Entry) -> bool:
+    """A bucket's listing does not say what is a symlink."""
+    return (new.is_symlink and (old.is_symlink or not old.is_described)) or (old.is_symlink and not new.is_described)
 
 
 def _depth(entry: Entry) -> int:
