@@ -19,6 +19,8 @@ TRAINING, LOADING = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MU
 REAL_MODEL = "distilbert/distilgpt2"
 FINISHED = [".publish-lock", "checkpoint-12", "checkpoint-8", "latest"]
 USER = 41_000
+WAYS_FILE = Path(__file__).with_name("trainer_ways.py")
+WAYS = re.findall(r"^@way\ndef (\w+)", WAYS_FILE.read_text(), re.MULTILINE)  # importing it takes many seconds
 
 TINY_MODEL = """
 from transformers import GPT2Config, GPT2LMHeadModel, GPT2Tokenizer
@@ -242,8 +244,28 @@ def test_subclass_of_trainer_publishes(jobs):
     assert jobs.names() == FINISHED
 
 
-@pytest.mark.parametrize("option", ["enable_jit_checkpoint", "save_on_each_node", "hub_strategy"])
-def test_option_that_needs_the_staged_directory_is_refused(jobs, option):
-    given = "push_to_hub=True, hub_strategy='checkpoint'" if option == "hub_strategy" else f"{option}=True"
-    no_hub = "import transformers\ntransformers.Trainer.init_hf_repo = lambda self: None\n"
-    assert jobs.run(no_hub + raising(changed(TRAINING, "save_steps=4", given), option)) == [0]
+def test_saving_at_a_signal_is_refused_with_several_ranks(jobs):
+    program = raising(changed(TRAINING, "save_steps=4", "enable_jit_checkpoint=True"), "enable_jit_checkpoint")
+    assert jobs.run(program, program) == [0, 0]
+
+
+def test_subclass_that_is_killed_after_trainer_has_saved_resumes_from_the_checkpoint_before(jobs):
+    other = "class Other(transformers.Trainer):\n    def _save_checkpoint(self, model, trial):\n"
+    other += "        super()._save_checkpoint(model, trial)\n"
+    other += f"        if self.state.global_step == 8: {KILL}\n"
+    mine = f"import os, signal, transformers\n{other}class Mine(PublishingTrainer, Other): pass\ntrainer = Mine("
+    assert jobs.run(changed(TRAINING, "trainer = PublishingTrainer(", mine)) == [-signal.SIGKILL]
+    assert jobs.newest().name == "checkpoint-4"
+    resume(jobs)
+
+
+def test_whole_checkpoint_of_a_plain_trainer_is_not_replaced(jobs):
+    plain = changed(TRAINING, "shoalfs.transformers import PublishingTrainer", "transformers import Trainer")
+    assert jobs.run(changed(plain, "PublishingTrainer(", "Trainer(") + raising(TRAINING, "never replaced")) == [0]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_project_gets_what_a_plain_trainer_gives_it(jobs, way):
+    program = f"import runpy\nrunpy.run_path({str(WAYS_FILE)!r})['compare']({way!r}, '/mnt/shoal')"
+    ranks = 2 if way.startswith("ranks_") else 1
+    assert jobs.run(*[program] * ranks) == [0] * ranks

@@ -25,6 +25,7 @@ MANIFEST: Final = ".publish-manifest"
 MANIFEST_BYTES_MAX: Final = 256 * MIB
 MARK: Final = "user.shoal.published"  # the attribute of a checkpoint's directory
 
+_NEW_MANIFEST: Final = ".publish-new-manifest"
 _TAIL_BYTES: Final = 4 * KIB
 
 
@@ -66,7 +67,8 @@ async def list_tree(client: AsyncClient, top: str) -> dict[bytes, FileStatus]:
             found[path := os.path.join(directory, name)] = status
             if status.is_dir:
                 left.append(path)
-    found.pop(MANIFEST.encode(), None)
+    for own in (MANIFEST, _NEW_MANIFEST):
+        found.pop(own.encode(), None)
     return found
 
 
@@ -77,12 +79,13 @@ async def describe(file: AsyncFile) -> ListedFile:
 
 
 async def write_manifest(client: AsyncClient, top: str, manifest: Manifest) -> None:
-    """It names all files, so it is closed to the users who may not list one of their directories."""
-    path, data = os.path.join(top, MANIFEST), msgspec.msgpack.encode(manifest)
+    """It names all files, so it is closed to the users who may not list one of their directories. It takes
+    the place of an earlier one in one step."""
+    path, data = os.path.join(top, _NEW_MANIFEST), msgspec.msgpack.encode(manifest)
     if len(data) > MANIFEST_BYTES_MAX:
         raise OSError(errno.EFBIG, "too many files for a checkpoint: pack them into archives", top)
     with suppress(FileNotFoundError):
-        await client.unlink(path)  # after `cp -l` it is also the manifest of another checkpoint
+        await client.unlink(path)
     parents = {os.path.dirname(name) for name in (*manifest.files, *manifest.symlinks)}
     directories = {one for parent in parents if parent for one in (parent, *ancestors(parent))}
     found = await do_each(
@@ -93,6 +96,7 @@ async def write_manifest(client: AsyncClient, top: str, manifest: Manifest) -> N
         await confine(file, client.user, limits, 0o666 & ~client.effective_umask())
         await file.write_at(0, data)
         await file.sync()
+    await client.rename(path, os.path.join(top, MANIFEST))
 
 
 async def read_manifest(client: AsyncClient, top: str) -> Manifest | None:

@@ -17,7 +17,7 @@ import errno
 import os
 import secrets
 import stat
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -66,6 +66,10 @@ def _in_order(marks: dict[str, _Mark]) -> list[str]:
     return sorted((name for name, mark in marks.items() if mark.name == name), key=marks.__getitem__)
 
 
+def _next_number(marks: dict[str, _Mark]) -> int:
+    return max((mark.number for mark in marks.values()), default=0) + 1
+
+
 def _is_arriving(name: str) -> bool:
     """Whether `shoal sync` copies a checkpoint into this directory (`client/transfer/arrivals.py`)."""
     return is_temporary_name(os.fsencode(name))
@@ -74,6 +78,11 @@ def _is_arriving(name: str) -> bool:
 def staging_name() -> str:
     """A name that no other save uses. The next :meth:`Checkpoints.begin_save` removes the directory."""
     return _STAGED_PREFIX + secrets.token_hex(16)
+
+
+def is_staging(path: str) -> bool:
+    """Whether a relative path begins with such a name."""
+    return path.startswith(_STAGED_PREFIX)
 
 
 def check_arguments(name: str, keep: int | None) -> None:
@@ -151,10 +160,13 @@ class Checkpoints:
         elif not await self._client.scandir(self._path(name)):
             raise manifests.incomplete(self._path(name), "the checkpoint is empty")
 
-    async def begin_save(self, name: str, keep: int | None, *, spared: str = "") -> None:
-        """Free the space that interrupted saves still take. A save that is still running loses its files, and fails."""
+    async def begin_save(
+        self, name: str, keep: int | None, *, spared: Collection[str] = (), may_exist: bool = False
+    ) -> None:
+        """Free the space that interrupted saves still take. A save that is still running loses its files, and fails.
+        ``may_exist``: the caller clears the name before it publishes."""
         await self._client.makedirs(self._directory)
-        await self._check_free(name)
+        await self._check_free(name, may_exist=may_exist)
         async with self._locked() as lock:
             for other in await self._subdirectories():
                 with suppress(FileNotFoundError):  # its save has just removed it
@@ -163,10 +175,33 @@ class Checkpoints:
             with suppress(IncompleteCheckpoint):  # the older ones stay until this save is published
                 await self._rotate(lock, keep, spared)
 
-    async def rotate(self, keep: int | None, *, spared: str) -> None:
-        """Remove all checkpoints but the last ``keep`` and the one that is named ``spared``."""
+    async def rotate(self, keep: int | None, *, spared: Collection[str]) -> None:
+        """Remove all checkpoints but the last ``keep`` and those that are ``spared``."""
         async with self._locked() as lock:
             await self._rotate(lock, keep, spared)
+
+    async def names(self) -> list[str]:
+        """Those of the checkpoints that were not renamed, oldest first. They are not checked."""
+        return _in_order(await self._marks()) if await self._client.exists(self._directory) else []
+
+    async def remove(self, name: str) -> None:
+        async with self._locked():
+            await self._hide(name)
+            await self._remove_hidden()
+
+    async def amend(self, name: str, *, changing: Collection[str] = ()) -> None:
+        """Take a directory that has its name for complete as it is now, because its own job has changed it. One that is
+        not published becomes the newest. ``changing``: files that the manifest must not list, as they change next."""
+        async with self._locked():
+            marks = await self._marks()
+            with suppress(IncompleteCheckpoint):
+                if name in _in_order(marks) and not changing:
+                    await self._check_complete(name)
+                    return
+            files, symlinks = await self._sync_tree(path := self._path(name), WAIT_S)
+            files = {one: file for one, file in files.items() if os.fsdecode(one) not in changing}
+            number = marks[name].number if name in _in_order(marks) else _next_number(marks)
+            await self._mark_complete(path, Manifest(1, number, os.fsencode(name), b"", files, symlinks))
 
     async def publish(
         self, staged: str, name: str, *, keep: int | None, expect_files: int | None, wait_s: float
@@ -182,17 +217,20 @@ class Checkpoints:
                 text = f"{len(files)} files instead of {expect_files or 'some'}: publish when all ranks have written"
                 raise OSError(errno.ENODATA, text, staged)
             if not is_repeated:
-                number = max((mark.number for mark in marks.values()), default=0) + 1
                 names = os.fsencode(name), os.fsencode(os.path.basename(staged))
-                await manifests.write_manifest(client, staged, Manifest(1, number, *names, files, symlinks))
                 if _WAS_REMOVED in await client.list_xattrs(staged):
                     await client.remove_xattr(staged, _WAS_REMOVED)
-                await client.set_xattr(staged, _HAS_MANIFEST, b"1")
-                await client.set_xattr(staged, MARK, b"%d %s" % (number, os.fsencode(name)))
+                await self._mark_complete(staged, Manifest(1, _next_number(marks), *names, files, symlinks))
                 await client.rename(staged, final, replace=False)
                 await lock.sync()
             size_bytes = sum(file.size_bytes for file in files.values())
             return Published(len(files), size_bytes, await self._rotate(lock, keep))
+
+    async def _mark_complete(self, path: str, manifest: Manifest) -> None:
+        """Step 2."""
+        await manifests.write_manifest(self._client, path, manifest)
+        await self._client.set_xattr(path, _HAS_MANIFEST, b"1")
+        await self._client.set_xattr(path, MARK, b"%d %s" % (manifest.number, manifest.name))
 
     @asynccontextmanager
     async def _locked(self) -> AsyncIterator[AsyncFile]:
@@ -202,8 +240,8 @@ class Checkpoints:
             yield lock
             await lock.sync()
 
-    async def _check_free(self, name: str) -> None:
-        if await self._client.exists(self._path(name)):
+    async def _check_free(self, name: str, *, may_exist: bool = False) -> None:
+        if not may_exist and await self._client.exists(self._path(name)):
             raise OSError(errno.EEXIST, "a checkpoint is never replaced: choose another name", self._path(name))
         with suppress(FileNotFoundError):
             if not (await self._client.stat(self._path(_LATEST), follow_symlinks=False)).is_symlink:
@@ -260,7 +298,7 @@ class Checkpoints:
                 return _Mark(manifest.number, os.fsdecode(manifest.name))
         return None
 
-    async def _rotate(self, lock: AsyncFile, keep: int | None, spared: str = "") -> list[str]:
+    async def _rotate(self, lock: AsyncFile, keep: int | None, spared: Collection[str] = ()) -> list[str]:
         """Steps 4 to 6. Returns the names of the checkpoints that it has removed."""
         with suppress(OSError):  # it is raised below, when `latest` has moved
             await self._remove_hidden()  # a full quota has no room for the symlink
@@ -272,7 +310,9 @@ class Checkpoints:
                 await self._client.unlink(link)
             await self._client.symlink(names[-1], link)
             await self._client.rename(link, self._path(_LATEST))
-        old = [name for name in names[:-keep] if name != spared and not await self._is_restored(name)] if keep else []
+        old = (
+            [name for name in names[:-keep] if name not in spared and not await self._is_restored(name)] if keep else []
+        )
         for name in old:
             await self._hide(name)
         await self._remove_hidden()

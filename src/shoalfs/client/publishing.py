@@ -95,6 +95,12 @@ def with_checkpoints[T](directory: str, client: Client | None, work: Callable[[C
         return with_checkpoints(real, mounted, work)
 
 
+def can_publish(directory: str) -> bool:
+    """Whether the directory is in a mount of shoalfs; it need not exist."""
+    mount = mountinfo.mount_of(os.path.realpath(directory), mountinfo.mounts())
+    return mount is not None and mount.is_shoal
+
+
 def _mount_of(path: str) -> mountinfo.Mount:
     mount = mountinfo.mount_of(path, mountinfo.mounts())
     if mount is None or not mount.is_shoal:
