@@ -179,6 +179,8 @@ def unlinked(
     if is_scratch:
         inode = msgspec.structs.replace(inode, is_scratch=True)
     store(txn, inode)
+    if row.removal is FROM_SCRATCH:  # the quotas of ended jobs would count as many, which slows mounts down
+        usage.drop_quota(txn, usage.of_directory(inode.ino))
     if inode.nlink:
         if trash.keeps_links(txn, context) and (has_expired or not scratch.covers(txn, parent)):
             trash.keep(txn, context, inode, row)

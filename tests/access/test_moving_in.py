@@ -127,7 +127,8 @@ def test_lab_moves_in_while_users_write(fresh: Cluster, tmp_path):
         after(old / "bob" / name, cut_over_ns)
     after(new / "bob/notes", (old / "bob/notes").stat().st_mtime_ns)
     (fill(new / "bob", "first-result") / "unwanted").unlink()
-    assert "skipped: bob/notes" in "".join(map(operator.run, operator.next_block()))
+    said = "".join(map(operator.run, operator.next_block()))
+    assert ("skipped: bob/notes" in said, "bob/late: replaced" in said) == (True, True)
     assert [(new / "bob" / name).read_text() for name in ("late", "notes", "first-result")] == [
         f"written in {old}/bob",
         f"written in {new}/bob",

@@ -94,12 +94,20 @@ async def test_delete_keeps_the_last_checkpoint_if_the_next_is_rotated_meanwhile
     assert kept(target) == kept(source)
 
 
-@pytest.mark.parametrize("names", [("1.pt", "2.pt"), ("1/weights", "2/weights")])
+@pytest.mark.parametrize("names", [("loss=0.52-9.pt", "loss=0.4-10.pt"), ("1/weights", "2/weights")])
 async def test_delete_keeps_what_a_vanished_new_name_may_have_replaced(source, target, monkeypatch, names):
     old, new = (f"run/{name}" for name in names)
-    once_listed(monkeypatch, fill(source, new, "other/a"), (source / new).unlink)
-    report = await run(source, fill(target, old, "other/stale"), deletes=True)
-    assert (files(target), "not deleted" in report.warnings[0]) == ({old, "other/a"}, True)
+    once_listed(monkeypatch, fill(source, new, "run/a"), (source / new).unlink)
+    report = await run(source, fill(target, old, "run/stale"), deletes=True)
+    assert (files(target), "not deleted" in report.warnings[0]) == ({old, "run/a"}, True)
+
+
+async def test_delete_keeps_a_published_checkpoint_of_any_name(source, target, monkeypatch):
+    await run(save(source, 1), target)
+    (target / "step-1").rename(target / "warm")
+    once_listed(monkeypatch, save(source, 2, removes=[1]), lambda: shutil.rmtree(source / "step-2"))
+    await run(source, target, deletes=True)
+    assert files(target / "warm") >= set(FILES)
 
 
 async def test_slow_copy_deletes_once_a_checkpoint_has_arrived(source, target, monkeypatch):

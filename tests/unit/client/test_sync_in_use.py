@@ -204,8 +204,8 @@ async def test_new_file_with_the_number_of_a_removed_one_is_no_link_to_it(source
 
 async def test_many_vanished_files_do_not_end_the_run(source, target, monkeypatch):
     monkeypatch.setattr("shoalfs.client.transfer.sync.FAILURES_KEPT_MAX", 2)
-    once_listed(monkeypatch, fill(source, "d/a", "d/b", "d/c", "e/a"), lambda: shutil.rmtree(source / "d"))
-    assert (await run(source, fill(target, "e/stale"), deletes=True)).counts["deleted"] == 1
+    once_listed(monkeypatch, fill(source, "d/a", "d/b", "d/c"), lambda: shutil.rmtree(source / "d"))
+    assert (await run(source, fill(target, "stale"), deletes=True)).counts["deleted"] == 1
 
 
 async def test_delete_keeps_a_name_that_the_listing_has_missed(source, target, monkeypatch):
@@ -223,8 +223,8 @@ async def test_delete_keeps_the_copy_of_a_directory_that_left_unlisted(source, t
         return list_directory(tree, path)
 
     monkeypatch.setattr(local.LocalTree, "_list", moving)
-    report = await run(fill(source, "d/e/a", "f/a"), fill(target, "d/e/a", "f/stale"), deletes=True)
-    assert (report.failures, files(target)) == ([("d", GONE)], {"d/e/a", "f/a"})
+    report = await run(fill(source, "d/e/a"), fill(target, "d/e/a", "stale"), deletes=True)
+    assert (report.failures, files(target)) == ([("d", GONE)], {"d/e/a"})
 
 
 async def test_delete_stops_if_the_source_is_unmounted_meanwhile(source, target, monkeypatch):

@@ -4,15 +4,17 @@
   from the checkpoint, so the next run goes on with what an interrupted one has left. Buckets cannot rename, and no part
   of a shared copy knows when the others are done: there it is copied in place.
 - A symlink that the target has, such as ``latest``, moves only when what it leads to has arrived.
-- ``--delete`` leaves a directory its names if a new one there has not arrived, because that may be their successor.
-  This does not hold once a published checkpoint has arrived there, or a slow copy would never delete.
+- If a new name has not arrived, ``--delete`` spares what it may be the successor of: the published checkpoints beside
+  it, and the names that differ from it only in numbers. This does not hold once a published checkpoint has arrived
+  there, or a slow copy would never delete.
 
 Whatever is held back has a failure in the report, so a run that ends without one is complete.
 """
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+import re
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import chain, takewhile
@@ -37,7 +39,7 @@ from shoalfs.client.transfer.ledger import Ledger
 from shoalfs.client.transfer.report import Options, Report
 
 _STAYS_HIDDEN: Final = "checkpoints that have not arrived whole stay under a hidden name: run this again"
-_NOT_DELETED: Final = "not deleted, because a new name in the same directory has not arrived whole: run this again"
+_NOT_DELETED: Final = "not deleted, because what may be its successor has not arrived whole: run this again"
 
 Fail = Callable[[Sequence[Entry]], None]
 """Reports entries with a problem."""
@@ -86,7 +88,11 @@ class Arrivals:
         self._ledger.mark("broken", [entry.path])
         new = list(takewhile(partial(self._ledger.is_marked, "new"), ancestors(entry.path)))
         new += [entry.path] * (is_new or entry.is_dir or entry.problem == UNMOVED)
-        self._ledger.mark("unsettled", map(os.path.dirname, new))
+        self._await(new)
+
+    def _await(self, paths: Collection[bytes]) -> None:
+        self._ledger.mark("unsettled", map(os.path.dirname, paths))
+        self._ledger.mark("awaited", map(_series, paths))
 
     async def reveal(self) -> None:
         """Give the whole checkpoints their attributes, and then their names."""
@@ -102,8 +108,8 @@ class Arrivals:
 
         await self._apply(rename, whole)
         await target.flush()  # before a symlink leads there, or an older one is deleted
+        self._await(target.hidden)
         for path in target.hidden:
-            self._ledger.mark("unsettled", [os.path.dirname(path)])
             self._report.gather(_STAYS_HIDDEN, path)
 
     async def _finish(self, target: Filesystem, checkpoint: Entry) -> bool:
@@ -143,7 +149,7 @@ class Arrivals:
         return True
 
     async def hold_deletions(self) -> None:
-        """Keep --delete from the names beside a new one that has not arrived.
+        """Keep --delete from the predecessors of what has not arrived.
 
         A directory that was removed while it was listed may have seemed complete, so the source is asked again.
         """
@@ -155,7 +161,9 @@ class Arrivals:
             self._fail([replace(one, problem=GONE) for one in gone])
         renewed = set(map(os.path.dirname, self._revealed))
         for entry in self._doomed():
-            if entry.parent not in renewed and ledger.is_marked("unsettled", entry.parent):
+            if entry.parent in renewed or not ledger.is_marked("unsettled", entry.parent):
+                continue
+            if MARK.encode() in entry.xattrs or ledger.is_marked("awaited", _series(entry.path)):
                 ledger.mark("failed", [entry.path])
                 self._report.gather(_NOT_DELETED, entry.path)
 
@@ -169,6 +177,12 @@ class Arrivals:
         asked = [one for one in directories if self._revealed.isdisjoint((one.path, *ancestors(one.path)))]
         found = await try_each(lambda one: source.look_up(one.path), asked)
         return [one for one, now in zip(asked, found, strict=True) if isinstance(now, FileNotFoundError)]
+
+
+def _series(path: bytes) -> bytes:
+    """The same for the names in one directory that differ only in numbers."""
+    above, name = os.path.split(path)
+    return os.path.join(above, re.sub(rb"[0-9]+", b"0", name))
 
 
 def _leads_to(symlink: Entry) -> bytes:

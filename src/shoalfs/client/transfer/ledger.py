@@ -15,7 +15,7 @@ import msgspec
 from shoalfs.base.errors import leaves
 from shoalfs.client.transfer.entries import PAGE_ENTRIES, Entry, Pair
 
-Mark = Literal["changed", "kept", "failed", "new", "broken", "unsettled", "losing"]
+Mark = Literal["changed", "kept", "failed", "new", "broken", "unsettled", "awaited", "losing"]
 Postponed = Literal[
     "link", "symlink", "directory", "skipped directory", "implied directory",
     "hidden", "moving symlink", "old symlink",

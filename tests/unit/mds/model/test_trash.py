@@ -17,7 +17,7 @@ from shoalfs.cli.commands import trash_purge, trash_restore
 from shoalfs.cli.commands.trash_choice import Asked
 from shoalfs.cli.commands.trash_sources import OperatorsTrash
 from shoalfs.mds import messages as m
-from shoalfs.mds.model import store_format
+from shoalfs.mds.model import store_format, usage
 from shoalfs.mds.query import reads, scans, trash
 from shoalfs.mds.store import keys
 
@@ -249,6 +249,16 @@ async def test_file_keeps_its_path_if_its_directories_are_removed_from_scratch(m
     assert (report.restored, report.others) == ([b"/top/run", b"/top/run/sub", b"/top/run/sub/f"], 0)
     assert not md.read(reads.getattr_, m.GetAttr(sub)).inode.is_scratch
     assert md.findings() == []
+
+
+def test_directory_of_scratch_loses_its_quota_at_once(md):
+    md.do(m.SetScratch(top := md.mkdir(b"jobs").ino, True), session=0)
+    job = md.mkdir(b"17", parent=top).ino
+    md.do(m.SetQuota(m.Account(m.AccountKind.DIRECTORY, job), m.Limits(files=5)), session=0)
+    md.create(b"open", parent=job)
+    md.do(m.Unlink(ROOT, job, b"open", stays_open=True))
+    md.do(m.Rmdir(ROOT, top, b"17"))
+    assert (md.read(lambda txn, _: usage.has_quotas(txn), None), counts(md)[0], md.findings()) == (False, 1, [])
 
 
 def test_directory_of_a_cache_skips_the_trash(md):
