@@ -188,6 +188,33 @@ def test_ordinary_user_freezes_and_reads_through_the_mount(cluster, mnt, tree):
     assert run_as(use) == sorted(path.decode() for path in tree if b"/" not in path)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_name_may_be_a_directory_in_a_mount(cluster, mnt, point):
+    (mnt / "in").mkdir()
+    (mnt / "in/a").write_text("1")
+    os.chown(mnt, NOBODY, NOBODY)
+
+    def use():
+        os.environ["HOME"] = str(cluster.root)
+        os.chdir(mnt)
+        assert main(["dataset", "create", f"{mnt}/sets/own:v1", "in"]) == 0
+        assert main(["dataset", "tag", "sets/own:v1", "stable"]) == 0
+        with shoalfs.open_dataset(f"{mnt}/sets/own:stable") as version:
+            return version.read("a").decode()
+
+    assert run_as(use) == "1"
+    printed = cluster.run("dataset", "create", f"{mnt}/sets/root:v1", mnt / "in").strip()
+    assert printed == f"{mnt}/sets/root@{os.readlink(mnt / 'sets/root/v1').removesuffix('.erofs')}"
+    assert not (cluster.point / "tmp").exists()
+    for words in (("list", mnt / "sets/root"), ("show", printed), ("verify", printed), ("seal", printed)):
+        cluster.run("dataset", *words)
+    cluster.run("dataset", "mount", printed, point, "--state", cluster.state)
+    assert (point / "a").read_text() == "1"
+    cluster.run("umount", point)
+    cluster.run("dataset", "remove", printed)
+    assert not os.listdir(mnt / "sets/root")
+
+
 def test_site_serves_a_mirrored_version_without_its_home(cluster, mnt, fresh):
     fresh.up()
     (fresh.point / mnt.name).mkdir()

@@ -70,11 +70,16 @@ _TITLES: Final = {
 }
 
 
-def _parse(text: str) -> Reference:
+def _read(text: str) -> tuple[Reference, TypedPath | None]:
     try:
-        return Reference.parse(text)
+        return catalog.read_name(text)
     except ValueError as error:
         raise UserError(f"dataset: {error}") from None
+
+
+def _parse(text: str) -> Reference:
+    """A name that is never one of this machine."""
+    return _read(typed_paths.SCHEME + text if text.startswith("/") else text)[0]
 
 
 def _run[T](cluster: ClusterChoice, work: Callable[[AsyncClient], Awaitable[T]], source: TypedPath | None = None) -> T:
@@ -93,13 +98,13 @@ def _run[T](cluster: ClusterChoice, work: Callable[[AsyncClient], Awaitable[T]],
 
 
 def _with_image[T](version: str, cluster: ClusterChoice, work: Callable[[Image], Awaitable[T]]) -> T:
-    reference = _parse(version)
+    reference, path = _read(version)
 
     async def opened(client: AsyncClient) -> T:
         async with open_image(client, reference, needs_seal=False) as image:
             return await work(image)
 
-    return _run(cluster, opened)
+    return _run(cluster, opened, path)
 
 
 async def _warn_of_links(image: Image) -> None:
@@ -130,7 +135,7 @@ def create(
     credentials_file: CredentialsOption = None,
 ) -> None:
     """Freeze files as a version that can never change, and print its NAME@DIGEST. Several sources are merged."""
-    reference, older = _parse(version), None if base is None else _parse(base)
+    (reference, path), older = _read(version), None if base is None else _read(base)[0]
     if not reference.tag:
         raise UserError(f"dataset create: {version}: no tag: write {reference.name}:v1, for example")
     if full and base:
@@ -161,12 +166,13 @@ def create(
 
     is_named = cluster.is_named or cluster.filesystem or os.environ.get(MOUNT_ENV)
     gc.set_threshold(_YOUNG_OBJECTS)
-    written = _run(cluster, work, None if is_named else first_mounted(filter(os.path.isdir, places[:1])))
+    written = _run(cluster, work, path or (None if is_named else first_mounted(filter(os.path.isdir, places[:1]))))
     stored = f"{size(written.header.new_bytes)} new" if written.is_new else "this version existed already"
     say(f"{reference}: {written.header.files} files, {size(written.header.size_bytes)}; {stored}")
     if written.is_private:
-        say(f"other users cannot read it; to let them, in a mount: chmod a+r .{written.version.image_path}")
-    print_line(str(written.version))
+        image = written.version._replace(directory=path.local).image_path if path else f".{written.version.image_path}"
+        say(f"other users cannot read it; to let them, in a mount: chmod a+r {image}")
+    print_line(f"{path.local}@{written.version.digest}" if path else str(written.version))
 
 
 @app.command("list")
@@ -176,7 +182,8 @@ def list_versions(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """List versions, the oldest first. "new" is what a version does not share with the one before."""
-    listed = _run(cluster, partial(catalog.versions, dataset=_parse(name)) if name else catalog.all_versions)
+    dataset, path = _read(name) if name else (None, None)
+    listed = _run(cluster, partial(catalog.versions, dataset=dataset) if dataset else catalog.all_versions, path)
     rows = [dataclasses.asdict(one) for one in listed]
     if output is Format.TABLE:
         rows = [row | {"tags": ", ".join(row["tags"]), "digest": f"@{row['digest'][:SHORT]}"} for row in rows]
@@ -191,9 +198,10 @@ def show(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Show a version's digest, tags and size."""
+    reference, path = _read(version)
 
     async def describe(client: AsyncClient) -> dict[str, Any]:
-        found = await catalog.resolve(client, _parse(version))
+        found = await catalog.resolve(client, reference)
         for one in await catalog.versions(client, found):
             if one.digest == found.digest:
                 return dataclasses.asdict(one) | {"image": found.image_path}
@@ -204,9 +212,9 @@ def show(
         regular = (number for number in manifest.numbers if stat.S_ISREG(manifest.row(number).mode))
         _print_paths(output, "sha256", ((manifest.row(one).sha256.hex(), manifest.path(one)) for one in regular))
     elif output is Format.JSON:
-        print_json(_run(cluster, describe))
+        print_json(_run(cluster, describe, path))
     else:
-        for key, value in _run(cluster, describe).items():
+        for key, value in _run(cluster, describe, path).items():
             if value != "":
                 print_line(f"{_TITLES.get(key, key):8} {cell(key, ', '.join(value) if key == 'tags' else value)}")
 
@@ -245,7 +253,7 @@ def tag_version(
     move: MoveOption = False,
 ) -> None:
     """Give a version another tag. Programs that have opened or mounted a version keep it."""
-    reference = _parse(version)
+    reference, path = _read(version)
     tagged = _parse(f"{reference.name}:{tag}")
 
     async def work(client: AsyncClient) -> None:
@@ -253,7 +261,7 @@ def tag_version(
         await catalog.set_tag(client, found, tagged.tag, move=move)
         say(f"{tagged} is {found}")
 
-    _run(cluster, work)
+    _run(cluster, work, path)
 
 
 @app.command("verify")
@@ -294,12 +302,11 @@ def seal(
     """Verify versions that were restored from a backup or copied as files, and make them usable again."""
     from shoalfs.client.datasets.sealing import seal_copy
 
-    references: list[Reference | None] = [*map(_parse, names)] if names else [None]
+    named: list[tuple[Reference | None, TypedPath | None]] = [*map(_read, names)] if names else [(None, None)]
 
-    async def work(client: AsyncClient) -> int:
-        versions = [version for one in references for version in await _versions_of(client, one)]
+    async def work(reference: Reference | None, client: AsyncClient) -> int:
         failed = 0
-        for version in versions:
+        for version in await _versions_of(client, reference):
             try:
                 with Meter(f"verifying {version.name}@{version.digest[:SHORT]}", BYTES) as meter:
                     is_new = await seal_copy(client, version, meter.advance)
@@ -311,7 +318,7 @@ def seal(
                 failed += 1
         return failed
 
-    if _run(cluster, work):
+    if sum(_run(cluster, partial(work, reference), path) for reference, path in named):
         raise typer.Exit(1)
 
 
@@ -344,7 +351,7 @@ def export_version(
     if not os.path.isdir(os.path.dirname(os.path.abspath(target))):
         raise UserError(f"dataset export: {target}: the directory above it is missing: create that first")
 
-    reference = _parse(version)
+    reference, path = _read(version)
 
     async def work(staged: str, client: AsyncClient) -> None:
         async with open_image(client, reference, needs_seal=False) as image:
@@ -366,10 +373,10 @@ def export_version(
                 await export.to_directory(image, staged, meter.advance, allowed)
 
     if target == "-":
-        _run(cluster, partial(work, ""))
+        _run(cluster, partial(work, ""), path)
         return
     with tempfile.TemporaryDirectory(prefix=".export-", dir=os.path.dirname(os.path.abspath(target))) as hidden:
-        _run(cluster, partial(work, f"{hidden}/new"))
+        _run(cluster, partial(work, f"{hidden}/new"), path)
         _sync(f"{hidden}/new")
         os.rename(f"{hidden}/new", target)
         _sync(hidden)
@@ -384,7 +391,8 @@ def _sync(path: str) -> None:
 @app.command("remove")
 def remove(cluster: FileOptions, version: VersionArgument) -> None:
     """Remove a tag, and its version unless that has another; or, by digest, a version with all its tags."""
-    is_gone = _run(cluster, partial(catalog.remove, reference=_parse(version)))
+    reference, path = _read(version)
+    is_gone = _run(cluster, partial(catalog.remove, reference=reference), path)
     say(f"removed {version}" if is_gone else f"removed the tag {version}; the version has other tags")
 
 
@@ -412,7 +420,8 @@ def mount(
     """Mount a version read-only; the kernel answers lookups and opens itself. Needs root. umount(8) ends it."""
     from shoalfs.client.datasets import mounting
 
-    reference, point = _parse(version), mountpoint.absolute(mnt)
+    reference, path = (_parse(version), None) if source or cluster.config else _read(version)  # as from fstab
+    point = mountpoint.absolute(mnt)
     if os.geteuid():
         raise UserError("dataset mount: only root can mount EROFS: use shoalfs.open_dataset, or ask an operator")
     if (above := mountinfo.mount_of(point, mountinfo.mounts())) is not None and above.is_shoal:
@@ -420,7 +429,8 @@ def mount(
     # The cluster is mounted there until the image is open. Detached, that mount lasts as long as the image is in use.
     if source and cluster.filesystem:
         raise UserError(f"dataset mount: {source} already names a filesystem: leave out --filesystem")
-    options, cluster = f"{options},ro,subdir=".lstrip(","), cluster if source else cluster.at()
+    options, cluster = f"{options},ro,subdir=".lstrip(","), cluster if source else cluster.at(path)
+    source = ",".join(path.mount.mds) if path and path.mount else source
     mount_command.mount(
         context, [*filter(None, [source]), point], True, wait_s, options, cluster.config, cluster.state, mkdir
     )
@@ -463,7 +473,7 @@ def mirror_versions(
     from shoalfs.client.datasets.mirror import mirror
 
     references, pause_s = (
-        list(map(_parse, names)),
+        [_read(name)[0] for name in names],
         None if every is None else max(1, parsed("--every", every, values.duration_s)),
     )
     name = source.removesuffix(":")  # a cluster's, even if the working directory has a directory of that name

@@ -21,6 +21,7 @@ from shoalfs.client.file import AsyncFile
 from shoalfs.client.permissions import Permissions
 from shoalfs.client.private_copies import permissions_at
 from shoalfs.host.mount_attributes import INODE, Described
+from shoalfs.host.typed_paths import TypedPath, read_path
 from shoalfs.mds.messages import Inode
 
 HOME: Final = "/frozen"  # of the data sets whose names are no absolute paths
@@ -64,6 +65,16 @@ class Reference(NamedTuple):
 
     def __str__(self) -> str:
         return self.name + (f":{self.tag}" if self.tag else f"@{self.digest}" if self.digest else "")
+
+
+def read_name(text: str) -> tuple[Reference, TypedPath | None]:
+    """Parse a name whose directory may be any path of `host/typed_paths.py`. Also returns that path, if it leads into a
+    mount. Raises ValueError, and UserError for a relative path elsewhere."""
+    found = re.fullmatch(r"(.*/[^/:@]*)([^/]*)", text)
+    if found is None:
+        return Reference.parse(text), None
+    path = read_path(found[1])
+    return Reference.parse(path.path + found[2]), path if path.mount else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,8 @@ def open_dataset(
 ) -> Version:
     """Open a frozen version of a data set, named NAME:TAG or NAME@DIGEST.
 
-    The other arguments are those of :func:`shoalfs.connect`. Raises ValueError for a text of another form, and OSError.
+    The other arguments are those of :func:`shoalfs.connect`. Without them, NAME may be a directory in a mount.
+    Raises ValueError for a text of another form, and OSError.
 
     After `shoal dataset create images:v1 ./images`:
 
@@ -44,6 +45,10 @@ def open_dataset(
     ...     list(version.files("train/*.jpg")), version.read("train/cat/1.jpg")
     (['train/cat/1.jpg', 'train/dog/1.jpg'], b'meow')
     """
+    if version.startswith("/") and not (target or root or config or state):
+        reference, path = catalog.read_name(version)
+        if path and path.mount and os.path.isdir(path.local):
+            return Version(shared_client(path.mount.mds), reference)
     reference = Reference.parse(version)
     return Version(shared_client(target, root=root, config=config, state=state), reference)
 
