@@ -15,6 +15,8 @@ formats up to 18 differ. Format 19 adds these:
   COUNT_TIME, WATCH_INODES, EXPIRE_FILE.
 * EXPECT_TARGET, REAP_MANY, and the step NEW_FILES.
 
+Format 20 adds the features of version 17, which docs/internals/formats.md lists.
+
 A program that does not know a format must not apply such an entry, because it would reach another state. Older
 entries have the same result as in the programs that wrote them. The commands' bodies are the bytes that the clients
 sent. An empty entry is the no-op with which a leader begins its term; it is never encoded here.

@@ -4,8 +4,8 @@ One number serves twice. A *connection* uses the newest version that both of its
 in its metadata, which says what may be logged and stored; `shoal cluster upgrade finish` raises it. Until then a new
 release writes nothing that the one before it cannot read. docs/contributing.md says how to add a feature.
 
-The running code knows two versions: that of this release, and that of the one before. Older peers are refused, and an
-older cluster is raised before it serves (`mds/leader/upgrades.py`). Its data still opens, by the rules in
+The running code knows the versions from OLDEST_VERSION on. Older peers are refused, and an older cluster is raised
+before it serves (`mds/leader/upgrades.py`). Its data still opens, by the rules in
 `mds/store/replay.py` and by the readers of old formats.
 """
 
