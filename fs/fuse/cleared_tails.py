@@ -10,6 +10,9 @@ the kernel has read is **exposed**: any other stays locked.
 * If it is cleared earlier, the WRITE has zeros, which look like real ones. The mount refuses it with EINTR, but only if
   the write-back came during that very call. A write(2) holds the file's lock throughout, which shows that
   (:meth:`KernelCache.running_call`). Some programs ignore the error, so close and fsync fail until it is repeated.
+
+The kernel clears to the end of the folio. A large one (:func:`~shoalfs.fs.fuse.kernel_cache.folio_bytes_max`) reaches
+beyond the last page only if the file has been shortened. No request shows how far, so the mount assumes the most.
 """
 
 import errno
@@ -45,29 +48,49 @@ _POLL_S: Final = 0.001
 class _Tail:
     """What happens to the last page of one file. The kernel runs one write(2) of a file at a time."""
 
+    folio_bytes_max: int
+    former_size_bytes: int = 0  # the largest before the file was shortened, if folios may be large
     write: tuple[int, Buffer] | None = None  # the offset and bytes of the WRITE in progress, from the size on
+    size_bytes_min: int = 0  # that of the kernel when that WRITE came
     cleared_at: int | None = None  # the size at a write-back during a call that holds the file's lock
     call_ended: threading.Event | None = None  # None: the WRITE of that call was here already
     write_backs_begun: int = 0
     write_backs_ended: int = 0
 
+    def shortened(self, former_bytes: int, size_bytes: int) -> None:
+        if size_bytes < former_bytes and self.folio_bytes_max > PAGESIZE:
+            self.former_size_bytes = max(self.former_size_bytes, former_bytes)
+
+    def reach(self, end_bytes: int) -> int:
+        """How far the file may have gone on in the folio that has the byte before this offset."""
+        return max(end_bytes, min(end_bytes + -end_bytes % self.folio_bytes_max, self.former_size_bytes))
+
+    def behind(self, size_bytes: int) -> range:
+        """The bytes that a write-back at this size may clear."""
+        return range(size_bytes, (stop := self.reach(size_bytes)) + -stop % PAGESIZE)
+
+    def is_like_cleared(self, offset_bytes: int, data: Buffer, size_bytes: int) -> bool:
+        """Whether a write has only zeros in the first of its pages that may have been cleared behind this size."""
+        start = max(offset_bytes, size_bytes)
+        page = range(start, min(start - start % PAGESIZE + PAGESIZE, self.behind(size_bytes).stop))
+        return len(part := _part(offset_bytes, data, page)) > 0 and not any(part)
+
     def has_cleared(self, offset_bytes: int, data: Buffer) -> bool:
         if self.cleared_at is None:
             return False
-        part = _part(offset_bytes, data, range(self.cleared_at, self.cleared_at + -self.cleared_at % PAGESIZE))
-        if self.call_ended is None:
-            return 0 in part  # the page may have been cleared while it was copied
-        return not self.call_ended.is_set() and len(part) > 0 and not any(part)
+        if self.call_ended is None:  # the page may have been cleared while it was copied
+            return 0 in bytes(_part(offset_bytes, data, self.behind(self.cleared_at)))
+        return not self.call_ended.is_set() and self.is_like_cleared(offset_bytes, data, self.cleared_at)
 
 
 def _part(offset_bytes: int, data: Buffer, wanted: range) -> memoryview:
     return memoryview(data)[max(0, wanted.start - offset_bytes) : max(0, wanted.stop - offset_bytes)]
 
 
-def _looks(offset_bytes: int, data: Buffer, exposed: range, size_bytes: int) -> int:
+def _looks(tail: _Tail, offset_bytes: int, data: Buffer, exposed: range, size_bytes: int) -> int:
     """The kernel's size is where ``exposed`` begins, or has followed the writes on this mount to ``size_bytes``."""
-    parts = [_part(offset_bytes, data, range(at, at + -at % PAGESIZE)) for at in (exposed.start, size_bytes)]
-    is_only_zeros = not any(_part(offset_bytes, data, exposed)) or any(len(one) and not any(one) for one in parts)
+    is_like_cleared = any(tail.is_like_cleared(offset_bytes, data, at) for at in (exposed.start, size_bytes))
+    is_only_zeros = is_like_cleared or not any(_part(offset_bytes, data, exposed))
     return _ONLY_ZEROS_LOOKS if is_only_zeros else _SOME_ZEROS_LOOKS
 
 
@@ -88,17 +111,24 @@ class ClearedTails:
         self._tails = WeakKeyDictionary[GivenPages, _Tail]()
 
     def _tail(self, given: GivenPages) -> _Tail:
-        return self._tails.get(given) or self._tails.setdefault(given, _Tail())
+        return self._tails.get(given) or self._tails.setdefault(given, _Tail(self._kernel.folio_bytes_max))
 
     def filled(self, ino: InodeId, end_bytes: int) -> None:
         """The kernel has valid pages up to here, as after a READ."""
         if (given := self._given.get(ino)) is not None:
-            given.filled_bytes = max(given.filled_bytes, end_bytes)
+            (tail := self._tail(given)).shortened(self._changing.size_bytes_max(given.file), given.file.size_bytes)
+            given.filled_bytes = max(given.filled_bytes, tail.reach(end_bytes))
+
+    def truncating(self, ino: InodeId, size_bytes: int) -> None:
+        """The file still has its former size. Readahead that has seen that may add a folio after the truncation."""
+        if (given := self._given.get(ino)) is not None:
+            self._tail(given).shortened(self._changing.size_bytes_max(given.file), size_bytes)
 
     def truncated(self, ino: InodeId, size_bytes: int) -> None:
         """Any valid page may be the last one now."""
         if (given := self._given.get(ino)) is not None:
-            given.filled_bytes, self._tail(given).cleared_at = size_bytes, None
+            tail = self._tail(given)
+            given.filled_bytes, tail.cleared_at = tail.reach(size_bytes), None
 
     def syncing(self, number: int) -> None:
         """An fsync holds the file's lock, so it was not a write(2) that held it during the write-back."""
@@ -128,11 +158,11 @@ class ClearedTails:
             return await accept()
         tail, end_bytes = self._tail(given), offset_bytes + len(data)
         start = max(offset_bytes, (exposed := self._changing.exposed(handle.file)).start)
-        tail.write = start, memoryview(data)[start - offset_bytes :]
+        tail.write, tail.size_bytes_min = (start, memoryview(data)[start - offset_bytes :]), exposed.start
         try:
             if 0 in bytes(_part(offset_bytes, data, exposed)) and not tail.has_cleared(offset_bytes, data):
                 await self._wait_for_write_back(
-                    handle.file.ino, _looks(offset_bytes, data, exposed, handle.file.size_bytes)
+                    handle.file.ino, _looks(tail, offset_bytes, data, exposed, handle.file.size_bytes)
                 )
             if tail.has_cleared(offset_bytes, data):
                 log.info("inode %d: a write fails with EINTR: a write-back may have cleared it", handle.file.ino)
@@ -161,13 +191,16 @@ class ClearedTails:
             given.filled_bytes = start - start % PAGESIZE
         if stop < end_bytes:
             await self._kernel.extend(ino, end_bytes)
-        elif await self._holds_last_page(given, end_bytes):
+        elif await self._holds_page_before(given, end_bytes):
             stop = (end_bytes - 1) // PAGESIZE * PAGESIZE
+        first = max(start, end_bytes - 1 - (end_bytes - 1) % self._kernel.folio_bytes_max)
+        while first < stop < end_bytes and await self._holds_page_before(given, stop):
+            stop -= stop & -stop  # the WRITE holds a large folio, which is aligned to its size
         if start < stop:
             await self._kernel.drop_unheld(ino, start, stop - start)
 
-    async def _holds_last_page(self, given: GivenPages, end_bytes: int) -> bool:
-        """Raise the size, and return whether the WRITE has its last page locked, because that was not valid after all.
+    async def _holds_page_before(self, given: GivenPages, end_bytes: int) -> bool:
+        """Raise the size to this, and return whether the WRITE has that page locked, as its last folio is not valid.
 
         A store that waits for a write-back holds that lock too (fuse_page_mkwrite() in Linux's fs/fuse/file.c).
         """
@@ -189,14 +222,16 @@ class ClearedTails:
             return await accept(pages)
         tail, end_bytes = self._tail(given), offset_bytes + len(pages)
         start, data = tail.write or (0, b"")
+        size_bytes_min = tail.size_bytes_min if tail.write else self._changing.exposed(given.file).start
+        may_clear = bool(end_bytes % PAGESIZE) or size_bytes_min <= end_bytes < tail.reach(end_bytes)
         written = range(max(start, offset_bytes), min(start + len(data), end_bytes))
         if written:
             cleared, pages = _part(offset_bytes, pages, written), bytearray(pages)
             restored = _without_zeros(cleared, _part(start, data, written))
             pages[written.start - offset_bytes : written.stop - offset_bytes] = restored
-        elif not end_bytes % PAGESIZE:
+        elif not may_clear:
             return await accept(pages)
-        if tail.write is not None and end_bytes % PAGESIZE:  # also if ``written``: the size may be above its start
+        if tail.write is not None and may_clear:  # also if ``written``: the size may be above its start
             tail.cleared_at, tail.call_ended = end_bytes, None
         if not written:  # a write(2) of a whole page makes it valid too
             self.filled(given.file.ino, end_bytes)

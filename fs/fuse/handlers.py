@@ -10,7 +10,6 @@ pyfuse3 has no method for are in `fs/fuse/raw_handlers.py`. docs/internals/tour.
 
 import errno
 import functools
-import mmap
 import os
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate
@@ -300,6 +299,7 @@ class Operations(pyfuse3.Operations):
         if request.size_bytes is None:
             return await self._vfs.attributes.setattr(request)
         kept = None if fh is None else await self.refused.ignore_rollback(request.ino, fh, request.size_bytes, thread)
+        self._tails.truncating(request.ino, request.size_bytes)
         changed = kept or await self._vfs.attributes.setattr(request, fh)
         self._tails.truncated(request.ino, changed.size_bytes)
         return changed
@@ -410,12 +410,13 @@ class Operations(pyfuse3.Operations):
             self._mapped.note_cached(fh)
             before_bytes = min(size, self._vfs.files.size_bytes(fh) - off)
             fills_pages = wire.fills_pages(current[3])
-            is_last_page = fills_pages and before_bytes < size <= mmap.PAGESIZE and self._vfs.attributes.may_grow(ino)
+            is_last_page = fills_pages and before_bytes < size and self._vfs.attributes.may_grow(ino)
+            is_last_page = is_last_page and self._kernel.may_be_one_folio(off, size)
             reader = await self._kernel.last_pages.reader(current[4], ino) if is_last_page else None
             data = await self._vfs.files.read(fh, off, size, fills_pages=fills_pages)
             expected_bytes = max(wire.expected_bytes(current[3]), before_bytes if reading.is_late else 0)
-            is_readahead = size > mmap.PAGESIZE
-            if is_readahead and self._kernel.may_ignore_short_reads(ino) and self._vfs.attributes.has_shrunk(ino):
+            is_at_risk = self._kernel.may_ignore_short_reads(ino) and self._vfs.attributes.has_shrunk(ino)
+            if is_at_risk and not self._kernel.may_be_retry(ino, off, size):
                 expected_bytes = size
             if len(data) < expected_bytes and fills_pages:
                 self._kernel.refuse_read(ino, off, off + size)

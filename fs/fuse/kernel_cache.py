@@ -73,6 +73,15 @@ _UNANSWERED: Final = frozenset([2, 36, 42])  # FORGET, INTERRUPT, BATCH_FORGET
 _REFUSING_S: Final = 10.0
 
 
+def folio_bytes_max(release: str) -> int:
+    """The largest folio of this Linux: the unit in which it locks, reads again, writes back and drops a file's pages.
+
+    From 7.4 on one may fill a request (fuse_init_file_inode() in fs/fuse/file.c), and INIT does not show that. A folio
+    is aligned to its size, a power of two. Only readahead makes large ones, and not behind the page of the file's end.
+    """
+    return mmap.PAGESIZE if kernel_limits.is_before(release, "7.4") else FUSE_IO_BYTES_MAX
+
+
 class KernelCache:
     """The queue of inodes to be invalidated, bounded by their number. ``run`` must be running. ``on_forgetting`` is
     called before pages of an inode are invalidated: until that is done the kernel may not cache its attributes.
@@ -93,6 +102,7 @@ class KernelCache:
         self.has_epochs = False  # known from INIT, because trying one would detach mounts
         # See `fs/fuse/cleared_tails.py`. Nothing shows whether a later kernel has been mended.
         self.clears_tails = not kernel_limits.is_before(os.uname().release, "6.17")
+        self.folio_bytes_max = folio_bytes_max(os.uname().release)
         self._spare = spare  # see :meth:`Metering.spare`
         self.last_pages = LastPages(self.reads_of)
         self._is_read_natively = is_read_natively
@@ -107,7 +117,7 @@ class KernelCache:
         self.stale_tables: tuple[Container[InodeId], ...] = (self._stale, self._dropping)
         self._late: dict[InodeId, Pause] = {}  # inodes whose drop a READ has held up for too long
         self.postponed: set[InodeId] = set()  # inodes for which no notification may begin now
-        self._notified: set[InodeId] = set()  # inodes whose notification has begun
+        self._notified: dict[InodeId, list[range]] = {}  # inodes whose notification has begun; READs refused since
         self._locking: set[int] = set()  # directories for whose locks threads wait, at most _THREADS
         self._idle: Parked = {}
         self._reads: dict[InodeId, dict[Reading, None]] = {}  # READs in progress, by file, in order of arrival
@@ -217,8 +227,8 @@ class KernelCache:
             wake(self._idle, 1)
 
     def forget_range(self, ino: InodeId, offset_bytes: int, length_bytes: int) -> None:
-        """As :meth:`forget_pages`, for these bytes. The stores of a mapping to other pages are not written back, which
-        might be refused now."""
+        """As :meth:`forget_pages`, for these bytes. The stores of a mapping to other folios are not written back,
+        which might be refused now."""
         ranges = self._stale_ranges.get(ino) if ino in self._stale else set()
         self.forget_pages(ino)
         if ranges is not None and len(ranges) < _RANGES_MAX:
@@ -364,8 +374,21 @@ class KernelCache:
         made before, even those that had not arrived here."""
         return ino in self._notified
 
+    def may_be_one_folio(self, offset_bytes: int, size_bytes: int) -> bool:
+        """Whether a READ may be for a single folio. It leaves out the pages of that which lie behind the size."""
+        folio_bytes = 1 << (size_bytes - 1).bit_length()
+        return size_bytes <= mmap.PAGESIZE or (folio_bytes <= self.folio_bytes_max and not offset_bytes % folio_bytes)
+
+    def may_be_retry(self, ino: InodeId, offset_bytes: int, size_bytes: int) -> bool:
+        """Whether a READ may be one whose error a program would get, unlike one of readahead. A folio larger than a
+        page is left to be read only by readahead that has failed."""
+        was_refused = any(offset_bytes in refused for refused in self._notified.get(ino, ()))
+        return size_bytes <= mmap.PAGESIZE or (was_refused and self.may_be_one_folio(offset_bytes, size_bytes))
+
     def refuse_read(self, ino: InodeId, start: int, end: int) -> None:
-        """A READ of these bytes gets an error, so the kernel will request their pages one by one."""
+        """A READ of these bytes gets an error, so the kernel will request their folios one by one."""
+        if ino in self._notified:
+            self._notified[ino].append(range(start, end))
         if self.is_forgetting(ino):
             self._late.setdefault(ino, Pause()).note_refusal(start, end)
 
@@ -384,14 +407,14 @@ class KernelCache:
                     await self._wait_for_reads(ino)
                 while ino in self.postponed:  # noqa: ASYNC110 - for milliseconds
                     await trio.sleep(_POLL_S)
-                self._notified.add(ino)
+                self._notified[ino] = []
                 for offset_bytes, length_bytes in sorted(ranges):
                     await self._in_thread(self._forget, self._node_of(ino), offset_bytes, length_bytes)
-                self._notified.discard(ino)
+                del self._notified[ino]
                 await self.last_pages.wait(ino)
             finally:
                 del self._dropping[ino]
-                self._notified.discard(ino)
+                self._notified.pop(ino, None)
                 if ino not in self._stale:
                     self._late.pop(ino, None)
                 dropped.set()

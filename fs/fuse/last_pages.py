@@ -5,7 +5,8 @@ is dropped and the file grows in between, the program gets the zeros behind the 
 
 Readahead fills nearly all pages, and a thread that has waited for it looks for the page again. But a write(2) to a part
 of an uncached page leaves an empty one, as does a notification of a larger size. The next reader fills that itself,
-keeps it, and sleeps once more if another thread locks it at once (filemap_read_folio()).
+keeps it, and sleeps once more if another thread locks it at once (filemap_read_folio()). So does the reader of a folio
+whose readahead has failed, which may have many pages.
 
 The rule: a last page counts as dropped only when the call that has filled it has returned. That call needs no other
 page, so a WRITE may wait for it. It sleeps interruptibly during its READ, unlike one that waits for readahead.

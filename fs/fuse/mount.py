@@ -657,7 +657,7 @@ async def _complete_mount(options: MountOptions) -> None:
     for limit in kernel_limits.limits_of(os.uname().release):
         log.info("before Linux %s: %s", limit.before, limit.cost)
     if not (loader.shim.granted() or 0) & InitFlags.HAS_SYNCFS:
-        log.info("sync and syncfs do not reach this mount: that takes root, and FUSE protocol 7.47")
+        log.info("sync and syncfs do not reach this mount: that takes root, and Linux 7.4 (FUSE protocol 7.47)")
     if options.table.no_symfollow:
         await _forbid_symlinks(options)
     await _register(options.mountpoint)

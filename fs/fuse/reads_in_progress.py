@@ -5,7 +5,7 @@ the READ, or another short reply came first: then it takes the missing bytes for
 
 * A READ behind the end is answered after those before it.
 * A READ whose short reply the kernel might ignore is refused. The kernel ignores errors of its readahead, through which
-  nearly all pages come, and requests each page again when a program needs it (filemap_update_page() in mm/filemap.c).
+  nearly all pages come, and requests each folio again when a program needs it (filemap_update_page() in mm/filemap.c).
   It would pass an error of such a retry on to the program.
 * Pages that could not be dropped before their recall was acknowledged, after which the file may be shortened, are
   dropped when the READs of the file pause. That wait is limited, but begins again with each retry.

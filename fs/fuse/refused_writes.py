@@ -63,6 +63,7 @@ class RefusedWrites:
     async def drop_bytes(self, number: int, offset_bytes: int, data: Buffer) -> None:
         """A WRITE through the page cache has failed. Of its pages it may hold the last, which is not valid then.
 
+        If that is part of a large folio, the drop gets no further than to its beginning, and waits in vain for a while.
         The caller has to invalidate the range afterwards, for pages that were held too long.
         """
         ino, last = self._handles.file(number).file.ino, (offset_bytes + len(data) - 1) // PAGESIZE * PAGESIZE

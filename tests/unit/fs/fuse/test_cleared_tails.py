@@ -29,7 +29,7 @@ class Linux(NoKernel):
 
     def __init__(self, client, number, *, has_fault):
         self.client, self.number, self.file = client, number, client.handles.file(number).file
-        self.clears_tails, self.postponed = has_fault, set()
+        self.clears_tails, self.folio_bytes_max, self.postponed = has_fault, PAGESIZE, set()
         self.tails = ClearedTails(client.parts.core, self)
         self.tails.filled(self.file.ino, SIZE)
         self.is_in_call, self.waiting, self.told = False, [], []
