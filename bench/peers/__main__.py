@@ -27,9 +27,10 @@ from tempfile import TemporaryDirectory
 
 from bench.peers import programs, report, together
 from bench.peers.cephfs import CephFS
+from bench.peers.devices import DEVICES
 from bench.peers.hosts import Failed
 from bench.peers.measuring import FROM_DISKS, USER, Hung, measure
-from bench.peers.rows import TABLES, Row, Rows, rows
+from bench.peers.rows import TABLES, Row, Rows, Training, rows
 from bench.peers.systems import (
     CONFIGURATIONS,
     Configuration,
@@ -45,13 +46,14 @@ from bench.peers.turns import turns
 
 PROGRAM = "python -m bench peers"
 CHANGES = ("servers", "copies", "mounts", "mbit", "delay_ms")
+SETTINGS = ("scale", "seconds", "rounds", "options", *CHANGES, *Training._fields)
 RESTARTS_MAX = 1  # of the mounts of one system, so that it cannot use up the time of the others
 PEERS = {"moosefs": MooseFS, "cephfs": CephFS, "bindfs": PassThrough}
 Maker = Callable[[Roles], System]
 
 
 def parse() -> argparse.Namespace:
-    listing, known = [], rows(1, Path(), {})
+    listing, known = [], rows(1, Path(), {}, job := Training())
     for table, title in TABLES.items():
         listing += [
             f"\n{table}: {title}",
@@ -82,6 +84,10 @@ def parse() -> argparse.Namespace:
     add("--mbit", type=float, help="of each server's link; 0: no limit")
     add("--delay-ms", type=float, metavar="MS", help="added to each round trip of a mount")
     add("--options", default="", metavar="OPTION,...", help="of the mounts of shoalfs")
+    add("--device", choices=DEVICES, help="of the tensors in the tables checkpoints and gpu; default: %(default)s")
+    add("--ranks", type=int, choices=range(1, 65), metavar="N", help="that save together there; default: %(default)s")
+    add("--workers", type=int, choices=range(1, 257), metavar="N", help="of their loader; default: %(default)s")
+    parser.set_defaults(**job._asdict())
     add("--directory", type=Path, default="/var/tmp", help="on the disk to use; default: %(default)s")
     add("--json", type=Path, metavar="FILE", help="also write the results there")
     arguments = parser.parse_args()
@@ -114,7 +120,8 @@ def chosen_systems(arguments: argparse.Namespace) -> dict[str, Maker]:
 def chosen_rows(arguments: argparse.Namespace, inputs: Path) -> Rows:
     """The rows that the arguments name, with those that they need."""
     changes = {key: value for key in CHANGES if (value := vars(arguments)[key]) is not None}
-    known, wanted = rows(arguments.scale, inputs, changes), set()
+    job = Training(*(vars(arguments)[key] for key in Training._fields))
+    known, wanted = rows(arguments.scale, inputs, changes, job), set()
     for name in arguments.only:
         if not (found := {key for key, row in known.items() if name == row.table or fnmatchcase(key, name)}):
             raise Failed(f"--only: {name}: no such table or row: --help lists them")
@@ -223,7 +230,7 @@ class Run:
         """Print a row's outcome, and save all results so far, so that a run that is interrupted leaves them."""
         print(f"{time.strftime('%X')} {name}: {key}: {outcome}", file=sys.stderr)
         if self.arguments.json:
-            settings = {key: vars(self.arguments)[key] for key in ("scale", "seconds", "rounds", "options", *CHANGES)}
+            settings = {key: vars(self.arguments)[key] for key in SETTINGS}
             self.arguments.json.write_text(report.as_json(self.rows, self.results, self.failures, settings, self.peers))
 
 

@@ -31,7 +31,7 @@ OUTSIDE = (
     "USER=bench",
 )
 # In the other tables links or the leader are the limit, whatever the servers have in memory.
-FROM_DISKS = ("reads", "latency", "checkpoints", "formats", "node", "node_cache", "models", "mlperf")
+FROM_DISKS = ("reads", "latency", "checkpoints", "gpu", "formats", "node", "node_cache", "models", "mlperf")
 Process = subprocess.Popen[bytes]
 
 

@@ -13,10 +13,22 @@ from shoalfs.cli.bench import rank, workloads
 
 if __name__ == "__main__":
     sys.path.append(str(Path(__file__).parents[2]))
-    from bench.peers import caches, calls, checkpoints, formats, jobs, mlperf, models, programs, reads, together
+    from bench.peers import (
+        caches,
+        calls,
+        checkpoints,
+        formats,
+        jobs,
+        loaders,
+        mlperf,
+        models,
+        programs,
+        reads,
+        together,
+    )
 
     os.setgroups([])
     os.setgid(int(sys.argv[1]))
     os.setuid(int(sys.argv[1]))
-    modules = (workloads, programs, together, caches, mlperf, models, jobs, reads, checkpoints, formats)
+    modules = (workloads, programs, together, caches, mlperf, models, jobs, reads, checkpoints, formats, loaders)
     rank.serve(ChainMap({"repeat": calls.repeat}, *map(vars, reversed(modules))).__getitem__)

@@ -12,6 +12,7 @@ from bench.peers import (
     file_tiers,
     formats,
     jobs,
+    loaders,
     mlperf,
     models,
     node_cache,
@@ -33,6 +34,7 @@ TABLES = {
     "reads": "reading jobs that are drawn at random, through a mount, the Python client and fsspec; the same servers",
     "latency": "one cold read of a page at a time; the same servers",
     "checkpoints": "checkpoints as the libraries save and load them; the same servers",
+    "gpu": "stalls of saves, streamed checkpoints, and epochs of PyTorch's loader; the same servers",
     "formats": "the readers of Parquet, Lance, HDF5 and token files; the same servers",
     "node": "data sets and checkpoints; one mount and one server",
     "mounts": "one epoch that 1, 4 and 12 mounts share; four servers, two copies",
@@ -105,7 +107,15 @@ class Row(NamedTuple):
 Rows = dict[str, Row]
 
 
-def rows(scale: float, inputs: Path, changes: dict[str, object]) -> Rows:
+class Training(NamedTuple):
+    """The job of the tables `checkpoints` and `gpu`. ``workers``: those of its loader."""
+
+    device: str = "cpu"
+    ranks: int = 4
+    workers: int = 8
+
+
+def rows(scale: float, inputs: Path, changes: dict[str, object], job: Training) -> Rows:
     """All rows, in the order in which they run. ``changes``: to the fields of each table's :class:`Setup`."""
 
     def table(name: str, setup: Setup, found: Rows, prefix: str = "", variant: str = "") -> Rows:
@@ -125,7 +135,8 @@ def rows(scale: float, inputs: Path, changes: dict[str, object]) -> Rows:
     found |= table("jobs", Setup(servers=2, mounts=2), _jobs(), "job_")
     found |= table("reads", Setup(servers=2), _reads(scale), "reads_")
     found |= table("latency", Setup(servers=2), _latency(scaled), "latency_")
-    found |= table("checkpoints", Setup(servers=2), _checkpoints(scaled), "checkpoints_")
+    found |= table("checkpoints", Setup(servers=2), _checkpoints(scaled, job), "checkpoints_")
+    found |= table("gpu", Setup(servers=2), _stalls_and_streams(scaled, job) | _loaders(scaled, job), "gpu_")
     found |= table("formats", Setup(servers=2), _formats(scaled(65_536)), "formats_")
     found |= table("node", Setup(), _node(scaled))
     found |= table("mounts", CLUSTER, _mounts(scaled), "mounts_")
@@ -199,14 +210,50 @@ def _latency(scaled: Callable[[int], int]) -> Rows:
     return found
 
 
-def _checkpoints(scaled: Callable[[int], int]) -> Rows:
+def _save_and_load(way: str, ranks: int, scaled: Callable[[int], int], device: str) -> Rows:
+    key, arguments = f"{way}_{ranks}", {"way": way, "mib": scaled(1_024 // ranks), "device": device}
+    title = f"{checkpoints.WAYS[way][0]}, {ranks} x {arguments['mib']:,} MiB"
+    save = Row(title, "MiB", checkpoints.save_checkpoint, arguments, ranks, is_outside=True)
+    load = save._replace(program=checkpoints.load_checkpoint, needs=(f"save_{key}",), is_cold=True)
+    return {f"save_{key}": save, f"load_{key}": load}
+
+
+def _checkpoints(scaled: Callable[[int], int], job: Training) -> Rows:
     found = {}
-    for (library, (title, _)), ranks in product(checkpoints.LIBRARIES.items(), (1, 4)):
-        key, arguments = f"{library}_{ranks}", {"library": library, "mib": scaled(1_024 // ranks)}
-        title = f"{title}, {ranks} x {arguments['mib']:,} MiB"
-        found[f"save_{key}"] = save = Row(title, "MiB", checkpoints.save_checkpoint, arguments, ranks, is_outside=True)
-        found[f"load_{key}"] = save._replace(program=checkpoints.load_checkpoint, needs=(f"save_{key}",), is_cold=True)
+    for library, ranks in product(checkpoints.LIBRARIES, (1, job.ranks)):
+        found |= _save_and_load(library, ranks, scaled, job.device)
     return found
+
+
+def _stalls_and_streams(scaled: Callable[[int], int], job: Training) -> Rows:
+    found = {}
+    for library in checkpoints.OF_PYTORCH:
+        save, _ = _save_and_load(library, job.ranks, scaled, job.device).values()
+        title = f"save, until the library returns: {save.title}"
+        found[f"stall_{library}"] = save._replace(title=title, program=checkpoints.stall_for_checkpoint)
+    for way in checkpoints.STREAMED:
+        for key, row in _save_and_load(way, 1, scaled, job.device).items():
+            found[key] = row._replace(title=f"{key.partition('_')[0]}: {row.title}")
+    return found
+
+
+def _loaders(scaled: Callable[[int], int], job: Training) -> Rows:
+    def epoch(title: str, program: Callable, need: str, **arguments: int) -> Row:
+        all_arguments = arguments | {"workers": job.workers, "device": job.device}
+        return Row(title, "samples", program, all_arguments, needs=(need,), is_cold=True, is_outside=True)
+
+    found = {}
+    for name, kib, count in (("images", 110, scaled(20_000)), ("small", 4, scaled(50_000))):
+        found[need := f"write_{name}"] = _data_set(kib, count, "")[0]._replace(ranks=job.workers)
+        for earlier, which in enumerate(("first", "second")):
+            title = f"{which} epoch, {count:,} files of {kib} KiB"
+            row = epoch(title, loaders.epoch_of_files, need, kib=kib, count=count, earlier=earlier)
+            found[f"{which}_{name}"] = row._replace(is_cold=not earlier)
+    mib = scaled(1_024)
+    return found | {
+        "write_tokens": Row("write tokens", "MiB", w.write_large, {"name": loaders.TOKENS, "mib": mib}, is_input=True),
+        "tokens": epoch(f"sequences of a mapped file of {mib:,} MiB", loaders.epoch_of_tokens, "write_tokens", mib=mib),
+    }
 
 
 def _formats(count: int) -> Rows:
