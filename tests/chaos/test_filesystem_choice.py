@@ -59,6 +59,7 @@ FOR_ONE = {
     "dataset remove {n}:v2": "",
     "client allow {n} --path /{n}/own": "",
     "client list": "{n}",
+    "client allow {n} --path /{n}/empty": "",
     "client revoke {n} --path /{n}/own": "",
     "pool create {n} --replicas 1": "",
     "pool set {n} --cost low": "",
@@ -197,8 +198,10 @@ def prepare(a: Machine, name: str, meant: str) -> None:
 
 def state(a: Machine, name: str) -> list[object]:
     """All that the commands could change in a filesystem."""
-    lists = ("snapshot list", "trash list", "trash retention", "client list", "quota list", "limit list")
+    lists = ("snapshot list", "trash list", "trash retention", "quota list", "limit list")
     found = [a.json(f"shoal {words} --filesystem {name}") for words in (*lists, "change-log status")]
+    # A machine that is restricted in `main` gets a record without grants in the others, too.
+    found.append([row for row in a.json(f"shoal client list --filesystem {name}")["clients"] if row["grants"]])
     found.append([row["name"] for row in a.json(f"shoal pool list --filesystem {name}")])
     found.append(a.json(f"shoal gc status --filesystem {name}")["brake_percent"])
     return [*found, a.run(f"find {TOP}/{name} -printf '%p %i\\n' | sort")]
