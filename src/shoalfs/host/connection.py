@@ -106,7 +106,8 @@ class ClusterChoice:
         if self.filesystem:
             os.environ.pop(usable_mounts.MOUNT_ENV, None)  # the option overrides it, also for the command's clients
         place = None if self.is_named else os.environ.get(usable_mounts.MOUNT_ENV)
-        chosen = filesystem_choice.choose(self._named(), self._joined(), path, place)
+        config = None if path and path.mount else self._joined()  # a path in a mount needs no state directory
+        chosen = filesystem_choice.choose(self._named(), config, path, place)
         if chosen.name and advice.turn_to(chosen.name):
             say(f"filesystem {chosen.name}{chosen.why}")
         options = copy(self)
@@ -144,7 +145,7 @@ class ClusterChoice:
 
     def _joined(self) -> str | None:
         """The configuration that the options lead to, if there is just one."""
-        with suppress(UserError):
+        with suppress(UserError, OSError):  # the command reports it, unless a mount does instead
             if self.mds:
                 return joined.config_with(self.mds)
             return self.config or joined.default_config(StateDir(self.state))
