@@ -164,5 +164,21 @@ def test_stored_expiry_goes_on(fresh: Cluster):
     fresh.down()
 
 
+def test_stored_paths_of_the_trash_go_on(fresh: Cluster):
+    stored.unpack("store-4-log-20", fresh.root)
+    fresh.up()
+    with fresh.unhung():
+        assert (
+            json.loads(fresh.run("cluster", "upgrade", "status", "--state", fresh.state, "--json"))["cluster_version"]
+            == 17
+        )
+        for name in ("emptied", "rotating/step-1"):
+            fresh.run("trash", "restore", fresh.point / name)
+        assert (fresh.point / "emptied/data/train/sample").read_bytes() == b"expired"
+        assert (fresh.point / "rotating/step-1/model").read_bytes() == b"1" * 1000
+        fresh.fsck()
+    fresh.down()
+
+
 def test_there_is_a_release_to_compare_with():
     assert "47af64e" in stored.releases()
