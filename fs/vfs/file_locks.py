@@ -22,6 +22,7 @@ import trio
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.vfs.open_files import OpenFiles
+from shoalfs.fs.vfs.wal_databases import may_open_database
 from shoalfs.mds.messages import LOCK_END, Lock, LockKind
 from shoalfs.transport.runner import Parked, park, wake
 
@@ -78,6 +79,8 @@ class FileLocks:
     async def test(self, lock: Lock) -> Lock | None:
         """F_GETLK: the lock that conflicts with this one."""
         await self._closed_before(lock.ino)
+        if may_open_database(lock):
+            await self._files.databases.check_alone(lock, may_wait=True)
         return await self._locks.test(lock)
 
     async def set(self, handle: int, lock: Lock, *, wait: bool, interrupted: trio.CancelScope | None = None) -> None:
@@ -102,6 +105,9 @@ class FileLocks:
             raise PosixError(errno.EAGAIN)
         try:
             await self._files.revalidate(lock)
+            if lock.kind == LockKind.READ and may_open_database(lock):
+                with trio.CancelScope(shield=True):
+                    await self._files.databases.check_alone(lock, may_wait=False)
             self._files.check_locks(handle)  # the session may have ended during any of these waits
         except ShoalError:
             with trio.CancelScope(shield=True):

@@ -36,6 +36,7 @@ from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.file_writes import FileWrites
 from shoalfs.fs.vfs.native_opens import NativeOpens
+from shoalfs.fs.vfs.wal_databases import WalDatabases
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.open_files")
@@ -80,6 +81,7 @@ class OpenFiles:
         # runs next, so each has to do that until a request on one of the handles has arrived.
         self.fresh: set[InodeId] = set()
         self.writes = FileWrites(core, pending, attributes, self.fresh)
+        self.databases = WalDatabases(core)
         self.opens_here = 0  # opens without a request to the leader
 
     # --- opening and closing -----------------------------------------------------------------------------------------

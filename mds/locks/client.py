@@ -152,11 +152,18 @@ class LockClient:
 
     async def test(self, lock: Lock) -> Lock | None:
         """The lock that conflicts with this one. Raises ShoalError."""
+        return (await self._test(lock)).conflict
+
+    async def other_holder(self, lock: Lock) -> str:
+        """The name of another client with a lock that conflicts; empty: there is none. Raises ShoalError."""
+        return (await self._test(lock)).holder
+
+    async def _test(self, lock: Lock) -> LockAnswer:
         await self._client.wait_leased()
         if self._is_local(lock.ino):
-            return self._table.conflict(_ME, lock)
+            return LockAnswer(LockOutcome.DONE, self._term, self._table.conflict(_ME, lock))
         await self.publish()
-        return (await self._ask(GET_LOCK, lambda: GetLock(self._client.session, self._term, lock))).conflict
+        return await self._ask(GET_LOCK, lambda: GetLock(self._client.session, self._term, lock))
 
     async def set(self, lock: Lock) -> Lock | None:
         """Take, change or release a lock. Returns one that conflicts. Raises ShoalError; PosixError(ENOLCK) if there

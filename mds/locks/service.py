@@ -57,6 +57,8 @@ class Sessions(Protocol):
 
     def knows(self, session: SessionId) -> bool: ...
 
+    def client(self, session: SessionId) -> str: ...
+
     def revoke(self, waiter: SessionId, holders: Iterable[SessionId], now_ms: int) -> bool: ...
 
 
@@ -343,7 +345,10 @@ class LockService:
         if (early := await self._check(call, request.session, request.term, request.lock)) is not None:
             return early
         conflict = self._locks.test(request.session, request.lock)
-        return self._answer(m.LockOutcome.CONFLICT if conflict else m.LockOutcome.DONE, conflict)
+        answer = self._answer(m.LockOutcome.CONFLICT if conflict else m.LockOutcome.DONE, conflict)
+        others = (one for one in self._locks.in_the_way(request.session, request.lock) if one != request.session)
+        other = next(filter(self._sessions.knows, others), None)
+        return answer if other is None else replace(answer, holder=self._sessions.client(other) or f"session {other}")
 
     async def _cancel(self, call: Call, request: m.CancelLock, payload: memoryview) -> Nothing:
         await self._lead()

@@ -217,6 +217,7 @@ class LockAnswer(Message, frozen=True):
     conflict: Lock | None = None
     is_private: bool = False  # the file has no locks left, and the session its write lease: it may decide them itself
     inode: Inode | None = None  # the file when the lock was granted, with all writes of others; it may not be cached
+    holder: str = ""  # of a GetLock: the client of another session that has a lock in the way
 
 
 class Invalidate(Message, frozen=True):

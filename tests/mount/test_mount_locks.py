@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -363,6 +363,47 @@ db.close()
         assert db.execute("pragma integrity_check").fetchone() == ("ok",)
         assert sorted(row[0] for row in db.execute("select n from t")) == list(range(120))
         db.close()
+
+
+ADD_ROW = """
+import sqlite3, sys
+db = sqlite3.connect(sys.argv[1], isolation_level=None)
+db.execute("pragma journal_mode = wal")
+db.execute("pragma synchronous = normal")
+db.execute("insert into t values (?)", sys.argv[2:])
+db.close()
+"""
+
+
+@pytest.mark.long
+def test_sqlite_with_wal_is_refused_to_a_second_mount_until_the_first_has_closed_it(cluster, mnt: Path, there: Path):
+    def add(directory: Path, row: str) -> str:
+        command = [sys.executable, "-c", ADD_ROW, directory / "cache.db", row]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stderr
+
+    with closing(sqlite3.connect(mnt / "cache.db", isolation_level=None)) as db:
+        db.execute("pragma journal_mode = wal")
+        db.execute("create table t (row text)")
+        assert "disk I/O error" in add(there, "refused")
+        assert add(mnt, "beside") == ""
+        db.execute("insert into t values ('first')")
+    (first,) = cluster.clients(cluster.point)
+    (line,) = (one for one in (cluster.state / "log/other.log").read_text().splitlines() if "cache.db-shm" in one)
+    assert first in line
+    assert add(there, "later") == ""
+    with closing(sqlite3.connect(mnt / "cache.db")) as db:
+        assert db.execute("select row from t").fetchall() == [("beside",), ("first",), ("later",)]
+
+
+@pytest.mark.parametrize("name", ["raced.db-shm", "slots"])
+def test_byte_128_is_shared_between_mounts_except_in_an_index_of_sqlite(mnt: Path, there: Path, name: str):
+    with open(mnt / name, "w+b") as first, open(there / name, "r+b") as second:
+        fcntl.lockf(first, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 128)
+        if name == "slots":
+            fcntl.lockf(second, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 128)
+        else:
+            assert failing(fcntl.lockf, second, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 128) == errno.ENOLCK
+            fcntl.lockf(first, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 128)  # the second has kept no lock
 
 
 def test_a_restarted_leader_is_told_the_locks(cluster: Cluster, file: Path, same: Path):
