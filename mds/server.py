@@ -358,6 +358,7 @@ async def _serve(
         snapshots.install(service)
         changes = ChangeService(store, state, batcher, metadata.leading, raft.term_as_leader, service)
         space = SpaceService(store, state, Clock(_now_ms, raft.time_ns), metadata.leading, raft.term_as_leader, service)
+        room = space.preallocations(batcher, service)
         grants = GrantService(store, batcher, state, metadata, service)
         shares = FairShares(service, state, batcher, options.busy_s)
         plan = _background_plan(store, state, raft, options.table)
@@ -367,7 +368,7 @@ async def _serve(
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
             await nursery.start(_serve_reads, store, map_rows, machine, raft, state, service)
-            for part in (metadata, grants, shares, batcher, jobs, comparers, *beside, changes, space, survey):
+            for part in (metadata, grants, shares, batcher, jobs, comparers, *beside, changes, space, room, survey):
                 nursery.start_soon(part.run)
             nursery.start_soon(checkpoints.commit_regularly, store)
             nursery.start_soon(checkpoints.run, store, journal, meter.sample)

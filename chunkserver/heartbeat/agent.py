@@ -224,6 +224,10 @@ class HeartbeatLoop:
             return
         reply = await self._leader.call(HEARTBEAT, heartbeat)
         self._membership.answered(heartbeat, reply.body)
+        withheld = {orders.target: orders.withheld_bytes for orders in reply.body.orders}
+        for target in members:
+            if (size_bytes := withheld.get(target.id)) is not None:
+                target.withhold(size_bytes)
         self._orders_came.set()
         self._orders_came = trio.Event()
         self._copier.take_orders(is_congested=heartbeat.waiting_peers > 0)

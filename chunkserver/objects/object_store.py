@@ -77,6 +77,7 @@ class ObjectStore:
         self._catalogue = catalogue
         self._ownership = ownership
         self._threads = threads
+        self.withheld_bytes = 0
         self._capacity_bytes = size_limit_bytes or CAPACITY_BYTES_DEFAULT
         self._uploader = Uploader(bucket, ownership, staging.reader, cluster_id, compresses=compresses)
         self._in_memory = threading.Semaphore(UPLOADS_AT_ONCE)
@@ -163,7 +164,8 @@ class ObjectStore:
             if not self.reader.check(chunk, there):
                 return there.segment
         size_bytes = sum(map(len, data))
-        if self.used_bytes + size_bytes > fill_bytes_max(self._capacity_bytes, is_promised=is_promised):
+        taken_bytes = self.used_bytes + (0 if is_promised else self.withheld_bytes)
+        if taken_bytes + size_bytes > fill_bytes_max(self._capacity_bytes, is_promised=is_promised):
             raise TargetFull(f"{self.path} is full")
         if self._staging.live_bytes + size_bytes > STAGED_BYTES_MAX:
             self._upload()

@@ -68,6 +68,7 @@ class ChunkStore:
     withdrawn: Final = ""  # no other server can take a disk away,
     is_ours: Final = True  # because of the lock on its directory
     media: Final = ""  # it is found by looking at the device
+    withheld_bytes = 0  # what only promised chunks may use, besides the reserve
 
     def __init__(
         self,
@@ -227,7 +228,7 @@ class ChunkStore:
         room = _disk_room_bytes(space, is_promised=is_promised)
         if (limit_bytes := self._share.limit_bytes(space.capacity_bytes)) is not None:
             room = min(room, fill_bytes_max(limit_bytes, is_promised=is_promised) - self._used_bytes())
-        if size_bytes > room:
+        if size_bytes > room - (0 if is_promised else self.withheld_bytes):
             self.counters["puts_full"] += 1
             raise TargetFull(f"{self.path} is full")
         self._share.announce(space, self._used_bytes, size_bytes)

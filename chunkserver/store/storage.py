@@ -70,6 +70,8 @@ class Storage(Protocol):
     def withdrawn(self) -> str:
         """Why another server has the target now; empty while it is this one's."""
 
+    withheld_bytes: int  # what only promised chunks may use, besides the reserve
+
     @property
     def reader(self) -> Reads: ...
 

@@ -251,6 +251,10 @@ class Target:
         if reason := self._store.given_up:
             raise TargetDown(f"{self.path} is out of service: {reason}")
 
+    def withhold(self, size_bytes: int) -> None:
+        """Keep so much free for promised chunks, because files have reserved it."""
+        self._store.withheld_bytes = max(0, size_bytes)
+
     async def put(
         self,
         *,

@@ -86,6 +86,7 @@ class Opener:
 
     uid: int | None = None  # the last one, for the change log. None: its creator
     users: frozenset[int] = frozenset()  # all since it was last closed and committed; a loss fences them
+    allocated_bytes: int = 0  # a fallocate up to here has returned without a request (`fs/vfs/preallocation.py`)
 
 
 class Committer:
@@ -156,12 +157,17 @@ class Committer:
             if error.errno != errno.ENOSPC:
                 raise
             self._reservation.refused(inode.pool)
-            if self.is_promised:
+            if self.is_promised or self._is_allocated(offset_bytes, offset_bytes + sum(map(len, payload))):
                 store = partial(self._writer.in_reserves.store, inode, offset_bytes, payload, durable=True)
                 return await self._writer.in_reserves.room.run(inode.pool, sum(map(len, payload)), store)
             stored = await self._writer.room.retry(inode.pool, sum(map(len, payload)), error, store)
         self._reservation.stored(inode.pool)
         return stored
+
+    def _is_allocated(self, start: int, end: int) -> bool:
+        """Whether a fallocate has promised room for this range."""
+        reserved = self._contents.inode.reserved
+        return end <= self.opener.allocated_bytes or (reserved is not None and reserved.has(start, end))
 
     async def store_closed(self, closed: ClosedBytes, *, is_stale: bool) -> None:
         """Store the units of a close that are not stored yet. ``is_stale``: the leader has refused its chunks."""
@@ -469,7 +475,10 @@ class Committer:
     ) -> Awaitable[R]:
         """Send a commit of so many ``units`` of the backlog, under the session in which its bytes were written."""
         self._sent_units = units
-        request = msgspec.structs.replace(request, is_promised=self.is_promised, writer=self.opener.uid)
+        is_promised, allocated_bytes = self.is_promised, self.opener.allocated_bytes
+        if allocated_bytes and not is_promised:
+            is_promised = _end_of(request) + request.append * self._contents.inode.size_bytes <= allocated_bytes
+        request = msgspec.structs.replace(request, is_promised=is_promised, writer=self.opener.uid)
         return self._metadata.mutate(op, request, reply, self.session)
 
     async def _fill(self) -> tuple[list[Unit], int | None]:
@@ -506,6 +515,12 @@ class Committer:
         for unit in units:
             if unit.stored:
                 self._writer.committed(unit.stored)
+
+
+def _end_of(request: CommitInline | CommitExtents) -> int:
+    if isinstance(request, CommitExtents):
+        return max((extent.end_bytes for extent in request.extents), default=0)
+    return max((patch.offset_bytes + len(patch.data) for patch in request.patches), default=0)
 
 
 async def sync_units(writer: ChunkWriter, units: Iterable[Unit]) -> None:

@@ -76,6 +76,7 @@ from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.page_records import PageRecords
 from shoalfs.fs.vfs.parts import Parts
+from shoalfs.fs.vfs.preallocation import Preallocation
 from shoalfs.host import kernel_limits, mountinfo, nfs_exports, shutdown_order, unmounting, wait_settings
 from shoalfs.host.mountpoint import IN_CONTAINER
 from shoalfs.host.previous_session import session_file
@@ -478,8 +479,7 @@ def _handlers(
         vfs, locks, credentials, kernel, root, timeouts, mapped, written, always=always, reports=reports, bursts=bursts
     )
     shared = None if (mount.before or options.table).no_lock else locks
-    usage = partial(vfs.statfs, only_pool=True)
-    ranges = FileRanges(mount.handles, usage, vfs.attributes.getattr, mapped, parts.pending.sizes)
+    ranges = FileRanges(mount.handles, Preallocation(parts), vfs.attributes.getattr, mapped)
     last = parts.pending.end_native_creates
     native = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
         loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, last=last, always=always, bursts=bursts
@@ -505,6 +505,7 @@ def _handlers(
     RemovedDirectories(loader.shim, core.metadata, moved.refused).watch(operations, native.handlers)
     abandoned.watch(operations, native.handlers)
     nursery.start_soon(abandoned.run)
+    nursery.start_soon(Preallocation(parts).run)
     if isinstance(fence, JobFence):
         nursery.start_soon(fence.run, abandoned.changing_users)
     nursery.start_soon(Pauses(parts, abandoned.changing_users).run, connection.calls.service)

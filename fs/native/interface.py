@@ -81,6 +81,7 @@ class Buffered(NamedTuple):
     was_read: bool  # through its handle
     origin_node: int  # the directory from which it was moved; 0: none
     origin_ns: int
+    allocated_bytes: int = 0  # the end of what fallocate has promised
     mapped: m.Credentials | None = None  # added by Python: see :meth:`Creates.create_only_for`
     claimed_ns: int | None = None  # likewise, if its name is claimed: the leader's time when it got the name
 

@@ -3,14 +3,15 @@
 import errno
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from shoalfs.base.errors import LayoutConflict, PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.extent_map import Hole
 from shoalfs.fs.meta.open_handles import FileHandle, OpenHandles
-from shoalfs.fs.pending.changes import LocalSizes
 from shoalfs.fs.vfs.mapped_pages import MappedPages
-from shoalfs.mds.messages import Allocate, AllocateMode, CloneRange, FsStat, Inode, Storage
+from shoalfs.fs.vfs.preallocation import Preallocation
+from shoalfs.mds.messages import Allocate, AllocateMode, CloneRange, Inode, Storage
 
 _HOLE = AllocateMode.PUNCH_HOLE | AllocateMode.ZERO_RANGE
 _KNOWN = _HOLE | AllocateMode.KEEP_SIZE
@@ -19,47 +20,40 @@ _KNOWN = _HOLE | AllocateMode.KEEP_SIZE
 class FileRanges:
     """The calls that work on ranges of an open file without moving its bytes.
 
-    ``usage`` returns the space of a file's pool. ``look`` requests the attributes of a file, so that writes of other
-    clients are committed and known. The kernel does that before a read, but not before these calls. ``mapped`` None:
-    this client has no kernel. ``sizes`` None: the leader changes all sizes.
+    ``look`` requests the attributes of a file, so that writes of other clients are committed and known. The kernel does
+    that before a read, but not before these calls. ``mapped`` None: this client has no kernel.
     """
 
     def __init__(
         self,
         handles: OpenHandles,
-        usage: Callable[[InodeId], Awaitable[FsStat]],
+        room: Preallocation,
         look: Callable[[InodeId], Awaitable[Inode]],
         mapped: MappedPages | None = None,
-        sizes: LocalSizes | None = None,
     ) -> None:
-        self._sizes = sizes
         self._handles = handles
-        self._usage = usage
+        self._room = room
         self._look = look
         self._mapped = mapped
 
     async def allocate(self, number: int, offset_bytes: int, length_bytes: int, mode: int) -> None:
-        """As fallocate(2). Raises PosixError: EOPNOTSUPP for collapsing and inserting ranges, ENOSPC if writes of that
-        size would not fit. No space is reserved or freed."""
-        handle = self._writable(number)
+        """As fallocate(2). Raises PosixError: EOPNOTSUPP for collapsing and inserting ranges, ENOSPC and EDQUOT if the
+        room for the range cannot be reserved."""
+        handle, end_bytes = self._writable(number), offset_bytes + length_bytes
+        file = handle.file
         if mode & ~_KNOWN:
             raise PosixError(errno.EOPNOTSUPP)
-        if not mode & _HOLE:
-            end_bytes = offset_bytes + length_bytes
-            if self._sizes and await self._sizes.allocate(handle, end_bytes, length_bytes, keeps_size=bool(mode)):
-                return
-            await self._require_room(handle, length_bytes)
-        handle.check_locks()
-        await handle.file.allocate(Allocate(handle.file.ino, offset_bytes, length_bytes, mode, handle.file.opener.uid))
-        if mode & _HOLE and (given := self._handles.mappings.given.get(handle.file.ino)) is not None:
-            given.note_span(Hole(offset_bytes, offset_bytes + length_bytes))  # the kernel zeroes parts of pages
-
-    async def _require_room(self, handle: FileHandle, size_bytes: int) -> None:
-        file, usage = handle.file, await self._usage(handle.file.ino)
-        if not usage.capacity_bytes or size_bytes <= usage.free_bytes:
+        if not mode & _HOLE and await self._room.sizes.allocate(handle, end_bytes, length_bytes, keeps_size=bool(mode)):
             return
-        if size_bytes > usage.capacity_bytes or not await file.room.may_fit(file.committed_inode.pool, size_bytes):
-            raise PosixError(errno.ENOSPC)
+        if not mode & AllocateMode.PUNCH_HOLE:
+            await self._room.reserve(file, offset_bytes, length_bytes)
+        handle.check_locks()
+        await file.allocate(Allocate(file.ino, offset_bytes, length_bytes, mode, file.opener.uid))
+        if mode & _HOLE and (given := self._handles.mappings.given.get(file.ino)) is not None:
+            given.note_span(Hole(offset_bytes, end_bytes))  # the kernel zeroes parts of pages
+        if mode & AllocateMode.ZERO_RANGE:
+            with suppress(PosixError):  # the bytes are gone: the kernel must learn that, even if their room is taken
+                await self._room.reserve(file, offset_bytes, length_bytes)
 
     async def seek(self, number: int, offset_bytes: int, whence: int) -> int:
         """As lseek(2) with SEEK_DATA or SEEK_HOLE; the kernel handles the other values. It does not write

@@ -63,8 +63,8 @@ class WalDatabases:
         """Return the file's name. One that cannot be found counts as an index: an error is better than a loss."""
         core = self._core
         directory = (await core.metadata.getattr(ino)).parent
-        names = {one: name for name, one in core.cache.names(directory).items()}
-        if ino not in names:
+        names = {one: name for name, one in core.cache.names(directory).items() if one is not None and one == ino}
+        if not names:
             with suppress(PosixError):
                 names |= await stored_names(core.session.ask, MOUNT_CREDENTIALS, directory, (ino,))
         return names.get(ino, b"?" + _SUFFIX)

@@ -221,8 +221,10 @@ def _check_orphan(txn: ReadTxn, inode: Inode, findings: Findings) -> None:
         findings.add("orphan-not-listed", inode.ino, "it has no links and no orphan row: it would never be removed")
     if inode.nlink > 0 and listed is not None:
         findings.add("linked-orphan", inode.ino, f"it has {inode.nlink} links and an orphan row: it would be removed")
-    if inode.is_held and kept is not None and findings.get(txn, keys.held(inode.ino), inode.ino) is None:
-        findings.add("held-not-listed", inode.ino, "it is in the trash, and would count in quotas after its last close")
+    needs_row = (inode.is_held and kept is not None) or inode.reserved is not None
+    if needs_row and findings.get(txn, keys.held(inode.ino), inode.ino) is None:
+        how = "is in the trash" if inode.reserved is None else "has reserved room"
+        findings.add("held-not-listed", inode.ino, f"it {how}, and would count in quotas after its last close")
 
 
 def _check_names(txn: ReadTxn, inode: Inode, parents: list[InodeId], findings: Findings) -> None:

@@ -150,7 +150,7 @@ def links(view: View, finding: Finding) -> Change:
 def held(view: View, finding: Finding) -> Change:
     """The leader then stops counting the file, once it is closed. It also removes a row ``h`` that is superfluous."""
     inode = view.inode(finding.ino)
-    if inode is None or not inode.is_held:
+    if inode is None or not inode.counts_until_close:
         return gone()
     return _beside(view, keys.inode(inode.ino), "list it as a removed file that is open", keys.held(inode.ino))
 

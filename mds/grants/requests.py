@@ -25,7 +25,7 @@ from shoalfs.mds.messages.grants import NOBODY, Grant
 from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
 from shoalfs.mds.messages.jobs import REPORT_LOAD
 from shoalfs.mds.messages.membership import WHO_LEADS
-from shoalfs.mds.messages.space import GET_ROOM, MAKE_ROOM
+from shoalfs.mds.messages.space import GET_ROOM, MAKE_ROOM, RESERVE_ROOM, Reserve
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import ids
 from shoalfs.mds.model.permission import EXECUTE, READ, WRITE
@@ -183,6 +183,10 @@ def _lease_write(reach: Reach, request: m.LeaseWrite) -> Any:
     return _as_caller(reach, request.ino, request, writes=True, needs=WRITE)
 
 
+def _reserve(reach: Reach, request: Reserve) -> Any:
+    return _as_caller(reach, request.ino, request, writes=True, needs=WRITE)
+
+
 def _lease_free(reach: Reach, request: m.LeaseFree) -> Any:
     is_too_long = len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX
     may_change = partial(reach.may_write, or_rename=True)
@@ -299,6 +303,7 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     m.OPEN: _open,
     m.GET_EXTENTS: _get_extents,
     m.LEASE_WRITE: _lease_write,
+    RESERVE_ROOM: _reserve,
     m.LEASE_FREE: _lease_free,
     m.CLAIM: _claim,
     m.RENEW: _renew,

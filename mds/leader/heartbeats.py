@@ -86,7 +86,8 @@ class Heartbeats:
             delete = self._deletions(txn, index, target, now_ms, known) if may_delete else ()
             copy = state.repairs.orders(txn, index, target, now_ms, answers, orders_bytes)
             after, count, is_paused = parts[target]
-            orders.append(m.TargetOrders(target, True, delete, copy, after, count, scrub, is_paused))
+            withheld_bytes = state.targets.withheld_bytes(target)
+            orders.append(m.TargetOrders(target, True, delete, copy, after, count, scrub, is_paused, withheld_bytes))
         has_orders = any(one.delete or one.copy or not one.known for one in orders)
         pause_ms = peer_pace.heartbeat_pause_ms(now_ms, index.servers, has_orders=has_orders)
         if state.pressure.is_on(now_ms):

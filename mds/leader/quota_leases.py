@@ -199,8 +199,8 @@ class QuotaLeases:
         return m.AccountCredits()
 
     def is_full(self, txn: ReadTxn, file: m.Inode) -> bool:
-        """Whether the file counts in an account that has room for less than FULL_BYTES."""
-        return (room_bytes := _rooms(txn, file)[0]) is not None and room_bytes < FULL_BYTES
+        """Whether the file counts in an account that has room for less than FULL_BYTES, and has none reserved."""
+        return file.reserved is None and (left_bytes := room_of(txn, file)) is not None and left_bytes < FULL_BYTES
 
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         """As :meth:`Coherence.lease_free`, without what is :meth:`refused`."""
@@ -247,8 +247,8 @@ class QuotaLeases:
         return tuple(is_leased and at not in full for at, is_leased in enumerate(leased)), owners
 
     def closed(self, inos: Sequence[InodeId]) -> list[m.Command]:
-        """Return the commands that free the room of removed files, after a session has closed these inodes."""
-        if not inos or not may_have_quotas(self._txn) or not scans.held(self._txn, 1, 0):
+        """Return the commands that free removed files' room and reserved room, once a session has closed these."""
+        if not inos or not scans.held(self._txn, 1, 0):
             return []
         valid = [ino for ino in inos if 0 < ino <= keys.U64_MAX]
         rows = zip(valid, self._txn.get_many(list(map(keys.held, valid))), strict=True)
@@ -342,6 +342,11 @@ def with_quotas(txn: ReadTxn, room: m.Room) -> m.Room:
         has_trees, of_owners = True, [True]
     has_trees = has_trees and usage.is_strict(txn)
     return msgspec.structs.replace(room, has_quotas=True, has_quota_trees=has_trees, limits_owners=any(of_owners))
+
+
+def room_of(txn: ReadTxn, file: m.Inode) -> int | None:
+    """Return by how much the file's accounts let it grow now. None: none has a limit."""
+    return _rooms(txn, file)[0]
 
 
 def _rooms(txn: ReadTxn, file: m.Inode) -> tuple[int | None, int | None]:

@@ -126,7 +126,7 @@ class Reservations:
 
 
 def _is_full(targets: TargetTable, target: m.Target) -> bool:
-    usage = targets.usage(target.id)
+    usage = targets.filled(target.id)
     if usage is None or usage.failed or target.state in (m.TargetState.DOWN, m.TargetState.OUT):
         return False
     return usage.used_bytes + CHUNK_BYTES_DEFAULT > fill_bytes_max(usage.capacity_bytes)

@@ -25,7 +25,7 @@ from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.limits import CLAIMS_MAX, CLOSED_BYTES_MAX, FETCH_BATCH_MAX, READS_NOTED_MAX
 from shoalfs.base.method import Method, Nothing
 from shoalfs.base.metrics.registry import REGISTRY
-from shoalfs.base.versions import PACKED_FILES
+from shoalfs.base.versions import PACKED_FILES, PREALLOCATION
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.leader import peer_pace
@@ -532,6 +532,7 @@ class MdsService:
         lacks_map = request.map_epoch < epoch and not want_opens and not self._is_overdue()  # GET_MAP can wait
         index = self._state.map_index(txn)
         in_pools = self._reservations.in_pools(sessions, request, index, self._state.targets, self._now_ms())
+        room, preallocates = with_quotas(txn, in_pools), PREALLOCATION.is_in(reads.cluster_version(txn))
         return m.Renewed(
             sessions.ttl_ms,
             epoch,
@@ -539,7 +540,7 @@ class MdsService:
             self._state.term,
             takes_steps=True,
             voters=self._state.setting(txn, reads.inline_voters),
-            room=msgspec.structs.replace(with_quotas(txn, in_pools), is_store_full=self._batcher.is_full()),
+            room=msgspec.structs.replace(room, is_store_full=self._batcher.is_full(), preallocates=preallocates),
             cleartext_networks=self._state.setting(txn, load_policy).cleartext_networks,
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),

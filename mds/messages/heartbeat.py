@@ -170,6 +170,7 @@ class TargetOrders(Message, frozen=True):
     inventory_count: int = 0
     scrub: ScrubOrder | None = None
     inventory_paused: bool = False  # report no inventory next time
+    withheld_bytes: int | None = None  # to keep free for promised chunks, besides its reserve; None: as before
 
 
 class HeartbeatReply(Message, frozen=True):

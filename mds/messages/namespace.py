@@ -383,7 +383,7 @@ class AllocateMode(enum.IntFlag):
 
 class Allocate(Message, frozen=True):
     """As fallocate(2): extend the file to the end of the range (unless KEEP_SIZE), and make the range a hole
-    (PUNCH_HOLE, ZERO_RANGE). No space is reserved, because a chunk is written once, when its bytes exist."""
+    (PUNCH_HOLE, ZERO_RANGE). RESERVE_ROOM comes before it."""
 
     ino: InodeId
     offset_bytes: int

@@ -46,6 +46,7 @@ class Op(enum.IntEnum):
     ALLOCATE = 32
     CLONE_RANGE = 33
     MERGE_EXTENTS = 34
+    RESERVE = 35
     REAP = 40
     TRIM = 41
     REAP_MANY = 42

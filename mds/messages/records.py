@@ -27,6 +27,17 @@ FREE_XATTR_BYTES: Final = 2_048  # the extended attributes of an inode have no s
 SEAL_XATTR: Final = b"system.shoal.seal"  # setting it, to no value, seals a file that has had no name yet
 
 
+class Reserved(Message, frozen=True, gc=False):
+    """Room that fallocate has reserved for writes to this range of an open file (`mds/model/reserved.py`)."""
+
+    start_bytes: int
+    end_bytes: int
+    left_bytes: int  # at least 1
+
+    def has(self, start_bytes: int, end_bytes: int) -> bool:
+        return self.start_bytes <= start_bytes and end_bytes <= self.end_bytes
+
+
 class Inode(Message, frozen=True, gc=False):
     """One inode: the record in the store and the attributes on the wire, in one encoding.
 
@@ -77,13 +88,20 @@ class Inode(Message, frozen=True, gc=False):
     counts_xattrs: bool = False  # they have grown beyond FREE_XATTR_BYTES, in cluster version 16 or later
     # Not 0: clients report its uses, and its age counts from then at the earliest (mds/messages/scratch.py); inherited
     watched_ns: int = 0
+    reserved: Reserved | None = None  # from cluster version 17 on
 
     @property
     def counted_bytes(self) -> int:
         """Its size in quotas."""
+        size_bytes = self.used_bytes if self.reserved is None else self.used_bytes + self.reserved.left_bytes
         if self.counts_xattrs and self.xattr_bytes > FREE_XATTR_BYTES:
-            return self.used_bytes + self.xattr_bytes
-        return self.used_bytes
+            return size_bytes + self.xattr_bytes
+        return size_bytes
+
+    @property
+    def counts_until_close(self) -> bool:
+        """Whether its last close frees room in quotas."""
+        return self.is_held or self.reserved is not None
 
     @property
     def is_dir(self) -> bool:

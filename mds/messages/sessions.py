@@ -97,6 +97,7 @@ class Room(Message, frozen=True):
     keeps_claims: bool = True  # False: the leader is of 0.9.0, and the cluster's version is below 15
     has_quota_trees: bool = False  # a directory has a quota, which the names of one file cannot cross
     limits_owners: bool = False  # a user or group has a quota, and the leader knows ``Mutate.heeds_owners``
+    preallocates: bool = False  # the cluster has RESERVE_ROOM
 
 
 class Renewed(Message, frozen=True):

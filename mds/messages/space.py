@@ -6,6 +6,7 @@ from shoalfs.base.ids import ChunkId, InodeId, PoolId, SessionId
 from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.messages.cluster import ChunkList
 from shoalfs.mds.messages.methods import CLIENTS, MDS
+from shoalfs.mds.messages.records import Inode
 from shoalfs.mds.messages.tiers import InodeList
 
 
@@ -33,6 +34,24 @@ class PossibleRoom(Message, frozen=True):
     size_bytes: int  # what is free, and about what garbage and the trash would yield to writes
 
 
+class Reserve(Message, frozen=True):
+    """Reserve room for the holes in this range of a file that the session has open, until its last close.
+
+    ``is_promised``: the fallocate has returned, so nothing refuses this. The range then ends within CLOSED_BYTES_MAX.
+    """
+
+    session: SessionId
+    ino: InodeId
+    offset_bytes: int
+    length_bytes: int
+    is_promised: bool = False
+
+
+class RoomReserved(Message, frozen=True):
+    inode: Inode
+    again: bool = False  # rows had to be removed first, so the leader proposes the request again
+
+
 class Compact(Message, frozen=True):
     """Pack the extents of these chunks that begin in this range of the file into new chunks of the pool."""
 
@@ -54,7 +73,8 @@ class Compacted(Message, frozen=True):
 
 MAKE_ROOM: Final = Method(520, "mds.make_room", MakeRoom, RoomOutlook, roles=CLIENTS)
 GET_ROOM: Final = Method(525, "mds.get_room", GetRoom, PossibleRoom, roles=CLIENTS)
-"""For fallocate, which reserves nothing, and so makes no room."""
+"""For fallocate before cluster version 17, which reserves nothing."""
+RESERVE_ROOM: Final = Method(526, "mds.reserve_room", Reserve, RoomReserved, roles=CLIENTS)
 LIST_NEEDED: Final = Method(521, "client.list_needed", ChunkList, ChunkList, roles=frozenset({MDS}))
 """These garbage chunks are to be deleted before their time. The reply has those that the client still needs."""
 COMPACT: Final = Method(522, "client.compact", Compact, Compacted, roles=frozenset({MDS}))

@@ -44,8 +44,8 @@ def store(txn: Txn, inode: Inode, now_ns: int | None = None) -> None:
     before = records.INODE.load(txn, key)
     if before is None or usage.counted_fields(before) != usage.counted_fields(inode):
         usage.count(txn, before, inode, inode.ctime_ns if now_ns is None else now_ns)
-        if inode.is_held != (before is not None and before.is_held) and usage.is_strict(txn):
-            if inode.is_held:
+        if inode.counts_until_close != (before is not None and before.counts_until_close) and usage.is_strict(txn):
+            if inode.counts_until_close:
                 txn.put(keys.held(inode.ino), b"")
             else:
                 txn.delete(keys.held(inode.ino))

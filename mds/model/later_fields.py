@@ -15,6 +15,7 @@ from msgspec.structs import astuple
 from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants
+from shoalfs.mds.store.records import inode_values
 
 _VERSION: Final = 16
 # The first field that each request has gained with that version of the cluster.
@@ -48,9 +49,11 @@ def encode_reply(reply: Message) -> bytes:
     """Encode the reply of an operation or a step. Its inodes have their later fields only if these are set."""
     return _encode(
         [
-            astuple(field)[:_EARLIER_INODE_FIELDS]
-            if type(field) is m.Inode and not (field.counts_xattrs or field.watched_ns)
-            else field
+            field
+            if type(field) is not m.Inode
+            else inode_values(field)
+            if field.counts_xattrs or field.watched_ns or field.reserved
+            else astuple(field)[:_EARLIER_INODE_FIELDS]
             for field in astuple(reply)
         ]
     )

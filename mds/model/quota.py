@@ -15,7 +15,7 @@ The functions that check may write the overdraft. So an operation calls them las
 
 import errno
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -27,7 +27,7 @@ from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.mds.messages import FREE_XATTR_BYTES, Account, AccountKind, Inode, Quota
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.model import trash, usage
+from shoalfs.mds.model import reserved, trash, usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -141,19 +141,19 @@ def with_xattrs(context: Context, inode: Inode, xattr_bytes: int) -> Inode:
 
 
 def check_bytes(
-    txn: Txn, context: Context, inode: Inode, written_bytes: int, replaced_bytes: Callable[[], int]
+    txn: Txn, context: Context, inode: Inode, ranges: Sequence[tuple[int, int]], replaced_bytes: Callable[[], int]
 ) -> Inode:
-    """Raise EDQUOT unless this many bytes may be written to the file. ``replaced_bytes`` says how many of its current
-    bytes are replaced; it is called only if that matters. Returns the inode to continue with.
+    """Raise EDQUOT unless these ranges, which lie apart, may be written to the file. ``replaced_bytes`` says how many
+    of its current bytes are replaced; it is called only if that matters. Returns the inode to continue with.
 
     A file without a name is held from its first write on; before cluster version 16, only outside of the trash.
     """
     if not applies(txn, context):
         return inode
     held = inode if inode.nlink else replace(inode, is_held=True)
-    after = replace(held, used_bytes=inode.used_bytes + written_bytes)
+    after = replace(held, used_bytes=inode.used_bytes + sum(end - start for start, end in ranges))
     if _beyond(txn, usage.limited_shifts(txn, inode, after), context):
-        after = replace(after, used_bytes=after.used_bytes - replaced_bytes())
+        after = reserved.written(inode, replace(after, used_bytes=after.used_bytes - replaced_bytes()), ranges)
         check(txn, context, (inode, after), is_promised=_may_be_closed(txn, context, after))
     if inode.nlink or STRICT_QUOTAS.is_in(context.cluster_version):
         return held

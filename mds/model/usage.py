@@ -43,7 +43,7 @@ _files: Final = attrgetter("files")
 _TABLE: Final = ord("V")
 _UNCHANGED: Final = ((InodeId(0), 0, 0), 0, 0)
 
-counted_fields: Final = attrgetter("used_bytes", "nlink", "parent", "uid", "gid", "is_held", "xattr_bytes")
+counted_fields: Final = attrgetter("used_bytes", "nlink", "parent", "uid", "gid", "is_held", "xattr_bytes", "reserved")
 """The fields of an inode on which usage depends, besides those that never change."""
 
 
@@ -317,7 +317,7 @@ def _count_quotas(txn: Txn, more: int) -> None:
 def removed(txn: Txn, inode: Inode, now_ns: int) -> None:
     """The record of an inode without a name is deleted. A directory takes its rows along."""
     count(txn, inode, None, now_ns)
-    if inode.is_held:
+    if inode.counts_until_close:
         txn.delete(keys.held(inode.ino))
     if inode.is_dir:
         txn.delete(of_directory(inode.ino))

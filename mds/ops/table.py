@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import BULK_REAPING, PLANNED_STOPS, REMOVALS, SCRATCH_RULES, Feature
+from shoalfs.base.versions import BULK_REAPING, PLANNED_STOPS, PREALLOCATION, REMOVALS, SCRATCH_RULES, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
 from shoalfs.mds.messages.jobs import Limit
+from shoalfs.mds.messages.space import Reserve, RoomReserved
 from shoalfs.mds.ops.access.change_grants import change_grants
 from shoalfs.mds.ops.access.mark_realm import mark_realm
 from shoalfs.mds.ops.cluster.change_group import change_group, settle_group
@@ -27,7 +28,7 @@ from shoalfs.mds.ops.cluster.set_pool import remove_pool, set_pool
 from shoalfs.mds.ops.cluster.set_target import set_target
 from shoalfs.mds.ops.cluster.set_target_state import set_target_state
 from shoalfs.mds.ops.data.add_garbage import add_garbage
-from shoalfs.mds.ops.data.allocate import allocate
+from shoalfs.mds.ops.data.allocate import allocate, reserve
 from shoalfs.mds.ops.data.clone_range import clone_range
 from shoalfs.mds.ops.data.commit_extents import commit_extents
 from shoalfs.mds.ops.data.commit_inline import commit_inline
@@ -129,6 +130,7 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.COMMIT_INLINE: Row(m.CommitInline, m.Committed, commit_inline, m.CLIENTS, ALWAYS),
     m.Op.COMMIT_EXTENTS: Row(m.CommitExtents, m.Progress, commit_extents, m.CLIENTS, ALWAYS),
     m.Op.ALLOCATE: Row(m.Allocate, m.Progress, allocate, m.CLIENTS, ALWAYS),
+    m.Op.RESERVE: Row(Reserve, RoomReserved, reserve, LEADER_ONLY, NEVER, PREALLOCATION),
     m.Op.CLONE_RANGE: Row(m.CloneRange, m.Cloned, clone_range, m.CLIENTS, ALWAYS),
     m.Op.MERGE_EXTENTS: Row(m.MergeExtents, m.Committed, merge_extents, m.CLIENTS, ALWAYS),
     m.Op.DISCARD_CHUNKS: Row(m.DiscardChunks, Nothing, discard_chunks, m.CLIENTS, ALWAYS),

@@ -19,6 +19,7 @@ from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import packed_files
 from shoalfs.mds.messages.change_log import ROWS_TOGETHER_MAX
+from shoalfs.mds.messages.space import Reserve
 from shoalfs.mds.model import trash
 from shoalfs.mds.model.request_heads import CommitHead, CreateHead
 from shoalfs.mds.model.step import PACKED_FILES_PER_STEP
@@ -97,6 +98,12 @@ def _replaced(txn: ReadTxn, bounds: Bounds, request: m.Allocate | m.CloneRange) 
     return _extents_in(txn, file, request.offset_bytes, request.length_bytes, bounds.rows_max)
 
 
+def _reserve(txn: ReadTxn, bounds: Bounds, request: Reserve) -> int:
+    """It reads the extents of the range, and of all that the file has reserved."""
+    file = _inode(txn, request.ino)
+    return 0 if file is None else min(file.extents, bounds.rows_max)
+
+
 def _truncate(txn: ReadTxn, bounds: Bounds, request: m.SetAttr) -> int:
     if request.size_bytes is None:
         return 0
@@ -150,6 +157,7 @@ COUNTS: Final[dict[m.Op, Count]] = {
     m.Op.COMMIT_EXTENTS: _commit,
     m.Op.CLONE_RANGE: _clone,
     m.Op.ALLOCATE: _replaced,
+    m.Op.RESERVE: _reserve,
     m.Op.SETATTR: _truncate,
     m.Op.STEPS: _steps,
     m.Op.END_SESSION: _end_session,

@@ -50,7 +50,7 @@ def orphans(txn: BulkTxn, count: int, after: int = 0) -> list[InodeId]:
 
 
 def held(txn: BulkTxn, count: int, after: int = 0) -> list[InodeId]:
-    """As :func:`orphans`, of the removed files that count in quotas."""
+    """As :func:`orphans`, of the files of which something counts in quotas until their last close."""
     found, _ = txn.page(keys.held(InodeId(after)) + b"\0", keys.all_of(b"h")[1], count)
     return [InodeId(keys.first_field(key)) for key in found]
 

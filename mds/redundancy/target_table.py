@@ -59,6 +59,7 @@ class TargetTable:
         self._since_ms = 0
         self._registered_ms: dict[TargetId, int] = {}  # with this leader
         self._spaces: dict[PoolId, tuple[int, int, Space]] = {}  # of which epoch, until when
+        self._withheld: Mapping[TargetId, int] | None = None  # see `mds/space/preallocations.py`; None: not known yet
 
     def lead(self, now_ms: int) -> None:
         """Begin a leadership: no target counts as lost yet."""
@@ -66,7 +67,7 @@ class TargetTable:
         self._failed.clear()
         self._registered_ms.clear()
         self._spaces.clear()
-        self._since_ms = now_ms
+        self._since_ms, self._withheld = now_ms, None
 
     def led_ms(self, now_ms: int) -> int:
         """How long ago this leadership began."""
@@ -110,6 +111,22 @@ class TargetTable:
     def usage(self, target: TargetId) -> Usage | None:
         return self._usage.get(target)
 
+    def withhold(self, sizes_bytes: Mapping[TargetId, int]) -> None:
+        """From now on the targets are to keep so much free for the files that have reserved room."""
+        if sizes_bytes != self._withheld:
+            self._withheld = sizes_bytes
+            self._spaces.clear()
+
+    def withheld_bytes(self, target: TargetId) -> int | None:
+        return None if self._withheld is None else self._withheld.get(target, 0)
+
+    def filled(self, target: TargetId) -> Usage | None:
+        """As :meth:`usage`, but what the target withholds counts as used."""
+        usage = self._usage.get(target)
+        if usage is None or not (withheld_bytes := self.withheld_bytes(target)):
+            return usage
+        return msgspec.structs.replace(usage, used_bytes=usage.used_bytes + withheld_bytes)
+
     def used_bytes(self, target: TargetId) -> int:
         """Return the bytes that a target uses, or 0 before its first report."""
         return usage.used_bytes if (usage := self._usage.get(target)) else 0
@@ -119,14 +136,14 @@ class TargetTable:
         return any(100 * usage.used_bytes >= percent * usage.capacity_bytes for usage in self._usage.values())
 
     def space(self, index: MapIndex, pool: Pool, now_ms: int) -> Space:
-        """Return a pool's space, at most a heartbeat old.
+        """Return a pool's space, at most a heartbeat old. Reserved room counts as used.
 
         Missing reports are expected only while the leadership is new.
         """
         known = self._spaces.get(pool.id)
         if known is not None and known[0] == index.epoch and now_ms < known[1]:
             return known[2]
-        space = space_of(pool, index.targets.values(), self._usage.get)
+        space = space_of(pool, index.targets.values(), self.filled if self._withheld else self._usage.get)
         if self.led_ms(now_ms) >= TARGET_DOWN_MS:
             space = space._replace(lacks_reports=False)
         until_ms = now_ms + min(HEARTBEAT_MS, len(index.targets) // _SUMMED_PER_MS)

@@ -94,20 +94,32 @@ class Reclaim:
     # --- answers to clients ------------------------------------------------------------------------------------------
 
     def possible_bytes(self, txn: BulkTxn, number: PoolId) -> int:
-        """About how much could be written to the pool if all yielded. Asking gives nothing up."""
+        """About how much could be written to the pool if all yielded. Asking gives nothing up.
+
+        It is negative if files have reserved more than that.
+        """
         state, index = self._state, self._state.map_index(txn)
         if (pool := index.pools.get(number)) is None:
             return 0
         space = state.targets.space(index, pool, self._now_ms())
         if space.lacks_reports or not deletion_guard.all_heard(index, state.targets):
             return space.capacity_bytes
+        left_bytes = space.available_bytes - self._overbooked_bytes(txn, pool) * pool.data // pool.replicas
         if deletion_guard.is_held(txn):
-            return space.available_bytes
+            return left_bytes
         removed = self._removed_files(txn, pool)
         disk_bytes = removed.closed_bytes + sum(removed.of_others.values()) + removed.doubtful_bytes
         disk_bytes += self.early.garbage_bytes(txn, index, self._targets(txn, pool))
         more_bytes = disk_bytes * pool.data // pool.replicas + state.trash_tally.bytes_in(self._sharing(txn, pool))
-        return min(fill_bytes_max(space.capacity_bytes), space.available_bytes + more_bytes)
+        return min(fill_bytes_max(space.capacity_bytes), left_bytes + more_bytes)
+
+    def _overbooked_bytes(self, txn: ReadTxn, pool: m.Pool) -> int:
+        """The reserved room for which the pool's disks have yet to give something up."""
+        targets, size_bytes = self._state.targets, 0
+        for target in self._targets(txn, pool):
+            if (withheld_bytes := targets.withheld_bytes(target)) and (usage := targets.filled(target)):
+                size_bytes += max(0, min(withheld_bytes, usage.used_bytes - fill_bytes_max(usage.capacity_bytes)))
+        return size_bytes
 
     def make_room(self, txn: BulkTxn, request: MakeRoom) -> RoomOutlook:
         """The targets' reports must confirm the shortage: a request alone gives nothing up. One for more than a chunk
@@ -233,6 +245,8 @@ class Reclaim:
         # A sum of rooms may fit on no group.
         short_bytes = 2 * awaited_bytes - state.targets.space(index, pool, self._now_ms()).available_bytes
         excess_bytes = max(0, short_bytes) * pool.replicas // pool.data
+        if excess_bytes:
+            excess_bytes += self._overbooked_bytes(txn, pool)
         if any(full.pool == pool.id for full in trash_reclaim.nearly_full(index, state.targets)):
             usages = filter(None, map(state.targets.usage, self._targets(txn, pool)))
             above = (one.used_bytes - one.capacity_bytes * TRASH_YIELDED_PERCENT // 100 for one in usages)

@@ -9,9 +9,10 @@ from typing import Final
 import trio
 
 from shoalfs.base.errors import ShoalError
-from shoalfs.base.ids import ChunkId, SessionId
+from shoalfs.base.ids import ChunkId, PoolId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Clock
+from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.messages.admin import PoolUsage
 from shoalfs.mds.messages.space import GET_ROOM, LIST_NEEDED, MAKE_ROOM, GetRoom, MakeRoom, PossibleRoom, RoomOutlook
@@ -20,9 +21,10 @@ from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy import deletion_guard
 from shoalfs.mds.space.census import PAGE_ROWS, Census, Rows, find_candidates
 from shoalfs.mds.space.compaction import Compaction
+from shoalfs.mds.space.preallocations import Preallocations
 from shoalfs.mds.space.reclaim import Reclaim
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.service import Call, Service
 
@@ -104,7 +106,16 @@ class SpaceService:
         await self._lead()
         self._state.sessions.check(request.session, call.connection.proved)
         with self._store.read() as txn:
-            return PossibleRoom(self._now().reclaim.possible_bytes(txn, request.pool))
+            return PossibleRoom(max(0, self._possible_bytes(txn, request.pool)))
+
+    def _possible_bytes(self, txn: BulkTxn, pool: PoolId) -> int:
+        return self._now().reclaim.possible_bytes(txn, pool)
+
+    def preallocations(self, batcher: GroupCommit, service: Service) -> Preallocations:
+        """Add the part that reserves room for fallocate. The caller has to run it."""
+        return Preallocations(
+            self._store, self._state, batcher, self._clock.now_ms, self._lead, self._term, self._possible_bytes, service
+        )
 
     async def run(self) -> None:
         """Run early deletion, compaction and the census whenever this node leads, until cancelled."""

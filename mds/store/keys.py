@@ -18,7 +18,7 @@ key   fields (bits)                  value
 ``W`` kind (8), id (64)              Quota of the same, or the default of users or of groups
 ``v`` kind (8), id (64)              Quota: grace periods and overdraft of a user or group under the default
 ``O`` inode (64)                     empty: nlink is 0, the inode waits for its last close
-``h`` inode (64)                     empty: nlink is 0, the inode counts in quotas until its last close
+``h`` inode (64)                     empty: it is held, or has reserved room, until its last close
 ``Q`` inode (64)                     TrashRow: nlink is 0, the inode is kept until its retention is over
 ``q`` time (64), inode (64)          empty: the same, oldest first
 ``u`` time (64), inode (64)          TrashEntry that keeps no inode: `mds/model/trash.py`

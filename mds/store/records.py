@@ -285,7 +285,19 @@ class Codec[T: Message]:
         return record
 
 
-INODE: Final = Codec(Inode, optional_from="is_scratch", later_from="counts_xattrs")
+def inode_values(inode: Inode) -> tuple[object, ...]:
+    """The fields of an inode within another record. The last is there only if it is set, as in :class:`Codec`."""
+    values = msgspec.structs.astuple(inode)
+    return values if inode.reserved is not None else values[:-1]
+
+
+class _InodeCodec(Codec[Inode]):
+    def values(self, record: Inode) -> tuple[object, ...]:
+        values = super().values(record)
+        return values if len(values) <= self._earlier else inode_values(record)
+
+
+INODE: Final = _InodeCodec(Inode, optional_from="is_scratch", later_from="counts_xattrs")
 EXTENT: Final = Codec(Extent)
 TARGET: Final = Codec(Target, optional_from="back_by_ns")
 POOL: Final = Codec(Pool)
@@ -299,6 +311,7 @@ CHUNK_USE: Final = Codec(ChunkUse, optional_from="kept", later_from="was_removed
 GARBAGE: Final = Codec(GarbageRow, optional_from="scratch", later_from="size_bytes")
 TRASH: Final = Codec(TrashRow, optional_from="remover", later_from="removal")
 TRASH_ENTRY: Final = Codec(TrashEntry)
+TRASH_ENTRY.encode = lambda entry: TRASH_ENTRY.encode_values((entry.kind, entry.row, inode_values(entry.inode)))
 TRASH_TIMES: Final = Codec(TrashTimes)
 SCRATCH_RULES: Final = Codec(ScratchRules)
 RANGE: Final = Codec(RangeRow)

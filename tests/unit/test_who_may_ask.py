@@ -51,6 +51,7 @@ def test_what_only_the_leader_proposes():
         m.Op.REAP,
         m.Op.REAP_MANY,
         m.Op.TRIM,
+        m.Op.RESERVE,
         m.Op.ADD_GARBAGE,
         m.Op.DROP_GARBAGE,
         m.Op.CHANGE_GROUP,

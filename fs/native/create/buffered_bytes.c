@@ -126,6 +126,7 @@ bool allocate_buffered(struct session *session, struct request *request)
     if (!buffered_files_reserve(&session->creates.files, file, asked.offset + asked.length) ||
         !resize_buffered(session, file, asked.fh, MAX(file->size, asked.mode ? 0 : asked.offset + asked.length)))
         return false;
+    file->allocated = (uint32_t)MAX(file->allocated, asked.offset + asked.length);
     notify_attributes(&session->device, file->node);
     return reply_with(request, NULL, 0);
 }

@@ -46,6 +46,7 @@ struct buffered_file {
     int64_t set_atime_ns, set_mtime_ns;
     int64_t changed_ns; /* when one was set last; 0: never */
     bool was_flushed; /* as ``flushed``, for a successor; it is set before the reply to the close */
+    uint32_t allocated; /* the end of what fallocate has promised; here, so that copies keep their layout */
     size_t size; /* the length of ``data`` */
     size_t length;
     char name[NAME_MAX]; /* not NUL-terminated */

@@ -54,7 +54,7 @@ PyObject *buffered_tuple(const struct buffered_file *file)
                       (long long)buffered_file_mtime_ns(file), (long long)buffered_file_ctime_ns(file));
 
     return Py_BuildValue(
-        "Ky#KKIIIIINLLy#NLNNInNNNKL", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
+        "Ky#KKIIIIINLLy#NLNNInNNNKLI", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
         (unsigned long long)file->node, (unsigned long long)file->handle, (unsigned int)file->mode,
         (unsigned int)file->umask, (unsigned int)file->flags, (unsigned int)file->uid, (unsigned int)file->gid,
         PyBool_FromLong(file->closed), (long long)file->made_ns, (long long)file->written_ns,
@@ -62,7 +62,8 @@ PyObject *buffered_tuple(const struct buffered_file *file)
         (long long)file->directory_ns, PyBool_FromLong(file->flushed || file->closed || file->keeps_place),
         PyBool_FromLong(file->synced), (unsigned int)file->hole_before, (Py_ssize_t)(file->hole_after ? file->size : 0),
         PyBool_FromLong(file->keeps_place), PyBool_FromLong(file->flushed && file->flushed_empty && file->size),
-        PyBool_FromLong(file->was_read), (unsigned long long)file->origin, (long long)file->origin_ns);
+        PyBool_FromLong(file->was_read), (unsigned long long)file->origin, (long long)file->origin_ns,
+        (unsigned int)file->allocated);
 }
 
 /* Appends the file to the list, and removes it here. False: an exception is set, and the file stays. */

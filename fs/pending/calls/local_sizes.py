@@ -2,7 +2,7 @@
 
 import stat
 
-from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
+from shoalfs.base.limits import CLOSED_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
@@ -26,14 +26,17 @@ class LocalSizes:
         return self._may_change(handle) and self.resize(handle.file, size_bytes)
 
     async def allocate(self, handle: FileHandle, end_bytes: int, length_bytes: int, *, keeps_size: bool) -> bool:
-        """As fallocate(2), for a range whose write would have a reservation."""
+        """As fallocate(2), for a range of a small file whose write would have a reservation."""
         file = handle.file
+        if end_bytes > CLOSED_BYTES_MAX:
+            return False
         await self._room.borrow(file, end_bytes, length_bytes)
-        if not self._is_current(file):
+        if not (self._is_current(file) and self._room.is_reserved(file, end_bytes, length_bytes)):
             return False
-        if end_bytes > FILE_SIZE_BYTES_MAX or not self._room.is_reserved(file, end_bytes, length_bytes):
+        if not self.truncate(handle, max(file.size_bytes, 0 if keeps_size else end_bytes)):
             return False
-        return self.truncate(handle, max(file.size_bytes, 0 if keeps_size else end_bytes))
+        self._core.files.allocate(file, end_bytes)
+        return True
 
     def resize(self, file: FileData, size_bytes: int) -> bool:
         if file.ino in self._queue.files and file.ino in self._queue:

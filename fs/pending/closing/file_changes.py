@@ -128,6 +128,8 @@ class FileChanges:
         file.opener.users |= {buffered.uid}
         self._handles.hold(file.ino)
         self._handles.adopt(buffered.handle, handle)
+        if buffered.allocated_bytes:
+            self._core.files.allocate(file, buffered.allocated_bytes)
         self._core.records.buffered.opened(buffered, file.committed_inode)
         if buffered.was_read and handle.write:
             self._handles.mappings.note_cached(file.ino)

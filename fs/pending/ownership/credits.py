@@ -138,7 +138,7 @@ class Credits:
         if ino is None or (isinstance(ino, int) and not core.handles.is_held(ino)):
             return request
         files = filter(None, map(core.files.peek, core.handles.open_for_writing()))
-        written = {file.ino: file.committed_inode.parent for file in files if file.committed_inode.used_bytes}
+        written = {file.ino: file.committed_inode.parent for file in files if file.committed_inode.counted_bytes}
         if not isinstance(ino, int) and request.parent in written.values():
             found = await core.metadata.lookup(request.who, request.parent, request.name)
             ino = None if found is None else found.ino

@@ -1,16 +1,20 @@
-"""ALLOCATE: make a file longer, or a range of it a hole, as fallocate(2).
+"""The two halves of fallocate(2).
 
-No space is reserved for later writes, because a chunk is written once, when its bytes exist. So close and fsync can
-still fail with ENOSPC or EDQUOT; only a range that would not fit into a quota now is refused. All modes clear set-id
-bits, as file_modified() does on Linux.
+RESERVE gives a file the room for a range (`mds/model/reserved.py`). The leader proposes it once the pool has that room.
+Programs see no change, so no lease is recalled.
+
+ALLOCATE makes a file longer, or a range of it a hole. It refuses a range that would not fit into a quota now.
 """
 
 import errno
 
+from msgspec.structs import replace
+
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
-from shoalfs.mds.messages import Allocate, AllocateMode, Progress
-from shoalfs.mds.model import extents, holes, killpriv
+from shoalfs.mds.messages import Allocate, AllocateMode, Inode, Progress
+from shoalfs.mds.messages.space import Reserve, RoomReserved
+from shoalfs.mds.model import extents, holes, killpriv, quota, reserved
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.data.commit_extents import check_quotas, may_fit_after_trim
 from shoalfs.mds.ops.data.commit_inline import load_writable
@@ -28,15 +32,43 @@ _MODES = (
 )
 
 
-def allocate(txn: Txn, context: Context, request: Allocate) -> Progress:
-    inode = load_writable(txn, request.ino)
+def checked_range(request: Allocate | Reserve) -> tuple[int, int]:
+    """Return the first byte, and the one behind the last. Raises EINVAL, EFBIG."""
     first, end = request.offset_bytes, request.offset_bytes + request.length_bytes
-    if request.mode not in _MODES:
-        raise PosixError(errno.EOPNOTSUPP)
     if first < 0 or request.length_bytes <= 0:
         raise PosixError(errno.EINVAL)
     if end > FILE_SIZE_BYTES_MAX:
         raise PosixError(errno.EFBIG)
+    return first, end
+
+
+def _must_trim(context: Context, inode: Inode) -> bool:
+    """Whether a range that a quota has refused may fit once the extents are gone that a truncation has cut off."""
+    return context.rules.ranges_trim and may_fit_after_trim(inode)
+
+
+def reserve(txn: Txn, context: Context, request: Reserve) -> RoomReserved:
+    inode = load_writable(txn, request.ino)
+    after = reserved.with_range(txn, context.bounds, inode, *checked_range(request))
+    if after.reserved == inode.reserved:
+        return RoomReserved(inode)
+    is_held = inode.is_held or (not inode.nlink and quota.applies(txn, context))
+    after = replace(after, version=inode.version + 1, is_held=is_held)
+    try:
+        quota.check(txn, context, (inode, after), is_promised=request.is_promised)
+    except PosixError:
+        if not _must_trim(context, inode):
+            raise
+        return RoomReserved(trim_some(txn, context, inode), again=True)
+    inodes.store(txn, after, context.now_ns)
+    return RoomReserved(after)
+
+
+def allocate(txn: Txn, context: Context, request: Allocate) -> Progress:
+    inode = load_writable(txn, request.ino)
+    if request.mode not in _MODES:
+        raise PosixError(errno.EOPNOTSUPP)
+    first, end = checked_range(request)
     fields: dict[str, int] = {}
     done_bytes = end
     if request.mode & _HOLE:
@@ -50,7 +82,7 @@ def allocate(txn: Txn, context: Context, request: Allocate) -> Progress:
         try:
             inode = check_quotas(txn, context, inode, [(first, end)])
         except PosixError:
-            if not (context.rules.ranges_trim and may_fit_after_trim(inode)):
+            if not _must_trim(context, inode):
                 raise
             return Progress(trim_some(txn, context, inode), first, inode.data_version, 1, first)
     written = inodes.content_changed(

@@ -18,7 +18,7 @@ from shoalfs.base.limits import (
 )
 from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.mds.messages import Cloned, CloneRange, Extent, Inode, Storage
-from shoalfs.mds.model import extents, holes, inline, killpriv, quota
+from shoalfs.mds.model import extents, holes, inline, killpriv, quota, reserved
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.history.recorder import recorder_of
 from shoalfs.mds.model.history.view import WithSnapshots
@@ -57,7 +57,7 @@ def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:
         **fields,
         **killpriv.dropped(txn, target),
     )
-    inodes.store(txn, cloned)
+    inodes.store(txn, cloned := reserved.written(target, cloned, [(request.offset_bytes, end)]))
     return Cloned(cloned, length, again=length == 0)
 
 
@@ -87,7 +87,7 @@ def _clone_inline(
     before = inline.load(txn, target.ino)
     after = bytearray(before.ljust(end, b"\0"))
     after[request.offset_bytes : end] = piece.ljust(length, b"\0")
-    target = quota.check_bytes(txn, context, target, len(after), lambda: len(before))
+    target = quota.check_bytes(txn, context, target, [(0, len(after))], lambda: len(before))
     inline.store(txn, target.ino, before, bytes(after))
     return target, {"used_bytes": len(after)}
 

@@ -27,7 +27,7 @@ from shoalfs.base.limits import (
     TIME_NS_MIN,
 )
 from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Extent, Inode, Progress, Receipt, Storage
-from shoalfs.mds.model import extents, inline, killpriv, quota
+from shoalfs.mds.model import extents, inline, killpriv, quota, reserved
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
 from shoalfs.mds.ops.data.commit_inline import load_writable
@@ -94,7 +94,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progre
         **edit.settle(context.now_ns),
         **killpriv.dropped(txn, inode),
     )
-    inodes.store(txn, written)
+    inodes.store(txn, written := reserved.written(inode, written, ranges))
     first_bytes = placed[0].offset_bytes if placed else base_bytes
     return Progress(written, first_bytes, inode.data_version, left, left_from_bytes)
 
@@ -124,8 +124,7 @@ def check_quotas(
         some = islice(found, context.bounds.compared_max or context.bounds.rows_max)
         return sum(min(end, old.end_bytes) - max(first, old.offset_bytes) for first, end, old in some)
 
-    written_bytes = sum(end - first for first, end in covered)
-    return quota.check_bytes(txn, context, inode, written_bytes, replaced_bytes)
+    return quota.check_bytes(txn, context, inode, covered, replaced_bytes)
 
 
 def _joined(written: Sequence[Range]) -> list[Range]:

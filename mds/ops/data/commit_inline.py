@@ -12,7 +12,7 @@ from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, INLINE_BYTES_MAX
 from shoalfs.mds.messages import CommitInline, Committed, Inode, Storage
-from shoalfs.mds.model import inline, killpriv, quota
+from shoalfs.mds.model import inline, killpriv, quota, reserved
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -29,7 +29,7 @@ def commit_inline(txn: Txn, context: Context, request: CommitInline) -> Committe
         after, size_bytes, first_bytes = _patched(request, inode, before)
     if len(after) > len(before):
         context.check_more_bytes(inode)
-        inode = quota.check_bytes(txn, context, inode, len(after), lambda: len(before))
+        inode = quota.check_bytes(txn, context, inode, [(0, len(after))], lambda: len(before))
     inline.store(txn, inode.ino, before, after)
     written = inodes.content_changed(
         inode,
@@ -39,7 +39,7 @@ def commit_inline(txn: Txn, context: Context, request: CommitInline) -> Committe
         used_bytes=len(after),
         **killpriv.dropped(txn, inode),
     )
-    inodes.store(txn, written)
+    inodes.store(txn, written := reserved.written(inode, written, [(0, len(after))]))
     return Committed(written, first_bytes, inode.data_version)
 
 

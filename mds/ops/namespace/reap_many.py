@@ -56,6 +56,6 @@ def reap_many(txn: Txn, context: Context, request: ReapMany) -> ReapedMany:
 
 
 def _is_small_orphan(file: Inode | None) -> TypeGuard[Inode]:
-    if file is None or file.nlink or file.is_held or file.xattr_bytes:
+    if file is None or file.nlink or file.counts_until_close or file.xattr_bytes:
         return False
     return stat.S_ISREG(file.mode) and file.extents <= 1 and file.cut_off_bytes == NOT_CUT_OFF

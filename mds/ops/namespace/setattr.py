@@ -13,7 +13,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.mds.messages import NOW, Entry, Inode, SetAttr, Storage
 from shoalfs.mds.messages.inheritance import acl_after_chmod
-from shoalfs.mds.model import extents, inline, killpriv, permission, quota
+from shoalfs.mds.model import extents, inline, killpriv, permission, quota, reserved
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS
@@ -45,6 +45,7 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
     if request.size_bytes is not None:
         fields |= _resize(txn, inode, request.size_bytes, context)
         fields |= {"data_version": inode.data_version + 1, "mtime_ns": context.now_ns}
+        fields["reserved"] = reserved.truncated(inode, request.size_bytes)
     if has_times:
         fields |= _times_after(request, context.now_ns)
     changed_ns = request.changed_ns if context.rules.late_ctimes else None

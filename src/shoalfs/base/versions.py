@@ -37,6 +37,7 @@ SHARED_GARBAGE: Final = Feature("shared-garbage", 16)
 SCRATCH_RULES: Final = Feature("scratch-rules", 16)
 FILESYSTEMS: Final = Feature("filesystems", 16)
 TRASH_PATHS: Final = Feature("trash-paths", 17)
+PREALLOCATION: Final = Feature("preallocation", 17)
 FEATURES: Final[tuple[Feature, ...]] = (
     NODE_USAGE,
     REMOVALS,
@@ -49,6 +50,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     FILESYSTEMS,
     PACKED_FILES,
     TRASH_PATHS,
+    PREALLOCATION,
 )
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

@@ -6,7 +6,6 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 import trio
@@ -36,6 +35,7 @@ from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.last_commit import STALLED, commit_until_stalled
 from shoalfs.fs.vfs.meters import Meter, Meters
 from shoalfs.fs.vfs.parts import Parts
+from shoalfs.fs.vfs.preallocation import Preallocation
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.host import mountinfo
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
@@ -158,7 +158,7 @@ async def _shared(
     if root.strip("/"):
         top = await walker.inode(ROOT_CREDENTIALS, root)
         walker = Walker(vfs, core, watch, top.ino, MountPaths(mounts, cluster.nodes, root))
-    ranges = FileRanges(core.handles, partial(vfs.statfs, only_pool=True), vfs.attributes.getattr)
+    ranges = FileRanges(core.handles, Preallocation(parts), vfs.attributes.getattr)
     return Shared(
         vfs,
         core.metadata,

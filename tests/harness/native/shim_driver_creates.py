@@ -330,7 +330,7 @@ def _check_one_file(maker: Maker) -> None:
     assert made == (
         *(DIRECTORY, b"one", node, handle, 0o664, 0o22, flags, OWNER, 100, True),
         *(made_ns, written_ns, b"some data", (None, None, None, made_ns, written_ns, written_ns), made_ns, True),
-        *(False, 0, 0, False, False, False, 0, 0),
+        *(False, 0, 0, False, False, False, 0, 0, 0),
     )
     assert maker.shim.take_buffered(ALL) == []
     assert maker.ask(LOOKUP, b"one\0") is None, "it is Python's"

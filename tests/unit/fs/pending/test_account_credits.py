@@ -9,7 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError
-from shoalfs.base.limits import MIB
+from shoalfs.base.limits import CLOSED_BYTES_MAX, MIB
 from shoalfs.base.method import Nothing
 from shoalfs.base.versions import Feature
 from shoalfs.fs.meta.step_records import Inherited, RecordedStep
@@ -100,7 +100,8 @@ async def appended(one, a, b, name, size_bytes):
 
 async def allocated(one, a, b, name, size_bytes):
     _, handle, _ = await one.vfs.create(ALICE, a, name, 0o644, os.O_WRONLY | os.O_CREAT)
-    assert await one.pending.sizes.allocate(one.handles.file(handle), size_bytes, size_bytes, keeps_size=False)
+    local_bytes = min(size_bytes, CLOSED_BYTES_MAX)  # the leader reserves larger ranges
+    assert await one.pending.sizes.allocate(one.handles.file(handle), local_bytes, local_bytes, keeps_size=False)
     await one.vfs.files.write(handle, 0, bytes(size_bytes))
     await one.close(handle)
 

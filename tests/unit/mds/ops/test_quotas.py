@@ -319,7 +319,7 @@ def test_the_overdraft_covers_large_credits_only_in_new_entries(md, monkeypatch,
     rules = rules_of(cluster_version)
     context = Context(md.now_ns, md.session, rules=rules, quotas=Quotas.PROMISED, cluster_version=cluster_version)
     with md.store.write() as txn, refused() if code else nullcontext():
-        quota.check_bytes(txn, context, file, quota.LARGE_CREDIT_BYTES_MAX, lambda: 0)
+        quota.check_bytes(txn, context, file, [(0, quota.LARGE_CREDIT_BYTES_MAX)], lambda: 0)
 
 
 def test_promised_file_is_checked_for_its_last_owner_before_anything_is_written(old, monkeypatch):

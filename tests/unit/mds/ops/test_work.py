@@ -23,6 +23,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.check import repair_planner
 from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import MarkRealm
+from shoalfs.mds.messages.space import Reserve
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.work import COUNTS, items_of
 from shoalfs.mds.store import keys, records
@@ -113,6 +114,8 @@ def change_contents(md, one, other):
     pieces, of_pieces = md.stored(256)
     md.do(m.CommitExtents(one, pieces, of_pieces))
     md.do(m.MergeExtents(one, pieces, merged, receipts))
+    for start in (1, 0):
+        assert md.alone(Reserve(md.session, one, start, 1 << 30)).inode.reserved
     assert md.do(m.CloneRange(one, other, 0, 0, 1 << 30)).length_bytes < 2 * MOST
     assert md.do(m.CommitExtents(one, *md.stored(MOST, MOST))).left == MOST - COMMAND_ITEMS_MAX
     assert md.do(m.CommitExtents(one, *md.stored(1, 0, 1 << 20))).left

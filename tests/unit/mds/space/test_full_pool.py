@@ -2,7 +2,6 @@
 
 import errno
 import os
-from functools import partial
 from random import Random
 
 import pytest
@@ -14,6 +13,7 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
 from shoalfs.fs.chunks import room_waits
 from shoalfs.fs.vfs.file_ranges import FileRanges
+from shoalfs.fs.vfs.preallocation import Preallocation
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.vfs.test_page_stores import Mapper, columns, opened, upkeep
@@ -54,7 +54,7 @@ async def test_fallocate_counts_garbage_and_frees_nothing(cluster, monkeypatch):
         await writer.write_file(b"last.pt", bytes(20 * MIB))
         await writer.parts.commit_all()
         number, _ = await writer.open(b"last.pt", os.O_WRONLY | os.O_TRUNC)
-        ranges = FileRanges(writer.handles, partial(writer.vfs.statfs, only_pool=True), None)
+        ranges = FileRanges(writer.handles, Preallocation(writer.parts), None)
         await ranges.allocate(number, 0, 25 * MIB, 0)
         with pytest.raises(PosixError) as caught:
             await ranges.allocate(number, 0, 32 * MIB, 0)

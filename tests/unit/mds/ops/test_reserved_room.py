@@ -1,0 +1,103 @@
+"""The room that fallocate reserves, in the state machine."""
+
+import errno
+
+import msgspec
+import pytest
+
+from harness.in_process.metadata import ROOT, bounded
+from shoalfs.base.errors import PosixError
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages.space import Reserve
+from shoalfs.mds.query import scans
+from shoalfs.mds.store import records
+from unit.mds.ops.test_quotas import Limited
+
+
+class Reserving(Limited):
+    def __init__(self):
+        super().__init__()
+        self.limit(self.d, size_bytes=10_000)
+        self.ino = self.create(b"f", parent=self.d).ino
+
+    def reserve(self, start, end, *, is_promised=False):
+        return self.do(Reserve(self.session, self.ino, start, end - start, is_promised), session=0).inode
+
+    @property
+    def used_bytes(self):
+        return self.used(self.d)[0]
+
+
+@pytest.fixture
+def md():
+    yield (made := Reserving())
+    assert not made.findings()
+
+
+def refused(call, *arguments):
+    with pytest.raises(PosixError) as caught:
+        call(*arguments)
+    return caught.value.errno == errno.EDQUOT
+
+
+def test_reserved_room_counts_once_and_only_for_holes(md):
+    md.write(md.ino, 1_000, 2_000)
+    for start, end in ((0, 6_000), (0, 6_000), (2_000, 4_000)):
+        md.reserve(start, end)
+        assert md.used_bytes == 6_000
+    assert refused(md.reserve, 0, 10_001)
+    assert md.reserve(0, 10_001, is_promised=True).reserved == m.Reserved(0, 10_001, 8_001)
+
+
+def test_slices_of_one_file_add_up_in_any_order(md):
+    for count, start in enumerate((0, 7_000, 3_000), 1):
+        md.reserve(start, start + 1_000)
+        assert md.used_bytes == count * 1_000
+
+
+def test_full_file_with_many_extents_needs_no_room(md):
+    for start in range(0, 10_000, 500):
+        md.write(md.ino, start, 500)
+    with bounded(4):
+        assert md.reserve(0, 10_000).reserved is None
+
+
+def test_only_writes_into_the_range_use_its_room(md):
+    md.reserve(5_000, 9_000)
+    md.write(md.ino, 0, 1_000)
+    md.file(b"other", 5_000)
+    assert refused(md.write, md.ino, 1_000, 1)
+    for start in (5_000, 5_000, 7_000):
+        last = md.write(md.ino, start, 2_000).inode
+        assert md.used_bytes == 10_000
+    assert (last.reserved, md.read(scans.held, 10)) == (None, [])
+
+
+def test_inline_bytes_use_reserved_room(md):
+    md.reserve(0, 80)
+    md.limit(md.d, size_bytes=1)
+    assert md.write_inline(md.ino, 0, bytes(50)).inode.reserved.left_bytes == 30
+
+
+def test_reserved_room_follows_its_file_and_ends_with_the_last_close(md):
+    md.reserve(0, 6_000)
+    other = md.mkdir(b"other").ino
+    md.do(m.Rename(ROOT, md.d, b"f", other, b"f"))
+    assert (md.used_bytes, md.used(other)[0], md.read(scans.held, 10)) == (0, 6_000, [md.ino])
+    md.do(m.CountOpen(md.ino, is_closed=True), session=0)
+    assert (md.used(other)[0], md.read(scans.held, 10)) == (0, [])
+
+
+def test_removed_file_takes_its_room_along(md):
+    md.reserve(0, 6_000)
+    md.do(m.Unlink(ROOT, md.d, b"f", stays_open=True))
+    assert md.used_bytes == 6_000
+    md.do(m.Reap(md.ino), session=0)
+    assert (md.used_bytes, md.read(scans.held, 10)) == (0, [])
+
+
+def test_inode_without_reserved_room_is_stored_as_0_10_0_stores_it(md):
+    inode = msgspec.structs.replace(md.create(b"g"), watched_ns=1)
+    entry = records.TrashEntry(m.TrashKind.LINK, records.TrashRow(1, md.d, b"g"), inode)
+    assert len(msgspec.msgpack.decode(records.INODE.encode(inode))) == 34
+    assert len(msgspec.msgpack.decode(records.TRASH_ENTRY.encode(entry))[2]) == 34
