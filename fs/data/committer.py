@@ -86,6 +86,7 @@ class Opener:
 
     uid: int | None = None  # the last one, for the change log. None: its creator
     users: frozenset[int] = frozenset()  # all since it was last closed and committed; a loss fences them
+    keeps_set_id: bool = False  # only root or mappings have written the uncommitted bytes
     allocated_bytes: int = 0  # a fallocate up to here has returned without a request (`fs/vfs/preallocation.py`)
 
 
@@ -478,7 +479,8 @@ class Committer:
         is_promised, allocated_bytes = self.is_promised, self.opener.allocated_bytes
         if allocated_bytes and not is_promised:
             is_promised = _end_of(request) + request.append * self._contents.inode.size_bytes <= allocated_bytes
-        request = msgspec.structs.replace(request, is_promised=is_promised, writer=self.opener.uid)
+        writer, keeps_set_id = self.opener.uid, self.opener.keeps_set_id
+        request = msgspec.structs.replace(request, is_promised=is_promised, writer=writer, keeps_set_id=keeps_set_id)
         return self._metadata.mutate(op, request, reply, self.session)
 
     async def _fill(self) -> tuple[list[Unit], int | None]:

@@ -437,7 +437,7 @@ class Operations(pyfuse3.Operations):
         _, _, node, body, thread = _current()
         if (flags := wire.write_flags(body)) is None:
             return await self._tails.write_pages(fh, off, buf, functools.partial(self._mapped.write, fh, off))
-        accept = functools.partial(self._vfs.files.writes.write, fh, off, buf, flags)
+        accept = functools.partial(self._vfs.files.writes.write, fh, off, buf, flags, wire.keeps_set_id(body))
         if wire.is_direct_write(body):
             count = await accept()
         else:

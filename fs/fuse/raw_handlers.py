@@ -223,7 +223,9 @@ class NativeOps:
     async def _fallocate(self, request: wire.Request) -> bytes:
         asked = wire.fallocate(request.body)
         await self._adopt(request, asked.handle)
-        await self._ranges.allocate(asked.handle, asked.offset_bytes, asked.length_bytes, asked.mode)
+        await self._ranges.allocate(
+            asked.handle, asked.offset_bytes, asked.length_bytes, asked.mode, keeps_set_id=not request.uid
+        )
         self._vfs.changed(self._ino(request.ino))
         return b""
 
@@ -247,6 +249,7 @@ class NativeOps:
             asked.target_handle,
             asked.target_offset_bytes,
             min(asked.length_bytes, length_max),
+            keeps_set_id=not request.uid,
         )
         # Linux has shortened the request to the size that it knows, and would end the program's next call there.
         await self._vfs.attributes.update_kernel(self._ino(request.ino), is_for_read=True)

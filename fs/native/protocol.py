@@ -100,6 +100,7 @@ _INTERRUPT = struct.Struct("=Q")
 _IOCTL = struct.Struct("=QIIQII")
 _WRITE_TAIL = struct.Struct("=20xI8xI")  # write_flags, and flags
 _WRITE_CACHE, _WRITE_LOCKOWNER = 1, 2  # the kernel sets the second on direct writes only
+_WRITE_KILL_SUIDGID = 4
 _FLUSH = struct.Struct("=QIIQ")
 _RELEASE = struct.Struct("=QIIQ")
 
@@ -221,6 +222,11 @@ def write_flags(body: bytes) -> int | None:
 def is_direct_write(body: bytes) -> bool:
     """Whether this WRITE has bypassed the page cache."""
     return bool(_unpack(_WRITE_TAIL, body)[0] & _WRITE_LOCKOWNER)
+
+
+def keeps_set_id(body: bytes) -> bool:
+    """Whether the caller of this WRITE has CAP_FSETID."""
+    return not _unpack(_WRITE_TAIL, body)[0] & _WRITE_KILL_SUIDGID
 
 
 def write_range(body: bytes) -> tuple[int, int]:

@@ -36,7 +36,9 @@ class FileRanges:
         self._look = look
         self._mapped = mapped
 
-    async def allocate(self, number: int, offset_bytes: int, length_bytes: int, mode: int) -> None:
+    async def allocate(
+        self, number: int, offset_bytes: int, length_bytes: int, mode: int, *, keeps_set_id: bool = False
+    ) -> None:
         """As fallocate(2). Raises PosixError: EOPNOTSUPP for collapsing and inserting ranges, ENOSPC and EDQUOT if the
         room for the range cannot be reserved."""
         handle, end_bytes = self._writable(number), offset_bytes + length_bytes
@@ -48,7 +50,7 @@ class FileRanges:
         if not mode & AllocateMode.PUNCH_HOLE:
             await self._room.reserve(file, offset_bytes, length_bytes)
         handle.check_locks()
-        await file.allocate(Allocate(file.ino, offset_bytes, length_bytes, mode, file.opener.uid))
+        await file.allocate(Allocate(file.ino, offset_bytes, length_bytes, mode, file.opener.uid, keeps_set_id))
         if mode & _HOLE and (given := self._handles.mappings.given.get(file.ino)) is not None:
             given.note_span(Hole(offset_bytes, end_bytes))  # the kernel zeroes parts of pages
         if mode & AllocateMode.ZERO_RANGE:
@@ -73,7 +75,16 @@ class FileRanges:
                 return file.size_bytes if is_for_hole else offset_bytes  # lseek(2) may always take a hole for data
         return await file.seek(offset_bytes, hole=is_for_hole)
 
-    async def copy(self, number: int, offset_bytes: int, target_number: int, target_bytes: int, length: int) -> int:
+    async def copy(
+        self,
+        number: int,
+        offset_bytes: int,
+        target_number: int,
+        target_bytes: int,
+        length: int,
+        *,
+        keeps_set_id: bool = False,
+    ) -> int:
         """As copy_file_range(2), by sharing chunks. Returns the number of bytes. Raises PosixError(EOPNOTSUPP) where
         that is not possible; the kernel then reads and writes, as it does for filesystems without this call."""
         source, target = self._handles.file(number), self._writable(target_number)
@@ -87,7 +98,7 @@ class FileRanges:
         target.check_locks()
         length = min(length, max(0, max(inode.size_bytes, source.file.size_bytes) - offset_bytes))
         request = CloneRange(
-            source.file.ino, target.file.ino, offset_bytes, target_bytes, length, target.file.opener.uid
+            source.file.ino, target.file.ino, offset_bytes, target_bytes, length, target.file.opener.uid, keeps_set_id
         )
         try:
             done = await target.file.clone(request)

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.pending.changes import PendingChanges
@@ -25,6 +26,11 @@ from shoalfs.mds.client import permission
 from shoalfs.transport.waiting import Lock
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
+
+
+def _note_writer(file: FileData, *, keeps_set_id: bool) -> None:
+    """One commit has the bytes of several calls, and keeps the set-id bits only if each of them would."""
+    file.opener.keeps_set_id = keeps_set_id and (file.opener.keeps_set_id or not file.is_dirty)
 
 
 class FileWrites:
@@ -63,13 +69,17 @@ class FileWrites:
         """Whether all that this mount has written to the file is committed."""
         return not self._file_table.is_dirty(ino)
 
-    async def write(self, number: int, offset_bytes: int, data: Buffer, flags: int | None = None) -> int:
+    async def write(
+        self, number: int, offset_bytes: int, data: Buffer, flags: int | None = None, keeps_set_id: bool = False
+    ) -> int:
         """Write ``data`` through a handle, and return its length.
 
         With O_APPEND it lands at the end that the file has at the commit, whatever offset the kernel gives. ``flags``
         are those of this call, since fcntl(2) and pwritev2(2) change them; None means those of the open.
+        ``keeps_set_id``: the caller is privileged.
         """
         handle = self._handles.file(number)
+        _note_writer(handle.file, keeps_set_id=keeps_set_id)
         appends = handle.append if flags is None else bool(flags & os.O_APPEND)
         is_sync = handle.sync or bool((flags or 0) & os.O_DSYNC)  # O_SYNC includes it
         is_cached = not (handle.append or handle.is_direct)
@@ -150,6 +160,7 @@ class FileWrites:
 
     async def _write_pages(self, handle: FileHandle, offset_bytes: int, pages: Buffer) -> None:
         ino = handle.file.ino
+        _note_writer(handle.file, keeps_set_id=True)
         with self._unless_fenced(ino), self._handles.waiting_write(ino):
             await self._before_write(handle, is_cached=True)
             await self._pending.credits.reserve(handle.file, offset_bytes + len(pages), len(pages))
@@ -187,7 +198,7 @@ class FileWrites:
         if is_cached:
             self._changing.expect_writes(ino)  # the handle may have been taken over
             self._changing.filling(ino)
-        if handle.file.committed_inode.mode & _SET_ID:
+        if handle.file.committed_inode.mode & _SET_ID and not handle.file.opener.keeps_set_id:
             await self._drop_set_id(handle.file.committed_inode)
         await self._pending.before_write(ino)
 

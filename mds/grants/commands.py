@@ -78,6 +78,8 @@ def _admitted(reach: Reach, session: SessionId, request: Any, made: Mapping[Inod
         _check_chunks(reach, session, request.extents)
     elif isinstance(request, m.MergeExtents):
         _check_chunks(reach, session, (request.extent,))
+    if getattr(request, "keeps_set_id", False) and (grant is None or grant.maps_ids):
+        request = replace(request, keeps_set_id=False)  # its root is not the cluster's
     if grant is not None and grant.maps_ids and getattr(request, "writer", None) is not None:
         return replace(request, writer=ids.caller(grant, m.Credentials(request.writer, 0)).uid)
     return _mapped(grant, request) if grant is not None and grant.maps_ids and hasattr(request, "who") else request

@@ -297,6 +297,7 @@ class CommitInline(Message, frozen=True):
     changed_ns: int | None = None
     is_promised: bool = False
     writer: int | None = None  # for the change log: the user who last opened it for writing on that client
+    keeps_set_id: bool = False  # only root or a mapping has written this; from version 17 on
 
 
 class CommitExtents(Message, frozen=True):
@@ -321,6 +322,7 @@ class CommitExtents(Message, frozen=True):
     changed_ns: int | None = None
     is_promised: bool = False
     writer: int | None = None  # as in CommitInline
+    keeps_set_id: bool = False  # likewise
 
 
 class ReadFile(Message, frozen=True):
@@ -390,6 +392,7 @@ class Allocate(Message, frozen=True):
     length_bytes: int
     mode: int = 0
     writer: int | None = None  # as in CommitInline
+    keeps_set_id: bool = False  # likewise
 
 
 class CloneRange(Message, frozen=True):
@@ -406,6 +409,7 @@ class CloneRange(Message, frozen=True):
     offset_bytes: int
     length_bytes: int
     writer: int | None = None  # as in CommitInline
+    keeps_set_id: bool = False  # likewise
 
     def after(self, done_bytes: int) -> CloneRange:
         """The request for the rest of the range."""

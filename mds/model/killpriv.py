@@ -1,8 +1,8 @@
 """What a file loses when its bytes, its size or its owner change: set-id bits and capabilities. Pure.
 
 Mounts ask the kernel not to clear these (FUSE_HANDLE_KILLPRIV_V2), which saves a request before every write. So the
-change itself clears them. As file_remove_privs() of Linux, but also for root, because a commit does not say which user
-wrote.
+change itself clears them. As with file_remove_privs() of Linux, a change by root keeps the set-id bits, but not the
+capabilities.
 """
 
 import stat
@@ -14,11 +14,12 @@ from shoalfs.mds.store import keys
 from shoalfs.mds.store.txn import Txn
 
 
-def dropped(txn: Txn, inode: Inode) -> dict[str, Any]:
+def dropped(txn: Txn, inode: Inode, *, keeps_set_id: bool = False) -> dict[str, Any]:
     """The fields of ``inode`` that change when a program writes to it. Removes the row of its capabilities."""
     if not (inode.mode & (stat.S_ISUID | stat.S_ISGID) or inode.xattr_bytes):
         return {}
-    return {"mode": permission.without_set_id(inode.mode)} | without_capability(txn, inode)
+    mode = inode.mode if keeps_set_id else permission.without_set_id(inode.mode)
+    return {"mode": mode} | without_capability(txn, inode)
 
 
 def without_capability(txn: Txn, inode: Inode) -> dict[str, Any]:

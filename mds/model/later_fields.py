@@ -13,22 +13,26 @@ import msgspec
 from msgspec.structs import astuple
 
 from shoalfs.base.method import Message
+from shoalfs.base.versions import KEPT_SET_ID
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants
 from shoalfs.mds.store.records import inode_values
 
-_VERSION: Final = 16
-# The first field that each request has gained with that version of the cluster.
-_FIRST_LATER: Final[dict[type[Message], str]] = {
-    m.Unlink: "stays_open",
-    m.Rmdir: "removal",
-    m.DateDirectory: "times_ns",
-    m.CountOpen: "is_closed",
-    m.NoteReads: "used",
-    m.PurgeTrash: "entries",
-    m.RestoreTrash: "deleted_ns",
-    m.RestoreOwn: "deleted_ns",
-    ChangeGrants: "urgency",
+# For each request, a version of the cluster, and the first field that it has gained with that.
+_FIRST_LATER: Final[dict[type[Message], tuple[int, str]]] = {
+    m.Unlink: (16, "stays_open"),
+    m.Rmdir: (16, "removal"),
+    m.DateDirectory: (16, "times_ns"),
+    m.CountOpen: (16, "is_closed"),
+    m.NoteReads: (16, "used"),
+    m.PurgeTrash: (16, "entries"),
+    m.RestoreTrash: (16, "deleted_ns"),
+    m.RestoreOwn: (16, "deleted_ns"),
+    ChangeGrants: (16, "urgency"),
+    m.CommitInline: (KEPT_SET_ID.version, "keeps_set_id"),
+    m.CommitExtents: (KEPT_SET_ID.version, "keeps_set_id"),
+    m.Allocate: (KEPT_SET_ID.version, "keeps_set_id"),
+    m.CloneRange: (KEPT_SET_ID.version, "keeps_set_id"),
 }
 _EARLIER_INODE_FIELDS: Final = m.Inode.__struct_fields__.index("counts_xattrs")
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -37,9 +41,10 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 @cache
 def decoder_of(request: type[Message], cluster_version: int) -> Callable[[msgspec.Raw], Any]:
     """Return what decodes such a request. The fields that this version lacks get their defaults."""
-    if cluster_version >= _VERSION or request not in _FIRST_LATER:
+    version, first = _FIRST_LATER.get(request, (0, ""))
+    if cluster_version >= version:
         return msgspec.msgpack.Decoder(request).decode
-    known = msgspec.structs.fields(request)[: request.__struct_fields__.index(_FIRST_LATER[request])]
+    known = msgspec.structs.fields(request)[: request.__struct_fields__.index(first)]
     fields = [(one.name, one.type) if one.required else (one.name, one.type, one.default) for one in known]
     decode = msgspec.msgpack.Decoder(msgspec.defstruct(request.__name__, fields, array_like=True)).decode
     return lambda body: request(*astuple(decode(body)))

@@ -1,12 +1,16 @@
 """Who may do what. Every refusal is asked for by a process that is not root."""
 
 import errno
+import fcntl
+import mmap
 import os
 import stat
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from harness.posix import libc
 from harness.refusals import failing
 from harness.users import NOBODY, run_as
 
@@ -157,6 +161,45 @@ def test_writing_takes_suid_and_sgid_off_a_program(mnt: Path):
     run_as(lambda: append_one_byte(mnt / "f"))
     assert stat.S_IMODE((mnt / "f").stat().st_mode) == 0o777
     assert (mnt / "f").stat().st_size == 1
+
+
+def store_one_byte(fd: int) -> None:
+    with mmap.mmap(fd, 0) as mapped:
+        mapped[0] = 7
+
+
+def copy_within(fd: int) -> None:
+    assert libc.copy_file_range(fd, fd, 100_000, 0, 200_000) == 100_000
+
+
+CHANGES = {
+    "write": lambda fd: os.write(fd, b"x"),
+    "large write": lambda fd: os.write(fd, bytes(3_000_000)),
+    "append": lambda fd: (fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND), os.write(fd, b"x")),
+    "fallocate": lambda fd: os.posix_fallocate(fd, 0, 500_000),
+    "copy_file_range": copy_within,
+    "store": store_one_byte,
+}
+
+
+@pytest.mark.parametrize("uid", [0, 1000])
+@pytest.mark.parametrize("change", CHANGES)
+def test_only_root_and_mappings_leave_a_program_its_set_id_bits(mnt: Path, change: str, uid: int):
+    (path := mnt / "f").write_bytes(bytes(100_000))
+    path.chmod(0o6777)
+    with path.open("r+b", 0) as file:
+        run_as(partial(CHANGES[change], file.fileno()), uid)
+        os.fsync(file)
+    assert stat.S_IMODE(path.stat().st_mode) == (0o6777 if uid == 0 or change == "store" else 0o777)
+
+
+def test_a_write_of_root_does_not_save_the_bits_from_that_of_a_user(mnt: Path):
+    (path := mnt / "f").touch()
+    path.chmod(0o6777)
+    with path.open("r+b", 0) as file:
+        for uid in (0, 1000, 0):
+            run_as(partial(file.write, b"x"), uid)
+    assert stat.S_IMODE(path.stat().st_mode) == 0o777
 
 
 def test_truncating_takes_suid_off_a_program(mnt: Path):

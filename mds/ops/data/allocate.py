@@ -90,7 +90,7 @@ def allocate(txn: Txn, context: Context, request: Allocate) -> Progress:
         context.now_ns,
         size_bytes=inode.size_bytes if request.mode & AllocateMode.KEEP_SIZE else max(inode.size_bytes, done_bytes),
         **fields,
-        **killpriv.dropped(txn, inode),
+        **killpriv.dropped(txn, inode, keeps_set_id=request.keeps_set_id),
     )
     inodes.store(txn, written)
     return Progress(written, first, inode.data_version, int(done_bytes < end), done_bytes)

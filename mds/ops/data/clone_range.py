@@ -55,7 +55,7 @@ def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:
         context.now_ns,
         size_bytes=max(target.size_bytes, end) if length else target.size_bytes,
         **fields,
-        **killpriv.dropped(txn, target),
+        **killpriv.dropped(txn, target, keeps_set_id=request.keeps_set_id),
     )
     inodes.store(txn, cloned := reserved.written(target, cloned, [(request.offset_bytes, end)]))
     return Cloned(cloned, length, again=length == 0)

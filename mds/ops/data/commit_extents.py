@@ -92,7 +92,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progre
         size_bytes=size_bytes,
         storage=Storage.EXTENTS if placed else inode.storage,
         **edit.settle(context.now_ns),
-        **killpriv.dropped(txn, inode),
+        **killpriv.dropped(txn, inode, keeps_set_id=request.keeps_set_id),
     )
     inodes.store(txn, written := reserved.written(inode, written, ranges))
     first_bytes = placed[0].offset_bytes if placed else base_bytes

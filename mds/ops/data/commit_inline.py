@@ -1,7 +1,7 @@
 """COMMIT_INLINE: write bytes into a file that is stored in the metadata.
 
-Permission was checked when the file was opened. Every commit clears set-id bits and capabilities, because it does not
-say which user wrote. A client that wants to set them after a write commits first.
+Permission was checked when the file was opened. A commit clears capabilities, and set-id bits unless it keeps them. A
+client that wants to set them after a write commits first.
 """
 
 import errno
@@ -37,7 +37,7 @@ def commit_inline(txn: Txn, context: Context, request: CommitInline) -> Committe
         written_ns=context.written_ns(request.written_ns),
         size_bytes=size_bytes,
         used_bytes=len(after),
-        **killpriv.dropped(txn, inode),
+        **killpriv.dropped(txn, inode, keeps_set_id=request.keeps_set_id),
     )
     inodes.store(txn, written := reserved.written(inode, written, [(0, len(after))]))
     return Committed(written, first_bytes, inode.data_version)

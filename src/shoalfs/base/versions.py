@@ -38,6 +38,7 @@ SCRATCH_RULES: Final = Feature("scratch-rules", 16)
 FILESYSTEMS: Final = Feature("filesystems", 16)
 TRASH_PATHS: Final = Feature("trash-paths", 17)
 PREALLOCATION: Final = Feature("preallocation", 17)
+KEPT_SET_ID: Final = Feature("kept-set-id", 17)
 FEATURES: Final[tuple[Feature, ...]] = (
     NODE_USAGE,
     REMOVALS,
@@ -51,6 +52,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     PACKED_FILES,
     TRASH_PATHS,
     PREALLOCATION,
+    KEPT_SET_ID,
 )
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

@@ -156,13 +156,6 @@ class Side:
     def _fd(self, slot: int) -> int:
         return self._files.get(slot, -1)  # EBADF
 
-    def _written_fd(self, slot: int, *, is_mapped: bool = False) -> int:
-        """Linux keeps set-id bits if root writes, or a mapping, and a mount does not (docs/reference/posix.md). Such
-        writes are made on neither side."""
-        fd = self._fd(slot)
-        has_bits = os.fstat(fd).st_mode & (stat.S_ISUID | stat.S_ISGID)
-        return -1 if has_bits and (is_mapped or os.geteuid() == 0) else fd
-
     def fstat(self, slot: int) -> dict[str, int]:
         return self._told(os.fstat(self._fd(slot)))
 
@@ -170,15 +163,15 @@ class Side:
         return os.pread(self._fd(slot), length, offset)
 
     def write(self, slot: int, offset: int, data: bytes) -> int:
-        return os.pwrite(self._written_fd(slot), data, offset)
+        return os.pwrite(self._fd(slot), data, offset)
 
     def write_here(self, slot: int, data: bytes) -> list[int]:
         """At the file's own position: the end with O_APPEND."""
-        fd = self._written_fd(slot)
+        fd = self._fd(slot)
         return [os.write(fd, data), os.lseek(fd, 0, os.SEEK_CUR)]
 
     def map_write(self, slot: int, offset: int, data: bytes) -> None:
-        fd = self._written_fd(slot, is_mapped=True)
+        fd = self._fd(slot)
         with mmap.mmap(fd, os.fstat(fd).st_size) as mapped:
             mapped[offset : offset + len(data)] = data[: max(0, len(mapped) - offset)]
 

@@ -251,10 +251,12 @@ def _remembered(real: Any) -> Any:
 def an_append_goes_where_this_mount_believes_the_end_to_be(patch: Patch) -> None:
     real = FileWrites.write
 
-    async def write(self: Any, number: int, offset: int, data: Any, flags: int | None = None) -> int:
+    async def write(
+        self: Any, number: int, offset: int, data: Any, flags: int | None = None, keeps_set_id: bool = False
+    ) -> int:
         handle = self._handles.file(number)
         if not handle.append:
-            return await real(self, number, offset, data, flags)
+            return await real(self, number, offset, data, flags, keeps_set_id)
         await handle.file.write(handle.file.size_bytes, data)
         await handle.file.flush(durable=False)
         return len(data)

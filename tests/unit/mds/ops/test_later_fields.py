@@ -7,7 +7,7 @@ from msgspec.structs import astuple, replace
 from harness.in_process.metadata import OP_OF, ROOT, Metadata, command, contents
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
+from shoalfs.base.versions import KEPT_SET_ID, NEWEST_VERSION, OLDEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants
 from shoalfs.mds.ops.invalidation import touched_by
@@ -94,6 +94,13 @@ def test_request_whose_later_field_is_skipped_recalls_the_same_leases(asked, kno
 @pytest.mark.parametrize(("asked", "known"), REQUESTS)
 def test_later_fields_are_read_once_the_upgrade_is_finished(asked, known):
     assert applied(NEWEST_VERSION, asked, (*astuple(asked)[:known], "unknown"))[0].code == BadMessage.code
+
+
+@pytest.mark.parametrize(("version", "mode"), [(KEPT_SET_ID.version - 1, 0o755), (KEPT_SET_ID.version, 0o4755)])
+def test_commit_keeps_set_id_bits_only_once_all_nodes_would(version, mode):
+    md = cluster(version)
+    md.do(m.SetAttr(ROOT, FILE, mode=0o4755))
+    assert md.do(m.CommitInline(FILE, (m.Patch(0, b"data"),), keeps_set_id=True)).inode.mode & 0o7777 == mode
 
 
 @pytest.mark.parametrize("asked", WITH_INODES)
