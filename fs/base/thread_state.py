@@ -70,6 +70,7 @@ _CALLS: Final = {
     | dict.fromkeys((64, 66, 68, 70, 287, 2), Call.WRITES)
     | {46: Call.TRUNCATES},
 }.get(os.uname().machine)
+_STATS: Final = {"x86_64": (4, 5, 6, 262, 332), "aarch64": (79, 80, 291)}.get(os.uname().machine)
 
 
 async def off_loop[T](read: Callable[[], T]) -> T:
@@ -110,12 +111,23 @@ def sees_all_calls() -> bool:
 
 async def call_of(thread: int) -> Call | None:
     """The system call of a thread that awaits a reply. None: unknown, as without the right to trace it."""
+    number = await _number_of(thread)
+    return None if _CALLS is None or number is None else _CALLS.get(number, Call.OTHER)
+
+
+async def is_in_stat(thread: int) -> bool | None:
+    """Whether that call is stat(2) or one of its variants. None: unknown."""
+    number = await _number_of(thread)
+    return None if _STATS is None or number is None else number in _STATS
+
+
+async def _number_of(thread: int) -> int | None:
     with trio.move_on_after(_CALL_S):
         return await off_loop(lambda: _call(thread)) if thread else None
     return None
 
 
-def _call(thread: int) -> Call | None:
+def _call(thread: int) -> int | None:
     end_s = time.monotonic() + _CALL_S
     while time.monotonic() < end_s:
         try:
@@ -124,7 +136,7 @@ def _call(thread: int) -> Call | None:
             return None
         if call != b"running":  # it needs a processor to begin its wait, which a busy machine gives late
             number = int(call)  # 0 or less: a thread of the kernel
-            return None if _CALLS is None or number <= 0 or number in _IO_URING else _CALLS.get(number, Call.OTHER)
+            return None if number <= 0 or number in _IO_URING else number
         time.sleep(0.001)
     return None
 

@@ -26,6 +26,7 @@ from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.bursts import Bursts
 from shoalfs.fs.fuse.cleared_tails import ClearedTails
 from shoalfs.fs.fuse.credentials import CredentialsCache, overrides_permissions
+from shoalfs.fs.fuse.exact_stats import ExactStats
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS
 from shoalfs.fs.fuse.readdirplus import Timeouts
@@ -34,6 +35,7 @@ from shoalfs.fs.fuse.user_reports import UserReports
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire
+from shoalfs.fs.vfs.attributes import has_claims
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.open_files import Caching
@@ -132,6 +134,7 @@ class Operations(pyfuse3.Operations):
         self._written = written
         self._tails = ClearedTails(vfs.files.writes.core, kernel)
         self.refused = RefusedWrites(vfs.files.writes.core, kernel, vfs.attributes)
+        self._exact = ExactStats(vfs.files.writes.core, kernel)
         self._vfs = vfs
         self._locks = locks
         self._credentials = credentials
@@ -256,6 +259,9 @@ class Operations(pyfuse3.Operations):
         if self._vfs.still.opened:
             await self._vfs.still.before_stat(self._ino(inode), ctx.pid)
         found = await self._vfs.attributes.stat(self._ino(inode), is_for_read=is_for_read, thread=ctx.pid)
+        if has_claims(found) and await self._exact.is_due(ctx.pid, found.ino):
+            found = await self._vfs.attributes.settled(found)
+            self._exact.waited(ctx.pid, found.ino)
         self._vfs.files.native.missed(found.ino)
         seen, left_s = self._vfs.attributes.for_kernel(found, ctx.pid)
         if not self._kernel.keeps_names:

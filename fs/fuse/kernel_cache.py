@@ -39,7 +39,7 @@ import trio
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FUSE_IO_BYTES_MAX, KIB
-from shoalfs.fs.base.thread_state import reads_of, state_of_own, states_of
+from shoalfs.fs.base.thread_state import is_in_stat, reads_of, state_of_own, states_of
 from shoalfs.fs.fuse import reads_in_progress
 from shoalfs.fs.fuse.last_pages import LastPages
 from shoalfs.fs.fuse.reads_in_progress import Pause, Reading
@@ -90,6 +90,7 @@ class KernelCache:
     thread_states = staticmethod(states_of)
     state_of_own = staticmethod(state_of_own)
     reads_of = staticmethod(reads_of)
+    is_in_stat = staticmethod(is_in_stat)
 
     def __init__(
         self,

@@ -194,7 +194,7 @@ class NativeOps:
     # --- attributes --------------------------------------------------------------------------------------------------
 
     async def _statx(self, request: wire.Request) -> bytes:
-        inode = await self._vfs.attributes.stat(self._ino(request.ino))
+        inode = await self._vfs.attributes.settled(await self._vfs.attributes.stat(self._ino(request.ino)))
         seen, left_s = self._vfs.attributes.for_kernel(inode)
         return wire.statx(self._vfs.outsiders.shown(seen, request.uid), min(self._timeouts.attr_s, left_s))
 

@@ -19,6 +19,7 @@ from shoalfs.mds.messages import Inode
 
 _HELD_MAX: Final = CLAIMS_MAX // 2  # the rest is for those that wait for their commits and their release
 _CONTESTED_MAX: Final = 1_024
+SAME_CALL_S: Final = 0.01  # a stat that follows a reply so closely is most likely a part of the same call
 
 _Name = tuple[InodeId, bytes]
 
@@ -61,6 +62,12 @@ class HeldClaims:
     def rights_of(self, directory: InodeId) -> Inode | None:
         """Return the directory with its present owner, mode and access control lists, if a name in it is held."""
         return next(iter(self._in[directory].values())).directory if directory in self._in else None
+
+    def is_making_in(self, directory: InodeId) -> bool:
+        """Whether the last claim there has just been granted and is unused, as when the kernel checks a create."""
+        claim = next(reversed(self._in[directory].values())) if directory in self._in else None
+        is_unused = claim is not None and claim.ino is None and claim.used_s == claim.granted_s
+        return claim is not None and is_unused and self._clock() - claim.granted_s < SAME_CALL_S
 
     def add(self, name: _Name, claim: HeldClaim, *, is_valid: bool) -> None:
         """Record a grant. One that is not valid any more is only kept for its release."""

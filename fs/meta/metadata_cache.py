@@ -89,6 +89,9 @@ class Listener(Protocol):
     def own_entries(self, directory: InodeId, /) -> int | None:
         """Return how many entries a shared directory has gained by uncommitted changes. None: some are in flight."""
 
+    async def wait_batch(self) -> None:
+        """Wait for the reply to those in flight, for EXACT_STAT_MS at most: it may depend on a dead mount."""
+
     async def settle(self, request: object, /) -> None:
         """Commit those that matter to the request. Raises ShoalError."""
 
@@ -339,14 +342,16 @@ class MetadataCache:
             cache.learn_inodes(asking, [item.inode for item in answer.items if item.leased and item.inode is not None])
         return answer.items, payload
 
-    async def getattr(self, ino: InodeId, *, may_lag: bool = False, counts_up: bool = False) -> m.Inode:
+    async def getattr(
+        self, ino: InodeId, *, may_lag: bool = False, counts_up: bool = False, is_exact: bool = False
+    ) -> m.Inode:
         """Return an inode, from the cache or the leader. Raises ShoalError.
 
         If a change overtakes the reply, the request is repeated a few times. ``may_lag``: rather than wait for its
         own commits, the mount shows the cached size of a shared directory. ``counts_up``: see
-        :meth:`SharedInodes.shown`.
+        :meth:`SharedInodes.shown`. ``is_exact``: it does wait for them, and for those of other mounts, but briefly.
         """
-        left = _OVERTAKEN_MAX
+        left, has_waited = _OVERTAKEN_MAX, False
         while True:
             known = self.known(ino) or self.shared.whole_file(ino)
             if known is not None:
@@ -356,7 +361,7 @@ class MetadataCache:
                 # If so, another open is likely to follow.
                 was_opened = _closed_file(self._changing, self._handles, ino) is not None
                 request = self._cache.shared.request(
-                    ino, self.session, with_content=was_opened, may_lag=may_lag, goes_on=counts_up
+                    ino, self.session, with_content=was_opened, may_lag=may_lag, goes_on=counts_up, is_exact=is_exact
                 )
                 entry = (await self.read_in_session(m.GETATTR, request)).body
                 if entry.leased:
@@ -367,7 +372,11 @@ class MetadataCache:
                 elif entry.rights_leased:
                     self.shared.learn(asking, entry.inode, is_whole=entry.inode.is_file)
             left -= 1
-            if not left or not (asking.is_overtaken(entry.inode) or self.shared.is_size_unsure(request)):
+            is_unsure = self.shared.is_size_unsure(request)
+            if is_exact and self._own_entries(ino) is None and not has_waited:
+                is_unsure = has_waited = True
+                await self._listener.wait_batch()
+            if not left or not (asking.is_overtaken(entry.inode) or is_unsure):
                 inode = self._listener.view(entry.inode)
                 return inode if entry.leased else self.shared.shown(inode, counts_up=counts_up)
 

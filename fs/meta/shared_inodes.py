@@ -18,14 +18,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import CONTENDED_CHANGES_MAX, CONTENDED_READS_MAX
+from shoalfs.base.limits import CONTENDED_CHANGES_MAX, CONTENDED_READS_MAX, TIME_STEP_NS
 from shoalfs.base.tally import Counting, Tally
-from shoalfs.fs.meta.held_claims import HeldClaims
+from shoalfs.fs.meta.held_claims import SAME_CALL_S, HeldClaims
 from shoalfs.mds.messages import WHOLE_FILE, GetAttr, Inode
 
 _COUNT_MAX: Final = 4_096
-_NEWS_S: Final = 0.01  # a stat that follows a reply so closely is most likely a part of the same call
-_BELOW_NS: Final = 1_000  # more than the extension's answers for one time
+_BELOW_NS: Final = 300 * TIME_STEP_NS  # more than the extension's answers for one time
 # A program that fills a tree asks for the directories above it in each path. If they stand still, each is a request.
 # Such a stat ends the sharing as soon as a change does.
 _STATS_TO_COME: Final = CONTENDED_READS_MAX // CONTENDED_CHANGES_MAX
@@ -189,6 +188,7 @@ class SharedInodes:
         with_content: bool = False,
         may_lag: bool = False,
         goes_on: bool = False,
+        is_exact: bool = False,
     ) -> GetAttr:
         """A GetAttr for the inode, which also reports what this mount has done by itself. ``goes_on``: the caller is
         about to ask again and again."""
@@ -197,7 +197,13 @@ class SharedInodes:
         if goes_on and rights is not None and rights.inode.is_dir:
             answered = rights.inode.version, _STATS_TO_COME
         return GetAttr(
-            ino, session, may_lag, answered=answered, with_content=with_content, changed_ns=self.ctime_ns(ino)
+            ino,
+            session,
+            may_lag,
+            answered=answered,
+            with_content=with_content,
+            changed_ns=self.ctime_ns(ino),
+            is_exact=is_exact,
         )
 
     def ctime_ns(self, directory: InodeId) -> int:
@@ -229,7 +235,7 @@ class SharedInodes:
             times.mtime_ns, times.ctime_ns = inode.mtime_ns, inode.ctime_ns
         below_ns = 0
         if counts_up and inode.size_bytes and inode.ino in self._leased and times.mtime_ns == times.ctime_ns:
-            below_ns = max(0, min(_BELOW_NS, times.ctime_ns - times.shown_ns - 1))
+            below_ns = max(0, min(_BELOW_NS, times.ctime_ns - times.shown_ns - TIME_STEP_NS))
             times.changed_s = self._clock()
         times.shown_ns = times.ctime_ns - below_ns
         self._offer(inode.ino)
@@ -239,7 +245,7 @@ class SharedInodes:
         """Answer a stat from a reply that has just come, if no stat here has shown its times: so it hides no change
         from a program that polls. The kernel asks right after it has looked up the directory, or a name in it."""
         rights = self._rights(directory)
-        if rights is None or rights.is_unsure or self._clock() - rights.received_s > _NEWS_S:
+        if rights is None or rights.is_unsure or self._clock() - rights.received_s > SAME_CALL_S:
             return None
         if not rights.inode.is_dir or rights.inode.ctime_ns <= self.ctime_ns(directory):
             return None

@@ -3,8 +3,11 @@
 import errno
 from typing import Final, cast
 
+import trio
+
 from shoalfs.base.errors import PosixError, ShoalError, StaleReceipt
 from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import EXACT_STAT_MS
 from shoalfs.base.method import Message
 from shoalfs.base.tally import Counting
 from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file
@@ -82,6 +85,10 @@ class CacheListener:
     async def report_removals(self) -> None:
         await self._commits.commit_steps()
         await self._releases.wait_sent()
+
+    async def wait_batch(self) -> None:
+        with trio.move_on_after(EXACT_STAT_MS / 1000):
+            await self._sender.wait_reply()
 
     async def settle(self, request: object) -> None:
         await self._commits.settle(request)

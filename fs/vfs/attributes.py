@@ -31,6 +31,11 @@ def _only_size(request: m.SetAttr) -> int | None:
     return None if has_more or request.mtime_ns not in (None, m.NOW) else request.size_bytes
 
 
+def has_claims(shown: m.Inode) -> bool:
+    """Whether this is a shared directory whose size and times may lack uncommitted changes."""
+    return shown.is_dir and shown.nlink == 1  # see Claims.shown() in `mds/leases/claims.py`
+
+
 class Attributes:
     """Answers stat(2) and lookups with the attributes that programs should see.
 
@@ -76,6 +81,12 @@ class Attributes:
         found = await self.getattr(ino, may_lag=True, counts_up=counts_up)  # the kernel asks in each path
         await self.update_kernel(ino, is_for_read=is_for_read)
         return found
+
+    async def settled(self, directory: m.Inode) -> m.Inode:
+        """Return a result of :meth:`stat` with the changes that were made under claims, once they are committed."""
+        if not has_claims(directory):
+            return directory
+        return await self._metadata.getattr(directory.ino, may_lag=True, is_exact=True)
 
     async def directory(self, ino: InodeId) -> m.Inode:
         """As :meth:`getattr`, for a caller that needs neither the size nor the times."""

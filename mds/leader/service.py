@@ -465,6 +465,8 @@ class MdsService:
         if coherence.write_backs:
             inode = coherence.write_backs.shown(session, inode)
         version, stats = request.answered
+        if inode.is_dir and inode.ino in coherence.sharing.inodes:
+            coherence.conflicts.stepped(inode.ino, session)
         coherence.conflicts.read(inode.ino, session, stats if version == inode.version else 0, is_poll=inode.is_dir)
         if inode.ino not in coherence.sharing.inodes:
             leased = coherence.lease(session, inode)

@@ -144,6 +144,9 @@ class WriteLeases:
     def needs_recall(self, request: Any) -> bool:
         """Whether :meth:`recall_first` has to precede the answer to this read request."""
         if type(request) is m.GetAttr:
+            coherence = self._state.coherence
+            if request.is_exact and coherence is not None and coherence.sharing.claimers(request.session, request.ino):
+                return True
             return request.is_by_handle or request.ends_sharing
         if type(request) is m.Claim and (coherence := self._state.coherence) is not None:
             shared = coherence.sharing.inodes.get(parent := request.claimed.parent)
@@ -161,6 +164,8 @@ class WriteLeases:
                 await self._coherence.share_directory(request.session, directory.ino)
         elif request.is_by_handle:
             await self._recall_new(request)
+        elif request.is_exact:
+            await self._coherence.sharing.commit_claims(request.session, request.ino)
         else:
             await self._coherence.settle(request.session, request.ino)
             await self._coherence.sharing.end_directory(request.session, request.ino)

@@ -1,7 +1,7 @@
 """The times of a shared directory while the store may lack changes that were made under claims. Pure.
 
 The leader learns of such a change by its commit, but a program that polls must see it at once. Each new name begins
-with a claim. So after a claim a stat shows one nanosecond more, until the commit brings the time of the change. The
+with a claim. So after a claim a stat shows one microsecond more, until the commit brings the time of the change. The
 time of the claim would not do: a mount also gets claims for names that it only looks up.
 
 If no commit passes the times that were shown, DATE_DIRECTORY stores them when the sharing ends.
@@ -12,6 +12,7 @@ from collections.abc import Container
 from msgspec.structs import replace
 
 from shoalfs.base.ids import SessionId
+from shoalfs.base.limits import TIME_STEP_NS
 from shoalfs.mds.messages import Inode
 
 
@@ -35,7 +36,7 @@ class ClaimTimes:
         own_ns = self._claimed_ns.pop(asker, None)
         mtime_ns, ctime_ns = self.ahead_ns if self.ahead_ns[1] > directory.ctime_ns else _times_of(directory)
         if any(at_ns > ctime_ns and session in holders for session, at_ns in self._claimed_ns.items()):
-            self.ahead_ns = mtime_ns, ctime_ns = mtime_ns + 1, ctime_ns + 1
+            self.ahead_ns = mtime_ns, ctime_ns = mtime_ns + TIME_STEP_NS, ctime_ns + TIME_STEP_NS
         self._claimed_ns = {} if own_ns is None else {asker: own_ns}
         return replace(directory, mtime_ns=mtime_ns, ctime_ns=ctime_ns)
 

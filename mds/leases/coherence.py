@@ -211,6 +211,8 @@ class Coherence:
         recall a lease on the directory's names, and with it all names in the session's kernel.
         """
         session, parent = request.session, request.parent
+        if parent in self.sharing.inodes:
+            self.conflicts.stepped(parent, session)
         self.conflicts.read(parent, session, is_poll=inode is None)
         shares = self.sharing.shares_subdirectories(parent)
         if parent in self.sharing.inodes:

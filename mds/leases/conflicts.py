@@ -3,6 +3,8 @@
 1. A **conflict** is a recall between a session that changes an inode and another that has it.
 2. An inode is **contended** from its second conflict, but later if the others are idle or cache a large directory.
 3. That ends when one session has had it to itself, for CHANGES_MAX changes or READS_MAX reads in a row.
+4. It also ends for a directory through which one session walks much more often than it changes. Each step of a path is
+   a request while it is shared, whereas a change costs a session with leases only a recall.
 """
 
 from collections import OrderedDict
@@ -20,6 +22,7 @@ REFUSALS_MIN: Final = 3  # of a directory's write lease; one or two new files ar
 # What a listing of a shared directory counts for: it costs far more than a stat, and could be cached. The fourth
 # listing without a change ends the sharing.
 LISTING_READS: Final = READS_MAX // 4
+STEPS_PER_CHANGE: Final = 16  # of one session; they cost about as much as sharing saves with one change
 INODES_MAX: Final = 65_536  # beyond, the one that was changed longest ago is forgotten
 
 
@@ -31,6 +34,7 @@ class _History(Struct):
     changes: int = 0  # in a row, by ``changer``
     unseen_changes: int = 0  # the last of these, which no other session has read
     reads: dict[SessionId, int] = field(default_factory=dict)  # since the last change
+    steps: dict[SessionId, int] = field(default_factory=dict)  # beyond STEPS_PER_CHANGE for each change
     is_used: bool = True  # by another session, since the last recall of caches
     is_handed_over: bool = False  # its write lease was recalled, and no session has recalled caches since
 
@@ -106,6 +110,8 @@ class Conflicts:
             return
         history = self._turn(ino, session)
         history.reads.clear()
+        paid = STEPS_PER_CHANGE * count
+        history.steps = {one: steps - paid for one, steps in history.steps.items() if steps > paid}
         history.changes += count
         history.unseen_changes += count
         if history.unseen_changes >= CHANGES_MAX:
@@ -129,6 +135,20 @@ class Conflicts:
         if history.reads[session] >= READS_MAX:
             self.forget(ino)
 
+    def stepped(self, ino: InodeId, session: SessionId) -> None:
+        """Count a stat of a shared directory, or a lookup in it. Call this before :meth:`read`.
+
+        If a reader ends the contention, the next READS_MAX conflicts do not count: each sharing costs it as many
+        requests, and the names that it knows to be missing. A second writer lowers that to CHANGES_MAX.
+        """
+        if (history := self._histories.get(ino)) is None or not history.is_contended:
+            return
+        history.steps[session] = steps = history.steps.get(session, 0) + 1
+        if steps >= READS_MAX:
+            self.forget(ino)
+            if session != history.changer:
+                self._turn(ino, history.changer).conflicts = -READS_MAX
+
     def forget(self, ino: InodeId) -> None:
         if self._histories.pop(ino, None) is not None:
             self._on_calm(ino)
@@ -141,6 +161,7 @@ class Conflicts:
         elif history.changer != changer:
             history.changer, history.changes, history.unseen_changes = changer, 0, 0
             history.turns += 1
+            history.conflicts = max(history.conflicts, -CHANGES_MAX)
             history.is_used = True
         self._histories.move_to_end(ino)
         return history

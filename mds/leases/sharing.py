@@ -27,7 +27,7 @@ import trio
 
 from shoalfs.base.errors import DamagedRecord, ShoalError
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import NEW_FILE_MS
+from shoalfs.base.limits import EXACT_STAT_MS, NEW_FILE_MS
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.byte_ranges import ByteRanges
@@ -125,6 +125,7 @@ class Shared:
     ended: trio.Event = field(default_factory=trio.Event)
     calm: trio.Event = field(default_factory=trio.Event)
     recalling: dict[SessionId, trio.Event] = field(default_factory=dict)
+    recalled_s: dict[SessionId, float] = field(default_factory=dict)  # since when, for each of them
     stuck: set[SessionId] = field(default_factory=set)  # those of them that have said that they cannot commit
 
     @property
@@ -314,6 +315,20 @@ class Sharing:
         holders = () if shared is None else shared.parts.holders(name)
         return list(filter(partial(ne, session), holders))
 
+    def claimers(self, session: SessionId, ino: InodeId) -> list[SessionId]:
+        """The other sessions that have claims in the inode, if it is a shared directory."""
+        is_directory = ino in self.inodes and isinstance(self.inodes[ino].parts, Claims)
+        return self.others(session, ino, None) if is_directory else []
+
+    async def commit_claims(self, session: SessionId, ino: InodeId) -> None:
+        """Have these commit, for a stat. No stat waits for a recall that has lasted EXACT_STAT_MS, or ends a session:
+        it may be a part of any path."""
+        if holders := self.claimers(session, ino):
+            shared = self.inodes[ino]
+            for holder, recalled in [(holder, self.recall(shared, holder)) for holder in holders]:
+                if not recalled.is_set():
+                    await wait_for(recalled, shared.recalled_s[holder] + EXACT_STAT_MS / 1000)
+
     def claimed(self, session: SessionId, touched: WriteSet) -> tuple[InodeId, bytes] | None:
         """A name in ``touched`` that another session has claimed."""
         for name in touched.names if self.inodes else ():
@@ -324,11 +339,12 @@ class Sharing:
     def recall(self, shared: Shared, holder: SessionId, *, for_quota: bool = False) -> trio.Event:
         """Have the holder commit its parts, unless that is under way; the event: they have ended."""
         if holder not in shared.recalling:
-            shared.recalling[holder] = trio.Event()
+            shared.recalling[holder], shared.recalled_s[holder] = trio.Event(), trio.current_time()
 
             def done() -> None:
                 shared.parts.drop(holder)
                 shared.stuck.discard(holder)
+                del shared.recalled_s[holder]
                 shared.recalling.pop(holder).set()
 
             self._leases.contention.recalled(shared.ino)

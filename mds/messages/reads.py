@@ -132,6 +132,7 @@ class GetAttr(Message, frozen=True):
     spent: tuple[SpentClaim, ...] = ()  # unused
     is_as_stored: bool = False  # for a report: no other session has to commit, and no lease is granted. From 0.9.0 on
     changed_ns: int = 0  # the mount's latest ctime of this shared directory, perhaps of an uncommitted change
+    is_exact: bool = False  # the other writers of a shared directory commit first. Leaders of 0.10.0 ignore it
 
 
 WHOLE_FILE: Final = b""

@@ -140,6 +140,33 @@ def test_an_open_that_creates_nothing_leaves_the_size_of_a_shared_directory(mnt:
     assert (there / "team").stat().st_size == 100
 
 
+@pytest.mark.parametrize("looks", [False, True], ids=["reads", "also looks for the new files"])
+def test_cached_epoch_beside_a_writer_costs_requests_by_the_new_file(
+    cluster: Cluster, mnt: Path, there: Path, looks: bool
+):
+    """A shared directory would cost one for each file that is read."""
+    images, added, opens = 100, 40, 100
+
+    def epoch() -> None:
+        for number in range(opens):
+            assert not (looks and (there / f"{number}.json").exists())
+            assert (there / f"{number % images}.jpg").read_bytes() == b"%d" % (number % images)
+
+    def asked() -> int:
+        counters = cluster.counters()
+        return counters["reads"] - counters["periodic"]
+
+    for number in range(images):
+        (mnt / f"{number}.jpg").write_bytes(b"%d" % number)
+    epoch()
+    for number in range(2 * added):
+        if number == added:  # the directory has been shared by now
+            before = asked()
+        (mnt / f"{number}.npy").write_bytes(b"array")
+        epoch()
+    assert asked() - before < added * opens / 4
+
+
 def test_claimed_files_are_committed_although_nobody_asks_for_them():
     with Cluster() as cluster:
         cluster.up()

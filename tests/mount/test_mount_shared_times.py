@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from harness.waits import until_leased
+from shoalfs.base.limits import EXACT_STAT_MS
 
 NUMBERS = count()
 RUN_S = 0.11  # after this pause a thread's run of changes has ended
@@ -92,6 +93,61 @@ def test_python_imports_a_module_that_another_mount_has_just_written(places):
         assert finder.find_spec(f"other_{number}") is None
         (directories[1] / f"other_{number}.py").write_text("")
         assert finder.find_spec(f"other_{number}") is not None
+
+
+def in_new_thread(work, *arguments):
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(work, *arguments).result()
+
+
+def burst(directory, count):
+    for _ in range(count):
+        (directory / f"part-{next(NUMBERS)}").write_bytes(b"x")
+
+
+@pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "importer in a burst"])
+def test_python_imports_a_module_from_a_burst_of_another_mount(mnt, there, is_busy):
+    """It compares the mtime as a float. The close of that module returns before its commit."""
+    (mnt / "output").mkdir()
+    directories = shared([mnt, there], "d")
+    finder = FileFinder(str(directories[1]), (SourceFileLoader, SOURCE_SUFFIXES))
+
+    def add(name):
+        burst(mnt / "output", 10)
+        (directories[0] / f"{name}.py").write_text("x = 1")
+
+    for number in range(8):
+        for directory in directories * 2:
+            in_new_thread(burst, directory, 1)
+        assert finder.find_spec(f"model_{number}") is None
+        burst(directories[1], 10 * is_busy)
+        before = directories[1].stat().st_mtime
+        in_new_thread(add, f"model_{number}")
+        assert directories[1].stat().st_mtime > before
+        assert finder.find_spec(f"model_{number}") is not None
+
+
+@pytest.mark.parametrize("tool", ["stat(2)", "statx(2)"])
+def test_size_and_times_are_final_after_the_last_write(mnt, there, blind_root, tool):
+    """Workflow tools hash them. A stat waits only briefly for a commit, so a slow one proves nothing."""
+    here = mnt if blind_root is None else blind_root / mnt.name
+
+    def hashed(path):
+        if tool == "statx(2)":
+            return run("stat", "-c", "%s %y %z %w", path, cwd="/")
+        return (found := path.stat()).st_size, found.st_mtime_ns, found.st_ctime_ns
+
+    for number in range(3):
+        ours, theirs = shared([here, there], str(number))
+        in_new_thread(burst, ours, 2)
+        in_new_thread(burst, theirs, 12)
+        time.sleep(RUN_S)  # to a mount in another PID namespace all threads are one
+        with open(theirs / "log", "xb"):  # its commit is due in a second
+            began_s = time.monotonic()
+            first = in_new_thread(hashed, ours)
+            is_quick = time.monotonic() - began_s < EXACT_STAT_MS / 1000
+        until_leased(theirs)
+        assert first == hashed(theirs) or not is_quick
 
 
 def test_a_lock_that_is_a_directory_keeps_its_age(places):

@@ -53,6 +53,7 @@
 #define HELLO_BYTES_MAX 4096
 #define RECEIVE_SCRATCH_BYTES 98304
 #define REQUEST_TIMEOUT_MS_MAX 600000
+#define TIME_STEP_NS 1000
 
 /* base/metrics/timings.py */
 #define TIMING_BOUNDS_S {0.0001, 0.00025, 0.001, 0.0025, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 30.0}

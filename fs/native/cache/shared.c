@@ -5,7 +5,7 @@
 
 #define PAUSE_S 0.1 /* ends a run */
 #define CHANGED_S 2.0 /* for so long after a change of the directory a run gets answers */
-#define ANSWERS_MAX 256 /* after one change */
+#define ANSWERS_MAX 256LL /* after one change */
 #define LONG_RUN 8 /* changes */
 #define CHANGERS 256
 
@@ -85,9 +85,9 @@ static bool is_in_run(const struct request *request, double changed_s)
 /* False: all times up to that of the last change were shown. */
 static bool advance(struct shared_directory *directory)
 {
-    if (directory->shown_ns >= directory->ctime_ns)
+    if (directory->shown_ns + TIME_STEP_NS > directory->ctime_ns)
         return false;
-    directory->shown_ns = Py_MAX(directory->shown_ns, directory->ctime_ns - ANSWERS_MAX) + 1;
+    directory->shown_ns = Py_MAX(directory->shown_ns, directory->ctime_ns - ANSWERS_MAX * TIME_STEP_NS) + TIME_STEP_NS;
     directory->attr.mtime = directory->attr.ctime = (uint64_t)(directory->shown_ns / NS);
     directory->attr.mtimensec = directory->attr.ctimensec = (uint32_t)(directory->shown_ns % NS);
     return true;
@@ -112,7 +112,7 @@ int64_t shared_count_entry(struct session *session, uint64_t node, int change, i
         return at_ns;
     mutex_lock(&session->records.lock);
     directory->attr.size += change;
-    directory->ctime_ns = at_ns = Py_MAX(at_ns, directory->ctime_ns + 1);
+    directory->ctime_ns = at_ns = Py_MAX(at_ns, directory->ctime_ns + TIME_STEP_NS);
     directory->changed_s = lease_now_s();
     mutex_unlock(&session->records.lock);
     return at_ns;

@@ -4,7 +4,7 @@
  *
  * Only the leader knows the times. But a thread that keeps changing names would then wait for it several times for
  * each. So it is answered here, for the directories that this mount has changed during its present **run** of changes.
- * Another mount may have changed them since, so each answer is a nanosecond later than the one before. They count up to
+ * Another mount may have changed them since, so each answer is a microsecond later than the last one. They count up to
  * the time of this mount's last change, which the leader will show, too: so no time goes back. For a long run, Python
  * lets them count up to a time from the leader in the same way.
  *

@@ -7,7 +7,7 @@ mount's own under its write lease, and a name under the write lease of its direc
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import NEW_FILES_MAX
+from shoalfs.base.limits import NEW_FILES_MAX, TIME_STEP_NS
 from shoalfs.base.method import Message
 from shoalfs.base.tally import Tally
 from shoalfs.fs.meta.core import Core
@@ -41,7 +41,7 @@ class LeasedView:
         if (claim := self._claims.get(name)) is None:
             return self.under_lease(name[0])
         is_valid = self._session.takes_steps and self._metadata.left_s()
-        now_ns = max(self._metadata.now_ns(), self._cache.shared.ctime_ns(name[0]) + 1)
+        now_ns = max(self._metadata.now_ns(), self._cache.shared.ctime_ns(name[0]) + TIME_STEP_NS)
         return claim.directory_at(now_ns) if is_valid else None
 
     def is_claimed(self, name: Name) -> bool:

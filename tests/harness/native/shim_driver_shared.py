@@ -5,6 +5,7 @@ import time
 
 from harness.native.shim_driver_names import Asker
 from harness.native.shim_session import ATTR, FOREVER_S, GETATTR, GETXATTR, Session, attributes
+from shoalfs.base.limits import TIME_STEP_NS
 from shoalfs.fs.native.interface import Part
 
 NODE = 70
@@ -52,12 +53,12 @@ def _check_times(shim, session: Session) -> None:
     asker = Asker(shim, session)
     shim.install(lambda *request: asker.taken.append(request) or True, bytes([GETATTR, MKDIR, OPENDIR]), 0, 0)
     offer(shim)
-    assert (time_ns(MKDIR), time_ns(MKDIR)) == (CHANGED_NS - 255, CHANGED_NS - 254)
+    assert (time_ns(MKDIR), time_ns(MKDIR)) == (CHANGED_NS - 255 * TIME_STEP_NS, CHANGED_NS - 254 * TIME_STEP_NS)
     assert time_ns(MKDIR, OPENDIR) is time_ns(MKDIR, pause_s=0.11) is time_ns(MKDIR, is_other_thread=True) is None
-    assert shim.withdraw_shared(NODE) == (CHANGED_NS, CHANGED_NS - 254, FOREVER_S)
+    assert shim.withdraw_shared(NODE) == (CHANGED_NS, CHANGED_NS - 254 * TIME_STEP_NS, FOREVER_S)
     assert (time_ns(MKDIR), shim.withdraw_shared(NODE)) == (None, None)
-    offer(shim, shown_ns=CHANGED_NS - 1)
-    assert (time_ns(MKDIR), time_ns(MKDIR)) == (CHANGED_NS, None)
+    offer(shim, shown_ns=CHANGED_NS - TIME_STEP_NS - 1)
+    assert (time_ns(MKDIR), time_ns(MKDIR)) == (CHANGED_NS - 1, None), "a smaller step would not show in a float"
     offer(shim, changed_s=_now_s())
     assert time_ns(OPENDIR, MKDIR) is None, "it was changed before this run"
     assert not shim.is_in_long_run(session.thread)

@@ -73,6 +73,7 @@ class Device:
         self.cache = _KernelCache(self)
         self.native = _Askers(self)
         self.requests = 0
+        self.in_stat: set[int] = set()  # threads
         self.stops = 0
         self._resumed = trio.lowlevel.ParkingLot()
         self._unwritten: deque[Callable[[], object]] = deque()
@@ -193,6 +194,9 @@ class _KernelCache(kernel_cache.KernelCache):
         states = {thread: self.state_of_own(thread) for thread in threads}
         await self._device.scheduler.preempt()
         return states
+
+    async def is_in_stat(self, thread: int) -> bool | None:
+        return thread in self._device.in_stat if thread else None
 
     async def reads_of(self, thread: int, states: str) -> tuple[ThreadState, int] | None:
         is_in_states = self.state_of_own(thread).state in states

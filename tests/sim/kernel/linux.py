@@ -249,7 +249,11 @@ class Kernel:
 
     @_system_call
     async def stat(self, path: Name | int) -> Stat:
-        return await self._attributes(await self._resolve(path), "mode", "size", "atime")
+        self.device.in_stat.add(thread := self.scheduler.current().number)
+        try:
+            return await self._attributes(await self._resolve(path), "mode", "size", "atime")
+        finally:
+            self.device.in_stat.remove(thread)
 
     async def _attributes(self, inode: Inode, *fields: str, has_handle: bool = False) -> Stat:
         """fuse_update_get_attr(): the caller gets the reply even if the inode does not."""

@@ -10,7 +10,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from shoalfs.base.limits import CONTENDED_CHANGES_MAX, CONTENDED_READS_MAX
+from shoalfs.base.limits import CONTENDED_CHANGES_MAX, CONTENDED_READS_MAX, EXACT_STAT_MS, TIME_STEP_NS
 from shoalfs.client.status import FileStatus
 from shoalfs.fs.meta.moved_names import MovedNames
 from shoalfs.fs.pending.queue.change_queue import step_of
@@ -133,32 +133,64 @@ def test_mtime_ends_as_that_of_the_last_change(change, end):
     run_job(2, script)
 
 
+async def unsettled(rank, ino):
+    """What a thread gets that is busy in the directory."""
+    return await rank.mount.vfs.attributes.stat(ino)
+
+
+async def final_stat(job):
+    ino, (one, other) = await contend(job), job.ranks
+    for number in range(3):
+        for rank in job.ranks:
+            await rank.put(f"d/{rank.number}-{number}")
+    await other.linux.unlink((ino, b"1-0"))
+    await other.linux.create((ino, b"open"), os.O_WRONLY)
+    first = await one.stat("d")
+    assert first.size_bytes == 14
+    await trio.sleep(STILL_S)
+    for rank in job.ranks:
+        last = await rank.stat("d")
+        assert (last.size_bytes, last.mtime_ns, last.ctime_ns) == (14, first.mtime_ns, first.ctime_ns)
+
+
+def test_a_dead_mount_with_claims_holds_up_stats_only_briefly():
+    async def script(job):
+        ino, (one, other) = await contend(job), job.ranks
+        await trio.sleep(0.2)
+        await other.linux.create((ino, b"open"), os.O_WRONLY)
+        job.ranks.pop().mount.kill()
+        with trio.fail_after(EXACT_STAT_MS / 1000 + 0.2):
+            assert len({await one.stat("d") for _ in range(8)}) == 1
+
+    run_job(2, script)
+
+
 async def uncommitted_file(job):
     ino, (one, other) = await contend(job), job.ranks
     await trio.sleep(0.2)
-    before = await other.stat("d")
+    before = await unsettled(other, ino)
     await one.linux.create((ino, b"open"), os.O_WRONLY)
-    after = await other.stat("d")
-    assert after.mtime_ns > before.mtime_ns
-    assert await other.stat("d") == after
+    after = await unsettled(other, ino)
+    assert after.mtime_ns >= before.mtime_ns + TIME_STEP_NS
+    assert await unsettled(other, ino) == after
 
 
 async def own_uncommitted_file(job):
     ino, (one, other) = await contend(job), job.ranks
     for rank in (one, other):
         await trio.sleep(0.001)
-        before = await one.stat("d")
+        before = await unsettled(one, ino)
         await rank.linux.create((ino, b"%d" % next(NUMBERS)), os.O_WRONLY)
-        assert (await one.stat("d")).mtime_ns > before.mtime_ns
+        assert (await unsettled(one, ino)).mtime_ns > before.mtime_ns
 
 
 async def unused_claim(job):
     ino, (one, other) = await contend(job), job.ranks
     await trio.sleep(0.2)
-    before = await other.stat("d")
+    before = await unsettled(other, ino)
     await one.mount.metadata.claim(m.ROOT_CREDENTIALS, ino, b"never made", None)
-    shown = await other.stat("d")
-    assert shown.mtime_ns == before.mtime_ns + 1
+    shown = await unsettled(other, ino)
+    assert shown.mtime_ns == before.mtime_ns + TIME_STEP_NS
     await trio.sleep(STILL_S)
     assert set(await times(job, "mtime_ns")) == {shown.mtime_ns}
     await stand_still(job)
@@ -253,11 +285,11 @@ async def removed_while_open(job):
 async def archived(job):
     ino, rank = await contend(job), job.ranks[0]
     await job.ranks[1].linux.create((ino, b"open"), os.O_WRONLY)
-    before = await times(job)
+    before = [(await unsettled(one, ino)).ctime_ns for one in job.ranks]
     rank.mount.vfs.opendir(m.ROOT_CREDENTIALS, ino, os.O_RDONLY, 7)
     with trio.fail_after(0.4):
         await rank.mount.vfs.still.before_stat(ino, 7)
-    first = await rank.stat("d")
+    first = await unsettled(rank, ino)
     assert first.ctime_ns >= max(before)
     assert len(await rank.linux.listdir(ino)) == first.size_bytes
     await trio.sleep(STILL_S)
@@ -273,6 +305,7 @@ def _except_in_a_recall(real):
 
 
 MISTAKES = {
+    final_stat: (Sharing, "commit_claims", _nothing),
     uncommitted_file: (ClaimTimes, "claimed", lambda *_: None),
     own_uncommitted_file: (ClaimTimes, "changed", lambda *_: None),
     unused_claim: (Sharing, "_store_times", _nothing),

@@ -52,7 +52,7 @@ def test_a_reply_answers_one_stat_if_its_times_are_new(shared):
 
 @pytest.mark.parametrize(
     ("entries", "mtime_ns", "ctime_ns", "shown_ns"),
-    [(1, 9_000, 9_000, 8_000), (1, 600, 600, 301), (0, 9_000, 9_000, 9_000), (1, 7, 9_000, 9_000)],
+    [(1, 900_000, 900_000, 600_000), (1, 6_000, 6_000, 1_300), (0, 9_000, 9_000, 9_000), (1, 7, 9_000, 9_000)],
     ids=["new times", "close to those that were shown", "empty", "a set mtime"],
 )
 def test_a_long_run_counts_up_to_the_leaders_times(shared, native, entries, mtime_ns, ctime_ns, shown_ns):

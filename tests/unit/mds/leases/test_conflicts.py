@@ -3,7 +3,7 @@
 import pytest
 
 from shoalfs.mds.leases import conflicts as module
-from shoalfs.mds.leases.conflicts import CHANGES_MAX, READS_MAX, Conflicts
+from shoalfs.mds.leases.conflicts import CHANGES_MAX, READS_MAX, STEPS_PER_CHANGE, Conflicts
 
 INO, A, B = 5, 1, 2
 
@@ -28,6 +28,27 @@ def test_the_reads_of_one_session_end_it_and_those_of_a_crowd_do_not(contended):
     assert contended.is_contended(INO)
     contended.read(INO, B)
     assert not contended.is_contended(INO)
+
+
+@pytest.mark.parametrize(("steps", "stays"), [(STEPS_PER_CHANGE, True), (2 * STEPS_PER_CHANGE, False)])
+def test_steps_end_it_if_they_outweigh_the_changes(contended, steps, stays):
+    for _ in range(READS_MAX // STEPS_PER_CHANGE):
+        contended.changed(INO, A)
+        for _ in range(steps):
+            contended.stepped(INO, B)
+    assert contended.is_contended(INO) == stays
+
+
+@pytest.mark.parametrize(("writers", "tolerated"), [((A,), READS_MAX), ((A, 3), CHANGES_MAX)])
+def test_after_a_reader_has_ended_it_many_conflicts_are_needed(contended, writers, tolerated):
+    contended.changed(INO, A)
+    for _ in range(READS_MAX):
+        contended.stepped(INO, B)
+    count = 0
+    while not contended.is_contended(INO):
+        contended.add(INO, writers[count % len(writers)])
+        count += 1
+    assert tolerated < count <= tolerated + 3
 
 
 @pytest.mark.parametrize(("other", "stays"), [("changes", True), ("reads", True), ("polls", False), ("idles", False)])
