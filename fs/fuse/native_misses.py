@@ -65,7 +65,7 @@ class NativeMisses:
             if is_late or wait_s is None or named != self._named:
                 self._native.close_reader(place)
                 del self._addresses[place]
-        self._named = named
+        self._named, self._core.metadata.readers.has_native_link = named, bool(self._addresses)
         if wants_more and None in waits and trio.current_time() >= self._next_dial_s:
             used = list(self._addresses.values())
             if chosen := min(self._readers.usable(), key=used.count, default=None):
@@ -82,7 +82,7 @@ class NativeMisses:
                         pause_s = FORGET_S
                     else:
                         self._native.add_reader(place, bare.sock.fileno(), bare.session, bare, bare.channel)
-                        self._addresses[place] = address
+                        self._addresses[place], self._core.metadata.readers.has_native_link = address, True
         except (ShoalError, UserError, OSError, trio.TooSlowError) as error:
             self._readers.failed(address, str(error) or "it is silent")
         self._core.files.engine.placement()  # the engine needs the map before the first READ

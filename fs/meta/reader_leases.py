@@ -60,6 +60,7 @@ class ReaderLeases:
         self._refused_until = self._asked_s = 0.0
         self._misses = Counter[InodeId]()
         self.answers = 0
+        self.has_native_link = False  # the mount's extension is connected to a reader
         self._missed_reply = missed_reply
 
     def missed(self, directory: InodeId) -> bool:

@@ -30,6 +30,7 @@ from shoalfs.fs.vfs.named_files import NamedFile, find_files
 from shoalfs.fs.vfs.prefetched_files import PrefetchedFiles
 from shoalfs.fs.vfs.scan_misses import SMALL_ENTRIES, Directory, ScanMisses, Tree
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.readers import LEASED_TOGETHER_MAX
 
 log = logging.getLogger("shoal.fs.directory_loader")
 
@@ -42,6 +43,7 @@ _NAMES_LISTED_MAX: Final = NAMES_MAX * 3 // 4
 _ENTRIES_TOGETHER: Final = 512  # entries of one request for a tree
 _STEP_ENTRIES: Final = 64  # the same while a single program opens files: see `_step_entries`
 _DIRECTORY_ENTRIES: Final = 8  # so many entries take as long as a further directory in that request
+_LEAF_FILES: Final = 4  # so many misses of the extension cost less than to list a directory and fetch its files
 _WITHOUT_SUBDIRECTORIES: Final = 2  # the link count of such a directory
 
 
@@ -117,6 +119,13 @@ class DirectoryLoader:
         """A program lists a directory of several pages."""
         self._misses.directory(ino, trio.current_time()).has_bare_names = True
 
+    def offer_directories(self, parent: InodeId, entries: Sequence[m.DirEntry]) -> None:
+        """Let the extension look up the directories among these entries, which were just listed."""
+        if self._native is not None:
+            for entry in entries:
+                if entry.inode.is_dir:
+                    self._native.offer_directory(parent, entry.name, entry.inode.ino)
+
     def missed(self, ino: InodeId, *, is_open: bool = False) -> bool:
         """An open needs a request. ``is_open``: it did not, but a read does. Returns whether a job reads many files
         there."""
@@ -147,6 +156,8 @@ class DirectoryLoader:
         self._core.files.counters["native_misses"] += len(misses)
         self._native.make_room_for(misses)
         for parent, _, inline_bytes in misses:
+            if (known := self._core.cache.inode(parent)) is not None and known.size_bytes <= _LEAF_FILES:
+                continue
             directory = self._misses.directory(parent, now_s)
             directory.pay(LoadedFiles.NATIVE_MISS_FILES, inline_bytes)
             self._begin(parent, directory)
@@ -276,7 +287,7 @@ class DirectoryLoader:
             while tree.left and tree.paid_entries > 0 and await self._files.make_room():
                 await self._load_branches(tree)
         finally:
-            tree.is_loading, tree.paid_entries = False, min(0, tree.paid_entries)
+            tree.pause()
 
     async def _load_branches(self, tree: Tree) -> None:
         """Depth first, so that files come early."""
@@ -284,7 +295,11 @@ class DirectoryLoader:
         found: list[tuple[m.Inode, int]] = []
         large: list[InodeId] = []
         tree.paid_entries -= 1
-        for directory, page in await self._list_next(tree):
+        if leaves := self._take_leaves(tree):
+            await self._readers.lease(one.ino for one in leaves)
+            tree.refused += [one for one in leaves if not self._readers.lease_of(one.ino)]
+            return
+        for directory, page in self._take_listed(tree) or await self._list_next(tree):
             tree.paid_entries -= len(page.entries)
             for entry in page.entries:
                 inode = entry.inode
@@ -295,14 +310,41 @@ class DirectoryLoader:
                         found.append((inode, 0))
                     if inode.size_bytes > FEW_ENTRIES and tree.has_opens:
                         large.append(inode.ino)
-                    if self._native is not None:
-                        self._native.offer_directory(directory.ino, entry.name, inode.ino)
+            self.offer_directories(directory.ino, page.entries)
             if page.entries and not page.eof:
                 found.append((directory, page.entries[-1].cookie))
         tree.left.extendleft(reversed(found))
         self._core.files.counters["scanned_pages"] += 1
         await self._readers.lease(large)
         await self._files.load_named(files)
+
+    def _take_leaves(self, tree: Tree) -> list[m.Inode]:
+        """Take the next directories if they need only a lease, under which the extension requests their few files."""
+        leaves: list[m.Inode] = []
+        if tree.has_opens and self._readers.has_native_link:
+            while tree.left and len(leaves) < LEASED_TOGETHER_MAX and self._is_leaf(*tree.left[0]):
+                leaves.append(tree.left.popleft()[0])
+        return leaves
+
+    def _is_leaf(self, directory: m.Inode, cookie: int) -> bool:
+        """The extension leaves a directory to Python if that knows all its names."""
+        is_small = directory.size_bytes <= _LEAF_FILES and directory.nlink == _WITHOUT_SUBDIRECTORIES
+        return is_small and not cookie and not self._core.cache.is_complete(directory.ino)
+
+    def _take_listed(self, tree: Tree) -> list[tuple[m.Inode, m.Listing]]:
+        """Take the next directories if all their entries are cached, as after a program's walk of the tree."""
+        cache, taken, room = self._core.cache, list[tuple[m.Inode, m.Listing]](), self._step_entries(tree)
+        while tree.left and room > 0:
+            directory, cookie = tree.left[0]
+            if cookie or (count := cache.count_in(directory.ino)) is None or count > SMALL_ENTRIES:
+                break
+            names = cache.names(directory.ino).items()
+            entries = [m.DirEntry(0, name, inode) for name, ino in names if ino and (inode := cache.inode(ino))]
+            if len(entries) < count:
+                break
+            taken.append((tree.left.popleft()[0], m.Listing(tuple(entries), eof=True)))
+            room -= count + 1
+        return taken
 
     def _step_entries(self, tree: Tree) -> int:
         """How many entries to request at a time. A read that arrives while the leader or this mount works on them has
@@ -332,4 +374,5 @@ class DirectoryLoader:
                 raise
             pages, self._together_max = (), 1
         tree.left.extendleft((one, 0) for one in reversed(some[len(pages) :]))
+        tree.refused += [one for one, page in zip(some, pages, strict=False) if page is None]
         return [(one, page) for one, page in zip(some, pages, strict=False) if page is not None]

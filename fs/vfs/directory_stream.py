@@ -14,6 +14,7 @@ Directories that a walk of a tree will reach soon are fetched into that memory, 
 
 from bisect import bisect_right
 from collections import OrderedDict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import filterfalse
 from operator import attrgetter
@@ -171,9 +172,19 @@ class Listing:
 
 
 class DirectoryStreams:
-    """Fetches pages. Pages are fetched ahead only while :meth:`run` is running."""
+    """Fetches pages. Pages are fetched ahead only while :meth:`run` is running.
 
-    def __init__(self, core: Core, pending: PendingChanges, last_number: int) -> None:
+    ``on_ahead`` gets the entries of a large directory that a walk is about to look up.
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        pending: PendingChanges,
+        last_number: int,
+        on_ahead: Callable[[InodeId, Sequence[m.DirEntry]], None],
+    ) -> None:
+        self._on_ahead = on_ahead
         self.metadata = core.metadata
         self._cache = core.cache
         self._handles = core.handles
@@ -266,6 +277,7 @@ class DirectoryStreams:
         try:
             if (directory := self._cache.inode(rest.directory)) is not None:
                 page = await self.metadata.readdir(m.ReadDir(who, rest.directory, rest.cookie, READDIR_ENTRIES_MAX))
+                self._on_ahead(rest.directory, page.entries)
                 children = [*filterfalse(self._is_here, _subdirectories(page)), *_rest(directory, page)]
         except ShoalError:
             pass

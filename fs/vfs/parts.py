@@ -133,7 +133,8 @@ class Parts:
         self._scans = DirectoryLoader(core, self._make_loaded(attributes, native), self._offer_listed)
         self._files = OpenFiles(core, self.pending, attributes, self._scans, self._opens)
         self.gathering = WriteGathering(core, self.pending, self._files)  # only a real mount runs it
-        self._listings = DirectoryStreams(core, self.pending, self._handover.last_directory_handle)
+        last_handle = self._handover.last_directory_handle
+        self._listings = DirectoryStreams(core, self.pending, last_handle, self._scans.offer_directories)
         outsiders = Outsiders(session.ids, lambda uids: None if native is None else native.show_outsiders(uids))
         self.vfs = Vfs(core, self.pending, attributes, self._files, self._listings, self._scans, outsiders)
         check = CacheCheck(core, lambda inode: attributes.view(self.pending.listener.peek(inode)))

@@ -96,6 +96,7 @@ class Tree:
 
     ``left``: the directories that are not loaded yet, the next first, each with the cookie of its next page.
     ``paid_entries``: how many more entries the misses have paid for.
+    ``refused``: those that were neither listed nor leased, mostly because their writer still had its lease.
     """
 
     left: deque[tuple[Inode, int]]
@@ -104,6 +105,17 @@ class Tree:
     paid_entries: int = 0
     has_opens: bool = False
     is_loading: bool = False
+    refused: list[Inode] = field(default_factory=list)
+    retries: int = 0
+
+    def pause(self) -> None:
+        """Loading has ended. If only refused directories are left, they are tried again after more and more misses."""
+        self.is_loading, self.paid_entries = False, min(0, self.paid_entries)
+        if self.refused and not self.left:
+            self.left.extend((one, 0) for one in self.refused)
+            self.refused.clear()
+            self.paid_entries = -ENTRIES_PER_MISS << self.retries
+            self.retries += 1
 
 
 @dataclass(slots=True)

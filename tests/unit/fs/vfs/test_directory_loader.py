@@ -163,3 +163,61 @@ async def test_missing_names_list_a_large_directory_without_its_attributes(clust
         await other.vfs.mkdir(ROOT, top, b"new19", 0o755)
         for name in (b"new19", *names):
             assert (await reader.vfs.lookup(ROOT, top, name)).is_dir
+
+
+async def read_with_readers(client, files):
+    """As :func:`read`, by a mount whose extension asks readers itself."""
+    client.metadata.readers.has_native_link = True
+    await client.vfs.attributes.getattr(ROOT_INODE)
+    top, missed = (await client.vfs.lookup(ROOT, ROOT_INODE, b"set")).ino, 0
+    for (_, directory, name), ino in files:
+        parent = (await client.vfs.lookup(ROOT, top, directory)).ino
+        client.compiled.expect_opens()
+        if await client.compiled.miss(client.session.readers.call, parent, name):
+            client.parts.missed_natively([(parent, ino, 0)])
+        else:
+            missed += 1
+            await client.read_file(name, parent)
+        await until_quiet(client)
+    return missed
+
+
+async def test_directories_of_few_files_cost_the_leader_only_their_leases(cluster):
+    files = await tree(cluster, b"set", (100,))
+    random.Random(1).shuffle(files)
+    async with cluster.client() as reader, cluster.client() as other:
+        await leased(reader, other)
+        sent = counted(reader)
+        assert await read_with_readers(reader, files) < 12
+        assert sent.count("mds.readdir_many") < 3
+        assert sent.count("mds.lease_directories") < 8
+        assert reader.data_path.counters["scanned_files"] < 12
+        await other.vfs.attributes.setattr(m.SetAttr(ROOT, files[-1][1], mode=0o600))
+        assert files[-1][1] not in reader.compiled.loaded
+
+
+async def test_directories_that_their_writer_still_had_are_tried_again(cluster):
+    files = await tree(cluster, b"set", (40,))
+    async with cluster.client() as reader:
+        await leased(reader)
+        readers, real = reader.metadata.readers, reader.metadata.readers.lease
+
+        async def refuse(directories):
+            if len(list(directories)) > 1:
+                readers.lease = real
+
+        readers.lease = refuse
+        assert await read_with_readers(reader, files[::2]) < 12
+        assert readers.lease is real
+
+
+async def test_a_tree_that_a_program_has_walked_is_not_listed_again(cluster):
+    files = await tree(cluster, b"set", (40,))
+    async with cluster.client() as reader:
+        await leased(reader)
+        top = (await reader.vfs.lookup(ROOT, ROOT_INODE, b"set")).ino
+        for entry in (await reader.metadata.readdir(m.ReadDir(ROOT, top, 0, 100))).entries:
+            await reader.metadata.readdir(m.ReadDir(ROOT, entry.inode.ino, 0, 100))
+        sent = counted(reader)
+        assert await read(reader, files) < len(files) / 4
+        assert sent.count("mds.readdir") + sent.count("mds.readdir_many") <= 4, "only those before it is seen as a tree"

@@ -339,6 +339,7 @@ async def test_walk_is_predicted_beyond_the_first_page_of_a_directory(cluster, m
                     await trio.sleep(0.001)
         assert "mds.lookup" not in sent
         assert sent.count("mds.readdir") + sent.count("mds.readdir_many") < len(names) / 2
+        assert {(top, name) for name in names[2 * PAGE :]} <= one.compiled.names.keys(), "their lookups need no Python"
 
 
 def test_walk_goes_on_after_a_pause_and_after_a_first_page_of_files():
