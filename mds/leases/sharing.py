@@ -321,8 +321,8 @@ class Sharing:
         return self.others(session, ino, None) if is_directory else []
 
     async def commit_claims(self, session: SessionId, ino: InodeId) -> None:
-        """Have these commit, for a stat. No stat waits for a recall that has lasted EXACT_STAT_MS, or ends a session:
-        it may be a part of any path."""
+        """Have these commit, for a stat. No stat waits for a recall that has lasted EXACT_STAT_MS, because it may
+        be a part of any path."""
         if holders := self.claimers(session, ino):
             shared = self.inodes[ino]
             for holder, recalled in [(holder, self.recall(shared, holder)) for holder in holders]:
