@@ -164,6 +164,34 @@ async def test_hidden_checkpoint_that_the_source_has_lost_is_removed_without_del
     assert kept(target) == kept(source)
 
 
+@pytest.mark.parametrize("selection", [Selection(), Selection(exclude=["*.log"])])
+@pytest.mark.parametrize("moment", ["look_up", "flush"], ids=["before the check", "before the rename"])
+async def test_checkpoint_that_another_run_has_emptied_stays_hidden(source, target, monkeypatch, selection, moment):
+    """The other run takes it for a leftover, and has listed it before its last files arrived."""
+    call = getattr(local.LocalTree, moment)
+
+    async def remove_first(*arguments):
+        for path in target.glob(".shoal-sync-*/sub/b"):
+            path.unlink()
+        return await call(*arguments)
+
+    await run(save(source, 1), target)
+    with monkeypatch.context() as patch:
+        patch.setattr(local.LocalTree, moment, remove_first)
+        report = await run(save(source, 2, removes=[1]), target, deletes=True, selection=selection)
+    assert "another run" in dict(report.failures).get("step-2", "")
+    assert (whole(target), os.readlink(target / "latest")) == (["step-1"], "step-1")
+    assert not (target / "step-2").exists()
+    assert not (await run(source, target, deletes=True, selection=selection)).failures
+    assert kept(target) == kept(source)
+
+
+async def test_checkpoint_that_a_user_has_slimmed_arrives(source, target):
+    (save(source, 1) / "step-1/a").unlink()
+    assert not (await run(source, target)).failures
+    assert kept(target) == kept(source)
+
+
 async def test_parts_copy_a_checkpoint_in_place(source, target):
     save(source, 1)
     for number in (1, 2):

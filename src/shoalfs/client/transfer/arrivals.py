@@ -40,6 +40,7 @@ from shoalfs.client.transfer.report import Options, Report
 
 _STAYS_HIDDEN: Final = "checkpoints that have not arrived whole stay under a hidden name: run this again"
 _NOT_DELETED: Final = "not deleted, because what may be its successor has not arrived whole: run this again"
+_EMPTIED: Final = "another run has removed files from its hidden copy: run this again when that has ended"
 
 Fail = Callable[[Sequence[Entry]], None]
 """Reports entries with a problem."""
@@ -102,8 +103,12 @@ class Arrivals:
         await target.flush()
 
         async def rename(checkpoint: Entry) -> None:
-            await target.rename(target.hidden[checkpoint.path], checkpoint.name)
+            await target.rename(hidden := target.hidden[checkpoint.path], checkpoint.name)
             del target.hidden[checkpoint.path]
+            if await self._has_lost_files(target, checkpoint):  # only now is it out of another run's reach
+                await target.rename(checkpoint.path, os.path.basename(hidden))
+                target.hidden[checkpoint.path] = hidden
+                raise OSError(errno.ENODATA, _EMPTIED)
             self._revealed.add(checkpoint.path)
 
         await self._apply(rename, whole)
@@ -119,10 +124,21 @@ class Arrivals:
         if not self._ledger.is_marked_within("broken", path):
             if await self._gone([checkpoint]) and not await _has_all_files(target, path):
                 self._fail([replace(checkpoint, problem=GONE)])
+            elif await self._has_lost_files(target, checkpoint):
+                self._fail([replace(checkpoint, problem=_EMPTIED)])
             else:
                 for page in self._ledger.postponed_within("directory", path):
                     await self._apply(target.set_attributes, page)
         return not self._ledger.is_marked_within("broken", path)
+
+    async def _has_lost_files(self, target: Filesystem, checkpoint: Entry) -> bool:
+        """Whether something that has arrived is gone. A run that does not copy this checkpoint takes it for a leftover.
+        The manifest cannot tell: patterns leave files out, and users remove some from the source."""
+        for page in self._ledger.claimed(checkpoint.path):
+            found = await try_each(target.look_up, [one.path for one in page])
+            if any(isinstance(one, FileNotFoundError) for one in found):
+                return True
+        return False
 
     async def _apply(self, call: Callable[[Entry], Awaitable[None]], entries: Sequence[Entry]) -> None:
         await for_each(call, entries)

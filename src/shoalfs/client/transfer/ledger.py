@@ -79,6 +79,9 @@ class Ledger:
             return self._pages("target WHERE NOT is_claimed")
         return self._pages("target WHERE NOT is_claimed AND path > ? AND path < ?", below + b"/", below + b"0")
 
+    def claimed(self, below: bytes) -> Iterator[list[Entry]]:
+        return self._pages("target WHERE is_claimed AND path > ? AND path < ?", below + b"/", below + b"0")
+
     def postpone(self, kind: Postponed, entry: Entry) -> None:
         self._run("REPLACE INTO postponed VALUES (?, ?, ?)", (kind, entry.path, _encode(entry)))
 
