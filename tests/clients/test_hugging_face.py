@@ -13,6 +13,8 @@ import pytest
 
 import shoalfs
 from harness.cluster import Cluster, require_fuse
+from shoalfs.client.adapters.trainer_run import Run, Save
+from shoalfs.client.checkpoints import staging_name
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/guide/hugging_face.md"
 TRAINING, LOADING = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
@@ -257,6 +259,39 @@ def test_subclass_that_is_killed_after_trainer_has_saved_resumes_from_the_checkp
     assert jobs.run(changed(TRAINING, "trainer = PublishingTrainer(", mine)) == [-signal.SIGKILL]
     assert jobs.newest().name == "checkpoint-4"
     resume(jobs)
+
+
+def test_kill_while_the_only_checkpoint_is_saved_anew_leaves_it_to_resume_from(jobs):
+    program = changed(TRAINING, "max_steps=12, save_steps=4", "max_steps=8, save_steps=8")
+    again = INTERRUPTED.format(name="optimizer.pt", interrupt=KILL) + "trainer.train()"
+    assert jobs.run(program + again) == [-signal.SIGKILL]
+    assert json.loads((jobs.newest() / "trainer_state.json").read_text())["global_step"] == 8
+    assert (jobs.run_directory / "latest").samefile(jobs.newest())
+    anew = changed(TRAINING, "shoalfs.latest_checkpoint(run)", "None")
+    assert jobs.run("\n".join([raising(anew, "has reached step 4 before"), program, TRAINING])) == [0]
+    assert (jobs.newest().name, len(jobs.names())) == ("checkpoint-12", len(FINISHED))
+
+
+def test_file_that_a_rank_adds_under_the_final_name_while_that_is_emptied_is_published(points, tmp_path, monkeypatch):
+    run, other = (point / tmp_path.name for point in points)
+    save, iterdir = Save(Run(str(run)), 1, staging_name()), Path.iterdir
+    save.begin(None, set(), ())
+    (other / "checkpoint-1").mkdir()
+    late = [other / "checkpoint-1/rank-1"]
+
+    def list_and_add(directory):
+        found = list(iterdir(directory))
+        if late:
+            late.pop().write_text("late")
+        return iter(found)
+
+    def write(path):
+        Path(path).write_text("{}")
+
+    monkeypatch.setattr(Path, "iterdir", list_and_add)
+    save.show_after(write, f"{save.staging}/checkpoint-1/trainer_state.json")
+    save.publish(save.count_files(), write)
+    assert (run / "latest/rank-1").read_text() == "late"
 
 
 def test_whole_checkpoint_of_a_plain_trainer_is_not_replaced(jobs):

@@ -283,6 +283,11 @@ def train_is_called_twice(job):
 
 
 @way
+def train_is_called_twice_with_one_save_and_a_library(job):
+    job.train(job.before(AddsAfterwards), max_steps=2).train()
+
+
+@way
 def script_saves_by_itself(job):
     trainer = job.train(max_steps=5, save_strategy="no")
     trainer._save_checkpoint(trainer.model, trial=None)

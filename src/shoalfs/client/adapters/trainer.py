@@ -110,8 +110,8 @@ class PublishingTrainer(Trainer):
             warnings.warn(f"{run.path} is not in a mount of shoalfs: checkpoints are not published", stacklevel=1)
             return save()
         if is_first:
-            self._saves.settle()
             run.remove_markers(step)
+            self._saves.settle()
         if is_again:  # as the end of an epoch asks, with the same weights and perhaps a new evaluation
             self._record_best(run)
             if final in self._saves.own:

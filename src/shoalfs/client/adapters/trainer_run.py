@@ -10,12 +10,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from shoalfs.client.checkpoints import Checkpoints, is_staging
-from shoalfs.client.publishing import publish_own, with_checkpoints
+from shoalfs.client.checkpoints import Checkpoints, is_staging, staging_name
+from shoalfs.client.publishing import publish, publish_own, with_checkpoints
 
 _STATE: Final = "trainer_state.json"
 _NEW_STATE: Final = ".publish-new-state"
 _JIT_MARKER: Final = "checkpoint-is-incomplete.txt"
+_PREVIOUS: Final = "-previous"
+_LISTINGS_MAX: Final = 100
 
 WriteState = Callable[[str], None]
 
@@ -38,6 +40,11 @@ class Run:
 
     def rotate(self, keep: int | None, spared: Collection[str]) -> None:
         with_checkpoints(self.path, None, lambda all_: all_.rotate(keep, spared=spared))
+
+    def remove(self, name: str) -> None:
+        """Remove this checkpoint, if the run has it."""
+        if name in with_checkpoints(self.path, None, Checkpoints.names):
+            with_checkpoints(self.path, None, lambda all_: all_.remove(name))
 
     def remove_markers(self, step: int) -> None:
         """Remove the symlinks of killed saves, and what enable_jit_checkpoint has put under the final name."""
@@ -75,17 +82,28 @@ class Save:
         names = with_checkpoints(run, None, Checkpoints.names)
         if names:
             newest = os.path.join(run, names[-1])
-            step = re.fullmatch(r"checkpoint-([0-9]+)", names[-1])
-            if step and int(step[1]) >= self._step and newest not in own:
+            step = re.fullmatch(r"checkpoint-([0-9]+)", names[-1].removesuffix(_PREVIOUS))
+            may_go_back = newest.removesuffix(_PREVIOUS) in own or names[-1] == name + _PREVIOUS
+            if step and int(step[1]) >= self._step and not may_go_back:
                 remedy = "resume from this checkpoint, or choose another output_dir"
                 raise OSError(errno.EEXIST, f"the run has reached step {self._step} before: {remedy}", newest)
             best = best | {_best_of(newest)}  # a job that is killed now resumes from that
         if name in names and self.final in own:
-            with_checkpoints(run, None, lambda all_: all_.remove(name))
+            if name == names[-1]:
+                self._keep_previous()
+            self._run.remove(name)
         is_whole = name in names or os.path.exists(os.path.join(self.final, _STATE))
         with_checkpoints(run, None, lambda all_: all_.begin_save(name, keep, spared=best, may_exist=not is_whole))
         self._staged.mkdir(parents=True)
         self._status = self._staged.stat()
+
+    def _keep_previous(self) -> None:
+        """Publish the checkpoint of this step under a second name, which stays until this save is published. It cannot
+        keep its own, because subclasses write there."""
+        self._run.remove(name_of(self._step) + _PREVIOUS)
+        links = os.path.join(self._run.path, staging_name())
+        shutil.copytree(self.final, links, symlinks=True, copy_function=os.link)
+        publish(links, self.final + _PREVIOUS)
 
     def show_after(self, write: WriteState, path: str) -> None:
         """Write the state. That is Trainer's last file, after which a subclass may go on under the final name: so a
@@ -116,6 +134,7 @@ class Save:
         if count := count + self.count_files() - before:
             self._share_weights()
             publish_own(staged, self.final, self._status, expect_files=count)
+            self._run.remove(name_of(self._step) + _PREVIOUS)
         else:
             shutil.rmtree(staged)
         _move(Path(self.staging), Path(self._run.path), replaces=True)  # what a subclass has saved beside it
@@ -144,11 +163,23 @@ def _best_of(checkpoint: str) -> str:
 
 
 def _move(source: Path, target: Path, *, replaces: bool) -> None:
-    """Move what is in ``source`` into ``target``, and remove it. ``replaces``: which file stays if both have a name."""
-    for old in list(source.iterdir()):
-        new = target / old.name
-        if old.is_dir(follow_symlinks=False) and new.is_dir(follow_symlinks=False):
-            _move(old, new, replaces=replaces)
-        elif replaces or not new.exists(follow_symlinks=False):
-            old.replace(new)
-    shutil.rmtree(source)
+    """Move what is in ``source`` into ``target``, and remove it. ``replaces``: which file stays if both have a name.
+    Other ranks may still add and rename files in ``source``."""
+    for _ in range(_LISTINGS_MAX):
+        for old in list(source.iterdir()):
+            new, is_dir = target / old.name, old.is_dir(follow_symlinks=False)
+            with suppress(FileNotFoundError):
+                if is_dir and new.is_dir(follow_symlinks=False):
+                    _move(old, new, replaces=replaces)
+                elif replaces or not new.exists(follow_symlinks=False):
+                    old.replace(new)
+                else:
+                    (shutil.rmtree if is_dir else os.unlink)(old)
+        try:
+            source.rmdir()
+        except OSError as error:
+            if error.errno != errno.ENOTEMPTY:
+                raise
+        else:
+            return
+    raise OSError(errno.ENOTEMPTY, "files keep appearing here during the save: stop what writes them", str(source))
