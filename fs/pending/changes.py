@@ -309,15 +309,25 @@ class PendingChanges:
         """Put the changes of a small, older file into the queue. Returns False if they stay with the file."""
         return self._files.rewrite(file)
 
+    def pages_refused(self, file: FileData) -> None:
+        """Stores through a mapping were refused. Nobody may publish the file before a program has got the error."""
+        self._core.files.fence.stores_lost(file.ino, file.opener.users)
+
+    def end_refusal(self, ino: InodeId) -> None:
+        """A program has got the error of the refused stores, or has emptied their file."""
+        if self._core.handles.end_refusal(ino) and ino not in self._sender.losses:
+            self._core.files.fence.forget_file(ino)
+
     def pages_lost(self, file: FileData) -> None:
         """Stores through a mapping were refused, and their program has not got the error."""
         self._sender.losses.note((file.ino,), changes=1)
         self._core.files.list_writes((file,))
-        self._core.files.fence.stores_lost(file.ino, file.opener.users)
+        self.pages_refused(file)
 
     def forget_loss(self, ino: InodeId) -> None:
         """The file is emptied, so what it has lost before matters no more."""
         self._sender.losses.forget(ino)
+        self.end_refusal(ino)
 
     def forget(self, ino: InodeId) -> bool:
         """Drop what is kept for a file whose last handle is gone.

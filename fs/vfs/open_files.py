@@ -387,7 +387,7 @@ class OpenFiles:
         handle = self._handles.file(number)
         self._pending.make_step(handle.file)
         await self._pending.commit(handle.file, durable=True)
-        if handle.refusal:
+        if handle.refusal or handle.file.ino in self._handles.unreported:
             self.writes.refused.report(handle)
         await self._pending.sync(handle, handle.file.ino)
         # Other clients commit before the leader shows the attributes. A commit waits only for ranges that it overlaps.

@@ -5,7 +5,7 @@ import errno
 import mmap
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -95,6 +95,16 @@ def others_go_on(top: Path) -> Iterator[None]:
     sync(top / "limited/run")
 
 
+def fails_to_name(path: Path) -> bool:
+    """Whether a new name beside this file is refused."""
+    try:
+        path.with_name("probe").touch()
+    except OSError as error:
+        return error.errno == errno.EIO
+    path.with_name("probe").unlink()
+    return False
+
+
 def losses(top: Path) -> list[bytes]:
     return [path for change in lost_changes.read(str(top.parent)).changes for path in change.paths]
 
@@ -140,6 +150,38 @@ def test_incomplete_file_holds_nothing_back_once_its_loss_is_settled(top, way):
         assert shoal("acknowledge", top.parent).returncode == 0
     run_as(marker.touch, ALICE)
     if way != "acknowledged":  # which leaves the file as it is
+        sync(path)
+
+
+@pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_RDWR])
+def test_refused_stores_of_a_live_mapping_fail_a_rename_and_the_fsync_of_a_later_descriptor(top, flags):
+    path = top / "limited/run/array.tmp"
+    with filled(path) as mapped:
+        os.close(os.open(path, os.O_RDONLY))  # Linux writes the pages back
+        wait_until(lambda: fails_to_name(path), "the pages are refused")
+        assert failing(path.rename, path.with_suffix("")) == errno.EIO
+        fd = os.open(path, flags)
+        try:
+            assert failing(os.fsync, fd) == errno.EDQUOT
+        finally:
+            with suppress(OSError):
+                os.close(fd)
+        assert failing(mapped.flush) == errno.EDQUOT
+    path.with_name("failed").touch()
+    assert losses(top) == []
+
+
+def test_fsync_of_another_descriptor_gets_the_error_of_pages_that_it_writes_back(top):
+    with filled(path := top / "limited/run/array.tmp"):
+        assert failing(sync, path) == errno.EDQUOT
+
+
+def test_file_that_is_rewritten_beside_its_refused_mapping_holds_nothing_back(top):
+    with filled(path := top / "limited/run/array"):
+        os.close(os.open(path, os.O_RDONLY))
+        wait_until(lambda: fails_to_name(path), "the pages are refused")
+        path.write_bytes(b"smaller")
+        path.with_name("_SUCCESS").touch()
         sync(path)
 
 

@@ -56,6 +56,10 @@ class Losses:
         self.changes = 0  # how many steps, closes and new files were lost
         self._unreported: OrderedDict[InodeId, None] = OrderedDict()
 
+    def __contains__(self, ino: InodeId) -> bool:
+        """Whether an fsync of this inode has a loss to report."""
+        return ino in self._unreported
+
     def add(self, inodes: Iterable[InodeId], changes: int) -> None:
         """Record the loss of ``changes`` entries of the queue, which had changed these inodes."""
         self.count += 1
