@@ -28,14 +28,13 @@ SEAL_XATTR: Final = b"system.shoal.seal"  # setting it, to no value, seals a fil
 
 
 class Reserved(Message, frozen=True, gc=False):
-    """Room that fallocate has reserved for writes to this range of an open file (`mds/model/reserved.py`)."""
+    """Room that fallocate has reserved for writes to these ranges of an open file (`mds/model/reserved.py`)."""
 
-    start_bytes: int
-    end_bytes: int
+    ranges: tuple[tuple[int, int], ...]  # first byte and end; in order, and apart
     left_bytes: int  # at least 1
 
     def has(self, start_bytes: int, end_bytes: int) -> bool:
-        return self.start_bytes <= start_bytes and end_bytes <= self.end_bytes
+        return any(start <= start_bytes and end_bytes <= end for start, end in self.ranges)
 
 
 class Inode(Message, frozen=True, gc=False):

@@ -99,7 +99,7 @@ def _replaced(txn: ReadTxn, bounds: Bounds, request: m.Allocate | m.CloneRange) 
 
 
 def _reserve(txn: ReadTxn, bounds: Bounds, request: Reserve) -> int:
-    """It reads the extents of the range, and of all that the file has reserved."""
+    """It reads the extents of the range, and of a gap that it closes."""
     file = _inode(txn, request.ino)
     return 0 if file is None else min(file.extents, bounds.rows_max)
 

@@ -71,6 +71,8 @@ def allocate(txn: Txn, context: Context, request: Allocate) -> Progress:
     first, end = checked_range(request)
     fields: dict[str, int] = {}
     done_bytes = end
+    hole = [(first, end)] if request.mode & _HOLE else []
+    unwritten_bytes = reserved.unwritten_bytes(txn, context.bounds, inode, hole)
     if request.mode & _HOLE:
         fits = extents.check_count(txn, inode, [(first, end)], 0, context.bounds)
         edit = extents.Edit(txn, inode, context.bounds.rows_max)
@@ -92,5 +94,9 @@ def allocate(txn: Txn, context: Context, request: Allocate) -> Progress:
         **fields,
         **killpriv.dropped(txn, inode, keeps_set_id=request.keeps_set_id),
     )
+    filled_bytes = unwritten_bytes - reserved.unwritten_bytes(txn, context.bounds, written, hole)
+    written = reserved.changed(inode, written, filled_bytes)
+    if request.mode & AllocateMode.PUNCH_HOLE:
+        written = reserved.punched(written, first, done_bytes)
     inodes.store(txn, written)
     return Progress(written, first, inode.data_version, int(done_bytes < end), done_bytes)

@@ -36,6 +36,8 @@ def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:
     if length == 0:
         return Cloned(target, 0)
     context.check_growth()
+    whole = [(request.offset_bytes, request.offset_bytes + length)]
+    unwritten_bytes = reserved.unwritten_bytes(txn, context.bounds, target, whole)
     if source.storage is Storage.INLINE:
         target, fields = _clone_inline(txn, context, request, inline.load(shown, source.ino), target, length)
     else:
@@ -57,7 +59,9 @@ def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:
         **fields,
         **killpriv.dropped(txn, target, keeps_set_id=request.keeps_set_id),
     )
-    inodes.store(txn, cloned := reserved.written(target, cloned, [(request.offset_bytes, end)]))
+    new_extents = cloned.extents - target.extents
+    filled_bytes = unwritten_bytes - reserved.unwritten_bytes(txn, context.bounds, cloned, whole, new_extents)
+    inodes.store(txn, cloned := reserved.changed(target, cloned, filled_bytes))
     return Cloned(cloned, length, again=length == 0)
 
 

@@ -29,6 +29,7 @@ from shoalfs.base.limits import (
 from shoalfs.mds.messages import NOT_CUT_OFF, CommitExtents, Extent, Inode, Progress, Receipt, Storage
 from shoalfs.mds.model import extents, inline, killpriv, quota, reserved
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.reserved import Range
 from shoalfs.mds.ops.data.chunk_checks import ChunkChecks
 from shoalfs.mds.ops.data.commit_inline import load_writable
 from shoalfs.mds.store.bounds import Bounds
@@ -36,7 +37,6 @@ from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.replay import Rules
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
-Range = tuple[int, int]
 """The first byte, and the one behind the last."""
 Proof = tuple[Sequence[Extent], Sequence[Receipt], PoolId]
 """The extents of a new file, their receipts, and its pool."""
@@ -66,6 +66,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progre
             if not (must_trim := context.rules.commits_trim and may_fit_after_trim(inode)):
                 raise
 
+    unwritten_bytes = reserved.unwritten_bytes(txn, context.bounds, inode, ranges)
     edit = extents.Edit(txn, inode, context.bounds.rows_max)
     if placed and inode.storage is Storage.INLINE:
         edit.used_bytes -= len(inline_bytes)
@@ -94,7 +95,9 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Progre
         **edit.settle(context.now_ns),
         **killpriv.dropped(txn, inode, keeps_set_id=request.keeps_set_id),
     )
-    inodes.store(txn, written := reserved.written(inode, written, ranges))
+    new_extents = written.extents - inode.extents
+    filled_bytes = unwritten_bytes - reserved.unwritten_bytes(txn, context.bounds, written, ranges, new_extents)
+    inodes.store(txn, written := reserved.changed(inode, written, filled_bytes))
     first_bytes = placed[0].offset_bytes if placed else base_bytes
     return Progress(written, first_bytes, inode.data_version, left, left_from_bytes)
 
@@ -114,7 +117,7 @@ def check_quotas(
     """
     if not written or not quota.applies(txn, context):
         return inode
-    covered = _joined(written)
+    covered = reserved.joined(written)
     ranges = covered if hole is None else [hole]
 
     def replaced_bytes() -> int:
@@ -125,17 +128,6 @@ def check_quotas(
         return sum(min(end, old.end_bytes) - max(first, old.offset_bytes) for first, end, old in some)
 
     return quota.check_bytes(txn, context, inode, covered, replaced_bytes)
-
-
-def _joined(written: Sequence[Range]) -> list[Range]:
-    """Return the same bytes as ranges that are in order and apart."""
-    ranges: list[Range] = []
-    for first, end in sorted(written):
-        if ranges and first <= ranges[-1][1]:
-            ranges[-1] = ranges[-1][0], max(end, ranges[-1][1])
-        else:
-            ranges.append((first, end))
-    return ranges
 
 
 def check_replacement(txn: ReadTxn, session: SessionId, extent: Extent, receipts: tuple[Receipt, ...]) -> None:

@@ -39,7 +39,8 @@ def commit_inline(txn: Txn, context: Context, request: CommitInline) -> Committe
         used_bytes=len(after),
         **killpriv.dropped(txn, inode, keeps_set_id=request.keeps_set_id),
     )
-    inodes.store(txn, written := reserved.written(inode, written, [(0, len(after))]))
+    filled_bytes = reserved.unwritten_bytes(txn, context.bounds, inode, [(0, len(after))])
+    inodes.store(txn, written := reserved.changed(inode, written, filled_bytes))
     return Committed(written, first_bytes, inode.data_version)
 
 

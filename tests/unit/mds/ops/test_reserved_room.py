@@ -1,6 +1,8 @@
 """The room that fallocate reserves, in the state machine."""
 
 import errno
+import random
+from contextlib import suppress
 
 import msgspec
 import pytest
@@ -46,13 +48,66 @@ def test_reserved_room_counts_once_and_only_for_holes(md):
         md.reserve(start, end)
         assert md.used_bytes == 6_000
     assert refused(md.reserve, 0, 10_001)
-    assert md.reserve(0, 10_001, is_promised=True).reserved == m.Reserved(0, 10_001, 8_001)
+    assert md.reserve(0, 10_001, is_promised=True).reserved == m.Reserved(((0, 10_001),), 8_001)
 
 
 def test_slices_of_one_file_add_up_in_any_order(md):
     for count, start in enumerate((0, 7_000, 3_000), 1):
         md.reserve(start, start + 1_000)
         assert md.used_bytes == count * 1_000
+
+
+def test_writes_between_two_ranges_leave_their_room(md):
+    md.reserve(6_000, 9_000)
+    md.reserve(0, 3_000)
+    md.write(md.ino, 3_000, 1_000)
+    assert md.used_bytes == 7_000
+    md.file(b"other", 3_000)
+    assert refused(md.write, md.ino, 4_000, 1)
+    md.write(md.ino, 0, 3_000)
+    assert md.write(md.ino, 6_000, 3_000).inode.reserved is None
+
+
+def test_overwrite_that_reaches_out_of_a_range_leaves_its_room(md):
+    md.reserve(0, 4_000)
+    md.write(md.ino, 3_000, 1_000)
+    assert md.write(md.ino, 3_000, 2_000).inode.reserved.left_bytes == 3_000
+
+
+def test_slices_of_many_ranks_can_be_written_at_a_full_quota(md):
+    starts = random.Random(1).sample(range(0, 10_000, 20), 300)
+    for start in starts:
+        assert len(md.reserve(start, start + 20).reserved.ranges) <= 64
+    md.limit(md.d, size_bytes=1)
+    for start in sorted({*range(0, 10_000, 20)} - {*starts}):
+        with suppress(PosixError):  # only the gaps that were closed have room
+            md.write(md.ino, start, 20)
+    for start in starts:
+        last = md.write(md.ino, start, 20).inode
+    assert last.reserved is None
+
+
+@pytest.mark.parametrize(
+    ("mode", "used_bytes"), [(m.AllocateMode.PUNCH_HOLE, 4_000), (m.AllocateMode.ZERO_RANGE, 6_000)]
+)
+def test_hole_in_a_range_takes_no_room_from_the_rest(md, mode, used_bytes):
+    md.reserve(0, 6_000)
+    md.write(md.ino, 1_000, 2_000)
+    md.do(m.Allocate(md.ino, 2_000, 2_000, mode | m.AllocateMode.KEEP_SIZE))
+    assert md.used_bytes == used_bytes
+    md.write(md.ino, 2_000, 2_000)
+    md.limit(md.d, size_bytes=1)
+    md.write(md.ino, 0, 1_000)
+    assert md.write(md.ino, 4_000, 2_000).inode.reserved is None
+
+
+def test_commit_of_many_extents_uses_all_their_room(md):
+    md.reserve(0, 1_000)
+    pieces = [md.extent(md.chunk(), start, 100) for start in range(0, 900, 100)]
+    with bounded(4):
+        inode = md.commit(md.ino, *pieces).inode
+    assert inode.extents > 4
+    assert md.used_bytes == 1_000
 
 
 def test_full_file_with_many_extents_needs_no_room(md):
