@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import stat
+from contextlib import closing
 
 import pytest
 
@@ -12,7 +13,10 @@ from harness.cluster import Cluster
 from harness.daemons import stored
 from harness.waits import wait_until
 from shoalfs.host import mount_attributes
-from shoalfs.mds.messages import ScratchStatus
+from shoalfs.mds.messages import Reserved, ScratchStatus
+from shoalfs.mds.query import scans
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.lmdb_store import LmdbStore
 
 # The session of its killed mount holds up all calls, until it has expired.
 MARKS = {"killed-log-16-three-nodes": [pytest.mark.release]}
@@ -176,6 +180,23 @@ def test_stored_paths_of_the_trash_go_on(fresh: Cluster):
             fresh.run("trash", "restore", fresh.point / name)
         assert (fresh.point / "emptied/data/train/sample").read_bytes() == b"expired"
         assert (fresh.point / "rotating/step-1/model").read_bytes() == b"1" * 1000
+        fresh.fsck()
+    fresh.down()
+
+
+def test_stored_reserved_room_is_read_and_ends_because_its_file_is_closed(fresh: Cluster):
+    stored.unpack("store-4-log-20", fresh.root)
+    with closing(LmdbStore.open(str(fresh.state / "data/mds-1/store"))) as store, store.read() as txn:
+        (ino,) = scans.held(txn, 10)
+        reserved = records.INODE.require(txn, keys.inode(ino)).reserved
+    assert reserved == Reserved(((0, 2 << 20), (4 << 20, 6 << 20)), (4 << 20) - 40_000)
+    fresh.up()
+
+    def used_bytes() -> int:
+        return int(json.loads(fresh.run("du", fresh.point / "preallocated", "-o", "json"))[0]["size_bytes"])
+
+    with fresh.unhung():
+        wait_until(lambda: used_bytes() == 40_000, "the room is free")
         fresh.fsck()
     fresh.down()
 
