@@ -86,11 +86,11 @@ class BufferedFile:
     is_synced: bool = False
 
     def handed_over(self) -> tuple[Any, ...]:
-        """It has no hole, and was not opened again, read or moved."""
+        """It has no hole, and was not opened again, read, moved or preallocated."""
         written_ns = max(self.made_ns, self.written_ns)
         unset = (None, None, None, self.made_ns, written_ns, written_ns)
         self.attributes = tuple(b if a is None else a for a, b in zip(self.attributes or unset, unset, strict=True))
-        return *vars(self).values(), 0, 0, False, False, False, 0, 0
+        return *vars(self).values(), 0, 0, False, False, False, 0, 0, 0
 
 
 @dataclass

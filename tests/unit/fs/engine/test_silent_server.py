@@ -21,7 +21,14 @@ HEALTHY = 1 << 48 | 1  # a chunk of group 1
 # engine_answer, and the first member of struct engine_api
 ANSWER = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.POINTER(ctypes.c_size_t * 2), ctypes.c_size_t)
 READ = ctypes.CFUNCTYPE(
-    ctypes.c_bool, ctypes.c_void_p, ctypes.c_char_p, ctypes.c_size_t, ctypes.c_char_p, ANSWER, ctypes.c_void_p
+    ctypes.c_bool,
+    ctypes.c_void_p,
+    ctypes.c_char_p,
+    ctypes.c_size_t,
+    ctypes.c_char_p,
+    ctypes.c_bool,
+    ANSWER,
+    ctypes.c_void_p,
 )
 pointer_in = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
     ("PyCapsule_GetPointer", ctypes.pythonapi)
@@ -46,7 +53,7 @@ def test_cached_read_is_answered_while_every_fetch_waits(threads):
     with stalled(threads, 0, links=threads) as rig:
         rig.engine.put(HEALTHY, 0, 0, memoryview(CHUNKS[2]), False)
         api = pointer_in(rig.engine.capsule(), b"shoalfs.fs.engine")
-        assert READ.from_address(api)(api, RANGE.pack(*rig.range(HEALTHY, 0, MIB)), 1, None, answer, None)
+        assert READ.from_address(api)(api, RANGE.pack(*rig.range(HEALTHY, 0, MIB)), 1, None, False, answer, None)
         assert answers.get(timeout=20) == CHUNKS[2]
         assert len(rig.used_links) == threads
 

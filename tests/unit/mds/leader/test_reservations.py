@@ -33,7 +33,7 @@ def test_a_pool_is_full_when_each_group_has_a_full_target():
         targets={number: Fake(id=number, state=m.TargetState.UP) for number in used_bytes},
         map=Fake(groups=groups, pools=[Fake(id=1), Fake(id=2)]),
     )
-    targets = Fake(usage=lambda number: Fake(used_bytes=used_bytes[number], capacity_bytes=GIB, failed=False))
+    targets = Fake(filled=lambda number: Fake(used_bytes=used_bytes[number], capacity_bytes=GIB, failed=False))
     assert room.full_pools(index, targets, 0) == (2,)
     used_bytes[3] = GIB
     assert room.full_pools(index, targets, HEARTBEAT_MS) == (1, 2)
