@@ -65,11 +65,12 @@ def punched(file: Inode, start: int, end: int) -> Inode:
     return replace(file, reserved=_rest(ranges, old.left_bytes - _length(old.ranges) + _length(ranges)))
 
 
-def truncated(file: Inode, size_bytes: int) -> Reserved | None:
+def truncated(txn: ReadTxn, bounds: Bounds, file: Inode, size_bytes: int) -> Reserved | None:
     """What the file keeps at this size. As on ext4, only a truncation that does not extend it frees any."""
     if (old := file.reserved) is None or size_bytes > file.size_bytes:
         return old
-    return _rest(_common(old.ranges, [(0, size_bytes)]), old.left_bytes)
+    ranges = _common(old.ranges, [(0, size_bytes)])
+    return _rest(ranges, min(old.left_bytes, _hole_bytes(txn, bounds.rows_max, file, ranges)))
 
 
 def _rest(ranges: Sequence[Range], left_bytes: int) -> Reserved | None:

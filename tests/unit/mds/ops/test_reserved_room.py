@@ -128,6 +128,38 @@ def test_only_writes_into_the_range_use_its_room(md):
     assert (last.reserved, md.read(scans.held, 10)) == (None, [])
 
 
+def test_truncation_frees_the_room_of_the_holes_that_it_cuts_off(md):
+    md.write(md.ino, 0, 4_000)
+    md.reserve(0, 9_000)
+    md.do(m.SetAttr(ROOT, md.ino, size_bytes=3_000))
+    assert md.used_bytes == 3_000
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_quota_counts_each_byte_once_that_is_written_or_reserved(md, seed):
+    draw, written, promised, size_bytes = random.Random(seed), {0}, set(), 1
+    md.write(md.ino, 0, 1)
+    for _ in range(30):
+        start, end = sorted(draw.sample(range(1, 300), 2))
+        span = set(range(start, end))
+        match draw.choice(["reserve", "write", "truncate", "punch"]):
+            case "reserve":
+                md.reserve(start, end)
+                promised |= span if span - written else set()
+            case "write":
+                md.write(md.ino, start, end - start)
+                written, size_bytes = written | span, max(size_bytes, end)
+            case "truncate":
+                md.do(m.SetAttr(ROOT, md.ino, size_bytes=end))
+                if end <= size_bytes:
+                    written, promised = written & set(range(end)), promised & set(range(end))
+                size_bytes = end
+            case "punch":
+                md.do(m.Allocate(md.ino, start, end - start, m.AllocateMode.PUNCH_HOLE | m.AllocateMode.KEEP_SIZE))
+                written, promised = written - span, promised - span
+        assert md.used_bytes == len(written | promised)
+
+
 def test_inline_bytes_use_reserved_room(md):
     md.reserve(0, 80)
     md.limit(md.d, size_bytes=1)
