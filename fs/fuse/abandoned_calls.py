@@ -239,6 +239,7 @@ class AbandonedCalls:
                         await self._refused.before_rollback(number)
                 elif wire.write_flags(request.body) is not None:
                     try:
+                        # failpoint: drop_refused_bytes
                         await self._refused.drop_bytes(number, offset_bytes, data)
                     finally:
                         self._forget_range(request.ino, offset_bytes, len(data))
@@ -337,7 +338,9 @@ class AbandonedCalls:
                 request = request_of(key)
                 if _is_pages(name, request) and len(self._abandoned) >= ABANDONED_MAX:
                     continue  # it waits, and the kernel sends no more than its max_background
-                self._seen[key], due[key] = (since_s, now_s), 0 if _is_pages(name, request) else request.pid
+                self._seen[key] = since_s, now_s
+                # failpoint: caller_of_pages
+                due[key] = 0 if _is_pages(name, request) else request.pid
         return due
 
     async def _look(self) -> bool:
@@ -364,7 +367,9 @@ class AbandonedCalls:
             return
         request = request_of(key)
         is_change = _is_change(name, request)
-        is_ordered, pages = is_change or name in _LOCKING, _bytes_of(request) if _is_pages(name, request) else None
+        is_ordered = is_change or name in _LOCKING
+        # failpoint: abandoned_pages
+        pages = _bytes_of(request) if _is_pages(name, request) else None
         self._abandoned[key] = _Abandoned(_nodes(name, request), is_change, is_ordered, trio.Event(), pages)
         if name == "setlkw":
             self._interrupt(request.unique)  # the unlock that it waits for would wait for it

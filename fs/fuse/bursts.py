@@ -14,6 +14,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.native.interface import BurstCounts
 from shoalfs.fs.pending.changes import PendingChanges
 
+# failpoint: calls_before_burst
 WAITING_CALLS: Final = 4  # enough for a directory, a file, its rename and a marker
 CALLS_PER_S_MIN: Final = 10.0
 

@@ -304,6 +304,7 @@ class Operations(pyfuse3.Operations):
     async def _set_attributes(self, request: SetAttr, fh: int | None, thread: int) -> Inode:
         if request.size_bytes is None:
             return await self._vfs.attributes.setattr(request)
+        # failpoint: ignore_rollback
         kept = None if fh is None else await self.refused.ignore_rollback(request.ino, fh, request.size_bytes, thread)
         self._tails.truncating(request.ino, request.size_bytes)
         changed = kept or await self._vfs.attributes.setattr(request, fh)

@@ -102,6 +102,7 @@ class KernelCache:
         self.keeps_names = False
         self.has_epochs = False  # known from INIT, because trying one would detach mounts
         # See `fs/fuse/cleared_tails.py`. Nothing shows whether a later kernel has been mended.
+        # failpoint: kernel_clears_tails
         self.clears_tails = not kernel_limits.is_before(os.uname().release, "6.17")
         self.folio_bytes_max = folio_bytes_max(os.uname().release)
         self._spare = spare  # see :meth:`Metering.spare`

@@ -144,6 +144,7 @@ class MountOptions:
     @property
     def has_holder(self) -> bool:
         """A mount needs none if all its closes and changes of names wait for their commits."""
+        # failpoint: mount_has_holder
         return self.is_held or not (self.table.read_only or MountSettings(self.table).durable_close)
 
     @property

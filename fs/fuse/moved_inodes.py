@@ -177,6 +177,7 @@ class MovedInodes:
     ) -> pyfuse3.EntryAttributes:
         """Return the reply to a lookup that has found an inode with former names. It is made again after each wait."""
         call = await call_of(thread)
+        # failpoint: drop_former_names
         for _ in range(_ATTEMPTS):
             node, give = reply.st_ino, self._given.give_name
             apart = [one for one in former if one[0] != place[0]] if stat.S_ISDIR(reply.st_mode) else []
@@ -188,6 +189,7 @@ class MovedInodes:
             is_new_to_rename = apart and call is Call.RENAMES and not was_tried
             if is_new_to_rename and (may_be_in_call or not (is_known or await self._evict(node, apart, thread))):
                 break
+            # failpoint: decoy_for_rename
             if may_be_in_call and await self._may_be_renaming(call, reply, others):
                 break
             may_try = call is Call.OTHER and not (was_tried or is_early or self._may_be_repeating(thread, reply))

@@ -109,6 +109,7 @@ class RemovedDirectories:
 
     async def _removed(self, node: int) -> Inode | None:
         """Return the last attributes of a directory that the leader has deleted; None for any other inode."""
+        # failpoint: no_removed_directory
         if is_shown(node) or (last := self._given.given_directory(node)) is None:
             return None
         ino, mode, uid, gid, mtime_ns, ctime_ns = last

@@ -232,6 +232,7 @@ class Succession(Handover):
             handles.hold(ino)
         locks = KeptLocks(handles.locks, core.session.locks, parts.vfs.files)
         locks.restore()
+        # failpoint: restore_queue_atomically
         with self._records.together():  # the queue is removed from the records, and added again
             self._restore_steps()
         self._restore_losses()

@@ -463,7 +463,9 @@ class PendingChanges:
         self._sender.losses.note(left.lost, changes=len(left.lost))
         for entry in left.entries:
             if isinstance(entry, RecordedStep):
-                self._queue.add(*entry, claimed_by(*entry))
+                # failpoint: inherited_claims
+                claimed = claimed_by(*entry)
+                self._queue.add(*entry, claimed)
                 self.credits.inherited(entry)
             elif isinstance(entry, RecordedFile):
                 self._sender.add_file(entry.request, entry.directory_ns, age_s=math.inf, acl_bytes=ACL_BYTES_MAX)

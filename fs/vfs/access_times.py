@@ -120,6 +120,7 @@ class AccessTimes:
 
     def set_by_hand(self, ino: InodeId) -> None:
         """A program sets the access time, which replaces that of all earlier reads."""
+        # failpoint: take_native_reads
         self.opened_natively()
         self._handles.invalidator.attributes(ino)
         self._unsent.pop(ino, None)

@@ -243,6 +243,7 @@ class Attributes:
         """As :meth:`FileData.shown`. ``inode`` may be newer: a prefetch leases inodes without telling their files."""
         if file.committed_inode.version < inode.version:
             self.seen(inode)
+        # failpoint: steps_overtake_reply
         elif inode.ino in self._pending.stepped:
             self.seen(file.committed_inode)  # it may be from a reply that the steps have overtaken
         return file.shown()
@@ -273,6 +274,7 @@ class Attributes:
         if self._handles.is_held(inode.ino) and file.changed_elsewhere(inode):
             self._changing.watch(inode.ino)
         # Compaction raises the version without a recall, so the file may know a later one than a lease or a step has.
+        # failpoint: newest_inode
         newest = inode if inode.version >= file.committed_inode.version else file.committed_inode
         if (shown := self._metadata.shown(newest)) is not file.committed_inode:
             file.refresh(shown)  # steps leave its version as it is

@@ -149,12 +149,14 @@ class FileWrites:
         """Accept mapped pages that the kernel writes back. They keep their offset, even if the handle has O_APPEND."""
         handle = self._handles.file(number)
         file, late = handle.file, self._pending.late
+        # failpoint: order_mapped_stores
         late.add(file)  # on an older kernel munmap(2) has returned already
         try:
             await self._write_pages(handle, offset_bytes, pages)
         except ShoalError as error:
             if not self.refused.hold_back(handle, error):
                 raise
+        # failpoint: order_mapped_stores
         late.add(file)
         return len(pages)
 

@@ -173,6 +173,7 @@ class OpenFiles:
         if keep and is_recorded and ino not in self._given:
             keep = file.committed_inode.extents <= _RECORDED_EXTENTS_MAX
             if keep:
+                # failpoint: open_without_extents
                 with suppress(LayoutConflict):  # then they are not known below
                     await file.committed.extents(0, file.size_bytes)
             keep = keep and file.foreign_changes == before
@@ -385,12 +386,14 @@ class OpenFiles:
     async def fsync(self, number: int) -> None:
         """Make durable what any client has written to the file, and this mount's earlier changes, as fsync(2) must."""
         handle = self._handles.file(number)
+        # failpoint: fsync_begins
         self._pending.make_step(handle.file)
         await self._pending.commit(handle.file, durable=True)
         if handle.refusal or handle.file.ino in self._handles.unreported:
             self.writes.refused.report(handle)
         await self._pending.sync(handle, handle.file.ino)
         # Other clients commit before the leader shows the attributes. A commit waits only for ranges that it overlaps.
+        # failpoint: fsync_other_writers
         if not self._pending.is_leased(handle.file.ino):
             await self._attributes.getattr(handle.file.ino)
         handle.check_locks()

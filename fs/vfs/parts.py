@@ -290,6 +290,7 @@ class Parts:
 
     def _before_recall(self) -> None:
         if self._access_times is not None:
+            # failpoint: take_native_reads
             self._access_times.opened_natively()
 
     def _after_recall(self, recalled: Invalidate | None) -> None:

@@ -123,6 +123,7 @@ class Xattrs:
             if (changed := await self._pending.set_attributes(chmod)) is not None:
                 self._seen(changed)
                 return
+        # failpoint: commit_before_xattr
         if name in _AFTER_WRITES:
             await self._commit_written(ino)
         request = m.SetXattr(who, ino, name, value, flags)

@@ -139,6 +139,7 @@ class WriteLeases:
         if child_of(txn, *name) != wanted.ino or table.writer(wanted.ino) != session:
             return False
         single = self._coherence.sharing.inodes[directory.ino].leases.holders_of(wanted.name)
+        # failpoint: name_is_uncached
         return {*single, *table.name_holders(txn, name)} <= {session}
 
     def needs_recall(self, request: Any) -> bool:

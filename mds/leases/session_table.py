@@ -261,6 +261,7 @@ class SessionTable:
     def note_late(self, session: SessionId) -> None:
         """The session has asked for an inode that no longer exists: see :class:`LateSessions`."""
         if session in self._live and session not in self.silent:
+            # failpoint: note_late_session
             self.late.missed(session, self.contact_ms(session))
 
     def keep_if_late(self, session: SessionId, inos: Iterable[InodeId]) -> None:

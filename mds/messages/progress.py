@@ -42,6 +42,7 @@ class Progress(Message, frozen=True):
 
     def result[R: (CommitExtents, Allocate)](self, request: R) -> Committed | InPart[R]:
         """Return the reply to the whole request if it is done, or else what has to be sent next."""
+        # failpoint: request_is_done
         if self.is_done:
             return Committed(self.inode, self.offset_bytes, self.previous_data_version)
         if isinstance(request, Allocate):
@@ -61,6 +62,7 @@ class Progress(Message, frozen=True):
         extents, at_bytes = request.extents, self.left_from_bytes
         if self.is_done:
             return extents, ()
+        # failpoint: divide_append
         if request.append:  # its offsets count from the end of the file, so ``left_from_bytes`` says nothing of them
             return (), extents
         linked, (first, *others) = extents[: -self.left], extents[-self.left :]

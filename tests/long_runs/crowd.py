@@ -26,16 +26,17 @@ def main() -> int:
     parser.add_argument("--fault", choices=FAULTS, help="of all rounds")
     parser.add_argument("--share", type=float, default=1.0, help="of their usual acts that the programs do")
     parser.add_argument("--blind", choices=BLIND, default="", help="why the mounts cannot see the programs' calls")
-    parser.add_argument("--plant", choices=PLANTS, metavar="FAULT", help="of tests/harness/faults/catalogue.py")
+    parser.add_argument(
+        "--plant", choices=PLANTS, default="", metavar="FAULT", help="of tests/harness/faults/catalogue.py"
+    )
     arguments = parser.parse_args()
     end_s, passed, failed = time.monotonic() + 60 * arguments.minutes, 0, []
-    plant = PLANTS[arguments.plant].plant if arguments.plant else None
     for seed in takewhile(lambda _: time.monotonic() < end_s, arguments.seeds or count(arguments.first)):
         rounds = [
             (arguments.cast or cast, arguments.fault or fault) for cast, fault in rounds_of(seed, arguments.rounds)
         ]
         try:
-            counts = run(seed, rounds, plant, arguments.share, arguments.blind)
+            counts = run(seed, rounds, arguments.plant, arguments.share, arguments.blind)
             print(f"seed {seed} has passed: {dict(counts)}", flush=True)
             passed += 1
         except Exception:

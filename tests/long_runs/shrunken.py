@@ -21,14 +21,15 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=40, help="of each seed; a round has a hundred calls")
     parser.add_argument("--first", type=int, default=int(time.time()), help="seed; the next ones count on")
     parser.add_argument("--seeds", type=int, nargs="+", help="run only these")
-    parser.add_argument("--plant", choices=FAULTS, metavar="FAULT", help="of tests/harness/faults/catalogue.py")
+    parser.add_argument(
+        "--plant", choices=FAULTS, default="", metavar="FAULT", help="of tests/harness/faults/catalogue.py"
+    )
     arguments = parser.parse_args()
     end_s, passed, failed = time.monotonic() + 60 * arguments.minutes, 0, []
-    plant = FAULTS[arguments.plant].plant if arguments.plant else None
     with TemporaryDirectory() as extensions:
         for seed in takewhile(lambda _: time.monotonic() < end_s, arguments.seeds or count(arguments.first)):
             try:
-                shrunken_run.run(seed, arguments.rounds, Path(extensions), plant)
+                shrunken_run.run(seed, arguments.rounds, Path(extensions), arguments.plant)
                 passed += 1
                 print(f"seed {seed} has passed", flush=True)
             except Exception:

@@ -52,7 +52,7 @@ def test_crowd_finds_a_planted_fault(name):
 
     def search():
         for seed in range(fault.seed, fault.seed + 4 * SEARCHES, 4):  # these have the same mounts
-            run(seed, rounds_of(fault.seed, CROWD_SEEDS[fault.seed]), fault.plant)
+            run(seed, rounds_of(fault.seed, CROWD_SEEDS[fault.seed]), name)
 
     with pytest.raises(Broken) as found:
         search()
@@ -60,7 +60,7 @@ def test_crowd_finds_a_planted_fault(name):
 
 
 def in_guest(kernel: str, place: Path, *options: str) -> subprocess.CompletedProcess:
-    """Python takes the compiled modules of the checkout there, also for the copy that gets a fault."""
+    """Python takes the compiled modules of the checkout there."""
     command = ["env", "-u", "PYTHONPYCACHEPREFIX", "python", "-m", "tests.long_runs", "crowd", *options]
     command += ["--seeds", str(GUEST_SEED), "--rounds", str(GUEST_ROUNDS)]
     guest = [GUEST, "--steady", "--kernel", kernel, place, "--", *command]

@@ -186,7 +186,7 @@ def test_random_calls_find_an_earlier_fault(fresh, extensions, name):
 
     def search():
         for _ in range(3):
-            shrunken_run.run(fault.seed, SEEDS[fault.seed], extensions, fault.plant)
+            shrunken_run.run(fault.seed, SEEDS[fault.seed], extensions, name)
 
     with pytest.raises(Broken) as found:
         search()

@@ -62,6 +62,12 @@ def _check(owner: Any, name: str, new: Any) -> None:
             assert attribute in _product_words(), f"the patch of {where} uses {attribute}, which is gone"
 
 
+def check_attributes(function: Any) -> None:
+    """The product still has the attributes that an action of a failpoint uses."""
+    for _, attribute in _attributes(function.__code__):
+        assert attribute in _product_words(), f"an action uses {attribute}, which is gone"
+
+
 def _attributes(code: CodeType) -> Iterator[tuple[object, str]]:
     """Those that the code reads or sets, each with the name before its dot. A patch calls its own "planted"."""
     for before, instruction in pairwise(dis.get_instructions(code)):

@@ -7,13 +7,15 @@ import pytest
 
 import shoalfs
 from harness.faults import catalogue
+from harness.faults.failpoints import compiled, failpoints_in
 from harness.faults.shrunken_run import Setup
 from mount import test_mount_model
 from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.fs.meta.expiring_names import ExpiringNames
 from sim.hunt import PLANTS, hunt
-from sim.patch_check import CheckedPatch
+from sim.patch_check import CheckedPatch, check_attributes
 
+PACKAGE = Path(shoalfs.__file__).parent
 TESTS = sorted(Path(__file__).parent.glob("*/test_*.py"))
 for path in TESTS:
     if "searches_for" in path.read_text():
@@ -27,10 +29,20 @@ def test_patch_fits_the_code(name):
     assert patch.count
 
 
-@pytest.mark.parametrize("name", ON_MOUNTS := catalogue.FAULTS | catalogue.CROWD_FAULTS | catalogue.KERNEL_FAULTS)
-def test_patch_for_real_mounts_fits_the_code(name):
-    for path, text in ON_MOUNTS[name].patched(Path(shoalfs.__file__).parent).items():
-        compile(text, path, "exec")
+@pytest.mark.parametrize("name", catalogue.ON_MOUNTS)
+def test_fault_for_real_mounts_fits_its_failpoints(name):
+    actions = catalogue.ON_MOUNTS[name].actions
+    for path, names in failpoints_in(PACKAGE).items():
+        if names & actions.keys():
+            compiled(path, actions)
+    for action in actions.values():
+        for function in action.functions():
+            check_attributes(function)
+
+
+def test_failpoints_of_the_product_are_those_of_the_catalogue():
+    used = {name for fault in catalogue.ON_MOUNTS.values() for name in fault.actions}
+    assert set().union(*failpoints_in(PACKAGE).values()) == used
 
 
 def test_catalogue_names_patches_and_tests_that_exist():

@@ -93,6 +93,7 @@ class CloseCommits:
             self._sender.offer_empty(record)
             file.created_empty((await self._reply(record)).inode)
         try:
+            # failpoint: commit_at_close
             await file.commit_closed(content)
         except PosixError as error:
             if error.errno not in GONE or file.committed_inode.nlink:

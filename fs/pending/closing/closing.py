@@ -55,6 +55,7 @@ class Closing:
                 self._late.discard(file)
                 self._core.records.commit()  # a successor must know its place before later changes
             else:
+                # failpoint: commit_at_close
                 await self._commit(file, durable=self._settings.durable_close)
         except ShoalError as error:
             if isinstance(error, PosixError):
@@ -106,6 +107,7 @@ class Closing:
             if is_last:
                 file.give_up()
                 self._keep_order(file)
+                # failpoint: commit_at_close
                 await self._commit(file, durable=False)
         except ShoalError as error:
             log.error("inode %d: last close with uncommitted writes: %s", file.ino, error)

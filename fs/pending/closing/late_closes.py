@@ -132,6 +132,7 @@ class LateCloses:
             and self._handles.holders(ino) <= handles + self.handles[file]
         ):
             file.give_up()
+            # failpoint: commit_at_close
             if file.is_dirty:
                 self.handles[file] += handles
                 self._work.set()

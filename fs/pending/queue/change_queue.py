@@ -189,6 +189,7 @@ class ChangeQueue:
         shown = self._shown.get(inode.ino, inode)
         if shown is not inode and (file := self.files.get(inode.ino)) is not None:
             return with_steps(inode, shown, has_setattr=file.has_setattr)
+        # failpoint: filled_before_steps
         if inode.data_version > shown.data_version and not inode.is_dir:  # an entry before the steps has filled it
             return with_steps(inode, shown, has_setattr=True)
         if inode.ino in self.opened_up and inode.ctime_ns > shown.ctime_ns:

@@ -160,7 +160,9 @@ class Commits:
         whether that succeeded."""
         try:
             made = self._new_files.made_in(ino)
-            await self._sender.wait_committed(max(self._queue.last_step_on((ino,)), self._queue.last_claimed(ino)))
+            # failpoint: recall_waits_for_claims
+            last_claimed = self._queue.last_claimed(ino)
+            await self._sender.wait_committed(max(self._queue.last_step_on((ino,)), last_claimed))
             await self.commit_these(made)
         except ShoalError as error:
             log.warning("cannot commit pending changes of inode %d: %s", ino, error)
@@ -197,6 +199,7 @@ class Commits:
 
     async def _commit_below(self, first: int) -> None:
         """Commit all that has a lower inode number. Pending files come first: one may become a complete step."""
+        # failpoint: retire_inode_numbers
         self._retire_numbers(first)
         await self.commit_these(ino for ino in self._new_files if ino < first)
         if self._queue.needs_number_below(first):

@@ -147,6 +147,7 @@ class FileRecord(Entry, eq=False, gc=True):
     @property
     def takes_steps(self) -> bool:
         """Whether a step may change the pending file: it has a place, and its CREATE is all that is sent there."""
+        # failpoint: file_takes_steps
         return self.is_promised and not self.has_more
 
     @property

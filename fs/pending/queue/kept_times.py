@@ -77,6 +77,7 @@ class KeptTimes:
             self._sends_times(dated)
         if mtime_ns is None:
             return request
+        # failpoint: commit_keeps_times
         return msgspec.structs.replace(request, written_ns=mtime_ns, changed_ns=ctime_ns)
 
     def forget(self, ino: InodeId) -> None:

@@ -44,6 +44,7 @@ def checked_range(request: Allocate | Reserve) -> tuple[int, int]:
 
 def _must_trim(context: Context, inode: Inode) -> bool:
     """Whether a range that a quota has refused may fit once the extents are gone that a truncation has cut off."""
+    # failpoint: allocate_trims
     return context.rules.ranges_trim and may_fit_after_trim(inode)
 
 

@@ -47,6 +47,7 @@ def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:
         try:
             target = check_quotas(txn, context, target, written, (request.offset_bytes, request.offset_bytes + length))
         except PosixError:
+            # failpoint: clone_stays_refused
             if not (context.rules.ranges_trim and may_fit_after_trim(target)):
                 raise
             return Cloned(trim_some(txn, context, target), 0, again=True)

@@ -8,11 +8,10 @@ import multiprocessing
 import os
 import random
 import re
-import shutil
 import signal
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -21,13 +20,13 @@ from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import shoalfs
 from harness import commands
 from harness.cluster import BLIND, COMMAND_S, PATIENT, Cluster
 from harness.crowd.contents import QUOTA_BYTES, Contents, Mapped, Refused
 from harness.crowd.names import Names
 from harness.crowd.program import DEATHS, Part, Program, Result
 from harness.crowd.rivals import Latecomer, Rival, Table
+from harness.faults import catalogue
 from harness.faults.held import CAN_RESEND
 from harness.faults.shrunken_run import CRASH, LOSS, check_logs
 from harness.mount_processes import kill_both, server_of
@@ -242,20 +241,20 @@ def rounds_of(seed: int, count: int) -> list[tuple[str, str]]:
 def run(
     seed: int,
     rounds: list[tuple[str, str]],
-    plant: Callable[[Path], None] | None = None,
+    plant: str = "",
     share: float = 1.0,
     blind: str = "",
 ) -> Counter:
     """Returns how often what was done. Raises Broken if a program finds a promise broken, a mount has logged a loss,
-    or fsck finds anything. A process that crashes gives an AssertionError instead. ``plant`` changes a copy of the
-    package. ``share``: of the programs' usual acts. ``blind``: a key of BLIND."""
+    or fsck finds anything. A process that crashes gives an AssertionError instead. ``plant``: a fault of the
+    catalogue. ``share``: of the programs' usual acts. ``blind``: a key of BLIND."""
     setup, counts, release = Setup.of(seed, blind), Counter(), ""
     print(f"seed {seed}: {setup}", flush=True)
     with ExitStack() as stack:
         stack.callback(os.umask, os.umask(0o022))
         if plant:
             release = stack.enter_context(TemporaryDirectory())
-            plant(shutil.copytree(Path(shoalfs.__file__).parent, Path(release, "shoalfs")))
+            catalogue.plant(plant, Path(release))
             stack.callback(commands.end, release)
         cluster = stack.enter_context(Cluster("--no-ui", release=release))
         cluster.up()

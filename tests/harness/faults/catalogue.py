@@ -1,7 +1,7 @@
 """Every fault that has lost or damaged data since 0.6.0, and the test that would find it again.
 
-A random test has to find each without a case written for it. For the model test, a patch replaces text in its copy of
-the package. CI runs the seeds below without the patches, and the release check with them
+A random test has to find each without a case written for it. On real mounts a fault is planted at named failpoints
+(`failpoints.py`). CI runs the seeds below without the faults, and the release check with them
 (`tests/mount/test_mount_model.py`). `tests/sim/test_patches.py` checks that all of this still fits the code.
 
 When the model test's calls change, so does what a seed finds. To look for another one:
@@ -11,151 +11,96 @@ When the model test's calls change, so does what a seed finds. To look for anoth
 The same holds for the crowd, with `crowd` in the place of `shrunken`.
 """
 
+import copy
+import stat
 from dataclasses import dataclass
 from pathlib import Path
+
+from harness.faults.failpoints import Action, Give, Return, Skip
 
 SEEDS = {5: 2, 10: 5, 21: 10, 40: 6, 41: 6, 42: 2, 45: 6, 49: 4, 1772: 1}
 """Each with as many rounds as it needs to find its faults."""
 
 
+_AT_START = """\
+import sys
+sys.path.append({tests!r})
+from harness.faults import catalogue, failpoints
+failpoints.activate("shoalfs", catalogue.ON_MOUNTS[{name!r}].actions)
+"""
+
+
 @dataclass(frozen=True)
 class Fault:
-    """``verdict``: a pattern for what the checker says. ``edits``: each is a file, a text that it has once, and what
-    replaces that."""
+    """``verdict``: a pattern for what the checker says. ``actions``: by failpoint."""
 
     seed: int
     verdict: str
-    edits: tuple[tuple[str, str, str], ...]
-
-    def patched(self, package: Path) -> dict[Path, str]:
-        texts: dict[Path, str] = {}
-        for name, old, new in self.edits:
-            text = texts.get(path := package / name) or path.read_text()
-            if text.count(old) != 1:
-                raise LookupError(f"{name} has {text.count(old)} places like {old!r}: update {__file__}")
-            texts[path] = text.replace(old, new)
-        return texts
-
-    def plant(self, package: Path) -> None:
-        for path, text in self.patched(package).items():
-            path.write_text(text)
+    actions: dict[str, Action]
 
 
-def _fault(seed: int, verdict: str, *edits: tuple[str, str, str]) -> Fault:
-    return Fault(seed, verdict, edits)
+def _fault(seed: int, verdict: str, **actions: Action) -> Fault:
+    return Fault(seed, verdict, actions)
+
+
+def plant(name: str, release: Path) -> None:
+    """All processes that have ``release`` on their PYTHONPATH get the fault of this name."""
+    (release / "sitecustomize.py").write_text(_AT_START.format(tests=str(Path(__file__).parents[2]), name=name))
 
 
 _CONTENT = r"\('(read|look|stat|status|end|copy)', "
-_ABANDONED = "fs/fuse/abandoned_calls.py"
-_PROGRESS = "mds/messages/progress.py"
+_was_dirty: dict[int, bool] = {}  # at the beginning of its last fsync, by handle
 
 FAULTS = {
     # Fixed in 0.9.0
-    "an_append_after_a_truncation_loses_its_first_bytes": _fault(
-        49,
-        _CONTENT,
-        (_PROGRESS, "if request.append:  #", "if False:  #"),
-    ),
+    "an_append_after_a_truncation_loses_its_first_bytes": _fault(49, _CONTENT, divide_append=Skip()),
     "the_rest_of_a_divided_commit_is_never_sent": _fault(
-        21,
-        _CONTENT,
-        (
-            _PROGRESS,
-            "if self.is_done:\n            return Committed",
-            "if self.is_done or hasattr(request, 'extents'):\n            return Committed",
-        ),
+        21, _CONTENT, request_is_done=Give(True, when=lambda request: hasattr(request, "extents"))
     ),
     "the_rest_of_a_divided_hole_is_never_sent": _fault(
-        21,
-        _CONTENT,
-        (
-            _PROGRESS,
-            "if self.is_done:\n            return Committed",
-            "if self.is_done or hasattr(request, 'mode'):\n            return Committed",
-        ),
+        21, _CONTENT, request_is_done=Give(True, when=lambda request: hasattr(request, "mode"))
     ),
     "fsync_misses_the_writes_of_other_mounts": _fault(
         5,
         _CONTENT,
-        (
-            "fs/vfs/open_files.py",
-            "self._pending.make_step(handle.file)",
-            "dirty = handle.file.is_dirty; self._pending.make_step(handle.file)",
-        ),
-        ("fs/vfs/open_files.py", "if not self._pending.is_leased(handle.file.ino):", "if not dirty:"),
+        fsync_begins=Skip(when=lambda handle: _was_dirty.update({id(handle): handle.file.is_dirty})),  # it only looks
+        fsync_other_writers=Give(lambda handle: not _was_dirty[id(handle)]),
     ),
     "stat_shows_the_old_mode_after_a_compaction": _fault(
-        1772,
-        r"\('(stat|status|look)', ",
-        ("fs/vfs/attributes.py", "newest = inode if inode.version >=", "newest = inode if True or inode.version >="),
-        ("fs/vfs/attributes.py", "elif inode.ino in self._pending.stepped:", "elif False:"),
+        1772, r"\('(stat|status|look)', ", newest_inode=Give(lambda inode: inode), steps_overtake_reply=Skip()
     ),
     "a_clone_counts_what_a_truncation_has_cut_off": _fault(
-        21, "'copy'.*quota exceeded", ("mds/ops/data/clone_range.py", "context.rules.ranges_trim", "False")
+        21, "'copy'.*quota exceeded", clone_stays_refused=Give(True)
     ),
     "fallocate_counts_what_a_truncation_has_cut_off": _fault(
-        21, "'allocate'.*quota exceeded", ("mds/ops/data/allocate.py", "context.rules.ranges_trim", "False")
+        21, "'allocate'.*quota exceeded", allocate_trims=Give(False)
     ),
     # Fixed in 0.8.0
     "the_extension_uses_inode_numbers_that_have_ended": _fault(
         45,
         # from whichever call meets the loss
         "not reserved for this session|Input/output error|Stale file handle|No such file or directory, not",
-        ("fs/pending/queue/commits.py", "self._retire_numbers(first)", "pass"),
+        retire_inode_numbers=Skip(),
     ),
     "a_new_file_that_ends_in_a_hole_is_empty_after_a_rename": _fault(
-        10,
-        _CONTENT,
-        ("fs/pending/queue/file_record.py", "return self.is_promised and not self.has_more", "return self.is_promised"),
-        ("fs/pending/queue/change_queue.py", "if inode.data_version > shown.data_version and", "if False and"),
+        10, _CONTENT, file_takes_steps=Give(lambda self: self.is_promised), filled_before_steps=Skip()
     ),
     "close_drops_the_writes_of_a_file_without_a_name": _fault(
-        21,
-        _CONTENT,
-        (
-            "fs/pending/closing/close_commits.py",
-            "await file.commit_closed(content)",
-            "file.committed_inode.nlink and await file.commit_closed(content)",
-        ),
-        (
-            "fs/pending/closing/closing.py",
-            "await self._commit(file, durable=False)",
-            "file.committed_inode.nlink and await self._commit(file, durable=False)",
-        ),
-        (
-            "fs/pending/closing/closing.py",
-            "await self._commit(file, durable=self._settings.durable_close)",
-            "file.committed_inode.nlink and await self._commit(file, durable=self._settings.durable_close)",
-        ),
-        ("fs/pending/closing/late_closes.py", "if file.is_dirty:", "if file.is_dirty and file.committed_inode.nlink:"),
+        21, _CONTENT, commit_at_close=Skip(when=lambda file: not file.committed_inode.nlink)
     ),
     "a_late_commit_changes_a_ctime_that_was_shown": _fault(
-        41, "ctime has moved", ("fs/pending/queue/kept_times.py", "changed_ns=ctime_ns", "changed_ns=None")
+        41,
+        "ctime has moved",
+        commit_keeps_times=Give(lambda request, mtime_ns: copy.replace(request, written_ns=mtime_ns, changed_ns=None)),
     ),
-    "a_late_commit_removes_a_file_capability": _fault(
-        41, "'take_capability'", ("fs/vfs/xattrs.py", "if name in _AFTER_WRITES:", "if False:")
-    ),
+    "a_late_commit_removes_a_file_capability": _fault(41, "'take_capability'", commit_before_xattr=Skip()),
     "an_open_fails_if_the_extents_cannot_be_known": _fault(
-        42, "'open'.*Input/output error", ("fs/vfs/open_files.py", "with suppress(LayoutConflict):", "with suppress():")
+        42, "'open'.*Input/output error", open_without_extents=Skip()
     ),
     # Fixed in 0.7.0
-    "a_marker_passes_the_stores_of_a_mapping": _fault(
-        41,
-        _CONTENT,
-        ("fs/vfs/file_writes.py", "late.add(file)  #", "pass  #"),
-        ("fs/vfs/file_writes.py", "late.add(file)\n", "pass\n"),
-    ),
-    "a_read_replaces_an_access_time_that_was_set_later": _fault(
-        41,
-        "atime has moved",
-        ("fs/vfs/access_times.py", 'all earlier reads."""\n        self.opened_natively()', 'all earlier reads."""'),
-        ("fs/vfs/parts.py", "self._access_times.opened_natively()", "pass"),
-    ),
-    "a_kill_during_a_takeover_loses_the_queue": _fault(
-        40,
-        r"\('",
-        ("fs/handover/succession.py", "with self._records.together():  # the queue", "if True:  # the queue"),
-    ),
+    "a_marker_passes_the_stores_of_a_mapping": _fault(41, _CONTENT, order_mapped_stores=Skip()),
+    "a_read_replaces_an_access_time_that_was_set_later": _fault(41, "atime has moved", take_native_reads=Skip()),
+    "a_kill_during_a_takeover_loses_the_queue": _fault(40, r"\('", restore_queue_atomically=Skip()),
 }
 """What the model test finds."""
 
@@ -229,70 +174,36 @@ CROWD_SEEDS = {203: 6, 396: 6}
 """Those of the crowd that CI runs, with their rounds. The first has a holder, and patient mounts."""
 
 _OTHER_NAMES = "Names: |Rival: |are lost"  # by whichever meets it first
-_MOVED = "fs/fuse/moved_inodes.py"
 
 CROWD_FAULTS = {
     # Fixed in 0.10.0
     "a_killed_worker_takes_the_stores_of_its_parent": _fault(
-        396,
-        "Mapped: ",
-        (_ABANDONED, "0 if _is_pages(name, request) else request.pid", "request.pid"),
-        (_ABANDONED, "_bytes_of(request) if _is_pages(name, request) else None", "None"),
+        396, "Mapped: ", caller_of_pages=Give(lambda request: request.pid), abandoned_pages=Give(None)
     ),
-    "a_failed_direct_write_truncates_the_file": _fault(
-        396, "Refused: ", ("fs/fuse/handlers.py", "kept = None if fh is None else", "kept = None if True else")
-    ),
-    "a_refused_write_shows_in_a_mapping": _fault(
-        396,
-        "Refused: .*was refused: wrong bytes",
-        (_ABANDONED, "await self._refused.drop_bytes(number, offset_bytes, data)", "pass"),
-    ),
+    "a_failed_direct_write_truncates_the_file": _fault(396, "Refused: ", ignore_rollback=Give(None)),
+    "a_refused_write_shows_in_a_mapping": _fault(396, "Refused: .*was refused: wrong bytes", drop_refused_bytes=Skip()),
     "closed_files_die_with_the_process_of_their_mount": _fault(
-        203, _OTHER_NAMES, ("fs/fuse/mount.py", "return self.is_held or not (", "return self.is_held or False and (")
+        203, _OTHER_NAMES, mount_has_holder=Give(lambda self: self.is_held)
     ),
-    "a_lone_close_returns_before_its_commit": _fault(
-        396, _OTHER_NAMES, ("fs/fuse/bursts.py", "WAITING_CALLS: Final = 4", "WAITING_CALLS: Final = 0")
-    ),
-    "several_mounts_win_one_rename": _fault(
-        396,
-        "Rival: .* winners",
-        (_MOVED, "await self._may_be_renaming(", "False and await self._may_be_renaming("),
-    ),
+    "a_lone_close_returns_before_its_commit": _fault(396, _OTHER_NAMES, calls_before_burst=Give(0)),
+    "several_mounts_win_one_rename": _fault(396, "Rival: .* winners", decoy_for_rename=Skip()),
     "a_moved_directory_gives_estale": _fault(
         396,
         "Names: .*Stale file handle",
-        (  # renames keep their decoys, or rivals would find another fault first
-            _MOVED,
-            "for _ in range(_ATTEMPTS):",
-            "if stat.S_ISDIR(reply.st_mode) and call is Call.OTHER: return reply\n        for _ in range(_ATTEMPTS):",
+        # Renames keep their decoys, or rivals would find another fault first.
+        drop_former_names=Return(
+            lambda reply: reply,
+            when=lambda reply, call: stat.S_ISDIR(reply.st_mode) and call is not None and call is type(call).OTHER,
         ),
     ),
     "a_removed_directory_gives_estale": _fault(
-        396,
-        "Names: .*removed directory.*Stale file handle",
-        ("fs/fuse/removed_directories.py", "if is_shown(node) or (last", "if True or (last"),
+        396, "Names: .*removed directory.*Stale file handle", no_removed_directory=Give(True)
     ),
-    "a_replaced_file_gives_estale": _fault(
-        203,
-        "Latecomer: .*ESTALE twice",
-        (
-            "mds/leases/session_table.py",
-            "if session in self._live and session not in self.silent:\n            self.late",
-            "if False:\n            self.late",
-        ),
-    ),
+    "a_replaced_file_gives_estale": _fault(203, "Latecomer: .*ESTALE twice", note_late_session=Skip()),
     # In no release: mistakes in the protocol of claims, which the other random tests miss
-    "the_recall_of_a_directory_skips_steps_under_claims": _fault(
-        203, _OTHER_NAMES, ("fs/pending/queue/commits.py", "self._queue.last_claimed(ino))", "0)")
-    ),
-    "a_name_that_another_mount_caches_is_claimed": _fault(
-        203,
-        _OTHER_NAMES,
-        ("mds/leader/write_leases.py", "return {*single, *table.name_holders(txn, name)} <= {session}", "return True"),
-    ),
-    "a_successor_forgets_the_claims_of_its_steps": _fault(
-        203, _OTHER_NAMES, ("fs/pending/changes.py", "add(*entry, claimed_by(*entry))", "add(*entry, [])")
-    ),
+    "the_recall_of_a_directory_skips_steps_under_claims": _fault(203, _OTHER_NAMES, recall_waits_for_claims=Give(0)),
+    "a_name_that_another_mount_caches_is_claimed": _fault(203, _OTHER_NAMES, name_is_uncached=Give(True)),
+    "a_successor_forgets_the_claims_of_its_steps": _fault(203, _OTHER_NAMES, inherited_claims=Give(())),
 }
 """What the crowd finds (`tests/mount/test_mount_crowd.py`). The first shows from Linux 7.3 on."""
 
@@ -302,9 +213,9 @@ GUEST_SEED = 837
 KERNEL_FAULTS = {
     # Fixed in 0.10.0
     "a_write_behind_a_mapping_is_stored_as_zeros": _fault(
-        GUEST_SEED,
-        "Mapped: .*wrong bytes",
-        ("fs/fuse/kernel_cache.py", "self.clears_tails = not", "self.clears_tails = False and"),
+        GUEST_SEED, "Mapped: .*wrong bytes", kernel_clears_tails=Give(False)
     ),
 }
 """What it finds on a stock kernel from 6.17 on, which the release check boots."""
+
+ON_MOUNTS = FAULTS | CROWD_FAULTS | KERNEL_FAULTS

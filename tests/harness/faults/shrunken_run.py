@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 from harness import commands
 from harness.cluster import COMMAND_S, Cluster
 from harness.daemons import shrunken
+from harness.faults import catalogue
 from harness.faults.held import CAN_RESEND, Held
 from harness.faults.mirrored import mirrored
 from harness.faults.sides import Stage
@@ -127,16 +128,16 @@ class ClusterStage(Stage):
             self._cluster.umount(self.names[mount])
 
 
-def run(seed: int, rounds: int, extensions: Path, plant: Callable[[Path], None] | None = None) -> None:
+def run(seed: int, rounds: int, extensions: Path, plant: str = "") -> None:
     """Raises Broken at the first difference, if a mount has logged a loss, and if fsck finds anything. A process that
-    crashes gives an AssertionError instead. ``plant`` changes the copy of the package."""
+    crashes gives an AssertionError instead. ``plant``: a fault of the catalogue."""
     setup = Setup.of(seed)
     with ExitStack() as stack:
         scratch = Path(stack.enter_context(TemporaryDirectory(dir="/var/tmp")))  # /tmp may have no xattrs
         chosen = shrunken.install(scratch, seed, extensions, setup.version, setup.groups)
         print(f"seed {seed}: {setup}", *chosen, flush=True)
         if plant:
-            plant(scratch / "shoalfs")
+            catalogue.plant(plant, scratch)
         stack.callback(commands.end, str(scratch))
         stack.callback(os.umask, os.umask(0o022))
         cluster = _start(setup, str(scratch), stack)
