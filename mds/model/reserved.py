@@ -65,12 +65,17 @@ def punched(file: Inode, start: int, end: int) -> Inode:
     return replace(file, reserved=_rest(ranges, old.left_bytes - _length(old.ranges) + _length(ranges)))
 
 
-def truncated(txn: ReadTxn, bounds: Bounds, file: Inode, size_bytes: int) -> Reserved | None:
-    """What the file keeps at this size. As on ext4, only a truncation that does not extend it frees any."""
+def truncated(txn: ReadTxn, extents_max: int, file: Inode, size_bytes: int) -> Reserved | None:
+    """What the file keeps at this size. As on ext4, only a truncation that does not extend it frees any.
+
+    It reads the ``extents_max`` extents that the truncation removes at once. Holes behind those may keep their room.
+    """
     if (old := file.reserved) is None or size_bytes > file.size_bytes:
         return old
-    ranges = _common(old.ranges, [(0, size_bytes)])
-    return _rest(ranges, min(old.left_bytes, _hole_bytes(txn, bounds.rows_max, file, ranges)))
+    removed = [*islice(extents.visible(txn, file, size_bytes, FILE_SIZE_BYTES_MAX), extents_max)]
+    end = removed[-1].end_bytes if len(removed) == extents_max else FILE_SIZE_BYTES_MAX
+    freed_bytes = _hole_bytes(txn, extents_max + RANGES_MAX, file, _common(old.ranges, [(size_bytes, end)]))
+    return _rest(_common(old.ranges, [(0, size_bytes)]), old.left_bytes - freed_bytes)
 
 
 def _rest(ranges: Sequence[Range], left_bytes: int) -> Reserved | None:

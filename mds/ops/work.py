@@ -107,9 +107,9 @@ def _reserve(txn: ReadTxn, bounds: Bounds, request: Reserve) -> int:
 def _truncate(txn: ReadTxn, bounds: Bounds, request: m.SetAttr) -> int:
     if request.size_bytes is None:
         return 0
-    file = _inode(txn, request.ino)
-    kept = min(file.extents, bounds.rows_max) if file is not None and file.reserved else 0  # read to find their holes
-    return kept + _extents_in(txn, file, request.size_bytes, FILE_SIZE_BYTES_MAX, truncated_max(txn, bounds))
+    return _extents_in(
+        txn, _inode(txn, request.ino), request.size_bytes, FILE_SIZE_BYTES_MAX, truncated_max(txn, bounds)
+    )
 
 
 def _reap(txn: ReadTxn, bounds: Bounds, request: m.Reap) -> int:

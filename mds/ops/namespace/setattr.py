@@ -43,7 +43,7 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
     if request.mode is not None and inode.acl:
         fields["acl"] = acl_after_chmod(inode.acl, request.mode)
     if request.size_bytes is not None:
-        fields["reserved"] = reserved.truncated(txn, context.bounds, inode, request.size_bytes)
+        fields["reserved"] = reserved.truncated(txn, truncated_max(txn, context.bounds), inode, request.size_bytes)
         fields |= _resize(txn, inode, request.size_bytes, context)
         fields |= {"data_version": inode.data_version + 1, "mtime_ns": context.now_ns}
     if has_times:

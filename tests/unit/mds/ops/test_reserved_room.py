@@ -135,6 +135,14 @@ def test_truncation_frees_the_room_of_the_holes_that_it_cuts_off(md):
     assert md.used_bytes == 3_000
 
 
+def test_truncation_to_what_was_written_frees_all_room_however_many_extents_stay(md):
+    md.reserve(0, 9_000)
+    for start in range(0, 4_000, 200):
+        md.write(md.ino, start, 200)
+    with bounded(4):
+        assert md.do(m.SetAttr(ROOT, md.ino, size_bytes=4_000)).inode.reserved is None
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_quota_counts_each_byte_once_that_is_written_or_reserved(md, seed):
     draw, written, promised, size_bytes = random.Random(seed), {0}, set(), 1
