@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import shoalfs
 from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.scraping import own_host, value
 from harness.faults.held import needs_resend
@@ -248,8 +249,10 @@ out = mmap.mmap(os.open(top + '/out', os.O_RDWR), 0); out[:] = b'x' * len(out); 
 
 
 def test_prefetched_files_count_once(teams, tops):
-    for name, size_bytes in (("small", 50_000), ("large", 2 * MIB), ("unread", 1_000)):
-        (tops[0] / name).write_bytes(bytes(size_bytes))
+    # A prefetch skips a file that has a writer, and a mount stays that until the leader has its report of the close.
+    with shoalfs.connect(tops[0]) as writer:
+        for name, size_bytes in (("/small", 50_000), ("/large", 2 * MIB), ("/unread", 1_000)):
+            writer.write(name, bytes(size_bytes))
     code = """import atexit, shoalfs; fs = shoalfs.connect(top); atexit.register(fs.close)
 fs.prefetch(['/small', '/large', '/unread']); fs.read_many(['/small', '/large'])"""
     assert counted(teams, 13, code, tops[0], "read_bytes", 2 * MIB + 51_000) == 2 * MIB + 51_000

@@ -317,7 +317,8 @@ class AsyncClient:
 
     @metered()
     async def prefetch(self, paths: Sequence[Path]) -> int:
-        """Bring files that will be read soon into the cache. Returns their size together. Missing ones are left out."""
+        """Bring files that will be read soon into the cache. Returns their size together. It leaves out missing
+        files, those that have a writer, and those larger than the default cache."""
         with os_errors():
             return await prefetch(self, paths)
 

@@ -240,7 +240,8 @@ class Client:
         return self._call(AsyncClient.read_many, paths)
 
     def prefetch(self, paths: Sequence[Path]) -> int:
-        """Fetch files into the client's cache, for reads that follow. Returns their total size; skips missing ones."""
+        """Fetch files into the client's cache, for reads that follow. Returns their total size. It skips missing
+        files, those that have a writer, and those larger than the default cache."""
         return self._call(AsyncClient.prefetch, paths)
 
     def read_ranges(self, ranges: Sequence[tuple[Path, int | None, int | None]]) -> list[bytes | OSError]:
