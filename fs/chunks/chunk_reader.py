@@ -277,7 +277,10 @@ class ChunkReader:
         view = self.cache.span(which, start, end, keep=is_ahead or piece.place is None)  # last use: see `cached`
         if view is not None:
             return [view]
-        if read := (await self._engine.read([(piece, start, end)], is_ahead=is_ahead))[0]:
+        # After a copy has failed it, the engine may choose another, and then nobody would report the damaged one.
+        suspect, is_late = self._engine.trouble(piece)
+        has_failed = suspect and not is_late
+        if not has_failed and (read := (await self._engine.read([(piece, start, end)], is_ahead=is_ahead))[0]):
             return read
         if (trouble := self._engine.trouble(piece))[1]:
             raise TargetDown(f"target {trouble[0]} is slow with a fragment of chunk {piece.chunk:#x}")
@@ -393,7 +396,9 @@ class ChunkReader:
         offset = blocks[0] * BLOCK_BYTES
         length = min(len(blocks) * BLOCK_BYTES, piece.piece_bytes - offset)
         failures: dict[TargetId, ShoalError] = {}
-        for target in self._holders(piece, offset):
+        holders = self._holders(piece, offset)
+        self._engine.forget_error(piece)
+        for target in holders:
             try:
                 return await self._ask(target, piece, offset, length), failures
             except ShoalError as error:

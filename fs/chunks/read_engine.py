@@ -201,6 +201,10 @@ class ReadEngine:
         """The target because of which the engine has not read it, or 0; and whether that was merely slow."""
         return self.native.trouble(piece.chunk, 0 if piece.place is None else piece.place + 1)
 
+    def forget_error(self, piece: Piece) -> None:
+        """Python takes over the copy whose reply was an error, or wrong."""
+        self.native.forget_error(piece.chunk, 0 if piece.place is None else piece.place + 1)
+
     def _range(self, piece: Piece, start: int, end: int) -> tuple[int | bytes, ...]:
         permit, which = self._session.permits.of(piece.chunk), 0 if piece.place is None else piece.place + 1
         return piece.chunk, piece.piece_bytes, start, end - start, which, len(permit), piece.piece_hash, permit

@@ -93,6 +93,7 @@ void pace_survey(struct engine *engine, int64_t now_us);
 void troubles_note(struct engine *engine, const struct run *run, uint32_t target, bool is_late);
 /* NULL: none is remembered. */
 const struct trouble *troubles_find(struct engine *engine, const struct range *of, int64_t now_us);
+void troubles_forget_error(struct engine *engine, const struct range *of);
 
 /* --- servers.c --- */
 

@@ -151,6 +151,9 @@ class Engine(Windows, NodeCaching, Protocol):
     def trouble(self, chunk: int, fragment: int, /) -> tuple[int, bool]:
         """The target because of which a recent read of this has failed, or 0; and whether it was merely slow."""
 
+    def forget_error(self, chunk: int, fragment: int, /) -> None:
+        """Drop what :meth:`trouble` has of this, unless the target was merely slow."""
+
     def take_work(self) -> list[tuple[int, int, int, int, int]]:
         """Return the work since the last call, for each target.
 

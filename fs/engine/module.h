@@ -70,6 +70,7 @@ PyObject *method_end_miss(PyObject *self, PyObject *args);
 /* speeds.c */
 PyObject *method_review(PyObject *self, PyObject *args);
 PyObject *method_trouble(PyObject *self, PyObject *args);
+PyObject *method_forget_error(PyObject *self, PyObject *args);
 PyObject *method_work_of(PyObject *self, PyObject *args);
 PyObject *method_take_work(PyObject *self, PyObject *args);
 PyObject *method_wide_bytes(PyObject *self, PyObject *args);

@@ -27,6 +27,20 @@ PyObject *method_trouble(PyObject *self, PyObject *args)
     return Py_BuildValue("IN", trouble.target, PyBool_FromLong(trouble.is_late));
 }
 
+PyObject *method_forget_error(PyObject *self, PyObject *args)
+{
+    unsigned long long chunk;
+    struct engine *engine;
+    uint8_t fragment;
+
+    if (!PyArg_ParseTuple(args, "Kb", &chunk, &fragment))
+        return NULL;
+    engine = locked(self);
+    troubles_forget_error(engine, &(struct range){.chunk = chunk, .fragment = fragment});
+    engine_unlock(engine);
+    Py_RETURN_NONE;
+}
+
 PyObject *method_take_work(PyObject *self, PyObject *Py_UNUSED(args))
 {
     PyObject *list = PyList_New(0);

@@ -21,3 +21,11 @@ const struct trouble *troubles_find(struct engine *engine, const struct range *o
 
     return is_its && (!found->is_late || now_us - found->at_us < KEPT_US) ? found : NULL;
 }
+
+void troubles_forget_error(struct engine *engine, const struct range *of)
+{
+    const struct trouble *found = troubles_find(engine, of, now_in_us());
+
+    if (found && !found->is_late)
+        *slot_of(engine, of) = (struct trouble){0};
+}

@@ -25,6 +25,7 @@ class NoEngine:
         self.counters: Counter[str] = Counter()
         self.cache = BlockCache(cache_bytes, _SPENT_RUNS_MAX if has_page_cache else None)
         self.native = SimpleNamespace(limit_threads=lambda count: None, ahead_bytes=lambda: 0)
+        self.spoiled: dict[int, int] = {}  # by chunk, the target whose reply was wrong
         self._session = session
         self._placement = Placement(session.map)
 
@@ -42,7 +43,10 @@ class NoEngine:
         return 0
 
     def trouble(self, piece):
-        return 0, False
+        return self.spoiled.get(piece.chunk, 0), False
+
+    def forget_error(self, piece):
+        self.spoiled.pop(piece.chunk, None)
 
     def pack(self, extents, start, end):
         return b""

@@ -258,6 +258,29 @@ async def test_chunk_missing_in_a_bulk_fetch_is_read_elsewhere(autojump_clock) -
             assert bytes(await file.read(0, len(data))) == data
 
 
+@pytest.mark.parametrize("damaged", [0, 1])
+async def test_copy_that_has_failed_the_engine_is_reported_although_it_would_now_choose_another(
+    autojump_clock, damaged
+) -> None:
+    world = World(targets=2)
+    mount = world.mount()
+    file, data = await stored(world, mount, MIB)
+    (extent,) = chunks_of(world, [(file, data)])
+    engine = mount._services.reader._engine
+    target = engine.placement().replicas(extent.chunk, 0, ())[damaged].id
+    world.servers.unreadable[target, extent.chunk] = ChunkCorrupt()
+    engine.spoiled[extent.chunk] = target
+
+    async def from_the_other(spans, is_ahead):
+        return [[memoryview(data)[start:end]] for _, start, end in spans]
+
+    engine.read = from_the_other
+    assert bytes(await file.read(5 * BLOCK_BYTES, 10)) == data[5 * BLOCK_BYTES :][:10]
+    assert (mount.counters["chunks_corrupt"], len(world.servers.gets)) == (1, 2)
+    assert bytes(await file.read(2 * BLOCK_BYTES, 10)) == data[2 * BLOCK_BYTES :][:10]
+    assert len(world.servers.gets) == 2, "the engine reads the chunk again"
+
+
 async def test_a_cached_chunk_that_is_fetched_again_is_evicted_last(autojump_clock) -> None:
     world = World()
     mount = world.mount(cache_bytes=250_000)

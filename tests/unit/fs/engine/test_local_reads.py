@@ -155,6 +155,10 @@ async def test_damage_is_shown_to_the_chunkserver(tmp_path, asked, offset):
         damage(tmp_path, LARGE, offset)
         assert await get(cluster, LARGE) is None
         assert gets(cluster) == cluster.engine.counters["local_reads_missed"] == 1
+        piece = Piece(1, None, len(LARGE), hash_of(LARGE))
+        assert cluster.engine.trouble(piece) == (1, False)
+        cluster.engine.forget_error(piece)
+        assert cluster.engine.trouble(piece) == (0, False)
 
 
 async def test_each_of_many_has_its_own_error(tmp_path, asked):
