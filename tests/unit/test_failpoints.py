@@ -94,3 +94,11 @@ def test_fault_reaches_only_the_processes_of_its_release(tmp_path: Path):
     catalogue.plant("a_lone_close_returns_before_its_commit", tmp_path)
     assert waiting_calls(PYTHONPATH=str(tmp_path)) == 0
     assert waiting_calls() > 0, "the fault has got into cached bytecode"
+
+
+def test_fault_hides_no_other_sitecustomize(tmp_path: Path):
+    (other := tmp_path / "other").mkdir()
+    (other / "sitecustomize.py").write_text("print('other')")
+    catalogue.plant("a_lone_close_returns_before_its_commit", tmp_path)
+    env = os.environ | {"PYTHONPATH": f"{tmp_path}:{other}"}
+    assert subprocess.check_output([sys.executable, "-c", "pass"], env=env) == b"other\n"

@@ -23,10 +23,13 @@ SEEDS = {5: 2, 10: 5, 21: 10, 40: 6, 41: 6, 42: 2, 45: 6, 49: 4, 1772: 1}
 
 
 _AT_START = """\
-import sys
+import importlib.machinery, os, runpy, sys
 sys.path.append({tests!r})
 from harness.faults import catalogue, failpoints
 failpoints.activate("shoalfs", catalogue.ON_MOUNTS[{name!r}].actions)
+others = [path for path in sys.path if path != os.path.dirname(__file__)]
+if hidden := importlib.machinery.PathFinder.find_spec("sitecustomize", others):
+    runpy.run_path(hidden.origin)
 """
 
 
