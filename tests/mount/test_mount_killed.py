@@ -4,16 +4,23 @@ all calls count as a burst, so all is still uncommitted at the kill."""
 import errno
 import os
 import random
+import re
 import signal
 import threading
 from pathlib import Path
 
 import pytest
 
-from harness.cluster import PATIENT, Cluster, shoal
+from harness.cluster import COMMAND_S, PATIENT, Cluster, shoal
+from harness.daemons.scraping import MOUNT_METRICS, value
+from harness.faults.held import Held, needs_resend
 from harness.mount_processes import server_of
 from harness.waits import sync, wait_until
+from harness.workloads.queued_calls import QueuedCalls
+from shoalfs.fs.pending.queue.change_queue import STEPS_MAX
 from shoalfs.host import commit_check, processes
+from shoalfs.mds.messages import STEPS_TOGETHER_MAX
+from sim.seeds import seeds
 
 DATA = random.Random(1).randbytes(1 << 20)
 SIZES = (0, 10, 20_000, 30_000, 500_000, 1 << 20)
@@ -167,10 +174,10 @@ def contents(top: Path) -> dict:
     found = {}
     for path in top.rglob("*"):
         stat = path.lstat()
-        data = path.read_bytes() if path.is_file() else None
-        names = os.listxattr(path, follow_symlinks=False) if data is not None else ()
+        data = path.readlink() if path.is_symlink() else path.read_bytes() if path.is_file() else None
+        step = os.getxattr(path, "user.step") if "user.step" in os.listxattr(path, follow_symlinks=False) else None
         links = stat.st_nlink if data is not None else None
-        found[path.relative_to(top)] = stat.st_mode, min(stat.st_mtime_ns, 100), links, hash(data), "user.step" in names
+        found[path.relative_to(top)] = stat.st_mode, min(stat.st_mtime_ns, 100), links, hash(data), step
     return found
 
 
@@ -263,3 +270,80 @@ def test_the_successor_waits_for_servers_and_is_replaced_in_its_turn(fresh: Clus
     assert "not committed yet" not in done.stderr
     assert fresh._mounts.pop("killed").wait(60) == 1
     assert contents(fresh.point) == contents(tmp_path)
+
+
+HOARDING = PATIENT.with_name("hoarding_mount.py")
+
+
+def fill_queue(tops: tuple[Path, Path], seed: str) -> str:
+    """Make random calls until the hoarding mount's queue takes no further step. Returns the name of a symlink."""
+
+    def room() -> int:
+        return STEPS_MAX - int(value(MOUNT_METRICS, "shoal_mount_pending_steps"))
+
+    calls = QueuedCalls(tops, seed)
+    for _ in range(200):  # a call that has needed the leader after all has emptied the queue
+        if (left := room()) > 100:
+            for _ in range(left // 8):
+                calls.call()
+        else:
+            name = calls.symlink()
+            for _ in range(room()):
+                name = calls.symlink()
+            if room() <= 0:
+                return name
+    pytest.fail("the queue does not fill up")
+
+
+def inherited(log: Path) -> list[int]:
+    """How many changes each successor has had to commit."""
+    return [*map(int, re.findall(r"committing its last (\d+) changes", log.read_text()))]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", seeds(3, quick=0))
+@pytest.mark.parametrize("event", ["server", "server after a batch", "successor after a batch", "leader and server"])
+def test_a_successor_commits_a_full_queue(fresh: Cluster, tmp_path: Path, event: str, seed: int):
+    """After a batch: the leader has applied it, and the process has not recorded that."""
+    fresh.up()
+    point = fresh.mount("killed", f"metrics={MOUNT_METRICS}", (HOARDING, tmp_path))
+    holder, log, model = fresh._mounts["killed"], fresh.state / "log/killed.log", tmp_path / "model"
+    model.mkdir()
+    with fresh.unhung():
+        last = fill_queue((point, model), f"{event} {seed}")
+        if event.endswith("after a batch"):
+            (tmp_path / "kill").touch()
+        if event == "leader and server":
+            fresh.kill("mds")
+        if event == "server after a batch":
+            with pytest.raises(OSError, match=r"not connected|connection abort"):
+                (point / last).unlink()  # it waits for room
+        else:
+            os.kill(server_of(holder.pid), signal.SIGKILL)
+        if event == "leader and server":
+            fresh.up()
+        assert holder.wait(COMMAND_S) == 1
+        print("inherited:", counts := inherited(log))
+        assert len(counts) == 1 + (event == "successor after a batch")
+        applied = STEPS_TOGETHER_MAX * event.endswith("after a batch")  # a successor asks the leader about these first
+        assert counts[-1] >= STEPS_MAX - applied
+        assert all(count >= STEPS_MAX for count in counts[:-1])
+        assert contents(fresh.point) == contents(model)
+    fresh.fsck()
+
+
+@needs_resend
+@pytest.mark.long
+@pytest.mark.parametrize("seed", seeds(3, quick=0))
+def test_programs_go_on_when_a_successor_inherits_a_full_queue(fresh: Cluster, tmp_path: Path, seed: int):
+    """The server dies after a batch, while a call waits for room. The metrics have shown the queue full."""
+    fresh.up()
+    (model := tmp_path / "model").mkdir()
+    with Held(fresh, options=f"metrics={MOUNT_METRICS}", program=(HOARDING, tmp_path)) as held:
+        last = fill_queue((held.point, model), f"held {seed}")
+        (tmp_path / "kill").touch()
+        for top in (held.point, model):
+            (top / last).unlink()
+        held.wait_serving(takeovers=1)
+        assert contents(held.point) == contents(fresh.point) == contents(model)
+    fresh.fsck()
