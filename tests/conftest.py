@@ -1,14 +1,15 @@
 """What all tiers share: the random choices of hypothesis, and trio's order of tasks, are always the same ones.
 
 A run says whether this commit is good, so it must not depend on luck, and a failure must be repeatable. With
-SHOAL_TEST_RANDOM=1 each run tries other examples. How long an example takes is no finding anywhere.
+SHOAL_TEST_RANDOM=1 each run draws a SHOAL_TEST_SEED, and tries other examples. How long an example takes is no finding
+anywhere.
 """
 
 import fcntl
 import gc
 import os
 import random
-import shlex
+import shutil
 import sys
 from pathlib import Path
 
@@ -21,6 +22,8 @@ from harness.steady_clock import run_steadily
 
 IN_ONE_PROCESS = {Path(__file__).with_name(tier) for tier in ("unit", "property")}
 IS_RANDOM = bool(os.environ.get("SHOAL_TEST_RANDOM"))
+SEED = os.environ.setdefault("SHOAL_TEST_SEED", str(random.getrandbits(32))) if IS_RANDOM else ""  # workers inherit it
+IS_WORKER = "PYTEST_XDIST_WORKER" in os.environ
 
 settings.register_profile(
     "untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not IS_RANDOM, print_blob=True
@@ -29,10 +32,16 @@ settings.load_profile("untimed")
 gc.set_threshold(10_000)  # most objects of a test live for a moment
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config):
+    if SEED and config.option.hypothesis_seed is None:
+        config.option.hypothesis_seed = SEED
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector):
     """All workers collect all modules. One rewrites a module's assertions, and the others then find it in the cache."""
-    if "PYTEST_XDIST_WORKER" not in os.environ or not isinstance(collector, pytest.Module):
+    if not IS_WORKER or not isinstance(collector, pytest.Module):
         return (yield)
     with open(collector.path, "rb") as source:
         fcntl.flock(source, fcntl.LOCK_EX)
@@ -43,6 +52,7 @@ def pytest_collection_finish():
     """Each full garbage collection would go through all tests and modules again, and stall the test that runs."""
     gc.collect()
     gc.freeze()
+    os.environ.pop("PYTHONHASHSEED", None)  # servers that all had ours would agree on the order of their sets
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -52,9 +62,8 @@ def pytest_runtest_setup(item):
         return
     steady = pytest.mark.trio(run=run_steadily).mark  # pytest-trio has set its own, and takes no second one
     item.own_markers = [steady if mark.name == "trio" else mark for mark in item.own_markers]
-    if not IS_RANDOM:
-        random.seed(item.nodeid)
-        trio._core._run._r.seed(item.nodeid)  # as pytest-trio lets hypothesis do
+    random.seed(SEED + item.nodeid)
+    trio._core._run._r.seed(SEED + item.nodeid)  # as pytest-trio lets hypothesis do
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -86,13 +95,25 @@ def pytest_runtest_makereport():
     return report
 
 
-def pytest_terminal_summary(terminalreporter):
-    """For each failure, the line that repeats it."""
-    failed = dict.fromkeys(
-        report.nodeid for kind in ("failed", "error") for report in terminalreporter.getreports(kind)
-    )
-    chosen = [f"{name}={value}" for name, value in os.environ.items() if name.startswith(("SHOAL_SIM_", "SHOAL_TEST_"))]
-    for test in failed:
-        terminalreporter.write_line(f"repeat: {shlex.join([*chosen, '.venv/bin/pytest', test])}")
-    if failed and kept_logs.KEPT.exists():
-        terminalreporter.write_line(f"the logs of their servers are in {kept_logs.KEPT}")
+def pytest_runtest_logreport(report):
+    """pytest prints failures at its end, which a run that hangs or is killed does not reach."""
+    if report.failed and not IS_WORKER:
+        parts = [report.longreprtext, *(f"----- {title}\n{text}" for title, text in report.sections)]
+        kept_logs.keep_report(report.nodeid, _repeating(report), "\n".join(parts))
+
+
+pytest_collectreport = pytest_runtest_logreport
+
+
+def pytest_terminal_summary(terminalreporter, exitstatus):
+    reports = [*terminalreporter.getreports("failed"), *terminalreporter.getreports("error")]
+    for line in dict.fromkeys(map(_repeating, reports)):
+        terminalreporter.write_line(f"repeat: {line}")
+    if exitstatus == pytest.ExitCode.OK and kept_logs.BEGAN_HERE:
+        shutil.rmtree(kept_logs.RUN, ignore_errors=True)  # logs from errors that tests have expected
+    elif reports and kept_logs.RUN.exists():
+        terminalreporter.write_line(f"logs are kept in {kept_logs.RUN}")
+
+
+def _repeating(report) -> str:
+    return kept_logs.repeating([".venv/bin/pytest", report.nodeid])

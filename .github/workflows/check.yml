@@ -32,7 +32,7 @@ jobs:
         with:
           name: logs-${{ strategy.job-index }}
           path: |
-            .shoal/check
+            .shoal/runs
             .shoal/demo/steps.log
             .shoal/demo/state/log
           include-hidden-files: true

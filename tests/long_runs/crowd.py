@@ -6,12 +6,12 @@ A seed gives the same calls again, but the programs meet at other moments. Root 
 import argparse
 import sys
 import time
-import traceback
 from itertools import count, takewhile
 
 from harness.cluster import BLIND
 from harness.crowd.run import CASTS, FAULTS, rounds_of, run
 from harness.faults.catalogue import CROWD_FAULTS, KERNEL_FAULTS
+from harness.kept_logs import keep_failed_seed
 
 PLANTS = CROWD_FAULTS | KERNEL_FAULTS
 
@@ -41,7 +41,7 @@ def main() -> int:
             passed += 1
         except Exception:
             failed.append(seed)
-            print(f"{traceback.format_exc()}seed {seed} has failed", flush=True)
+            keep_failed_seed(seed)
     print(f"{passed} seeds passed; failed: {failed or 'none'}")
     return bool(failed)
 

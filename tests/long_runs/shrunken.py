@@ -6,13 +6,13 @@ A seed gives the same limits and calls again, but timers may fire at other momen
 import argparse
 import sys
 import time
-import traceback
 from itertools import count, takewhile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from harness.faults import shrunken_run
 from harness.faults.catalogue import FAULTS
+from harness.kept_logs import keep_failed_seed
 
 
 def main() -> int:
@@ -34,7 +34,7 @@ def main() -> int:
                 print(f"seed {seed} has passed", flush=True)
             except Exception:
                 failed.append(seed)
-                print(f"{traceback.format_exc()}seed {seed} has failed", flush=True)
+                keep_failed_seed(seed)
     print(f"{passed} seeds passed; failed: {failed or 'none'}")
     return bool(failed)
 

@@ -1,6 +1,7 @@
 """Runs the steps of ./check beside each other, each with a log of its own, and prints the summary."""
 
 import os
+import random
 import re
 import shutil
 import signal
@@ -10,11 +11,13 @@ import tempfile
 import time
 from pathlib import Path
 
+from tests.harness import kept_logs
 from tests.runner.passed import Passed
 from tests.runner.results import FAILED, LEFT_OUT, OK, STOPPED, Result, summary
 from tests.runner.steps import RELEASE, Step, chosen, steps_of
 
-LOGS = Path(".shoal/check")
+LOGS = kept_logs.RUN
+LAST_LOGS = Path(".shoal/check")  # a link
 PASSED = Path(".shoal/passed")
 # Tests wait about as long as they compute, so two of them fill a core.
 WORKERS_MAX = 2 * len(os.sched_getaffinity(0))
@@ -149,6 +152,23 @@ def _run_all(
         results += [Result(step.name, STOPPED) for step in waiting]
 
 
+def _begin_logs() -> None:
+    kept_logs.remove_old_runs(kept_logs.RUNS)
+    LOGS.mkdir(parents=True, exist_ok=True)
+    shutil.rmtree(LAST_LOGS, ignore_errors=True)  # it leaves a link alone
+    LAST_LOGS.unlink(missing_ok=True)
+    LAST_LOGS.symlink_to(os.path.relpath(LOGS, LAST_LOGS.parent))
+    os.environ.setdefault("PYTHONHASHSEED", str(random.getrandbits(32)))  # as Python would, but a failure can name it
+
+
+def _tell_failures(failed: list[str], scratch: Path) -> None:
+    """A step may fail without a test that does, so each gets a line, too."""
+    for name in failed:
+        kept_logs.keep_report(name, kept_logs.repeating(["./check", name]), f"the tests' files are in {scratch}")
+    print(*(f"repeat: {line}" for line in kept_logs.repeat_lines()), sep="\n", file=sys.stderr)
+    print(f"check: failed: {' '.join(failed)}: logs are kept in {LOGS}, the tests' files in {scratch}", file=sys.stderr)
+
+
 def main(arguments: list[str]) -> int:
     try:
         steps = chosen([word for word in arguments if word != "--keep-going"])
@@ -164,8 +184,7 @@ def main(arguments: list[str]) -> int:
     if passed := Passed(Path.cwd(), PASSED) if RELEASE.name in arguments else None:
         results += filter(None, map(passed.result, steps))
         steps = [step for step in steps if not passed.result(step)]
-    shutil.rmtree(LOGS, ignore_errors=True)
-    LOGS.mkdir(parents=True)
+    _begin_logs()
     scratch = Path(tempfile.mkdtemp(prefix="check-"))
     began = time.monotonic()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell starts background jobs with it ignored
@@ -173,7 +192,7 @@ def main(arguments: list[str]) -> int:
     try:
         _run_all(steps, results, scratch, passed, keep_going="--keep-going" in arguments or RELEASE.name in arguments)
     except KeyboardInterrupt:
-        print("check: interrupted", file=sys.stderr)
+        print(f"check: interrupted: logs are kept in {LOGS}", file=sys.stderr)
         return 130
     finally:
         failed = [result.name for result in results if result.outcome == FAILED]
@@ -182,8 +201,9 @@ def main(arguments: list[str]) -> int:
             shutil.rmtree(scratch)
     print(*summary(results, time.monotonic() - began), sep="\n", flush=True)
     if failed:
-        where = f"logs are in {LOGS}, the tests' files in {scratch}"
-        print(f"check: failed: {' '.join(failed)}: {where}; alone: ./check {failed[0]}", file=sys.stderr)
+        _tell_failures(failed, scratch)
+    else:
+        (LOGS / kept_logs.PASSED).touch()
     return 1 if failed else 0
 
 
