@@ -418,8 +418,7 @@ class ChunkStore:
             # What others store on the same filesystem reduces the free space, not what is used here.
             used = self._used_bytes()
             capacity = min(limit_bytes, used + space.free_bytes)
-            if not whole:  # the shares of several filesystems already lie below the line at which the disk is full
-                whole, capacity = capacity, min(capacity, capacity_for(used + _disk_room_bytes(space)))
+            whole, capacity = whole or capacity, min(capacity, capacity_for(used + _disk_room_bytes(space)))
         foreign = max(0, used - self._used_bytes())
         return Usage(capacity, used, chunks, self._segments.count, quarantined, self._dead.kept_bytes, foreign, whole)
 

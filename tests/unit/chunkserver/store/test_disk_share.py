@@ -77,3 +77,16 @@ def test_ordinary_writes_leave_the_reserve_when_other_programs_have_shrunk_the_s
     fill(kv)
     capacity, free = kv.disk.space("/").for_chunks
     assert capacity - free <= fill_bytes_max(capacity) + RECORD_BYTES
+
+
+@pytest.mark.parametrize("foreign_percent", [6, 20, 25])
+def test_share_reports_no_room_that_other_programs_and_an_exceeded_share_have_taken(shared, foreign_percent):
+    main, kv = shared
+    fill(main)
+    main.disk.pwritev(main.disk.make("/of-another-program"), [bytes(64 * MIB * foreign_percent // 100)], 0)
+    before = kv.store.usage()
+    fill(kv)
+    full = kv.store.usage()
+    assert fill_bytes_max(before.capacity_bytes) == pytest.approx(full.used_bytes, abs=2 * RECORD_BYTES)
+    assert full.used_bytes + RECORD_BYTES > fill_bytes_max(full.capacity_bytes), "the leader sees that it is full"
+    assert full.whole_bytes == kv.disk.space("/").for_chunks.capacity_bytes
