@@ -2,6 +2,7 @@
 
 import os
 import sys
+from contextlib import suppress
 from importlib import metadata
 from typing import Final
 
@@ -29,6 +30,14 @@ def helper() -> str:
         if file.name == _NAME:
             return os.path.normpath(file.locate())
     raise UserError(f"{_NAME}: not installed beside {sys.executable}: install shoalfs with pip or pipx")
+
+
+def other_installation() -> str:
+    """The helper that mount(8) uses, if that is of neither this installation nor the package; else empty."""
+    with suppress(UserError):
+        if (used := _leads_to(PLACE)) and not used.startswith(_PACKAGE) and used != helper():
+            return used
+    return ""
 
 
 def link_umount_helper() -> str:

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.cluster import shipped
-from shoalfs.host import filesystems, joined, processes, shutdown_order
+from shoalfs.host import filesystems, joined, mount_helper_link, processes, shutdown_order
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import filesystem_config, ownership
 from shoalfs.process.new_file import new_file, sync_directory
@@ -34,6 +34,7 @@ USER: Final = "shoalfs"
 
 _UNITS: Final = Path("/etc/systemd/system")
 _MOUNT_UNIT: Final = "shoal-mount@.service"
+_BEFORE: Final = ".bak"  # systemd ignores such files
 _READY_S: Final = 3_600.0  # a metadata node that joins copies all metadata first
 _STOP_S: Final = 120.0
 
@@ -51,6 +52,9 @@ class Services(Protocol):
         """Make the servers known, if there are any, and give them the directories with all that is in them."""
 
     def is_installed(self, kinds: Sequence[str]) -> bool: ...
+
+    def update(self, kinds: Sequence[str]) -> None:
+        """Make what is installed start this installation of shoalfs, as its release would. Running servers go on."""
 
     def running(self, kinds: Sequence[str]) -> list[str]:
         """Those of these kinds whose servers run."""
@@ -91,6 +95,9 @@ class Background:
 
     def is_installed(self, kinds: Sequence[str]) -> bool:
         return True
+
+    def update(self, kinds: Sequence[str]) -> None:
+        pass
 
     def running(self, kinds: Sequence[str]) -> list[str]:
         names = {record.name for record in self._state.records() if processes.is_running(record.process)}
@@ -147,9 +154,8 @@ class Systemd:
         self._filesystem = filesystem_config.split(config)[1]
 
     def check(self, directories: Iterable[str]) -> None:
-        for program in (sys.executable, __file__):
-            if not everybody_reads(program):
-                raise UserError(f"{program}: the user {USER} cannot run it: install shoalfs in /opt/shoalfs")
+        if problem := _why_private():
+            raise UserError(problem)
         own = [Path(directory).resolve() for directory in directories]
         for directory in own:
             for above in directory.parents:
@@ -170,10 +176,7 @@ class Systemd:
         if not self._filesystem and not (_UNITS / _MOUNT_UNIT).exists():  # it may be that of another cluster
             texts[_MOUNT_UNIT] = shipped.text(_MOUNT_UNIT, config=self._config)
         for unit, text in texts.items():
-            with new_file(_UNITS, f".{unit}") as new:
-                new.file.write(text.encode())
-                os.fchmod(new.file.fileno(), 0o644)
-                new.finish(_UNITS / unit)
+            _write(unit, text)
         _run("systemctl", "daemon-reload")
         if kinds:
             _run("systemctl", "enable", *units)
@@ -184,6 +187,23 @@ class Systemd:
         return all(
             (_UNITS / unit).exists() for unit in (*map(self._unit, kinds), *([] if self._filesystem else [_MOUNT_UNIT]))
         )
+
+    def update(self, kinds: Sequence[str]) -> None:
+        texts = {self._unit(kind): self._text(kind) for kind in kinds}
+        texts[_MOUNT_UNIT] = shipped.text(_MOUNT_UNIT, config=self._config)
+        old = {unit: written for unit, text in texts.items() if (written := self._written(unit)) not in ("", text)}
+        if not old:
+            return
+        if kinds and (problem := _why_private()):
+            say(f"{', '.join(old)} will not start this installation: {problem}")
+            return
+        for unit, written in old.items():
+            _write(unit + _BEFORE, written)  # an operator may have edited it
+            _write(unit, texts[unit])
+            say(f"updated {_UNITS / unit} for its next start; it was as {unit}{_BEFORE}")
+        _run("systemctl", "daemon-reload")
+        if other := mount_helper_link.other_installation():
+            say(f"lines in /etc/fstab still use {other}: run `{mount_helper_link.command()}`")
 
     def running(self, kinds: Sequence[str]) -> list[str]:
         asked = ("systemctl", "show", "--value", "--property=MainPID")
@@ -215,13 +235,12 @@ class Systemd:
         self.stop(installed)
         for unit in [unit for kind in installed for unit in self._units(kind)]:
             _run("systemctl", "disable", unit)
-            (_UNITS / unit).unlink()
-        template = _UNITS / _MOUNT_UNIT
-        if template.exists() and f"={self._config}\n" in template.read_text():
+            _remove(unit)
+        if self._written(_MOUNT_UNIT):
             for instance in sorted({link.name for link in _UNITS.glob("*.wants/shoal-mount@*.service")}):
                 _run("systemctl", "disable", "--now", instance)
                 say(f"disabled {instance}")
-            template.unlink()
+            _remove(_MOUNT_UNIT)
         _run("systemctl", "daemon-reload")
 
     def log_of(self, kind: str) -> str:
@@ -242,6 +261,29 @@ class Systemd:
     def _text(self, kind: str) -> str:
         text = shipped.text(f"shoal-{kind}.service", config=self._config)
         return text.replace("shoal-mds.service", self._unit("mds"))
+
+    def _written(self, unit: str) -> str:
+        """The unit's text; empty if it is missing or another cluster's, or an operator has masked or linked it."""
+        text = (_UNITS / unit).read_text() if (_UNITS / unit).is_file(follow_symlinks=False) else ""
+        return text if f"={self._config}\n" in text else ""
+
+
+def _why_private() -> str:
+    """Why the servers' user cannot run this installation; empty if it can."""
+    private = next((program for program in (sys.executable, __file__) if not everybody_reads(program)), "")
+    return private and f"{private}: the user {USER} cannot run it: install shoalfs in /opt/shoalfs"
+
+
+def _write(unit: str, text: str) -> None:
+    with new_file(_UNITS, f".{unit}") as new:
+        new.file.write(text.encode())
+        os.fchmod(new.file.fileno(), 0o644)
+        new.finish(_UNITS / unit)
+
+
+def _remove(unit: str) -> None:
+    (_UNITS / unit).unlink()
+    (_UNITS / (unit + _BEFORE)).unlink(missing_ok=True)
 
 
 def _uid() -> int | None:

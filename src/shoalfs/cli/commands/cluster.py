@@ -294,9 +294,10 @@ def leave(
 
 @app.command()
 def start(cluster: JoinedOptions, filesystem: FilesystemOption = None) -> None:
-    """Start this machine's servers if they are not running, and install their services if those are missing. Without
+    """Start this machine's servers if they are not running, after installing or updating their services. Without
     systemd, run this after each reboot."""
     local = _existing(cluster, filesystem)
+    local.services.update(local.all_kinds())
     if local.filesystem:
         servers.settle(local.of(FIRST), local.filesystem)
         return

@@ -40,6 +40,8 @@ def start_all(local: Installation) -> None:
     failures = []
     for name in filesystem_config.known(local.files).ready if local.is_server else ():
         try:
+            own = local.of(name)
+            own.services.update(own.kinds())
             settle(local, name)
         except (ShoalError, UserError, OSError) as error:
             failures.append(f"filesystem {name}: {error}")
