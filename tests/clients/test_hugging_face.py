@@ -272,6 +272,21 @@ def test_kill_while_the_only_checkpoint_is_saved_anew_leaves_it_to_resume_from(j
     assert (jobs.newest().name, len(jobs.names())) == ("checkpoint-12", len(FINISHED))
 
 
+@pytest.mark.parametrize("steps", [12, 16])
+def test_kill_while_the_best_checkpoint_is_saved_anew_leaves_it_and_the_newest(jobs, steps):
+    options = "save_total_limit=2, eval_strategy='steps', eval_steps=4, load_best_model_at_end=True"
+    program = BEST + changed(TRAINING, "save_total_limit=2", options)
+    program = changed(program, "train_dataset=samples", "train_dataset=samples, eval_dataset=samples")
+    again = "os.rename('/mnt/shoal/best.pt', '/mnt/shoal/first.pt')\ntrainer.train()"
+    kill = changed(INTERRUPTED, "checkpoint-8", "checkpoint-4").format(name="optimizer.pt", interrupt=KILL)
+    assert jobs.run(program + kill + again) == [-signal.SIGKILL]
+    assert jobs.newest().name == "checkpoint-12"
+    assert (jobs.run_directory / "latest").samefile(jobs.newest())
+    same = "torch.testing.assert_close(trainer.model.state_dict(), torch.load('/mnt/shoal/first.pt'), rtol=0, atol=0)"
+    assert jobs.run(changed(program, "max_steps=12", f"max_steps={steps}") + same) == [0]
+    assert {"checkpoint-4-previous", f"checkpoint-{steps}"} <= {*jobs.names()}
+
+
 def test_file_that_a_rank_adds_under_the_final_name_while_that_is_emptied_is_published(points, tmp_path, monkeypatch):
     run, other = (point / tmp_path.name for point in points)
     save, iterdir = Save(Run(str(run)), 1, staging_name()), Path.iterdir

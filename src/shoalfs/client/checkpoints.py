@@ -226,6 +226,17 @@ class Checkpoints:
             size_bytes = sum(file.size_bytes for file in files.values())
             return Published(len(files), size_bytes, await self._rotate(lock, keep))
 
+    async def publish_copy(self, staging: str, name: str, *, of: str) -> None:
+        """Publish a copy of a checkpoint, from this staging name, with the number of the original."""
+        async with self._locked() as lock:
+            number, staged = (await self._marks())[of].number, self._path(staging)
+            files, symlinks = await self._sync_tree(staged, WAIT_S)
+            names = os.fsencode(name), os.fsencode(staging)
+            await self._mark_complete(staged, Manifest(1, number, *names, files, symlinks))
+            await self._client.rename(staged, self._path(name), replace=False)
+            await lock.sync()
+            await self._rotate(lock, None)
+
     async def _mark_complete(self, path: str, manifest: Manifest) -> None:
         """Step 2."""
         await manifests.write_manifest(self._client, path, manifest)

@@ -150,6 +150,9 @@ class PublishingTrainer(Trainer):
 
     def _finalize_training(self, *args: Any, **options: Any) -> Any:
         """With a best checkpoint and a limit of 1, Trainer would remove the last one in place."""
+        run, best = Run(self.args.output_dir), name_of(self.state.best_global_step)
+        if run.present(best) != best:  # no save may have followed the one that was killed
+            self.state.best_model_checkpoint = os.path.join(run.path, run.present(best))
         with ExitStack() as stack:
             if _keep(self.args) == 1 and can_publish(self.args.output_dir):
                 nowhere = os.path.join(self.args.output_dir, staging_name())
@@ -160,8 +163,9 @@ class PublishingTrainer(Trainer):
 
     def _record_best(self, run: Run) -> None:
         """Set the path from which ``load_best_model_at_end`` loads."""
-        path = run.path_of(self.state.best_global_step)
-        if self.state.best_global_step == self.state.global_step or os.path.isdir(path):
+        if (step := self.state.best_global_step) == self.state.global_step:
+            self.state.best_model_checkpoint = run.path_of(step)
+        elif os.path.isdir(path := os.path.join(run.path, run.present(name_of(step)))):
             self.state.best_model_checkpoint = path
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from shoalfs.client.checkpoints import Checkpoints, is_staging, staging_name
-from shoalfs.client.publishing import publish, publish_own, with_checkpoints
+from shoalfs.client.publishing import publish_own, with_checkpoints
 
 _STATE: Final = "trainer_state.json"
 _NEW_STATE: Final = ".publish-new-state"
@@ -35,11 +35,16 @@ class Run:
     def path_of(self, step: int | None) -> str:
         return os.path.join(self.path, name_of(step))
 
+    def present(self, name: str) -> str:
+        """The name that this checkpoint has now: another one while its step is saved anew, or if that was killed."""
+        has_own, has_other = (os.path.isdir(os.path.join(self.path, one)) for one in (name, name + _PREVIOUS))
+        return name + _PREVIOUS if has_other and not has_own else name
+
     def amend(self, name: str, changing: Collection[str] = ()) -> None:
         with_checkpoints(self.path, None, lambda all_: all_.amend(name, changing=changing))
 
     def rotate(self, keep: int | None, spared: Collection[str]) -> None:
-        with_checkpoints(self.path, None, lambda all_: all_.rotate(keep, spared=spared))
+        with_checkpoints(self.path, None, lambda all_: all_.rotate(keep, spared=set(map(self.present, spared))))
 
     def remove(self, name: str) -> None:
         """Remove this checkpoint, if the run has it."""
@@ -89,21 +94,21 @@ class Save:
                 raise OSError(errno.EEXIST, f"the run has reached step {self._step} before: {remedy}", newest)
             best = best | {_best_of(newest)}  # a job that is killed now resumes from that
         if name in names and self.final in own:
-            if name == names[-1]:
-                self._keep_previous()
+            self._keep_previous()
             self._run.remove(name)
+        spared = {self._run.present(one) for one in (name, *best)}
         is_whole = name in names or os.path.exists(os.path.join(self.final, _STATE))
-        with_checkpoints(run, None, lambda all_: all_.begin_save(name, keep, spared=best, may_exist=not is_whole))
+        with_checkpoints(run, None, lambda all_: all_.begin_save(name, keep, spared=spared, may_exist=not is_whole))
         self._staged.mkdir(parents=True)
         self._status = self._staged.stat()
 
     def _keep_previous(self) -> None:
         """Publish the checkpoint of this step under a second name, which stays until this save is published. It cannot
         keep its own, because subclasses write there."""
-        self._run.remove(name_of(self._step) + _PREVIOUS)
-        links = os.path.join(self._run.path, staging_name())
-        shutil.copytree(self.final, links, symlinks=True, copy_function=os.link)
-        publish(links, self.final + _PREVIOUS)
+        run, name, links = self._run.path, name_of(self._step), staging_name()
+        self._run.remove(name + _PREVIOUS)
+        shutil.copytree(self.final, os.path.join(run, links), symlinks=True, copy_function=os.link)
+        with_checkpoints(run, None, lambda all_: all_.publish_copy(links, name + _PREVIOUS, of=name))
 
     def show_after(self, write: WriteState, path: str) -> None:
         """Write the state. That is Trainer's last file, after which a subclass may go on under the final name: so a
