@@ -363,12 +363,14 @@ class BackgroundPlan:
                 if sessions.may_be_open(ino := waiting.popleft()[1]):
                     opened.append(ino)
             due = [m.CountOpen(ino) for ino in scans.not_held(txn, opened) if not scans.is_orphan(txn, ino)]
+        if due:
+            yield Proposal(m.Op.COUNT_OPEN, due)
+        with self._store.read() as txn:  # only now: meanwhile a program may have opened one again, and reserved room
             held = scans.held(txn, STEP_ITEMS_MAX, self._held_after)
             self._held_after = held[-1] if len(held) == STEP_ITEMS_MAX else 0
             closed = [ino for ino in held if not sessions.may_be_open(ino) and not scans.is_orphan(txn, ino)]
-        for requests in (due, [m.CountOpen(ino, is_closed=True) for ino in closed]):
-            if requests:
-                yield Proposal(m.Op.COUNT_OPEN, requests)
+        if closed:
+            yield Proposal(m.Op.COUNT_OPEN, [m.CountOpen(ino, is_closed=True) for ino in closed])
 
     def _reap_small(self, due: Sequence[InodeId]) -> Generator[Proposal, Sequence[m.Outcome], list[InodeId]]:
         """Remove the small files among those that are still orphans, and not open. Returns the other orphans."""
