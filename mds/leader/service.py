@@ -755,6 +755,7 @@ class MdsService:
             trashed_bytes=self._state.trash_tally.total_bytes,
             store=self._store.room(),
             pool_usage=self._state.pool_usage(txn),
+            reserved_bytes=self._state.reserved_bytes,
             kept_for_dump=counts.merged_garbage * protected_garbage.has_recent_dump(txn, time.time_ns()),
             cleartext_networks=load_policy(txn).cleartext_networks,
             deletions_delayed=self._state.garbage.delay_reason,

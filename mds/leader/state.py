@@ -7,7 +7,7 @@ from typing import Final, cast
 
 import msgspec
 
-from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.ids import InodeId, PoolId, SessionId
 from shoalfs.base.limits import (
     BACKGROUND_PERCENT_DEFAULT,
     CONTROL_BYTES_MAX,
@@ -60,6 +60,7 @@ class LeaderState:
     nearly_full: tuple[NearlyFull, ...] = ()
     pressure: Pressure = field(default_factory=Pressure)
     trash_tally: Tally = field(default_factory=Tally)
+    reserved_bytes: dict[PoolId, int] = field(default_factory=dict)  # as `mds/space/preallocations.py` has counted
     # The entries or files in one reply to a bulk read, as FairShares sets it; 0: as many as fit.
     batch_cost_max: int = 0
     # Settings; the same for all leaderships of this process.

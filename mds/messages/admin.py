@@ -2,6 +2,8 @@
 
 import enum
 
+import msgspec
+
 from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, SessionId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import ApplyRepair, Upkeep
@@ -184,6 +186,7 @@ class MdsStatus(Message, frozen=True):
     kept_for_dump: int = 0  # of ``garbage_chunks``, at most: replaced ones that stay for a day after `shoal dump`
     cleartext_networks: tuple[str, ...] = ()  # as in GrantPolicy
     trash_reach: TrashReach = TrashReach()
+    reserved_bytes: dict[PoolId, int] = msgspec.field(default_factory=dict)  # by fallocate, in bytes of files
 
 
 class ListPoolUsers(Message, frozen=True):

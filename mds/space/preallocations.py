@@ -133,7 +133,8 @@ class Preallocations:
 
     def _spread(self) -> None:
         state = self._state
-        state.targets.withhold(spread(state.map_index(self._txn), state.targets, self._stored + self._coming))
+        state.reserved_bytes = dict(self._stored + self._coming)
+        state.targets.withhold(spread(state.map_index(self._txn), state.targets, state.reserved_bytes))
 
     @contextmanager
     def _booking(self, pool: PoolId, size_bytes: int) -> Iterator[None]:

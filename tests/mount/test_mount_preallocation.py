@@ -132,6 +132,8 @@ def test_other_writers_leave_the_reserved_room_of_a_pool():
         with (cluster.point / "array").open("w+b") as file, (there / "rival").open("wb") as rival:
             os.posix_fallocate(file.fileno(), 0, len(DATA))
             assert failing(os.posix_fallocate, rival.fileno(), 0, 30 * MIB) == errno.ENOSPC
+            status = cluster.run("status", "--state", cluster.state).stdout
+            assert "; fallocate has reserved 20.0 MiB more" in status
             fill(there / "ballast", errno.ENOSPC)
             assert (there / "ballast").stat().st_size > 20 * MIB
             with mmap.mmap(file.fileno(), 0) as mapped:

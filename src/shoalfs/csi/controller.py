@@ -255,7 +255,8 @@ class Controller:
             if pool is None:
                 return 0
             space = space_of(pool, status.map.targets, {usage.target: usage for usage in status.usage}.get)
-            return min(space.available_bytes, await volumes.room_bytes())
+            free_bytes = max(0, space.available_bytes - status.reserved_bytes.get(pool.id, 0))
+            return min(free_bytes, await volumes.room_bytes())
 
         return m.Capacity(self._with_volumes(work))
 

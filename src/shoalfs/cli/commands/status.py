@@ -432,7 +432,9 @@ def as_json(
         ],
         "readers": list(found.raft.readers),
         "pools": [
-            row | {"replicas": row["data"] + row["parity"], "space": space.as_json(found, row["id"])}
+            row
+            | {"replicas": row["data"] + row["parity"], "space": space.as_json(found, row["id"])}
+            | {"reserved_bytes": space.reserved_bytes(found, row["id"])}
             for row in pool.describe(found)
         ],
         "targets": [_target(target, usage.get(target.id)) for target in found.map.targets],

@@ -31,11 +31,19 @@ def lines(found: MdsStatus) -> Iterator[str]:
     """One for each pool."""
     counted = {usage.pool: usage for usage in found.pool_usage}
     for pool in found.map.pools:
+        more_bytes = reserved_bytes(found, pool.id)
+        more = f"; fallocate has reserved {size(more_bytes)} more" if more_bytes else ""
         if (usage := counted.get(pool.id)) is None:
-            yield f"{pool.name}: not counted yet"
+            yield f"{pool.name}: not counted yet{more}"
             continue
         parts = ", ".join(f"{_TITLES.get(name, name)} {size(part)}" for name, part in usage.parts.items())
-        yield f"{pool.name}, with all copies: {parts}{_age(usage.age_ms)}"
+        yield f"{pool.name}, with all copies: {parts}{_age(usage.age_ms)}{more}"
+
+
+def reserved_bytes(found: MdsStatus, pool: PoolId) -> int:
+    """The room that the pool's targets keep free for open files, with all copies."""
+    size_bytes = found.reserved_bytes.get(pool, 0)
+    return sum(size_bytes * one.replicas // one.data for one in found.map.pools if one.id == pool)
 
 
 def totals(found: MdsStatus) -> dict[str, str]:
