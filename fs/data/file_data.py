@@ -193,8 +193,14 @@ class FileData(FileCloses):
         sent_bytes = max(committed_bytes, self.backlog.end_bytes, self._hole.taken_bytes or 0)
         if not sent_bytes <= size_bytes <= FILE_SIZE_BYTES_MAX:
             return False
+        if size_bytes < min(self.size_bytes, self.opener.allocated_bytes):
+            self.promise(size_bytes)
         self.resize(size_bytes, self._services.metadata.now_ns())
         return True
+
+    def promise(self, end_bytes: int) -> None:
+        """Until the last close, writes up to here have room that the leader need not know of."""
+        self.opener.allocated_bytes = end_bytes
 
     def resize(self, size_bytes: int, at_ns: int) -> None:
         """Take over a size that was accepted, as :meth:`fill` takes over bytes."""
@@ -229,10 +235,13 @@ class FileData(FileCloses):
         async with self._exclusive(session):
             while self._appends and (request.size_bytes or 0) > self._contents.inode.size_bytes:
                 await self._commit_appends()  # the appends would land behind the new end
+            kept_bytes = min(self.size_bytes, self.opener.allocated_bytes)
             entry = await self._services.metadata.mutate(Op.SETATTR, request, Entry, session)
             if request.size_bytes is None:
                 self._contents.learn(entry.inode)
             else:
+                if request.size_bytes < kept_bytes:
+                    self.promise(request.size_bytes)
                 if self.is_dirty:
                     self._cut(request.size_bytes)
                 self._contents.reshaped(entry.inode)

@@ -120,7 +120,6 @@ class FileTable:
         )
         self.reader.limit_gets(budget.gets)
         self.slow_targets = SlowTargets(metadata, [self.writer.take_done, engine.take_done])
-        self.allocated: set[InodeId] = set()  # open files with ``allocated_bytes`` that the leader may not know of
         self.peek = self._files.get  # as :meth:`find`, but it makes no FileData
         # Closed, pending files without a FileData: each as it was empty, but with the times that it will keep.
         self.unopened: dict[InodeId, tuple[Inode, ClosedBytes]] = {}
@@ -241,12 +240,12 @@ class FileTable:
 
     def allocate(self, file: FileData, end_bytes: int) -> None:
         """A fallocate of the open file up to here returns without a request."""
-        file.opener.allocated_bytes = max(file.opener.allocated_bytes, end_bytes)
-        self.allocated.add(file.ino)
+        file.promise(max(file.opener.allocated_bytes, end_bytes))
+        self.reservation.allocate(file.ino, file.opener.allocated_bytes)
 
     def closed(self, ino: InodeId) -> None:
         """The last handle of the file has ended."""
-        self.allocated.discard(ino)
+        self.reservation.end_allocation(ino)
         if ino in self._open:
             self._keep(self._files[ino])
 

@@ -13,6 +13,9 @@ A write that it does not cover waits for its own commit, and returns the error.
   a few seconds, which keeps overdrafts small; bytes that it has covered are accepted however late they come. A credit
   of its accounts (`fs/data/account_credits.py`) serves in the same way, and takes no request for the file.
 * **The number of extents**, of a file that is near its limit.
+
+Room that fallocate has promised without a request counts in the share of a pool, until the leader knows of it or its
+file is closed. It is so little that no quota needs more of an overdraft for it.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -23,6 +26,7 @@ from shoalfs.base.limits import (
     DIRTY_RUN_COST_BYTES,
     EXTENTS_PER_FILE_MAX,
     LARGE_CREDIT_BYTES_MAX,
+    MIB,
     QUOTA_CREDIT_BYTES,
     reserve_bytes,
 )
@@ -33,6 +37,7 @@ from shoalfs.fs.data.pool_share import PoolShare
 from shoalfs.mds import messages as m
 
 _ALL: Final = 1 << 62
+_ALLOCATED_BYTES_MAX: Final = 8 * MIB
 
 
 class Reservation:
@@ -53,6 +58,8 @@ class Reservation:
         self._credits: dict[InodeId, int] = {}  # of open files: up to which count of all accepted bytes each lasts
         self._large: dict[InodeId, TimedCredit] = {}
         self.accounts: Final = AccountCredits(budget)
+        self.allocated: Final[dict[InodeId, int]] = {}  # what the leader may not know of, by open file
+        self._allocated_bytes = 0
 
     def covers(self, inode: m.Inode, end_bytes: int, size_bytes: int, *, is_new: bool) -> bool:
         """Whether a write of this size may be accepted, after which the file has ``end_bytes``. ``is_new``: the lease
@@ -73,7 +80,8 @@ class Reservation:
         left = EXTENTS_PER_FILE_MAX - inode.extents
         room_bytes = _ALL if 4 * left > EXTENTS_PER_FILE_MAX else left // 2 * DIRTY_RUN_COST_BYTES - used_bytes
         if needs_pool:
-            room_bytes = min(room_bytes, self._share_bytes(inode.pool) - used_bytes - self.aside_bytes)
+            taken_bytes = used_bytes + self.aside_bytes + self._allocated_bytes
+            room_bytes = min(room_bytes, self._share_bytes(inode.pool) - taken_bytes)
         if needs_credit:
             room_bytes = min(room_bytes, self.credit_bytes(inode.ino))
         return 0 if self._metadata.room.is_store_full else max(0, room_bytes)
@@ -85,9 +93,9 @@ class Reservation:
 
     def spare_bytes(self, pools: Collection[PoolId]) -> int:
         """How many more bytes of new files all these pools have room for."""
-        if not pools or self._metadata.room.is_store_full:
+        if not pools or self._metadata.room.is_store_full or not self.may_allocate:
             return 0
-        return max(0, min(map(self._share_bytes, pools)) - self._budget.used_bytes)
+        return max(0, min(map(self._share_bytes, pools)) - self._budget.used_bytes - self._allocated_bytes)
 
     def _share_bytes(self, pool: PoolId) -> int:
         room, map_ = self._metadata.room, self._metadata.map
@@ -111,6 +119,20 @@ class Reservation:
     def stored(self, pool: PoolId) -> None:
         """A chunk has found room outside of the reserves."""
         self._refused.discard(pool)
+
+    # --- fallocate ---------------------------------------------------------------------------------------------------
+
+    @property
+    def may_allocate(self) -> bool:
+        """Whether a further fallocate may return without a request, if a write of its size may."""
+        return self._allocated_bytes < _ALLOCATED_BYTES_MAX
+
+    def allocate(self, ino: InodeId, size_bytes: int) -> None:
+        self._allocated_bytes += size_bytes - self.allocated.get(ino, 0)
+        self.allocated[ino] = size_bytes
+
+    def end_allocation(self, ino: InodeId) -> None:
+        self._allocated_bytes -= self.allocated.pop(ino, 0)
 
     # --- quotas ------------------------------------------------------------------------------------------------------
 

@@ -152,6 +152,8 @@ class KeptBuffered(KeptGrants):
             ledger.inherit(unique, m.Op.RENAME, msgspec.msgpack.encode(m.Renamed(inode, None)))
         if buffered.is_closed:
             return
+        if buffered.allocated_bytes:
+            self._files.handles.record_allocated(inode.ino, buffered.allocated_bytes)
         if opcode == Opcode.WRITE:
             ledger.inherit(unique, APPEND, b"")
         elif opcode == Opcode.CREATE:

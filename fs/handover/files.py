@@ -143,6 +143,11 @@ class KeptFile(FileData):
         journal.record(Entry(self.ino, RESIZED - size_bytes, 0, self._times.last_ns))
         return True
 
+    def promise(self, end_bytes: int) -> None:
+        if end_bytes != self.opener.allocated_bytes:
+            self._kept.handles.record_allocated(self.ino, end_bytes)
+        super().promise(end_bytes)
+
     def append_in_memory(self, data: Buffer, *, is_new: bool = False) -> bool:
         ledger, journal = self._kept.ledger, self._kept.journal
         if ledger.was_applied(requests.APPEND) or not journal.copy(data):

@@ -106,6 +106,8 @@ class KeptHandles(OpenHandles):
         self._loss_table = Table[InodeId, Loss](records, "loss", InodeId, Loss)
         self.losses = self._loss_table.read()
         self._refusals = Table[InodeId, int](records, "refused stores", InodeId, int)  # as ``unreported``
+        self._allocated_table = Table[InodeId, int](records, "allocated", InodeId, int)
+        self.allocated = self._allocated_table.read()  # as ``allocated_bytes`` of a file's opener
         self._watched_table = Table[InodeId, None](records, "watched", InodeId, None)
         self.watched = set(self._watched_table.read())  # open files that others may have changed without a recall
 
@@ -134,6 +136,15 @@ class KeptHandles(OpenHandles):
             self.files.remove(number)
             self.fenced.remove(number)
         self.files.commit()
+
+    def record_allocated(self, ino: InodeId, end_bytes: int) -> None:
+        self.allocated[ino] = end_bytes
+        self._allocated_table.put(ino, end_bytes)
+        self._allocated_table.commit()
+
+    def forget_allocated(self, ino: InodeId) -> None:
+        if self.allocated.pop(ino, None) is not None:
+            self._allocated_table.remove(ino)
 
     def record_loss(self, ino: InodeId, loss: Loss) -> None:
         if self.holders(ino):
@@ -185,6 +196,7 @@ class KeptHandles(OpenHandles):
         is_last = super().unhold(ino)
         if is_last:
             self.forget_loss(ino)
+            self.forget_allocated(ino)
             if ino in self.watched:
                 self.watched.remove(ino)
                 self._watched_table.remove(ino)

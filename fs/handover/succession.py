@@ -236,6 +236,7 @@ class Succession(Handover):
         with self._records.together():  # the queue is removed from the records, and added again
             self._restore_steps()
         self._restore_losses()
+        self._restore_allocations()
         if self.requests.is_lost:
             parts.pending.session_lost()
             core.files.lose_all(SessionGone())
@@ -303,6 +304,13 @@ class Succession(Handover):
                 unlocked.append(ino)
         self.handles.inherit_losses(unlocked)
         self.handles.inherit_refusals()
+
+    def _restore_allocations(self) -> None:
+        for ino, end_bytes in list(self.handles.allocated.items()):
+            if self.handles.holders(ino) and (file := self._table.find(ino)) is not None:
+                self._table.allocate(file, end_bytes)
+            else:
+                self.handles.forget_allocated(ino)
 
     async def _give_memory_back(self) -> None:
         while True:

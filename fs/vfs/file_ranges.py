@@ -45,7 +45,7 @@ class FileRanges:
         file = handle.file
         if mode & ~_KNOWN:
             raise PosixError(errno.EOPNOTSUPP)
-        if not mode & _HOLE and await self._room.sizes.allocate(handle, end_bytes, length_bytes, keeps_size=bool(mode)):
+        if not mode & _HOLE and await self._room.sizes.allocate(handle, end_bytes, keeps_size=bool(mode)):
             return
         if not mode & AllocateMode.PUNCH_HOLE:
             await self._room.reserve(file, offset_bytes, length_bytes)

@@ -7,9 +7,11 @@ such files are written and closed at once. The leader learns of the others after
 
 import errno
 import logging
+from mmap import PAGESIZE
 from typing import Final, Never
 
 from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds.messages.space import RESERVE_ROOM, Reserve
@@ -30,12 +32,15 @@ class Preallocation:
         self.sizes = parts.pending.sizes
 
     async def reserve(self, file: FileData, offset_bytes: int, length_bytes: int) -> None:
-        """Reserve room for the holes in this range. Raises PosixError: ENOSPC, EDQUOT."""
+        """Reserve room for the holes in the pages of this range: a mapping is written back in whole pages, as far as
+        the file goes. Raises PosixError: ENOSPC, EDQUOT."""
         if not self._core.session.room.preallocates:
             await self._check_room(file, length_bytes)
             return
         await self._pending.commit(file, durable=False)  # or written bytes would count twice
-        await self._request(file, offset_bytes, length_bytes, is_promised=False)
+        start, end = offset_bytes - offset_bytes % PAGESIZE, offset_bytes + length_bytes
+        end = max(end, min(end + -end % PAGESIZE, file.size_bytes))
+        await self._request(file, start, end - start, is_promised=False)
 
     async def _request(self, file: FileData, offset_bytes: int, length_bytes: int, *, is_promised: bool) -> None:
         metadata = self._core.metadata
@@ -53,16 +58,23 @@ class Preallocation:
 
     async def run(self) -> Never:
         """Report the room of small files that stay open with holes, until cancelled."""
-        table = self._core.files
+        reservation = self._core.files.reservation
         while True:
-            earlier = set(table.allocated)
+            earlier = list(reservation.allocated)
             await next_period(_REPORT_S)
-            for ino in earlier if self._core.session.room.preallocates else ():
-                if ino not in table.allocated or ino in self._pending or (file := table.peek(ino)) is None:
-                    continue
-                table.allocated.remove(ino)
+            for ino in earlier:
+                if ino in reservation.allocated and ino not in self._pending:
+                    await self._report(ino)
+
+    async def _report(self, ino: InodeId) -> None:
+        table = self._core.files
+        file, counted_bytes = table.peek(ino), table.reservation.allocated[ino]
+        if file is not None and self._core.session.room.preallocates:
+            try:
+                await self._pending.commit(file, durable=False)  # its size too, or a truncation would free nothing
                 if file.committed_inode.used_bytes < (end_bytes := file.opener.allocated_bytes):
-                    try:
-                        await self._request(file, 0, end_bytes, is_promised=True)
-                    except ShoalError as error:  # its commits are promised all the same
-                        log.warning("inode %d: cannot report its preallocated room: %s", ino, error)
+                    await self._request(file, 0, end_bytes, is_promised=True)
+            except ShoalError as error:  # its commits are promised all the same
+                log.warning("inode %d: cannot report its preallocated room: %s", ino, error)
+        if table.reservation.allocated.get(ino) == counted_bytes:  # else it has grown meanwhile
+            table.reservation.end_allocation(ino)

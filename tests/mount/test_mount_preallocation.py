@@ -7,11 +7,13 @@ import random
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from io import FileIO
 from pathlib import Path
 
 import pytest
 
 from harness.cluster import Cluster, require_fuse
+from harness.faults.held import Held, needs_resend
 from harness.posix.libc import FALLOC_FL_KEEP_SIZE, FALLOC_FL_ZERO_RANGE, fallocate
 from harness.refusals import failing
 from harness.waits import sync, wait_until
@@ -125,19 +127,80 @@ def test_small_files_keep_their_room_without_a_request(limited, top):
     assert [(there / name).read_bytes() for name in ("0", "last")] == [DATA[:size_bytes]] * 2
 
 
+def test_many_small_files_cannot_preallocate_much_more_than_their_quota(limited, top):
+    limit(limited, top, "300MiB")
+    with ExitStack() as stack:
+
+        def preallocate() -> None:
+            for number in range(350):
+                os.posix_fallocate(stack.enter_context((top / str(number)).open("wb", 0)).fileno(), 0, MIB)
+
+        assert failing(preallocate) == errno.EDQUOT
+
+
+def small_files(stack: ExitStack, directory: Path, size_bytes: int, kept_bytes: int) -> list[FileIO]:
+    """Two open files with room. The native extension has created the second."""
+    files = []
+    for name, others in (("first", 0), ("last", 40)):
+        for number in range(others):
+            (directory / f"empty{number}").touch()
+        files.append(stack.enter_context((directory / name).open("wb", 0)))
+        os.posix_fallocate(files[-1].fileno(), 0, size_bytes)
+        if kept_bytes < size_bytes:
+            files[-1].truncate(kept_bytes)
+    return files
+
+
+def test_truncation_of_a_small_file_frees_its_room(limited, top):
+    there = limit(limited, top, "1GiB")
+    with ExitStack() as stack:
+        small_files(stack, top, 500_000, 100_000)
+        wait_until(lambda: used_bytes(there) == 200_000, "the leader knows of the room that is left")
+
+
+@needs_resend
+def test_room_of_small_files_outlasts_a_takeover(limited, top):
+    there, size_bytes = limit(limited, top, "1GiB"), 100_000
+    with Held(limited) as held, ExitStack() as stack:
+        files = small_files(stack, held.point / top.name, size_bytes, size_bytes)
+        held.kill()
+        limit(limited, top, "1KiB")
+        assert files[0].write(DATA[: size_bytes // 2]) == size_bytes // 2
+        wait_until(lambda: used_bytes(there) == 2 * size_bytes, "the leader knows of the room")
+        for file in files:
+            assert os.pwrite(file.fileno(), DATA[:size_bytes], 0) == size_bytes
+    assert [(there / name).read_bytes() for name in ("first", "last")] == [DATA[:size_bytes]] * 2
+
+
+def test_slice_of_a_mapped_file_has_room_for_its_first_and_last_page(limited, top):
+    limit(limited, top, "30MiB")
+    start, end = MIB + 100, 2 * MIB + 100
+    with (top / "file").open("w+b", 0) as file:
+        file.truncate(3 * MIB)
+        os.posix_fallocate(file.fileno(), start, end - start)
+        limit(limited, top, "1KiB")
+        with mmap.mmap(file.fileno(), 0) as mapped:
+            mapped[start:end] = DATA[:MIB]
+            mapped.flush()
+    assert (top / "file").read_bytes()[start:end] == DATA[:MIB]
+
+
 def test_other_writers_leave_the_reserved_room_of_a_pool():
+    """The range begins behind a header, within a page."""
     require_fuse()
     with small_cluster(48 * MIB, "--nodes", "1") as cluster, cluster.unhung(300):
         there = cluster.mount("second")
         with (cluster.point / "array").open("w+b") as file, (there / "rival").open("wb") as rival:
-            os.posix_fallocate(file.fileno(), 0, len(DATA))
+            file.write(DATA[:128])
+            file.flush()
+            os.posix_fallocate(file.fileno(), 128, len(DATA) - 128)
             assert failing(os.posix_fallocate, rival.fileno(), 0, 30 * MIB) == errno.ENOSPC
-            status = cluster.run("status", "--state", cluster.state).stdout
-            assert "; fallocate has reserved 20.0 MiB more" in status
+            shown = "; fallocate has reserved 20.0 MiB more"
+            wait_until(lambda: shown in cluster.run("status", "--state", cluster.state), "status shows the room")
             fill(there / "ballast", errno.ENOSPC)
             assert (there / "ballast").stat().st_size > 20 * MIB
             with mmap.mmap(file.fileno(), 0) as mapped:
-                mapped[:] = DATA
+                mapped[128:] = DATA[128:]
                 mapped.flush()
         assert (there / "array").read_bytes() == DATA
         cluster.umount("second")

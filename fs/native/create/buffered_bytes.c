@@ -96,7 +96,8 @@ bool write_buffered(struct session *session, struct request *request)
     return reply_with(request, &request->reply.write, sizeof request->reply.write);
 }
 
-bool resize_buffered(struct session *session, struct buffered_file *file, uint64_t handle, uint64_t size)
+static bool reshape(struct session *session, struct buffered_file *file, uint64_t handle, uint64_t size,
+                    uint64_t allocated)
 {
     struct buffered_file changed;
 
@@ -105,12 +106,18 @@ bool resize_buffered(struct session *session, struct buffered_file *file, uint64
         return false;
     changed = *file;
     changed.was_flushed = false;
+    changed.allocated = (uint32_t)allocated;
     buffered_file_resize(&changed, size);
     if (!keep_changed(&session->creates.kept, file, &changed))
         return false;
     if (!file->keeps_place)
         buffered_files_reopen(&session->creates.files, file);
     return true;
+}
+
+bool resize_buffered(struct session *session, struct buffered_file *file, uint64_t handle, uint64_t size)
+{
+    return reshape(session, file, handle, size, size < file->size ? MIN(size, file->allocated) : file->allocated);
 }
 
 /* The room of a buffer is a part of the mount's reservation. */
@@ -124,9 +131,9 @@ bool allocate_buffered(struct session *session, struct request *request)
     if (asked.mode & ~(uint32_t)FALLOC_FL_KEEP_SIZE || !may_change(file, asked.fh, asked.offset, asked.length))
         return false;
     if (!buffered_files_reserve(&session->creates.files, file, asked.offset + asked.length) ||
-        !resize_buffered(session, file, asked.fh, MAX(file->size, asked.mode ? 0 : asked.offset + asked.length)))
+        !reshape(session, file, asked.fh, MAX(file->size, asked.mode ? 0 : asked.offset + asked.length),
+                 MAX(file->allocated, asked.offset + asked.length)))
         return false;
-    file->allocated = (uint32_t)MAX(file->allocated, asked.offset + asked.length);
     notify_attributes(&session->device, file->node);
     return reply_with(request, NULL, 0);
 }

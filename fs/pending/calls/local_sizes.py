@@ -25,13 +25,15 @@ class LocalSizes:
         """As ftruncate(2)."""
         return self._may_change(handle) and self.resize(handle.file, size_bytes)
 
-    async def allocate(self, handle: FileHandle, end_bytes: int, length_bytes: int, *, keeps_size: bool) -> bool:
-        """As fallocate(2), for a range of a small file whose write would have a reservation."""
+    async def allocate(self, handle: FileHandle, end_bytes: int, *, keeps_size: bool) -> bool:
+        """As fallocate(2), for a small file whose write up to there would have a reservation."""
         file = handle.file
         if end_bytes > CLOSED_BYTES_MAX:
             return False
-        await self._room.borrow(file, end_bytes, length_bytes)
-        if not (self._is_current(file) and self._room.is_reserved(file, end_bytes, length_bytes)):
+        await self._room.borrow(file, end_bytes, end_bytes)
+        if not (self._core.files.reservation.may_allocate and self._is_current(file)):
+            return False
+        if not self._room.is_reserved(file, end_bytes, end_bytes):
             return False
         if not self.truncate(handle, max(file.size_bytes, 0 if keeps_size else end_bytes)):
             return False

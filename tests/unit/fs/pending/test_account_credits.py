@@ -101,7 +101,7 @@ async def appended(one, a, b, name, size_bytes):
 async def allocated(one, a, b, name, size_bytes):
     _, handle, _ = await one.vfs.create(ALICE, a, name, 0o644, os.O_WRONLY | os.O_CREAT)
     local_bytes = min(size_bytes, CLOSED_BYTES_MAX)  # the leader reserves larger ranges
-    assert await one.pending.sizes.allocate(one.handles.file(handle), local_bytes, local_bytes, keeps_size=False)
+    assert await one.pending.sizes.allocate(one.handles.file(handle), local_bytes, keeps_size=False)
     await one.vfs.files.write(handle, 0, bytes(size_bytes))
     await one.close(handle)
 
