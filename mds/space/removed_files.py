@@ -26,7 +26,7 @@ _END_ROWS: Final = 4
 
 @dataclass
 class RemovedFiles:
-    """All sizes are those on the disks."""
+    """All sizes are those on the disks, with the room that fallocate has reserved there."""
 
     closed_bytes: int = 0  # of those that are about to become garbage
     of_others: dict[InodeId, int] = field(default_factory=dict)  # only silent sessions have them open
@@ -45,12 +45,17 @@ def survey(txn: BulkTxn, state: LeaderState, pools: set[PoolId], now_ms: int) ->
     for ino in orphans:
         if not late.issuperset(held_by := holders.get(ino, ())):
             continue
-        inode = records.INODE.load(txn, keys.inode(ino))
-        if inode is None or not pools & pool_overlap.pools_of_file(txn, index, inode):
+        if (inode := records.INODE.load(txn, keys.inode(ino))) is None:
             continue
-        pool = index.pools.get(inode.pool)
-        size_bytes = inode.used_bytes * pool.replicas // pool.data if pool else inode.used_bytes
-        if held_by and not (size_bytes := freed.of(txn, index, state.history(), inode, pools).size_bytes):
+        pool, size_bytes = index.pools.get(inode.pool), 0
+        replicas, data = (pool.replicas, pool.data) if pool else (1, 1)
+        if pools & pool_overlap.pools_of_file(txn, index, inode):
+            size_bytes = inode.used_bytes * replicas // data
+            if held_by:
+                size_bytes = freed.of(txn, index, state.history(), inode, pools).size_bytes
+        if inode.reserved is not None and inode.pool in pools:
+            size_bytes += inode.reserved.left_bytes * replicas // data
+        if not size_bytes:
             continue
         if sessions.unreported:
             found.doubtful_bytes += size_bytes

@@ -14,11 +14,12 @@ from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import TRASH_YIELD_MS, Clock
 from shoalfs.mds.messages.pool_space import Space
-from shoalfs.mds.messages.space import MakeRoom
+from shoalfs.mds.messages.space import MakeRoom, Reserve
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import reads
 from shoalfs.mds.redundancy.trash_reclaim import nearly_full
 from shoalfs.mds.space.reclaim import SHORT_GRACE_MS, Reclaim
+from shoalfs.mds.space.removed_files import survey
 from shoalfs.mds.space.reserve_budget import ReserveBudget
 from shoalfs.mds.space.service import CENSUS_DELAY_MS_MAX, SpaceService
 from shoalfs.mds.store import keys
@@ -274,6 +275,19 @@ def test_own_file_of_a_silent_client_goes_after_ten_minutes_if_that_satisfies_th
         leader.gives_way(98)
         assert sessions.may_be_open(ino) != is_freeing
     assert sessions.accepts(HOLDER)
+
+
+def test_reserved_room_of_a_removed_file_leaves_a_silent_client_as_its_bytes_do(leader):
+    md, sessions = leader.md, leader.state.sessions
+    ino = removed_while_open(leader, "other")
+    md.do(m.SetAttr(ROOT, ino, size_bytes=0, by_handle=True))
+    md.do(Reserve(md.session, ino, 0, 50 * MIB), session=0)
+    pause_holder(leader, 30)
+    with md.store.read() as txn:
+        found = survey(txn, leader.state, {1}, leader.now_ms)
+    assert found.of_others == {ino: 50 * MIB * md.map().pools[0].replicas}
+    leader.gives_way(98)
+    assert not sessions.may_be_open(ino)
 
 
 def test_own_file_that_would_not_be_given_up_gives_no_hope(leader):
