@@ -431,12 +431,7 @@ def as_json(
             for node, address in found.raft.members
         ],
         "readers": list(found.raft.readers),
-        "pools": [
-            row
-            | {"replicas": row["data"] + row["parity"], "space": space.as_json(found, row["id"])}
-            | {"reserved_bytes": space.reserved_bytes(found, row["id"])}
-            for row in pool.describe(found)
-        ],
+        "pools": [_pool(found, row) for row in pool.describe(found)],
         "targets": [_target(target, usage.get(target.id)) for target in found.map.targets],
         "groups": len(found.map.groups),
         "sessions": session.as_rows(found),
@@ -518,6 +513,14 @@ def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
         print_line()
         print_rows(Format.TABLE, rows, titles)
     connections.show(exact["links"])
+
+
+def _pool(found: MdsStatus, row: dict[str, Any]) -> dict[str, Any]:
+    return row | {
+        "replicas": row["data"] + row["parity"],
+        "space": space.as_json(found, row["id"]),
+        "reserved_bytes": space.reserved_bytes(found, row["id"]),
+    }
 
 
 def _target(target: Target, seen: TargetUsage | None) -> dict[str, Any]:
