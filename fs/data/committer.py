@@ -45,7 +45,7 @@ import trio
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
 from shoalfs.base.ids import NO_SESSION
-from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
+from shoalfs.base.limits import CLOSED_BYTES_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Write
@@ -74,6 +74,7 @@ from shoalfs.mds.messages import (
     Op,
     Patch,
     Progress,
+    Reserved,
     SetAttr,
 )
 
@@ -88,6 +89,7 @@ class Opener:
     users: frozenset[int] = frozenset()  # all since it was last closed and committed; a loss fences them
     keeps_set_id: bool = False  # only root or mappings have written the uncommitted bytes
     allocated_bytes: int = 0  # a fallocate up to here has returned without a request (`fs/vfs/preallocation.py`)
+    reserved: Reserved | None = None  # the ranges that fallocate had reserved, and what may be stored there again
 
 
 class Committer:
@@ -166,9 +168,17 @@ class Committer:
         return stored
 
     def _is_allocated(self, start: int, end: int) -> bool:
-        """Whether a fallocate has promised room for this range."""
-        reserved = self._contents.inode.reserved
-        return end <= self.opener.allocated_bytes or (reserved is not None and reserved.has(start, end))
+        """Whether a fallocate has promised room for this range. That outlasts the reserved bytes by a little: a mapped
+        page that was written back while its program was filling it comes a second time."""
+        opener = self.opener
+        if (reserved := self._contents.inode.reserved) is not None:
+            opener.reserved = Reserved(reserved.ranges, CLOSED_BYTES_MAX)
+        if end <= opener.allocated_bytes or (reserved is not None and reserved.has(start, end)):
+            return True
+        if (last := opener.reserved) is None or end - start > last.left_bytes or not last.has(start, end):
+            return False
+        opener.reserved = Reserved(last.ranges, last.left_bytes - (end - start))
+        return True
 
     async def store_closed(self, closed: ClosedBytes, *, is_stale: bool) -> None:
         """Store the units of a close that are not stored yet. ``is_stale``: the leader has refused its chunks."""

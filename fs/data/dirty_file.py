@@ -311,4 +311,5 @@ class DirtyFile(FileView):
     def closed(self) -> None:
         """End a loss once all its writers have closed the file: the next open gets the committed content."""
         self._lost, self.opener.users, self.opener.allocated_bytes = None, frozenset(), 0
+        self.opener.reserved = None
         self.opener.keeps_set_id &= self.is_dirty

@@ -200,7 +200,9 @@ def test_other_writers_leave_the_reserved_room_of_a_pool():
             fill(there / "ballast", errno.ENOSPC)
             assert (there / "ballast").stat().st_size > 20 * MIB
             with mmap.mmap(file.fileno(), 0) as mapped:
-                mapped[128:] = DATA[128:]
+                mapped[128:] = bytes(100) + DATA[228:]
+                mapped.flush()
+                mapped[: MIB // 10] = DATA[: MIB // 10]  # as if the write-back had caught these pages half filled
                 mapped.flush()
         assert (there / "array").read_bytes() == DATA
         cluster.umount("second")
