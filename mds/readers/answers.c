@@ -20,6 +20,7 @@ struct work {
     struct answer *answer;
     struct packer control, payload;
     size_t extents_max; /* of each file: extents_max() of mds/query/reads.py */
+    struct cursor dentries, inodes, inline_data, extents; /* the files of a directory mostly have neighbouring rows */
 };
 
 struct __attribute__((packed)) key {
@@ -90,7 +91,7 @@ static bool get_inode(struct work *work, uint64_t ino)
 {
     struct key key;
 
-    return tree_get(&work->tree, key_of(&key, 'I', ino, 0), &work->answer->inode);
+    return cursor_get(&work->inodes, &work->tree, key_of(&key, 'I', ino, 0), &work->answer->inode);
 }
 
 static bool load_inode(struct work *work, uint64_t ino, struct inode *inode)
@@ -117,7 +118,7 @@ static uint64_t of_dentry(struct work *work, uint64_t parent, struct span name, 
                            !memchr(name.at, 0, name.size)))
         return 0;
     memcpy(key.name, name.at, name.size);
-    if (!tree_get(&work->tree, key_of(&key, 'D', parent, name.size), &work->answer->content))
+    if (!cursor_get(&work->dentries, &work->tree, key_of(&key, 'D', parent, name.size), &work->answer->content))
         return 0;
     struct record record = record_in(&work->answer->content);
     uint64_t value = field(work, &record, place, 0);
@@ -171,12 +172,12 @@ static bool pack_extents(struct work *work, const struct inode *file)
 {
     struct row *row = &work->answer->content;
     unsigned char *place = begin_array(&work->control);
-    struct cursor cursor;
+    struct cursor *cursor = &work->extents;
     struct key key;
     size_t count = 0;
 
-    cursor_seek(&cursor, &work->tree, numbered_key(&key, 'X', file->ino, 0));
-    for (struct span end = numbered_key(&key, 'X', file->ino, file->cut_off_bytes); cursor_take(&cursor, end, row);) {
+    cursor_seek(cursor, &work->tree, numbered_key(&key, 'X', file->ino, 0));
+    for (struct span end = numbered_key(&key, 'X', file->ino, file->cut_off_bytes); cursor_take(cursor, end, row);) {
         struct record extent = record_in(row);
 
         if (!require(work, row->key.size == end.size && !memcmp(row->key.at, end.at, offsetof(struct key, number))) ||
@@ -198,7 +199,8 @@ static bool pack_with_content(struct work *work, const struct inode *file, bool 
 
     if (!S_ISREG(file->mode))
         return false;
-    bool has_data = is_inline && tree_get(&work->tree, key_of(&key, 'L', file->ino, 0), &answer->content);
+    bool has_data =
+        is_inline && cursor_get(&work->inline_data, &work->tree, key_of(&key, 'L', file->ino, 0), &answer->content);
 
     begin_fetched(work, &answer->inode, has_data ? answer->content.value.size : 0);
     if (has_data)
@@ -319,7 +321,7 @@ static void list(struct work *work, const struct request *request, const struct 
     size_t count_max = request->names_only ? READDIR_NAMES_MAX : READDIR_ENTRIES_MAX;
     struct packer *control = &work->control, *entries = request->names_only ? &work->payload : control;
     struct page page = {.last_cookie = request->cookie};
-    struct cursor cursor;
+    struct cursor cursor = {0};
     struct key key;
     bool is_at_end = true;
 

@@ -121,30 +121,48 @@ static uint64_t child_of(const struct node *node)
     return node->head.number | (uint64_t)node->head.flags << 32;
 }
 
+/* Goes to the node below which the key belongs; in a leaf, to the first that is not below it. */
+static bool search(struct tree *tree, struct level *level, struct span key, struct node *node)
+{
+    unsigned low = !level->is_leaf, high = level->count; /* the first node of a branch has no key */
+
+    while (low < high) {
+        unsigned middle = (low + high) / 2;
+
+        if (!node_at(tree, level->page, middle, node))
+            return false;
+        int order = compare(node->key, key);
+
+        if (order < 0 || (!order && !level->is_leaf))
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    level->at = level->is_leaf ? low : low - 1;
+    return level->at < level->count && node_at(tree, level->page, level->at, node);
+}
+
+/* Only the key itself counts, so a damaged neighbour cannot hide a row of another leaf. */
+static bool finds_in_leaf(struct cursor *cursor, struct span key)
+{
+    struct level *level = cursor->depth ? &cursor->levels[cursor->depth - 1] : NULL;
+    struct node node;
+
+    return level && level->is_leaf && search(cursor->tree, level, key, &node) && !compare(node.key, key);
+}
+
 void cursor_seek(struct cursor *cursor, struct tree *tree, struct span first)
 {
     struct node node;
 
     cursor->tree = tree;
+    if (finds_in_leaf(cursor, first))
+        return;
     cursor->depth = 0;
     for (uint64_t page = tree->root; enter(cursor, page); page = child_of(&node)) {
         struct level *level = &cursor->levels[cursor->depth - 1];
-        unsigned low = !level->is_leaf, high = level->count; /* the first node of a branch has no key */
 
-        while (low < high) {
-            unsigned middle = (low + high) / 2;
-
-            if (!node_at(tree, level->page, middle, &node))
-                return;
-            int order = compare(node.key, first);
-
-            if (order < 0 || (!order && !level->is_leaf))
-                low = middle + 1;
-            else
-                high = middle;
-        }
-        level->at = level->is_leaf ? low : low - 1;
-        if (level->is_leaf || !node_at(tree, level->page, level->at, &node))
+        if (!search(tree, level, first, &node) || level->is_leaf)
             return;
     }
 }
@@ -169,23 +187,22 @@ static bool current(struct cursor *cursor, struct node *node)
 
 /* --- rows --- */
 
-static bool find(struct tree *tree, struct span key, struct node *node)
+static bool find(struct cursor *cursor, struct tree *tree, struct span key, struct node *node)
 {
-    struct cursor cursor;
-
-    cursor_seek(&cursor, tree, key);
-    return current(&cursor, node) && !compare(node->key, key);
+    cursor_seek(cursor, tree, key);
+    return current(cursor, node) && !compare(node->key, key);
 }
 
 static bool find_piece(struct tree *tree, struct span key, unsigned number, struct span *piece)
 {
     unsigned char place[1 + KEY_BYTES_MAX + 1];
+    struct cursor cursor = {0};
     struct node node;
 
     place[0] = (unsigned char)STORE_PIECES[0];
     memcpy(place + 1, key.at, key.size);
     place[1 + key.size] = number;
-    return find(tree, (struct span){place, key.size + 2}, &node) && value_of(tree, &node, piece);
+    return find(&cursor, tree, (struct span){place, key.size + 2}, &node) && value_of(tree, &node, piece);
 }
 
 static bool read_row(struct tree *tree, const struct node *node, struct row *row)
@@ -211,11 +228,11 @@ static bool read_row(struct tree *tree, const struct node *node, struct row *row
     return XXH3_64bits_withSeed(row->bytes, size, row->key.size) == be64toh(seal) || fail(tree);
 }
 
-bool tree_get(struct tree *tree, struct span key, struct row *row)
+bool cursor_get(struct cursor *cursor, struct tree *tree, struct span key, struct row *row)
 {
     struct node node;
 
-    return find(tree, key, &node) && read_row(tree, &node, row);
+    return find(cursor, tree, key, &node) && read_row(tree, &node, row);
 }
 
 bool cursor_take(struct cursor *cursor, struct span end, struct row *row)

@@ -42,6 +42,7 @@ struct row {
     unsigned char bytes[KEY_BYTES_MAX + STORE_VALUE_BYTES_MAX];
 };
 
+/* Begin with {0}, and use it in one tree. A search tries the leaf of the last one first. */
 struct cursor {
     struct tree *tree;
     int depth; /* 0: behind the last row */
@@ -52,7 +53,7 @@ struct cursor {
     } levels[TREE_DEPTH_MAX];
 };
 
-bool tree_get(struct tree *tree, struct span key, struct row *row);
+bool cursor_get(struct cursor *cursor, struct tree *tree, struct span key, struct row *row);
 
 /* Goes to the first row whose key is not below this one. */
 void cursor_seek(struct cursor *cursor, struct tree *tree, struct span first);

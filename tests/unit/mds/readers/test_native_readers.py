@@ -137,6 +137,16 @@ async def test_answers_are_those_of_python_and_errors_are_declined(md, seed):
             assert await node.native(request) == (Declined if expected is PosixError else expected), request
 
 
+async def test_neighbouring_files_come_as_from_python_in_either_order(md):
+    """A search begins in the leaf of the one before, which lacks removed files and those of the next leaf."""
+    inos = range(len(grow(md, random.Random(3), 150)) + 5)
+    async with serving(md) as node:
+        for order in (inos, inos[::-1], inos[::7], sorted([*inos[:60]] * 2)):
+            request = r.ReaderFetch(md.machine.applied_index, tuple(order))
+            assert (found := await node.native(request)) == await node.python(request)
+            assert len(found[0].items) == len(order)
+
+
 async def test_long_replies_end_where_those_of_python_do(md):
     ino = md.create(b"file").ino
     with md.store.write() as txn:
