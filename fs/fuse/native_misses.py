@@ -15,9 +15,11 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.miss_interface import Miss, ReaderLinks
 from shoalfs.mds.client.readers import FORGET_S, TIMEOUT_MS
+from shoalfs.transport.carriers.tcp_state import round_trip_s
 from shoalfs.transport.rpc.reactor import event_bell
 
 _REVIEW_S: Final = 0.02
+_NEAR_S: Final = 0.000_25  # a longer round trip costs a program more than to prefetch a directory and its file
 _DIAL_S: Final = 2.0  # the pause between two new connections: a handshake costs as much as hundreds of misses
 
 
@@ -33,6 +35,7 @@ class NativeMisses:
         self._readers = core.session.readers
         self._on_loaded = on_loaded
         self._addresses: dict[int, str] = {}  # the connected readers, by the extension's places
+        self._near: set[int] = set()  # the places of those that are near
         self._named: list[str] = []  # the readers' addresses; when they change, the mounts spread over them again
         self._next_dial_s = -math.inf
 
@@ -65,7 +68,8 @@ class NativeMisses:
             if is_late or wait_s is None or named != self._named:
                 self._native.close_reader(place)
                 del self._addresses[place]
-        self._named, self._core.metadata.readers.has_native_link = named, bool(self._addresses)
+                self._near.discard(place)
+        self._named, self._core.metadata.readers.has_cheap_misses = named, bool(self._near)
         if wants_more and None in waits and trio.current_time() >= self._next_dial_s:
             used = list(self._addresses.values())
             if chosen := min(self._readers.usable(), key=used.count, default=None):
@@ -82,7 +86,10 @@ class NativeMisses:
                         pause_s = FORGET_S
                     else:
                         self._native.add_reader(place, bare.sock.fileno(), bare.session, bare, bare.channel)
-                        self._addresses[place], self._core.metadata.readers.has_native_link = address, True
+                        self._addresses[place] = address
+                        if round_trip_s(bare.sock) <= _NEAR_S:
+                            self._near.add(place)
+                            self._core.metadata.readers.has_cheap_misses = True
         except (ShoalError, UserError, OSError, trio.TooSlowError) as error:
             self._readers.failed(address, str(error) or "it is silent")
         self._core.files.engine.placement()  # the engine needs the map before the first READ

@@ -60,7 +60,7 @@ class ReaderLeases:
         self._refused_until = self._asked_s = 0.0
         self._misses = Counter[InodeId]()
         self.answers = 0
-        self.has_native_link = False  # the mount's extension is connected to a reader
+        self.has_cheap_misses = False  # the mount's extension is connected to a reader that is near
         self._missed_reply = missed_reply
 
     def missed(self, directory: InodeId) -> bool:

@@ -321,7 +321,7 @@ class DirectoryLoader:
     def _take_leaves(self, tree: Tree) -> list[m.Inode]:
         """Take the next directories if they need only a lease, under which the extension requests their few files."""
         leaves: list[m.Inode] = []
-        if tree.has_opens and self._readers.has_native_link:
+        if tree.has_opens and self._readers.has_cheap_misses:
             while tree.left and len(leaves) < LEASED_TOGETHER_MAX and self._is_leaf(*tree.left[0]):
                 leaves.append(tree.left.popleft()[0])
         return leaves

@@ -4,7 +4,7 @@ import socket
 import struct
 from typing import Final, NamedTuple
 
-_FIELDS: Final = struct.Struct("=BxB13xI32xII40xI16xQ28xI")
+_FIELDS: Final = struct.Struct("=BxB13xI32xII40xI16xQ20xI4xI")
 _ESTABLISHED: Final = 1
 
 
@@ -16,6 +16,7 @@ class TcpState(NamedTuple):
     acknowledgement_age_ms: int
     repeated_packets: int
     acknowledged_bytes: int
+    least_round_trip_us: int  # which a busy peer or a queue does not raise
     sent_packets: int  # with data
 
     @property
@@ -33,3 +34,8 @@ def silent_s(sock: socket.socket) -> float:
     """The time since the last packet from the peer."""
     state = state_of(sock)
     return min(state.data_age_ms, state.acknowledgement_age_ms) / 1000
+
+
+def round_trip_s(sock: socket.socket) -> float:
+    """The time that a packet takes to the peer and back. 0 for a Unix socket."""
+    return 0.0 if sock.family == socket.AF_UNIX else state_of(sock).least_round_trip_us / 1e6

@@ -167,7 +167,7 @@ async def test_missing_names_list_a_large_directory_without_its_attributes(clust
 
 async def read_with_readers(client, files):
     """As :func:`read`, by a mount whose extension asks readers itself."""
-    client.metadata.readers.has_native_link = True
+    client.metadata.readers.has_cheap_misses = True
     await client.vfs.attributes.getattr(ROOT_INODE)
     top, missed = (await client.vfs.lookup(ROOT, ROOT_INODE, b"set")).ino, 0
     for (_, directory, name), ino in files:
