@@ -7,7 +7,7 @@ unusual goes to the leader: a busy inode, a missing permission, any error.
 import errno
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
@@ -124,6 +124,12 @@ class ReaderLeases:
 
     def covers(self, lease: DirectoryLease, ino: InodeId) -> bool:
         return self._table.covers(lease, ino) and ino not in self._cache.writes
+
+    def not_covered(self, lease: DirectoryLease, inos: Collection[InodeId]) -> list[InodeId]:
+        """Those of many inodes that the lease does not cover. Nearly all are in none of these tables."""
+        tables = (lease.busy, self._table.invalidated, self._cache.writes)
+        listed = (ino for table in tables if table for ino in filter(table.__contains__, inos))
+        return [ino for ino in listed if not self.covers(lease, ino)]
 
     async def answer(self, request: object) -> Reply[Any] | None:
         """A reader's reply to the request. None: ask the leader."""

@@ -59,7 +59,7 @@ class LoadedFiles:
     PAGE_FILES: Final = 1_024
     MISS_FILES: Final = 256  # files that are prefetched for the cost of a miss that Python serves
     MISS_ENTRIES: Final = ENTRIES_PER_MISS  # the same for the entries of a tree
-    NATIVE_MISS_FILES: Final = 32
+    NATIVE_MISS_FILES: Final = 64
 
     def __init__(
         self,
@@ -266,7 +266,7 @@ class LoadedFiles:
         if reply is None or held != [*map(readers.lease_of, directories)]:
             return None
         for lease in leases:
-            asking.inodes.update([ino for ino in inos if not readers.covers(lease, ino)])
+            asking.inodes.update(readers.not_covered(lease, inos))
         return reply
 
     def _is_busy(self, asking: Asking, ino: InodeId) -> bool:

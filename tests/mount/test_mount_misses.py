@@ -18,7 +18,7 @@ from mount.test_mount_loaded_files import CHANGES, seen
 from mount.test_mount_native_reads import events, mounted
 from mount.test_mount_remote_reads import python_requests
 
-FILES, USED = 1_024, 200  # so few misses of inline files pay for no prefetch
+FILES, USED = 1_024, 200  # sixty misses of these inline files pay for no prefetch
 
 
 def content(number: int) -> bytes:

@@ -173,6 +173,8 @@ async def read_with_readers(client, files):
     for (_, directory, name), ino in files:
         parent = (await client.vfs.lookup(ROOT, top, directory)).ino
         client.compiled.expect_opens()
+        if client.compiled.lookup(parent, name):
+            continue
         if await client.compiled.miss(client.session.readers.call, parent, name):
             client.parts.missed_natively([(parent, ino, 0)])
         else:
@@ -221,3 +223,20 @@ async def test_a_tree_that_a_program_has_walked_is_not_listed_again(cluster):
         sent = counted(reader)
         assert await read(reader, files) < len(files) / 4
         assert sent.count("mds.readdir") + sent.count("mds.readdir_many") <= 4, "only those before it is seen as a tree"
+
+
+async def test_a_mount_with_a_share_of_an_epoch_prefetches_early_or_not_at_all(cluster):
+    async with cluster.client(ordered_names=True) as writer:
+        await leased(writer)
+        top = (await writer.vfs.mkdir(ROOT, ROOT_INODE, b"set", 0o755)).ino
+        folder = (await writer.vfs.mkdir(ROOT, top, b"0", 0o755)).ino
+        names = [b"%d" % number for number in range(600)]
+        files = [((b"set", b"0", name), await writer.write_file(name, b"", folder)) for name in names]
+        await writer.pending.commit_closed()
+    random.Random(1).shuffle(files)
+    for mounts, fetches in ((12, 3), (150, 0)):
+        async with cluster.client() as reader:
+            await leased(reader)
+            missed, counters = await read_with_readers(reader, files[::mounts]), reader.data_path.counters
+            assert missed + counters["native_misses"] <= 7
+            assert counters["scanned_requests"] == fetches
