@@ -287,6 +287,31 @@ def test_kill_while_the_best_checkpoint_is_saved_anew_leaves_it_and_the_newest(j
     assert {"checkpoint-4-previous", f"checkpoint-{steps}"} <= {*jobs.names()}
 
 
+@pytest.mark.parametrize("left", ["directory", "symlink"])
+def test_what_a_killed_save_left_under_the_final_name_is_not_taken_for_the_checkpoint(points, tmp_path, left):
+    directory = points[0] / tmp_path.name
+    run = Run(str(directory))
+
+    def write(path):
+        Path(path).write_text("{}")
+
+    def staged(step, own=()):
+        (save := Save(run, step, staging_name())).begin(None, set(), own)
+        write(state := f"{save.staging}/checkpoint-{step}/trainer_state.json")
+        return save, state
+
+    for step in (1, 2):
+        staged(step)[0].publish(1, write)
+    killed, state = staged(1, {run.path_of(1), run.path_of(2)})
+    if left == "symlink":
+        killed.show_after(write, state)
+    else:
+        (directory / "checkpoint-1").mkdir()
+    assert run.present("checkpoint-1") == "checkpoint-1-previous"
+    run.rotate(1, {"checkpoint-1"})
+    assert (directory / "checkpoint-1-previous/trainer_state.json").exists()
+
+
 def test_file_that_a_rank_adds_under_the_final_name_while_that_is_emptied_is_published(points, tmp_path, monkeypatch):
     run, other = (point / tmp_path.name for point in points)
     save, iterdir = Save(Run(str(run)), 1, staging_name()), Path.iterdir

@@ -37,14 +37,17 @@ class Run:
 
     def present(self, name: str) -> str:
         """The name that this checkpoint has now: another one while its step is saved anew, or if that was killed."""
-        has_own, has_other = (os.path.isdir(os.path.join(self.path, one)) for one in (name, name + _PREVIOUS))
-        return name + _PREVIOUS if has_other and not has_own else name
+        if not os.path.isdir(os.path.join(self.path, name + _PREVIOUS)):
+            return name
+        # A killed save may have left a directory or a symlink under its own name.
+        return name if name in with_checkpoints(self.path, None, Checkpoints.names) else name + _PREVIOUS
 
     def amend(self, name: str, changing: Collection[str] = ()) -> None:
         with_checkpoints(self.path, None, lambda all_: all_.amend(name, changing=changing))
 
     def rotate(self, keep: int | None, spared: Collection[str]) -> None:
-        with_checkpoints(self.path, None, lambda all_: all_.rotate(keep, spared=set(map(self.present, spared))))
+        names = set(map(self.present, spared))
+        with_checkpoints(self.path, None, lambda all_: all_.rotate(keep, spared=names))
 
     def remove(self, name: str) -> None:
         """Remove this checkpoint, if the run has it."""
