@@ -18,6 +18,7 @@ version first, so a reader sees every write that has returned on another mount.
 import errno
 from collections.abc import Awaitable, Callable
 from functools import partial
+from mmap import PAGESIZE
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import LayoutConflict, PosixError, ShoalError
@@ -197,6 +198,10 @@ class FileData(FileCloses):
             self.promise(size_bytes)
         self.resize(size_bytes, self._services.metadata.now_ns())
         return True
+
+    def page_end(self, end_bytes: int) -> int:
+        """Where a store to a mapping that ends there is written back to: the end of its page, or of the file."""
+        return max(end_bytes, min(end_bytes + -end_bytes % PAGESIZE, self.size_bytes))
 
     def promise(self, end_bytes: int) -> None:
         """Until the last close, writes up to here have room that the leader need not know of."""

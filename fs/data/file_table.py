@@ -240,7 +240,7 @@ class FileTable:
 
     def allocate(self, file: FileData, end_bytes: int) -> None:
         """A fallocate of the open file up to here returns without a request."""
-        file.promise(max(file.opener.allocated_bytes, end_bytes))
+        file.promise(max(file.opener.allocated_bytes, file.page_end(end_bytes)))
         self.reservation.allocate(file.ino, file.opener.allocated_bytes)
 
     def closed(self, ino: InodeId) -> None:

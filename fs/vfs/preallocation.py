@@ -32,14 +32,12 @@ class Preallocation:
         self.sizes = parts.pending.sizes
 
     async def reserve(self, file: FileData, offset_bytes: int, length_bytes: int) -> None:
-        """Reserve room for the holes in the pages of this range: a mapping is written back in whole pages, as far as
-        the file goes. Raises PosixError: ENOSPC, EDQUOT."""
+        """Reserve room for the holes in the pages of this range. Raises PosixError: ENOSPC, EDQUOT."""
         if not self._core.session.room.preallocates:
             await self._check_room(file, length_bytes)
             return
         await self._pending.commit(file, durable=False)  # or written bytes would count twice
-        start, end = offset_bytes - offset_bytes % PAGESIZE, offset_bytes + length_bytes
-        end = max(end, min(end + -end % PAGESIZE, file.size_bytes))
+        start, end = offset_bytes - offset_bytes % PAGESIZE, file.page_end(offset_bytes + length_bytes)
         await self._request(file, start, end - start, is_promised=False)
 
     async def _request(self, file: FileData, offset_bytes: int, length_bytes: int, *, is_promised: bool) -> None:
@@ -72,7 +70,8 @@ class Preallocation:
         if file is not None and self._core.session.room.preallocates:
             try:
                 await self._pending.commit(file, durable=False)  # its size too, or a truncation would free nothing
-                if file.committed_inode.used_bytes < (end_bytes := file.opener.allocated_bytes):
+                inode, end_bytes = file.committed_inode, file.opener.allocated_bytes
+                if end_bytes and inode.used_bytes < max(end_bytes, inode.size_bytes):  # the range may have holes
                     await self._request(file, 0, end_bytes, is_promised=True)
             except ShoalError as error:  # its commits are promised all the same
                 log.warning("inode %d: cannot report its preallocated room: %s", ino, error)

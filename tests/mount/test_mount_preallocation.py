@@ -158,6 +158,16 @@ def test_truncation_of_a_small_file_frees_its_room(limited, top):
         wait_until(lambda: used_bytes(there) == 200_000, "the leader knows of the room that is left")
 
 
+@pytest.mark.parametrize("written_bytes", [0, MIB // 4])
+def test_leader_learns_of_the_whole_pages_that_a_small_file_was_promised(limited, top, written_bytes):
+    there = limit(limited, top, "1GiB")
+    with (top / "file").open("wb", 0) as file:
+        file.truncate(MIB // 2)
+        os.pwrite(file.fileno(), DATA[:written_bytes], MIB // 4)
+        os.posix_fallocate(file.fileno(), 0, 128 * 1024 - 100)
+        wait_until(lambda: used_bytes(there) == 128 * 1024 + written_bytes, "the leader knows of the room")
+
+
 @needs_resend
 def test_room_of_small_files_outlasts_a_takeover(limited, top):
     there, size_bytes = limit(limited, top, "1GiB"), 100_000
