@@ -78,6 +78,13 @@ def truncated(txn: ReadTxn, extents_max: int, file: Inode, size_bytes: int) -> R
     return _rest(_common(old.ranges, [(0, size_bytes)]), old.left_bytes - freed_bytes)
 
 
+def capped(file: Inode) -> Inode:
+    """The file with no more room than it has holes. Estimates may have left it more, once it has lost extents."""
+    if (old := file.reserved) is None:
+        return file
+    return replace(file, reserved=_rest(old.ranges, _within_holes(file, old.ranges, old.left_bytes)))
+
+
 def _rest(ranges: Sequence[Range], left_bytes: int) -> Reserved | None:
     left_bytes = min(left_bytes, _length(ranges))
     return Reserved(tuple(ranges), left_bytes) if left_bytes > 0 else None
@@ -94,6 +101,11 @@ def _hole_bytes(txn: ReadTxn, extents_max: int, file: Inode, ranges: Sequence[Ra
     hole_bytes = _length(ranges) - sum(
         min(end, one.end_bytes) - max(start, one.offset_bytes) for start, end, one in some
     )
+    return _within_holes(file, ranges, hole_bytes)
+
+
+def _within_holes(file: Inode, ranges: Sequence[Range], hole_bytes: int) -> int:
+    """Lower an estimate to the holes of the whole file. They are unknown while it has extents that were cut off."""
     if file.cut_off_bytes != NOT_CUT_OFF:
         return hole_bytes
     return max(0, min(hole_bytes, max(ranges[-1][1], file.size_bytes) - file.used_bytes))

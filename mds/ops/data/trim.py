@@ -7,7 +7,7 @@ import msgspec
 
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds.messages import NOT_CUT_OFF, Inode, Trim, Trimmed
-from shoalfs.mds.model import extents
+from shoalfs.mds.model import extents, reserved
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -26,6 +26,6 @@ def trim_some(txn: Txn, context: Context, inode: Inode) -> Inode:
     """Remove as many of the extents that were cut off as one command may. Returns the inode, which is stored."""
     edit = extents.Edit(txn, inode, context.bounds.cut_max)
     edit.uncover(FILE_SIZE_BYTES_MAX)
-    trimmed = msgspec.structs.replace(inode, version=inode.version + 1, **edit.settle(context.now_ns))
+    trimmed = reserved.capped(msgspec.structs.replace(inode, version=inode.version + 1, **edit.settle(context.now_ns)))
     inodes.store(txn, trimmed)
     return trimmed

@@ -49,7 +49,7 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
     if has_times:
         fields |= _times_after(request, context.now_ns)
     changed_ns = request.changed_ns if context.rules.late_ctimes else None
-    inode = inodes.changed(inode, context.changed_ns(changed_ns, inode.ctime_ns), **fields)
+    inode = reserved.capped(inodes.changed(inode, context.changed_ns(changed_ns, inode.ctime_ns), **fields))
     inodes.store(txn, inode)
     return Entry(inode)
 

@@ -143,6 +143,19 @@ def test_truncation_to_what_was_written_frees_all_room_however_many_extents_stay
         assert md.do(m.SetAttr(ROOT, md.ino, size_bytes=4_000)).inode.reserved is None
 
 
+@pytest.mark.parametrize("cut_off_extents", [0, 20])
+def test_file_with_more_extents_than_a_command_reads_counts_no_more_than_its_size(md, cut_off_extents):
+    for start in range(0, 4_000 + 200 * cut_off_extents, 200):
+        md.write(md.ino, start, 150)
+    md.write(md.ino, 9_000, 1)
+    with bounded(4):
+        md.reserve(0, 4_000)
+        md.do(m.SetAttr(ROOT, md.ino, size_bytes=4_000))
+        while not md.do(m.Trim(md.ino), session=0).done:
+            pass
+    assert md.used_bytes == 4_000
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_quota_counts_each_byte_once_that_is_written_or_reserved(md, seed):
     draw, written, promised, size_bytes = random.Random(seed), {0}, set(), 1
