@@ -153,7 +153,8 @@ def check_bytes(
     held = inode if inode.nlink else replace(inode, is_held=True)
     after = replace(held, used_bytes=inode.used_bytes + sum(end - start for start, end in ranges))
     if _beyond(txn, usage.limited_shifts(txn, inode, after), context):
-        after = replace(after, used_bytes=after.used_bytes - replaced_bytes())
+        size_bytes = max([inode.size_bytes, *(end for _, end in ranges)])
+        after = replace(after, used_bytes=after.used_bytes - replaced_bytes(), size_bytes=size_bytes)
         after = reserved.changed(inode, after, reserved.unwritten_bytes(txn, context.bounds, inode, ranges))
         check(txn, context, (inode, after), is_promised=_may_be_closed(txn, context, after))
     if inode.nlink or STRICT_QUOTAS.is_in(context.cluster_version):

@@ -53,7 +53,8 @@ def changed(before: Inode, after: Inode, filled_bytes: int) -> Inode:
     if (old := before.reserved) is None:
         return after
     least_bytes, most_bytes = sorted((0, after.used_bytes - before.used_bytes))  # the holes may be an estimate
-    return replace(after, reserved=_rest(old.ranges, old.left_bytes - min(max(filled_bytes, least_bytes), most_bytes)))
+    left_bytes = old.left_bytes - min(max(filled_bytes, least_bytes), most_bytes)
+    return capped(replace(after, reserved=_rest(old.ranges, left_bytes)))
 
 
 def punched(file: Inode, start: int, end: int) -> Inode:

@@ -156,6 +156,17 @@ def test_file_with_more_extents_than_a_command_reads_counts_no_more_than_its_siz
     assert md.used_bytes == 4_000
 
 
+def test_write_that_trims_a_truncated_file_frees_the_room_that_was_overestimated(md):
+    for start in range(0, 8_000, 200):
+        md.write(md.ino, start, 150)
+    md.write(md.ino, 9_000, 1)
+    with bounded(4):
+        md.reserve(0, 4_000)
+        md.do(m.SetAttr(ROOT, md.ino, size_bytes=4_000))
+        assert any(md.write(md.ino, 4_000, 6_000).is_done for _ in range(20))
+    assert md.used_bytes == 10_000
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_quota_counts_each_byte_once_that_is_written_or_reserved(md, seed):
     draw, written, promised, size_bytes = random.Random(seed), {0}, set(), 1
