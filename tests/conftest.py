@@ -21,6 +21,11 @@ from harness import kept_logs
 from harness.steady_clock import run_steadily
 
 IN_ONE_PROCESS = {Path(__file__).with_name(tier) for tier in ("unit", "property")}
+# Tests in these folders of `unit` start a cluster for each case.
+WITH_CLUSTERS = {
+    Path(__file__).with_name("unit") / folder
+    for folder in ("client", "fs/data", "fs/handover", "fs/meta", "fs/pending", "fs/vfs", "s3/operations", "tiers")
+}
 IS_RANDOM = bool(os.environ.get("SHOAL_TEST_RANDOM"))
 SEED = os.environ.setdefault("SHOAL_TEST_SEED", str(random.getrandbits(32))) if IS_RANDOM else ""  # workers inherit it
 IS_WORKER = "PYTEST_XDIST_WORKER" in os.environ
@@ -46,6 +51,17 @@ def pytest_make_collect_report(collector):
     with open(collector.path, "rb") as source:
         fcntl.flock(source, fcntl.LOCK_EX)
         return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Where each case starts a cluster, `./check` runs only the first one of a test. The others count as `long`."""
+    begun = set()
+    for item in items:
+        if not WITH_CLUSTERS.isdisjoint(item.path.parents) and not item.get_closest_marker("long"):
+            if (test := item.nodeid.partition("[")[0]) in begun:
+                item.add_marker(pytest.mark.long)
+            begun.add(test)
 
 
 def pytest_collection_finish():

@@ -43,9 +43,7 @@ def test_long_races(cluster, mnt, surroundings):
     race(cluster, mnt, 3.5, *SURROUNDINGS[surroundings])
 
 
-@pytest.mark.parametrize(
-    "surroundings", [pytest.param("eight receivers", marks=pytest.mark.essential), "PID namespace", "long timeouts"]
-)
+@pytest.mark.parametrize("surroundings", ["eight receivers", "PID namespace", "long timeouts"])
 def test_races_of_writers_on_both_mounts(cluster, mnt, surroundings):
     options, own_pids, words = SURROUNDINGS[surroundings]
     race(cluster, mnt, 2.5, options, own_pids, [*words, "Ranks", "Stripes"])

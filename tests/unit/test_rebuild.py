@@ -59,6 +59,7 @@ async def fill(tmp_path):
     return contents
 
 
+@pytest.mark.long
 async def test_files_in_chunks_come_back_with_all_their_bytes(tmp_path):
     contents = await fill(tmp_path)
     shutil.rmtree(tmp_path / "mds")
@@ -144,6 +145,7 @@ async def check_contents(client, contents):
         assert await client.read_file(b"#%d" % ino, lost) == data
 
 
+@pytest.mark.long
 @needs_isal
 async def test_files_in_fragments_come_back(tmp_path):
     contents = await fill_fragments(tmp_path)

@@ -622,6 +622,7 @@ def run(steps: list[tuple[str, int, int]], pool: m.Pool = REPLICAS, voters: int 
     return history
 
 
+@pytest.mark.long
 @given(st.lists(steps, min_size=5, max_size=40))
 @settings(max_examples=150, deadline=None)
 def test_history_of_a_large_file(history) -> None:
@@ -640,6 +641,7 @@ def test_history_of_a_file_in_fragments(history) -> None:
     run(history, FRAGMENTS)
 
 
+@pytest.mark.long
 @given(st.lists(small, min_size=5, max_size=40))
 @settings(max_examples=100, deadline=None)
 def test_history_with_commands_that_do_little(history) -> None:

@@ -210,6 +210,7 @@ def carry_out(calls) -> World:
         return world
 
 
+@pytest.mark.long
 @settings(max_examples=100, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(CALLS, max_size=12))
 def test_files_are_as_the_model(calls):

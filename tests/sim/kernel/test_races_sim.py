@@ -13,7 +13,7 @@ from sim.seeds import seeds
 PLANTED_SEEDS = 300
 
 
-@pytest.mark.parametrize("seed", seeds(6, quick=1, in_ci=5))
+@pytest.mark.parametrize("seed", seeds(6, quick=0, in_ci=5))
 @pytest.mark.parametrize("race", RACES)
 def test_racing_calls_are_linearizable(race: str, seed: int):
     counts = simulate_race(race, seed, is_ordered=seed % 3 != 2).counts
@@ -41,6 +41,7 @@ def test_a_planted_race_is_found(name: str):
     simulate_race(race, tried[-1], is_ordered=False)  # it passes without the mistake
 
 
+@pytest.mark.long
 def test_a_follower_needs_and_gets_the_wait_for_its_last_page():
     """Too few histories have this race for the seeds above."""
     test_a_planted_race_is_found("the_file_grows_while_a_reader_has_the_dropped_last_page")

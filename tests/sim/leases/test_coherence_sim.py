@@ -41,6 +41,7 @@ def test_a_mount_that_was_silent_misses_no_change(seed: int):
     assert simulate(CoherenceWorld, seed, SECONDS, SILENCES).counts["mute"]
 
 
+@pytest.mark.long
 def test_with_nothing_broken_nothing_fails():
     world = simulate(CoherenceWorld, 1, SECONDS / 4, ("none",))
     assert set(world.counts) == {"questions", "kernel", "mutations", "PosixError", "none"}

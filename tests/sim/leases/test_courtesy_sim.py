@@ -222,7 +222,7 @@ def lock_history(seed):
     return simulate(LockWorld, seed, 30.0, (*CAUSES, "mute", "outage"), calm_s=2.0)
 
 
-@pytest.mark.parametrize("seed", seeds(3, quick=1))
+@pytest.mark.parametrize("seed", seeds(3, quick=0))
 def test_no_two_live_sessions_hold_a_lock_whatever_breaks(seed):
     assert lock_history(seed).counts["granted"] > 2
 

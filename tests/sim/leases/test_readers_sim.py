@@ -39,7 +39,7 @@ MISTAKES = {
 }
 
 
-@pytest.mark.parametrize("seed", seeds(3, quick=1))
+@pytest.mark.parametrize("seed", seeds(3, quick=0))
 def test_no_mount_gets_an_old_answer_from_a_reader(seed):
     world = simulate(ReaderWorld, seed, SECONDS, FAULTS)
     assert sum(mount.metadata.readers.answers for mount in world.mounts) > 20, world.counts

@@ -47,7 +47,7 @@ def short_tails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merge_queue, "TAIL_S", 1.0)
 
 
-@pytest.mark.parametrize("seed", seeds(2, quick=1))
+@pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_a_log_with_a_tail_is_a_log_whatever_breaks(seed: int):
     counts = simulate(TailWorld, seed, 14.0, CAUSES).counts
     assert counts["inlined"] > 3, counts

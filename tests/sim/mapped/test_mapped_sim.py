@@ -17,7 +17,7 @@ FOUND_BY = {
 """CI runs these seeds."""
 
 
-@pytest.mark.parametrize("seed", seeds(10, quick=1, in_ci=3))
+@pytest.mark.parametrize("seed", seeds(10, quick=0, in_ci=3))
 def test_synced_rows_stay(seed):
     world = simulate(seed)
     assert all(world.counts[kind] for kind in ("rounds", "compactions")), world.counts

@@ -11,7 +11,7 @@ from sim.seeds import seeds
 
 
 @pytest.mark.parametrize("kinds", KINDS)
-@pytest.mark.parametrize("seed", seeds(2, quick=1))
+@pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_promises_hold(seed: int, kinds: str, directory: Path) -> None:
     world = history(seed, directory, KINDS[kinds])
     assert len(world.acknowledged) > 20, "the group hardly ever worked"
@@ -25,7 +25,7 @@ def test_promises_hold_among_five(seed: int, directory: Path) -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True], ids=["steady", "voter restarts"])
-@pytest.mark.parametrize("seed", seeds(3, quick=1))
+@pytest.mark.parametrize("seed", seeds(3, quick=0))
 def test_a_lease_is_good_though_another_wants_to_lead(seed: int, restarts: bool, directory: Path) -> None:
     """Only one of the two followers hears the leader. The other's candidacy must not make the lease a lie, also
     when the one that helped to renew it starts afresh and knows nothing of that.

@@ -10,7 +10,7 @@ from sim.seeds import seeds
 
 
 @pytest.mark.parametrize("kinds", KINDS)
-@pytest.mark.parametrize("seed", seeds(3, quick=1))
+@pytest.mark.parametrize("seed", seeds(3, quick=0))
 def test_what_clients_are_told_is_what_happened(seed: int, kinds: str, directory: Path) -> None:
     world = history(seed, directory, KINDS[kinds])
     assert world.verified > 40, "the service hardly ever worked"

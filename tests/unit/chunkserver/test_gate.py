@@ -55,6 +55,7 @@ async def gated(request, nursery, tmp_path, monkeypatch):
     return gated
 
 
+@pytest.mark.long
 async def test_gate_is_shut_until_it_has_heard_the_leader_and_then_keeps_its_rules(gated):
     leader = Leader(PeerUnreachable("no leader"))
     async with gated(leader) as get:

@@ -341,6 +341,7 @@ async def test_start_without_a_target_that_opens_fails_in_time(tmp_path, monkeyp
             await server.run(cluster.options(targets=only, cluster_id=CLUSTER), cluster.carriers)
 
 
+@pytest.mark.long
 async def test_target_that_hangs_at_first_registers_when_it_answers(tmp_path, monkeypatch):
     async with shaky(tmp_path, monkeypatch) as cluster:
         await cluster.stop_server()

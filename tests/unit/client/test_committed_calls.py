@@ -66,6 +66,7 @@ async def test_returned_calls_leave_nothing_uncommitted(client, size):
         assert uncommitted(client) == ([], 0, 0), number
 
 
+@pytest.mark.long
 async def test_write_without_room_raises(client, monkeypatch):
     def full(store, size_bytes, *, is_promised=False):
         raise TargetFull("full")

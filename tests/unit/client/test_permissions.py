@@ -4,6 +4,8 @@ import random
 import stat
 from itertools import combinations
 
+import pytest
+
 from shoalfs.client.permissions import Permissions
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import acl
@@ -39,6 +41,7 @@ def admitted(one, mask=permission.READ):
     return {who for who in EVERYBODY if permission.permits(who, inode, mask)}
 
 
+@pytest.mark.long
 def test_copy_admits_no_reader_whom_a_source_or_its_place_shuts_out():
     chance, within = random.Random(1), 0
     for _ in range(600):

@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 import trio
 
 from harness.in_process.clients import connected
@@ -40,6 +41,7 @@ async def test_prefetched_files_are_read_from_memory(tmp_path):
             assert isinstance(found["/100-1"], FileNotFoundError)
 
 
+@pytest.mark.long
 async def test_a_tree_of_small_directories_is_fetched_ahead_of_its_reader(tmp_path):
     files = {f"/set/{n:03}/f": CONTENT[n : n + 100] for n in range(100)}
     async with world(tmp_path) as cluster:

@@ -163,6 +163,7 @@ async def test_a_path_that_is_cached_is_checked_as_any_other(cluster):
             await anna.stat("/d/f")
 
 
+@pytest.mark.long
 async def test_writing_many_tells_of_each_file_that_found_no_room(cluster, monkeypatch):
     def full(store, size_bytes, *, is_promised=False):
         raise TargetFull("full")
@@ -186,6 +187,7 @@ async def test_the_last_uploads_are_read_from_memory(cluster):
         assert fetched(client)
 
 
+@pytest.mark.long
 async def test_a_stream_of_the_last_upload_has_its_bytes_as_they_are_now(cluster):
     async def streamed(file, start, end):
         return b"".join([bytes(piece) async for piece in file.stream(start, end)])

@@ -371,6 +371,7 @@ def test_part_that_would_leave_files_out_is_refused(text):
 # --- access times and the time left -----------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_copy_and_source_keep_access_times(tmp_path, source, target):
     names = ("small", "large", "d/labelled", "d")
     os.truncate(fill(source, *names[:3]) / "large", SMALL_BYTES + 1)
@@ -396,6 +397,7 @@ async def test_later_read_reaches_the_copy_unless_it_made_the_copy(source, targe
     assert found == [tomorrow_ns, OLD_NS, OLD_NS]
 
 
+@pytest.mark.long
 async def test_total_is_known_before_the_copying_ends(source, target, monkeypatch):
     fill(source, *(f"{number:03}" for number in range(300)))
     totals, counted, known, load = [], [], trio.Event(), local.LocalTree.load

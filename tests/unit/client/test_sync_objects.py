@@ -32,6 +32,7 @@ def sync(access):
     return partial(run, access=access)
 
 
+@pytest.mark.long
 async def test_round_trip_with_owners_keeps_directories(server, sync, tmp_path):
     source, back = fill(tmp_path / "source", "home/.bashrc", "home/d/a"), tmp_path / "back"
     (source / "empty").mkdir()
@@ -49,6 +50,7 @@ async def test_round_trip_with_owners_keeps_directories(server, sync, tmp_path):
     assert server.requests("PUT") == server.requests("DELETE") == 0
 
 
+@pytest.mark.long
 async def test_records_follow_the_directories_that_need_one(server, sync, tmp_path):
     source = fill(tmp_path / "source", "plain/a", "private/d/a")
     (source / "empty").mkdir()
@@ -77,6 +79,7 @@ async def test_stored_record_is_listed_before_the_contents(server, access, monke
     assert (entry.path, entry.mode, entry.mtime_ns) == (b"home", 0o40700, 1_500_000_000)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("key", "headers"),
     [("p/d/", {}), ("p/d", {"x-amz-meta-hdi_isfolder": "true"}), ("p/d", {"Content-Type": "application/x-directory"})],
@@ -91,6 +94,7 @@ async def test_foreign_marker_is_a_directory_of_unknown_mode(server, sync, tmp_p
     assert (target / "d").stat().st_mode == 0o40700
 
 
+@pytest.mark.long
 async def test_bytes_with_a_fixed_time_travel_both_ways(sync, tmp_path):
     source = fill(tmp_path / "source", "a")
     for label in "37":
@@ -115,6 +119,7 @@ async def test_update_keeps_an_object_that_an_archive_has_twice(server, sync, tm
     assert (report.failures, server.objects["p/a"]) == ([], b"newer")
 
 
+@pytest.mark.long
 async def test_throttled_requests_are_repeated_many_times(server, access, monkeypatch):
     monkeypatch.setattr(obstore_bucket, "PAUSE_S", 0.0002)
     server.objects["p/a"] = b"a"

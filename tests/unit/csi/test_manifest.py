@@ -116,6 +116,7 @@ def test_a_wrong_option_is_one_line(arguments):
     assert ("is empty" if "" in arguments else "expected") in done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("module", "package"), [("grpc", "grpcio"), ("google", "protobuf")])
 def test_without_the_extra_serving_says_what_to_install(module, package):
     program = f"import sys; sys.modules[{module!r}] = None; from shoalfs.__main__ import main; sys.exit(main())"

@@ -49,6 +49,7 @@ def restore(old, new):
     load(io.BytesIO(lines), new, b"", founders([Member(1, "memory:not here", "memory:not here")]))
 
 
+@pytest.mark.long
 async def test_a_restored_node_is_where_it_serves_and_others_join_it(tmp_path):
     await start_and_end(node_options(str(tmp_path / "old"), FIRST))
     restore(tmp_path / "old", tmp_path / "first")

@@ -38,6 +38,7 @@ def call_without_trio(network, address, method, request):
     return replies[0].body
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, 3])
 async def test_calls_are_answered_while_trio_stands_still_and_wake_no_task(tmp_path, monkeypatch, nodes):
     monkeypatch.setattr(RaftNode, "is_overdue", lambda self: False)  # it would make room for its timer

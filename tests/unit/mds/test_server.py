@@ -79,6 +79,7 @@ async def test_what_was_acknowledged_is_there_after_a_restart(tmp_path):
         assert found == made
 
 
+@pytest.mark.long
 async def test_an_unlinked_file_lives_until_its_last_close(tmp_path):
     async with node(tmp_path) as carriers, client(carriers) as session:
         before = await inodes(session)
@@ -97,6 +98,7 @@ async def test_an_unlinked_file_lives_until_its_last_close(tmp_path):
         assert caught.value.errno in (errno.ENOENT, errno.ESTALE)
 
 
+@pytest.mark.long
 async def test_unlinked_open_file_survives_a_restart_of_the_service(tmp_path, monkeypatch):
     async def no_goodbye(self):
         """As a client that was killed, or cut off while the service restarted."""

@@ -61,6 +61,7 @@ def test_any_key_arrives_as_it_was_named(key):
         assert addressing.copy_source("/data/" + quote(key)) == ("data", key, "")
 
 
+@pytest.mark.long
 @given(header=st.text(max_size=60))
 def test_any_source_of_a_copy_is_parsed_or_refused(header):
     try:

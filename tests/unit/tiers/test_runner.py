@@ -375,6 +375,7 @@ async def test_a_move_by_hand_outlasts_an_outage_within_its_wait(client, monkeyp
     assert (done.files, done.failed, len(waits)) == (1, 0, 1)
 
 
+@pytest.mark.long
 async def test_a_move_waits_while_moves_are_paused(client):
     await aged(client, ("/d/f", 50))
     records, said = Records(client), trio.Event()

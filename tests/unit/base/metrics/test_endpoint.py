@@ -95,6 +95,7 @@ async def test_source_that_fails_costs_only_the_scrape(registry, port, caplog):
     assert (await ask(port))[0] == 200
 
 
+@pytest.mark.long
 def test_address_of_a_port_may_come_later():
     require_hosts()
     program = """

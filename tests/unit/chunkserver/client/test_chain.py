@@ -232,6 +232,7 @@ async def test_a_target_that_nobody_knows(tmp_path):
         assert (first.target, second.target) == (1, 2)
 
 
+@pytest.mark.long
 async def test_a_server_that_came_back_elsewhere_is_found_again(tmp_path, patient_clock):
     data = content(1, 1000)
     async with running(tmp_path) as chain:
@@ -243,6 +244,7 @@ async def test_a_server_that_came_back_elsewhere_is_found_again(tmp_path, patien
         assert (await chain.put(9, data))[1].target == 2
 
 
+@pytest.mark.long
 async def test_chain_works_with_the_known_map_without_metadata_service(tmp_path, patient_clock):
     data = content(1, 1000)
     async with running(tmp_path) as chain:

@@ -170,6 +170,7 @@ async def test_a_pause_that_is_over_while_it_is_looked_at(make_rig, monkeypatch)
         await scrubber._pause_until(1.0, order)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("has_jobs", "least", "most"), [(False, 90, 100), (True, 8, 12)])
 async def test_a_round_yields_to_clients_and_goes_on(world, patient_clock, has_jobs, least, most):
     world.fill(200)

@@ -12,6 +12,7 @@ from shoalfs.mds import messages as m
 from shoalfs.transport.rpc.service import Service
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("puts", "waiting", "chunk_bytes", "at_once"),
     [

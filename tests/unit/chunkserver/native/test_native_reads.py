@@ -357,6 +357,7 @@ async def test_a_hanging_disk_fails_alone(tmp_path, steady_watch):
         assert (await server.ask(GET_MANY, GetChunks(1, (7,)), server.ordinary))[1] == data
 
 
+@pytest.mark.long
 async def test_reads_beside_puts_seals_and_deletions(tmp_path):
     async with gated_server(tmp_path, "tls", segment_bytes_max=200 * KIB) as server:
         stored, deleting, deleted, seen, last = 0, 0, 0, Counter(), ROUNDS // 10

@@ -78,12 +78,14 @@ def test_a_stream_is_one_request_and_yields_before_its_end(server):
     assert server.requests("GET") == bucket.counters["object_get_requests"] == 1
 
 
+@pytest.mark.long
 def test_a_read_that_trickles_may_last_longer_than_the_limit(server, bucket):
     server.objects["pre/fix/a"] = bytes(44)
     server.faults.append(Fault("GET", pause_s=0.1))
     assert (bucket.read("a"), server.requests("GET")) == (bytes(44), 1)
 
 
+@pytest.mark.long
 def test_a_stream_that_stops_halfway_ends_within_the_limit(server, bucket):
     server.objects["pre/fix/a"], ended = bytes(4_000_000), threading.Event()
     server.faults.append(Fault("GET", 200, cut=True, halfway=ended.wait))
@@ -102,6 +104,7 @@ def test_distant_ranges_are_several_requests_and_near_ones_one(server, bucket):
     assert bucket.counters["object_sent_bytes"] == 2_000_000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["GET", "PUT"])
 @pytest.mark.parametrize(
     "fault",
@@ -153,6 +156,7 @@ def test_what_an_operator_has_to_mend_is_said(server, bucket, method, status, co
     assert SECRET not in text
 
 
+@pytest.mark.long
 def test_slow_or_absent_store_is_waited_for_within_the_limit(server):
     where = ObjectLocation("s3://bucket", server.endpoint)
     bucket = ObstoreBucket(where, KEYS, read_s=0.3, write_s=0.3)

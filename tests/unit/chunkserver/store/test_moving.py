@@ -153,6 +153,7 @@ def test_wherever_it_is_cut_short_every_chunk_is_there_once(tmp_path, then):
     assert calls > 5
 
 
+@pytest.mark.long
 def test_who_reads_or_deletes_meanwhile_notices_nothing(rig):
     chunks = filled(rig, 1_000)
     chance, errors, ended = random.Random(1), [], threading.Event()

@@ -25,6 +25,7 @@ def verified(store: ChunkStore) -> dict:
     return {chunk: store.verify(chunk, deep=True) for chunk, _ in store.chunks_after(ChunkId(0), 1_000_000)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("release", stored.releases())
 def test_target_of_a_release_gets_a_checkpoint_at_its_first_start(tmp_path, caplog, release):
     caplog.set_level("INFO")

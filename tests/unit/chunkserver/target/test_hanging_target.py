@@ -98,6 +98,7 @@ WORK = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", WORK)
 async def test_caller_of_a_hanging_disk_gets_an_error_in_time(open_it, disk, name):
     operation, work = WORK[name]

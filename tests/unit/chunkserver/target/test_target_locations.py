@@ -183,6 +183,7 @@ async def wait_for(condition) -> None:
             await trio.sleep(0.02)
 
 
+@pytest.mark.long
 async def test_unmounted_disk_is_named_and_served_once_mounted(tmp_path, disk, monkeypatch):
     monkeypatch.setattr(target_manager, "_SEARCH_S", 0.05)
     async with growing(tmp_path) as cluster:

@@ -240,6 +240,7 @@ async def test_target_removed_by_the_cluster_is_closed_alone(tmp_path):
         assert (await cluster.add(path)).target == 3, "an empty directory is another target"
 
 
+@pytest.mark.long
 async def test_configured_target_that_was_removed_does_not_return(tmp_path):
     async with growing(tmp_path) as cluster:
         await cluster.add(cluster.directory("more"))

@@ -30,6 +30,7 @@ def start(directory, *options, **environment):
     return subprocess.Popen(command, env=os.environ | environment, **pipes)
 
 
+@pytest.mark.long
 def test_tasks_of_srun_print_one_result_and_leave_nothing(tmp_path):
     (tmp_path / "mine").write_text("kept")
     members = [start(tmp_path, "--json", SLURM_STEP_NUM_TASKS="2", SLURM_JOB_ID="7") for _ in range(2)]
@@ -50,6 +51,7 @@ def test_table_has_only_the_chosen_workloads(tmp_path):
     assert ("mapped model" in done.stdout, "epoch" in done.stdout) == (True, False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     ["--only all", "--size 1KiB", "--size 999999TiB", "--size much", "--name ../up", "--seconds nan", "--machines 0"],

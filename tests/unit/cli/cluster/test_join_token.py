@@ -36,6 +36,7 @@ def test_no_line_is_awaited_behind_a_whole_token_or_an_empty_line():
     assert lines.read() == "rest"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("text", "cause"), [(f"shoal cluster join {TOKEN}", "text before"), ("x\n" * 9000, "8,192")])
 def test_refusal_of_other_text_names_the_cause(text, cause):
     with pytest.raises(UserError, match=cause):

@@ -280,6 +280,7 @@ def test_fragment_is_requested_from_its_member_and_leaving_ones():
     }
 
 
+@pytest.mark.long
 @settings(max_examples=40, deadline=None)
 @given(st.data())
 def test_random_ranges_with_random_losses(data) -> None:

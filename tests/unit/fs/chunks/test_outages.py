@@ -51,6 +51,7 @@ class Cluster(World):
         return bytes(await self.hard_mount().file(self.service.inode(ino)).read(0, CHUNK))
 
 
+@pytest.mark.long
 @POOLS
 @pytest.mark.parametrize("state", [TargetState.UP, TargetState.DOWN])
 async def test_reads_and_writes_go_on_when_the_servers_are_back(pool, state, autojump_clock):

@@ -38,6 +38,7 @@ async def test_another_group_takes_what_a_target_refuses(error, min_ack):
     assert copies(world, await store(world, SMALL)) == [[data] * 2 for data in SMALL]
 
 
+@pytest.mark.long
 async def test_a_batch_is_not_sent_again_to_a_target_that_has_stored_it():
     world, back = World(targets=2, replicas=2, min_ack=2), trio.current_time() + 1
     world.servers.on_put = lambda target, _: PeerUnreachable() if target == 2 and trio.current_time() < back else None

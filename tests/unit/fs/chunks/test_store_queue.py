@@ -75,12 +75,14 @@ async def test_each_chunk_gets_an_internal_error():
     assert all(isinstance(result, Exception) for result in await store(world, [*CONTENTS, b"small"]))
 
 
+@pytest.mark.long
 async def test_each_chunk_learns_that_the_queue_was_cancelled():
     world = World(targets=2)
     world.servers.gate = trio.Event()
     assert await store(world, [b"small", *CONTENTS * 4], within_s=1) == [None] * 41
 
 
+@pytest.mark.long
 async def test_a_server_that_gets_every_chunk_gets_more_only_when_it_has_answered():
     world = World(targets=1, replicas=1, min_ack=1)
     world.servers.gate = trio.Event()
@@ -88,6 +90,7 @@ async def test_a_server_that_gets_every_chunk_gets_more_only_when_it_has_answere
     assert [sum(sizes) for _, sizes in world.servers.batches] == [8 * MIB]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("waiting", "held_back", "mib", "begun"), [(47, 0, 99, 40), (100, 0, 99, 72), (100, 1, 99, 24), (100, 0, 30, 32)]
 )

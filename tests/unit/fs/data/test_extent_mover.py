@@ -146,6 +146,7 @@ def test_only_short_stretches_are_packed_across_gaps_and_their_header_says_so():
     assert found == {MIB: [2, 3], SCATTERED_OFFSET + 5: [1, 4]}
 
 
+@pytest.mark.long
 async def test_missing_chunk_fails_a_move_only_if_the_file_still_uses_it(cluster, monkeypatch):
     async with connected(cluster) as client:
         await client.write("/f", LARGE[:100_000])

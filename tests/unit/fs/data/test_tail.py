@@ -194,6 +194,7 @@ async def test_a_tail_is_merged_after_a_while_also_of_a_closed_file(tmp_path, mo
         assert await log.client.read_file(b"log") == log.content
 
 
+@pytest.mark.long
 async def test_a_tail_that_cannot_be_merged_ends_and_the_writer_gets_the_error(tmp_path, monkeypatch):
     async def full(*arguments, **options):
         raise PosixError(errno.ENOSPC)

@@ -91,6 +91,7 @@ async def test_a_file_that_is_written_again_does_too(cluster, data):
         await one.close(number)
 
 
+@pytest.mark.long
 async def test_what_nobody_looked_at_is_as_old_as_its_last_write(cluster):
     async with cluster.client() as one, cluster.client() as two:
         ino, number = await one.make(b"log", ROOT_INODE)

@@ -106,6 +106,7 @@ def test_other_server_is_read_meanwhile():
             assert rig.read((HEALTHY, at, 9)) == [CHUNKS[2][at : at + 9]]
 
 
+@pytest.mark.long
 def test_a_reply_that_trickles_is_not_late():
     def trickle(_, *parts):
         whole = frame(*parts)

@@ -80,6 +80,7 @@ async def test_ranges_are_dropped_alone_unless_all_pages_are_stale(full_pipe, nu
     assert sent == [(1, 0, 7), (1, 8_192, 5), (2, 0, 0), (3, 0, 0), (4, 0, 0)]
 
 
+@pytest.mark.long
 async def test_pages_that_are_locked_keep_nothing_else_waiting(full_pipe, nursery):
     reading, writing = full_pipe
     kernel = KernelCache()

@@ -116,6 +116,7 @@ def test_folios_are_large_from_linux_7_4_on(release, size_bytes):
     assert folio_bytes_max(release) == size_bytes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("linux", "offset_bytes", "size_bytes", "is_waited_for"),
     [

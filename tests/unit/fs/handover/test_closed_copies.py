@@ -60,6 +60,7 @@ def test_only_whole_commits_count_while_the_log_fills_and_is_applied(memory, mon
             check()
 
 
+@pytest.mark.long
 def test_copies_stay_until_their_removal_is_committed_and_their_memory_is_used_again(memory):
     chance, model, committed = random.Random(2), {}, {}
 

@@ -20,6 +20,7 @@ PAGE = 4_096
 ENTRIES = 64  # of the journal
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fate", "stuck_writes", "flags"),
     [("refused", 8, 0), ("refused", ENTRIES // 2 - 1, os.O_APPEND), ("silent", ENTRIES // 2 - 1, 0)],

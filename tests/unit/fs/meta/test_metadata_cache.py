@@ -246,6 +246,7 @@ async def test_mount_that_is_cut_off_uses_no_cache_after_its_lease(cluster):
             assert (await names(one)).ino == ino
 
 
+@pytest.mark.long
 async def test_new_leader_changes_nothing_until_holders_have_reported(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
@@ -286,6 +287,7 @@ async def test_new_leader_waits_at_most_a_ttl_for_a_dead_mount(cluster):
                 await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
 
 
+@pytest.mark.long
 async def test_open_and_release_of_a_cached_file_need_no_request(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
@@ -316,6 +318,7 @@ async def opened_unknown_to_the_leader(client, name):
     return number
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("by", ["the other", "itself", "the other's rename", "its own rename"])
 async def test_file_open_without_a_request_outlives_its_name(cluster, by):
     async with cluster.client() as one, cluster.client() as two:
@@ -338,6 +341,7 @@ async def test_file_open_without_a_request_outlives_its_name(cluster, by):
                 await trio.sleep(0.05)
 
 
+@pytest.mark.long
 async def test_a_leader_that_is_new_is_told_of_every_open(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)

@@ -120,6 +120,7 @@ async def test_a_change_elsewhere_takes_it_back_and_is_read(cluster):
         await offered(one, b"f")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("here", [True, False])
 async def test_an_open_file_without_a_name_keeps_its_bytes(cluster, here):
     async with cluster.client() as one, cluster.client() as two:

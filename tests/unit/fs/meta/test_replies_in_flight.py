@@ -142,6 +142,7 @@ async def test_recall_is_acknowledged_after_late_names_are_forgotten(cluster, ho
         assert two.kernel.names > told
 
 
+@pytest.mark.long
 async def test_a_wait_for_a_thread_outlasts_the_attempts_of_a_recall(cluster, monkeypatch):
     """Each attempt would begin the wait again, until the leader fenced a healthy mount."""
     monkeypatch.setattr("shoalfs.mds.leases.recalls.RECALL_ATTEMPT_MS", 600)

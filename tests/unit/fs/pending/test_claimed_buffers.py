@@ -101,6 +101,7 @@ async def test_the_extension_learns_of_rights_that_have_changed_while_no_name_wa
         assert one.compiled.granted[directory].gid == 7
 
 
+@pytest.mark.long
 async def test_the_directory_gets_the_time_of_the_create_and_not_of_the_commit(buffering):
     async with buffering() as (one, two, directory):
         await offer(one, directory, b"file")

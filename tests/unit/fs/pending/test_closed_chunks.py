@@ -255,6 +255,7 @@ async def test_a_close_that_waits_with_the_others_tells_the_error(cluster, mount
     await is_there(cluster, directory, {b"f0": LARGE, b"f1": LARGE})
 
 
+@pytest.mark.long
 async def test_a_file_that_is_old_and_still_open_does_not_pass_a_closed_one(cluster, mount):
     one, directory = mount
     closed = await one.write_file(b"closed", LARGE, directory)

@@ -322,6 +322,7 @@ async def failing(cluster, monkeypatch):
         yield one, directory, is_full
 
 
+@pytest.mark.long
 async def test_a_refused_file_is_kept_whole_and_later_calls_get_its_error(cluster, failing, nothing_by_itself):
     one, directory, is_full = failing
     first = await one.write_file(b"first", b"data", directory)

@@ -56,6 +56,7 @@ async def listed(client, directory):
     return found
 
 
+@pytest.mark.long
 async def test_busy_mount_keeps_the_leases_of_directories_that_it_fills_in_turn(tmp_path, monkeypatch):
     monkeypatch.setattr(directory_leases, "_IDLE_S", 0.3)
     async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as one:
@@ -120,6 +121,7 @@ async def test_a_large_file_is_told_with_its_close(cluster):
         assert await two.read_file(b"f", directory) == b"x" * 100_000
 
 
+@pytest.mark.long
 async def test_one_that_stays_open_is_told_after_a_while(cluster):
     async with alone(cluster) as (one, directory):
         sent = counted(one)
@@ -169,6 +171,7 @@ async def test_a_file_inherits_what_an_uncommitted_step_has_set(cluster):
         await one.close(number)
 
 
+@pytest.mark.long
 async def test_who_made_it_sees_it_at_once(cluster):
     async with alone(cluster) as (one, directory):
         before = await one.vfs.attributes.getattr(directory)
@@ -394,6 +397,7 @@ async def test_fsync_of_the_directory_tells_all_of_it(cluster):
         assert not len(one.new_files)
 
 
+@pytest.mark.long
 async def test_a_new_leader_is_told_what_was_made(cluster):
     async with alone(cluster) as (one, directory), cluster.client() as two:
         await leased(two)
@@ -431,6 +435,7 @@ async def test_who_does_not_tell_in_time_has_lost_what_it_made(cluster, monkeypa
                 await one.vfs.attributes.getattr(ino)
 
 
+@pytest.mark.long
 async def test_it_is_given_back_when_nothing_is_made_any_more(cluster, monkeypatch):
     monkeypatch.setattr("shoalfs.fs.pending.ownership.directory_leases._IDLE_S", 0.3)
     async with alone(cluster) as (one, directory), cluster.client() as two:
@@ -446,6 +451,7 @@ async def test_it_is_given_back_when_nothing_is_made_any_more(cluster, monkeypat
         await one.own(directory)
 
 
+@pytest.mark.long
 async def test_new_directories_that_are_filled_together_are_all_leased(cluster, monkeypatch):
     monkeypatch.setattr(directory_leases, "_WITHIN_S", 600.0)
     async with cluster.client() as one:
@@ -460,6 +466,7 @@ async def test_new_directories_that_are_filled_together_are_all_leased(cluster, 
         assert sent.count("mds.lease_write") >= 3, sent
 
 
+@pytest.mark.long
 async def test_large_unknown_directory_is_neither_listed_nor_leased(cluster, monkeypatch):
     """It was listed to the bound, taken, and given back for not being known, again with every eighth file."""
     monkeypatch.setattr("shoalfs.fs.pending.ownership.directory_leases.LEASED_ENTRIES_MAX", 20)
@@ -474,6 +481,7 @@ async def test_large_unknown_directory_is_neither_listed_nor_leased(cluster, mon
         assert not {"mds.lease_write", "mds.readdir"} & set(sent), sent
 
 
+@pytest.mark.long
 async def test_a_name_is_made_once_whoever_asks_how_often(cluster):
     async with alone(cluster) as (one, directory):
         made = []
@@ -491,6 +499,7 @@ async def test_a_name_is_made_once_whoever_asks_how_often(cluster):
             await one.vfs.create(ROOT, directory, b"f", 0o644, os.O_RDWR | os.O_CREAT | os.O_EXCL)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("known", [True, False], ids=["the map says so", "the map is old"])
 @pytest.mark.parametrize("size", [4, 100_000], ids=["inline", "chunks"])
 async def test_a_pool_that_is_being_removed_takes_no_new_file(cluster, known, size):
@@ -528,6 +537,7 @@ async def test_a_directory_that_was_called_back_is_not_open_any_more(cluster):
         assert await two.read_file(b"f", directory) == b"data"
 
 
+@pytest.mark.long
 async def test_new_directories_of_a_tree_are_leased_from_their_first_file(cluster, monkeypatch):
     monkeypatch.setattr(directory_leases, "_WITHIN_S", 600)
     monkeypatch.setattr("shoalfs.mds.leases.conflicts.CONFLICTS_MIN", 3)

@@ -62,6 +62,7 @@ async def test_it_is_read_again_from_memory_before_and_after_its_commit(mount):
         await sync(one)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags", [os.O_APPEND, os.O_TRUNC, 0], ids=["appended", "truncated", "overwritten"])
 @pytest.mark.parametrize("more", [b"more!", b"m" * 100_000], ids=["inline", "a chunk"])
 async def test_it_is_written_again_before_its_commit(cluster, mount, flags, more):  # noqa: F811
@@ -81,6 +82,7 @@ async def test_it_outlives_its_name_while_it_is_open(mount):
     assert await one.vfs.files.read(number, 0, 10) == b"data"
 
 
+@pytest.mark.long
 async def test_further_calls_on_it_are_steps_and_its_lease_is_given_back(cluster, mount, monkeypatch):  # noqa: F811
     one, top = mount
     sent = counted(one)
@@ -98,6 +100,7 @@ async def test_further_calls_on_it_are_steps_and_its_lease_is_given_back(cluster
     await opens_are(cluster, one, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("why", ["too long", "no steps", "many files", "many bytes"])
 async def test_others_become_pending_files(cluster, mount, why, monkeypatch):  # noqa: F811
     one, top = mount

@@ -215,6 +215,7 @@ async def test_a_lock_of_a_session_that_has_one_there_recalls_nothing(mounts):  
         assert await one.session.locks.set(lock(ino)) is not None
 
 
+@pytest.mark.long
 async def test_steps_that_wait_behind_locks_are_not_sent_under_the_next_session(mounts, nursery):  # noqa: F811
     async with mounts() as (one, two):
         ino, _ = await synced(one, b"db", b"old")

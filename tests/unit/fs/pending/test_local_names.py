@@ -305,6 +305,7 @@ async def test_numbers_are_used_before_the_leader_forgets_their_range(cluster):
         assert {b"first", b"open"} <= set(await listed(one, top))
 
 
+@pytest.mark.long
 async def test_leases_of_many_new_directories_are_bounded_and_all_are_given_back(cluster, monkeypatch):
     monkeypatch.setattr(directory_leases, "DIRECTORIES_WRITTEN_MAX", 4)
     monkeypatch.setattr(entry_leases, "_HELD_S", 0.3)
@@ -320,6 +321,7 @@ async def test_leases_of_many_new_directories_are_bounded_and_all_are_given_back
         assert not one.cache.writes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ordered_names", [False, True], ids=["durable", "ordered"])
 async def test_closed_files_are_not_created_empty_when_their_directory_is_released(cluster, monkeypatch, ordered_names):
     async with alone(cluster, ordered_names=ordered_names) as (one, top), cluster.client() as two:

@@ -112,6 +112,7 @@ async def test_one_that_is_open_goes_on_through_its_handle(cluster):
         assert await one.read_file(b"f", directory) == b"some data"
 
 
+@pytest.mark.long
 async def test_one_that_stays_open_is_told_of(cluster):
     async with alone(cluster) as (one, directory):
         sent = counted(one)
@@ -269,6 +270,7 @@ async def test_numbers_are_of_the_newest_range(cluster):
         assert max(one.compiled.inodes) < one.session.inode_range
 
 
+@pytest.mark.long
 async def test_nothing_is_made_where_closes_are_durable(tmp_path):
     async with (
         world(tmp_path, chunkservers=1, replicas=1, is_ordered=False) as running,

@@ -60,6 +60,7 @@ async def test_steps_hide_no_content_that_was_committed_before_them(mounts):
         assert one.queue.shown(filled) == replace(filled, nlink=2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("data", [b"small", LARGE], ids=["inline", "chunk"])
 @pytest.mark.parametrize("is_flushed", [False, True])
 async def test_a_removed_file_gets_its_last_writes(mounts, data, is_flushed):
@@ -74,6 +75,7 @@ async def test_a_removed_file_gets_its_last_writes(mounts, data, is_flushed):
         assert await two.vfs.files.read(reader, 0, 1 << 20) == b"first" + data
 
 
+@pytest.mark.long
 async def test_a_log_that_is_closed_all_the_time_is_committed(mounts, monkeypatch):
     async with mounts() as (one, _):
         monkeypatch.setattr(closed_files, "_PAUSE_S", 0.2)

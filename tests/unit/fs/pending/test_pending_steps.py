@@ -93,6 +93,7 @@ async def test_its_changes_do_not_pass_a_file_that_was_closed_after_it(mount, da
     assert shown(await one.vfs.attributes.getattr(ino)) == shown(await at_leader(one, ino)) == shown(seen)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", ["fsync", "truncate", "write"])
 async def test_it_is_used_again_before_its_steps_are_sent(cluster, mount, call):  # noqa: F811
     one, top = mount
@@ -115,6 +116,7 @@ async def test_it_is_used_again_before_its_steps_are_sent(cluster, mount, call):
         assert await two.read_file(b"f", top) == expected
 
 
+@pytest.mark.long
 async def test_its_steps_wait_while_its_refused_chunks_are_stored_again(cluster, mount, monkeypatch):  # noqa: F811
     one, top = mount
     real = change_queue.step_of

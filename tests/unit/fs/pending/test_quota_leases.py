@@ -73,6 +73,7 @@ async def assert_all_there(cluster, parent, names):
         assert [await other.read_file(name, parent) for name in names] == names
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ordered", [False, True])
 async def test_directory_far_from_its_limit_is_leased_and_one_near_it_is_not(cluster, ordered):
     async with cluster.client(ordered_names=ordered) as one:
@@ -86,6 +87,7 @@ async def test_directory_far_from_its_limit_is_leased_and_one_near_it_is_not(clu
         assert not one.metadata.has_write_lease(below)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ordered", [False, True])
 async def test_files_on_their_way_when_the_limit_is_reached_are_kept(cluster, monkeypatch, ordered):
     """The lease is taken away too late here, as it is if many mounts fill one quota."""

@@ -101,6 +101,7 @@ async def test_the_later_write_of_the_same_bytes_wins(cluster):
         assert (await one.read_file(b"f"))[100:107] == b"olnewer"
 
 
+@pytest.mark.long
 async def test_ranges_outlast_a_restart_of_the_leader(cluster):
     async with writers(cluster) as ((one, first), (two, second)):
         await one.vfs.files.write(first, 100, b"older")

@@ -40,6 +40,7 @@ async def read_tree(client, count):
     return tops
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("call", "is_busy"), [("chown", False), ("chown", True), ("link", False), ("unlink", False)])
 async def test_only_the_first_calls_wait_for_the_leader(mounts, monkeypatch, call, is_busy):  # noqa: F811
     """A busy mount keeps the leases of its directories, so that the other one cannot cache their entries."""
@@ -70,6 +71,7 @@ async def test_only_the_first_calls_wait_for_the_leader(mounts, monkeypatch, cal
         assert {inode and (inode.uid, inode.nlink) for inode in found} == {expected}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_sweep", [False, True])
 async def test_leases_that_were_refused_ahead_are_recalled_together(mounts, monkeypatch, is_sweep):  # noqa: F811
     """As for the directories that are listed ahead of `rm -r`."""

@@ -54,6 +54,7 @@ async def away(*_, **__):
     raise TargetDown("no chunkserver answers")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_inline", [False, True])
 async def test_one_request_commits_all_as_programs_saw_them(cluster, mount, inline):
     one, top = mount
@@ -166,6 +167,7 @@ async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch,
     await is_there(cluster, top, files)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "is_inline"), cases(["no chunkserver", "old receipts"], ["lost request", "lost reply", "full quota"])
 )

@@ -64,6 +64,7 @@ async def test_who_writes_alone_does_not_commit_each_write(cluster):
         assert (stored.mtime_ns, stored.ctime_ns) == (inode.mtime_ns, inode.ctime_ns)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [0, 100_000], ids=["inline", "chunks"])
 async def test_what_is_written_there_is_read_here_with_the_next_read(cluster, size):
     async with cluster.client() as one, cluster.client() as two:
@@ -99,6 +100,7 @@ async def test_writes_before_a_change_elsewhere_are_committed_first(cluster):
         await one.close(number)
 
 
+@pytest.mark.long
 async def test_alternating_writers_see_each_other_then_write_through(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
@@ -175,6 +177,7 @@ async def test_dead_writer_is_waited_for_until_its_session_ends(cluster):
         assert session not in await live_sessions(cluster)
 
 
+@pytest.mark.long
 async def test_a_new_leader_knows_who_keeps_what_before_it_answers(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
@@ -223,6 +226,7 @@ async def test_the_write_lease_ends_with_the_last_close(cluster):
         assert await two.read_file(b"f") == b"Data"
 
 
+@pytest.mark.long
 async def test_close_during_another_open_does_not_close_for_both(cluster):
     """Found by tests/sim/leases/file_world.py: the close was reported after the open, and took the write lease with
     it."""

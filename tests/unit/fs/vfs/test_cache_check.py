@@ -35,6 +35,7 @@ async def test_each_wrong_copy_is_found(tmp_path):
             assert expected in found
 
 
+@pytest.mark.long
 async def test_a_difference_ends_the_mount(tmp_path, monkeypatch):
     monkeypatch.setenv(SWITCH, "1")
     async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as one:

@@ -50,6 +50,7 @@ async def read(client, files):
     return missed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shape", [(200,), (12, 4, 4)])
 async def test_a_shuffled_epoch_misses_few_files(cluster, shape):
     files = await tree(cluster, b"set", shape)
@@ -89,6 +90,7 @@ async def until_quiet(client):
             await trio.sleep(0.001)
 
 
+@pytest.mark.long
 async def test_a_single_reader_waits_behind_no_large_prefetch(cluster):
     files = await tree(cluster, b"set", (100,))
     async with cluster.client() as reader:

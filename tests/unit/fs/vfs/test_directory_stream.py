@@ -219,6 +219,7 @@ async def test_an_entry_that_another_mount_has_changed_is_listed_as_it_is(cluste
     assert stat.S_IMODE(entry.inode.mode) == 0o600
 
 
+@pytest.mark.long
 async def test_the_leader_judges_another_user_who_lists_it(listed):
     one, directory, _ = listed
     with pytest.raises(PosixError):

@@ -64,6 +64,7 @@ async def test_what_was_fetched_is_read_without_a_word(cluster, has_chunk):
         assert not questions
 
 
+@pytest.mark.long
 async def test_file_once_read_is_still_cached_by_the_kernel_when_it_is_unloaded(cluster, has_chunk):
     async with cluster.client() as one, cluster.client(notes_reads=True) as two:
         number, ino = await scanned(one, two, has_chunk)
@@ -74,6 +75,7 @@ async def test_file_once_read_is_still_cached_by_the_kernel_when_it_is_unloaded(
         await two.close(handle)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("was_read", [False, True])
 async def test_a_change_elsewhere_takes_it_back_first(cluster, was_read, has_chunk):
     async with cluster.client() as one, cluster.client() as two:
@@ -91,6 +93,7 @@ async def test_a_change_elsewhere_takes_it_back_first(cluster, was_read, has_chu
         await two.close(handle)
 
 
+@pytest.mark.long
 async def test_it_is_removed_elsewhere_while_it_is_open_here(cluster, has_chunk):
     async with cluster.client() as one, cluster.client() as two:
         number, ino = await scanned(one, two, has_chunk)
@@ -104,6 +107,7 @@ async def test_it_is_removed_elsewhere_while_it_is_open_here(cluster, has_chunk)
         await two.vfs.files.release(native, ino)
 
 
+@pytest.mark.long
 async def test_beyond_the_bound_a_lookup_loads_its_file_for_a_moment(cluster, monkeypatch):
     monkeypatch.setattr(loaded_files.LoadedFiles, "is_full", lambda *_: True)
     monkeypatch.setattr(loaded_files, "_PASSING_MAX", 4)
@@ -122,6 +126,7 @@ async def test_beyond_the_bound_a_lookup_loads_its_file_for_a_moment(cluster, mo
         assert await two.read_file(b"f%d" % number) == content(number)[:3]
 
 
+@pytest.mark.long
 async def test_a_truncation_here_takes_it_back(cluster, has_chunk):
     async with cluster.client() as one, cluster.client() as two:
         number, ino = await scanned(one, two, has_chunk)
@@ -130,6 +135,7 @@ async def test_a_truncation_here_takes_it_back(cluster, has_chunk):
         assert await two.read_file(b"f%d" % number) == content(number)[:3]
 
 
+@pytest.mark.long
 async def test_an_old_access_time_is_renewed_and_the_file_stays_loaded(cluster):
     async with cluster.client() as one, cluster.client(notes_reads=True) as two:
         _, ino = await scanned(one, two)
@@ -142,6 +148,7 @@ async def test_an_old_access_time_is_renewed_and_the_file_stays_loaded(cluster):
         assert times._unsent[ino].at_ns == later_ns
 
 
+@pytest.mark.long
 async def test_inline_bytes_that_the_kernel_has_dropped_are_loaded_again(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await scanned(one, two)
@@ -155,6 +162,7 @@ async def test_inline_bytes_that_the_kernel_has_dropped_are_loaded_again(cluster
                 await trio.sleep(0.01)
 
 
+@pytest.mark.long
 async def test_named_files_are_loaded_and_no_others(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
@@ -166,6 +174,7 @@ async def test_named_files_are_loaded_and_no_others(cluster):
         assert set(questions) <= {"mds.renew"}
 
 
+@pytest.mark.long
 async def test_a_user_cannot_have_files_fetched_that_he_may_not_look_up(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(two)

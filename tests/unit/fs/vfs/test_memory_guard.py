@@ -47,6 +47,7 @@ async def test_inodes_beyond_the_share_are_dropped_in_the_kernel_too(client):
     assert set(made) <= {*client.cache.inodes(), *client.kernel.attributes}
 
 
+@pytest.mark.long
 async def test_near_the_ceiling_caches_are_dropped_and_readers_wait_but_nothing_is_lost(client):
     data, used, reader = os.urandom(9 * MIB), [0], client.data_path._services.reader
     await client.write_file(b"read", data)

@@ -86,6 +86,7 @@ async def check_columns(one, two, pages):
     assert one.file.committed_inode.extents <= 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("given_by", ["chunk", "inode", "hole", "write", "uncommitted", "earlier_open", "punch"])
 async def test_stores_of_two_mounts_to_the_same_pages_are_all_kept(pair, given_by):
     one, two = await opened(pair, {"inode": OLD[:PAGE], "hole": b""}.get(given_by, OLD))
@@ -148,6 +149,7 @@ async def test_write_elsewhere_during_a_merge_is_kept(pair, monkeypatch):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_shared", [False, True], ids=["lease_of_the_file", "lease_of_a_range"])
 async def test_pages_that_wait_for_room_keep_their_lease(pair, monkeypatch, is_shared):
     one, two = await opened(pair)

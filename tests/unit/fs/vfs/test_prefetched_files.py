@@ -86,6 +86,7 @@ async def scanned(one, two):
             await trio.sleep(0.01)
 
 
+@pytest.mark.long
 async def test_a_listed_directory_is_opened_with_few_questions(cluster):
     async with cluster.client() as one, cluster.client(is_active=False) as two:
         await leased(one)
@@ -102,6 +103,7 @@ async def test_a_listed_directory_is_opened_with_few_questions(cluster):
         assert set(questions) <= {"mds.release", "mds.renew"}, questions
 
 
+@pytest.mark.long
 async def test_names_that_are_asked_for_one_by_one_are_listed(cluster):
     async with cluster.client() as one, cluster.client(is_active=False) as two:
         await leased(one)
@@ -130,6 +132,7 @@ async def test_what_was_fetched_and_changed_elsewhere_is_not_used(cluster):
             await two.vfs.files.release(handle)
 
 
+@pytest.mark.long
 async def test_unlinked_file_that_was_opened_from_a_prefetch_stays(cluster):
     """The leader was not told of the open; it asks when the name goes."""
     async with cluster.client() as one, cluster.client(is_active=False) as two:
@@ -143,6 +146,7 @@ async def test_unlinked_file_that_was_opened_from_a_prefetch_stays(cluster):
         await two.vfs.files.release(handle)
 
 
+@pytest.mark.long
 async def test_the_chunks_of_small_files_come_with_them(cluster):
     """Ten of the forty files have a chunk; of these, few are asked for one by one."""
     async with cluster.client() as one, cluster.client(is_active=False) as two:
@@ -199,6 +203,7 @@ async def test_an_epoch_of_several_pages_misses_few_files(cluster, monkeypatch, 
         assert await read_slowly(two, numbers) <= missed_max
 
 
+@pytest.mark.long
 async def test_what_was_fetched_and_not_opened_is_bounded(cluster, monkeypatch):
     monkeypatch.setattr(prefetched_files.PrefetchedFiles, "PAGE_FILES", 4)
     monkeypatch.setattr(prefetched_files, "SCAN_BYTES_MAX", 7 * ENTRY_BYTES)

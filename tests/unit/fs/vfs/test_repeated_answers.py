@@ -170,6 +170,7 @@ async def test_repeats_equal_answers_of_the_mount(cluster, seed, monkeypatch):
     assert compared > 300
 
 
+@pytest.mark.long
 async def test_directory_with_native_creates_is_repeated(cluster):
     async with cluster.client() as one:
         inner = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"inner", 0o755)).ino

@@ -119,6 +119,7 @@ def way(request, monkeypatch):
     return request.param
 
 
+@pytest.mark.long
 async def test_a_truncated_file_moves_into_a_quota_that_it_fits(cluster, monkeypatch, way):
     async with cluster.client(ordered_names=False) as one:
         move = await move_into_a_quota(cluster, one, way, RECORD)

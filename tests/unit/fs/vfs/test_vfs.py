@@ -117,6 +117,7 @@ async def test_appends_of_two_mounts_land_once_and_whole(cluster):
         assert two.kernel.pages
 
 
+@pytest.mark.long
 async def test_file_unlinked_elsewhere_is_readable_until_its_close(cluster):
     async with cluster.client() as one, cluster.client() as two:
         ino = await one.write_file(b"f", LARGE)

@@ -246,6 +246,7 @@ async def test_a_revoked_node_leaves_requests_to_the_next_one(tmp_path, monkeypa
         assert (await cluster.roster.read()).revocations
 
 
+@pytest.mark.long
 async def test_revoked_machine_gets_nothing_more_from_the_readers(tmp_path):
     async def is_served(network):
         request = ReaderLookup(0, ROOT_INODE, b"name", False)
@@ -268,6 +269,7 @@ async def test_revoked_machine_gets_nothing_more_from_the_readers(tmp_path):
                 await is_served(again)
 
 
+@pytest.mark.long
 async def test_revoked_machine_loses_its_connection_and_renews_nothing(tmp_path):
     async with Founded(tmp_path).running() as cluster:
         files, other = await cluster.joined("b", "client"), await cluster.joined("c", "client")
@@ -311,6 +313,7 @@ async def test_ended_certificate_is_renewed_for_a_member_only(tmp_path):
             await renewal.renew(unknown)
 
 
+@pytest.mark.long
 async def test_cluster_that_was_off_until_its_certificates_ended_starts_and_renews_them(tmp_path):
     async with Founded(tmp_path, founder_age_s=2 * LIFE_S).running() as cluster:
 

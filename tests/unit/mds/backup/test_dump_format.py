@@ -193,6 +193,7 @@ def test_a_damaged_row_makes_no_dump(md):
 # --- whole nodes ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_dump_of_a_running_node_starts_a_new_one(tmp_path):
     carriers = Carriers(MemoryFabric())
     hello = Hello(PROTOCOL_VERSION, b"", m.ADMIN, "test")
@@ -275,6 +276,7 @@ async def test_a_client_may_not_dump(tmp_path):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_backups_are_limited_and_a_failed_one_removes_none(tmp_path):
     store = LmdbStore.open(str(tmp_path / "store"))
     md = Metadata(store)

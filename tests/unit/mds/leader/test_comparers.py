@@ -193,6 +193,7 @@ async def test_a_process_finds_what_is_missing_and_what_is_left_over(world, monk
     assert world.cluster.state.strays == {stray}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 async def test_when_the_process_dies_or_hangs_the_leader_compares_by_itself(world, monkeypatch, caplog, fault):
     await until(world, world.is_whole)

@@ -3,12 +3,14 @@
 from dataclasses import replace
 
 import msgspec
+import pytest
 import trio
 
 from harness.in_process.vfs_world import world
 from unit.fs.meta.test_metadata_cache import for_ever, live_sessions
 
 
+@pytest.mark.long
 async def test_a_silent_session_ends(tmp_path):
     async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=1_000) as cluster:
         await cluster.stop_mds()

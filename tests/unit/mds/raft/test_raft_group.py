@@ -111,6 +111,7 @@ async def three(directory: Path, times: RaftTimes = TIMES) -> AsyncIterator[Grou
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_all_agree_and_only_the_leader_serves(tmp_path):
     async with three(tmp_path) as group:
         leader = await group.leader()
@@ -142,6 +143,7 @@ async def test_all_agree_and_only_the_leader_serves(tmp_path):
         await leader.read_barrier()
 
 
+@pytest.mark.long
 async def test_a_group_says_how_it_is_at_every_moment_of_an_election(tmp_path):
     """Also while a leader has heard of nobody yet: whoever looked then ended it."""
     async with three(tmp_path) as group:
@@ -173,6 +175,7 @@ async def test_readers_without_a_lease_share_rounds(tmp_path):
             await leader.read_barrier()
 
 
+@pytest.mark.long
 async def test_the_group_survives_its_leader_and_takes_it_back(tmp_path):
     async with three(tmp_path) as group:
         first = await group.leader()
@@ -190,6 +193,7 @@ async def test_the_group_survives_its_leader_and_takes_it_back(tmp_path):
         assert not group.nodes[first.node].may_serve_reads()
 
 
+@pytest.mark.long
 async def test_a_leader_that_lost_the_others_fails_its_proposals(tmp_path):
     async with three(tmp_path) as group:
         leader = await group.leader()
@@ -203,6 +207,7 @@ async def test_a_leader_that_lost_the_others_fails_its_proposals(tmp_path):
         assert not leader.may_serve_reads()
 
 
+@pytest.mark.long
 async def test_a_member_cannot_speak_for_another(tmp_path):
     async with three(tmp_path) as group:
         leader = await group.leader()
@@ -217,6 +222,7 @@ async def test_a_member_cannot_speak_for_another(tmp_path):
         assert leader.term_as_leader() == term
 
 
+@pytest.mark.long
 async def test_another_cluster_cannot_speak_at_all(tmp_path):
     async with three(tmp_path) as group:
         leader = await group.leader()
@@ -241,6 +247,7 @@ class FutureMessage(Message, frozen=True):
     body: FromTheFuture
 
 
+@pytest.mark.long
 async def test_member_with_a_newer_version_is_refused_and_does_no_harm(tmp_path):
     """A message of a kind that is not known here is refused and counted; a hello of another version gets no further."""
     future = Method(PEER.number, "raft.peer", FutureMessage, Nothing)
@@ -279,6 +286,7 @@ async def test_leader_with_a_fast_clock_uses_the_clocks_of_the_others(tmp_path, 
     assert "behind" not in caplog.text
 
 
+@pytest.mark.long
 async def test_only_members_that_keep_up_are_readers_and_one_that_is_cut_off_stops(tmp_path, monkeypatch):
     monkeypatch.setattr("shoalfs.mds.raft.node.CONTACT_SECONDS", 0.3)
     monkeypatch.setattr("shoalfs.mds.raft.node.PROMOTE_LAG_ENTRIES_MAX", 2)

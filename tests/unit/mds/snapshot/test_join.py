@@ -65,6 +65,7 @@ async def write(carriers, count, prefix):
             await session.mutate(m.Op.CREATE, request, m.Created)
 
 
+@pytest.mark.long
 async def test_a_node_joins_votes_and_has_everything(tmp_path):
     async with one_node(tmp_path) as (carriers, nursery):
         await write(carriers, 20, b"before")
@@ -152,6 +153,7 @@ async def test_who_may_change_the_group(tmp_path):
                 await ask(carriers, LEAVE, Leave(1), role=role)
 
 
+@pytest.mark.long
 async def test_nobody_leaves_if_the_rest_could_not_agree(tmp_path, monkeypatch):
     async with one_node(tmp_path) as (carriers, nursery):
         await joining.join(tmp_path / "new", [FIRST], NEW, b"", carriers)
@@ -175,6 +177,7 @@ async def test_nobody_leaves_if_the_rest_could_not_agree(tmp_path, monkeypatch):
         await write(carriers, 3, b"alone again")
 
 
+@pytest.mark.long
 async def test_a_reader_follows_without_a_vote_holds_up_no_commit_and_can_leave(tmp_path, monkeypatch):
     monkeypatch.setattr("shoalfs.mds.raft.node._MEMBERS_SECONDS", 0.01)
     async with one_node(tmp_path) as (carriers, _):

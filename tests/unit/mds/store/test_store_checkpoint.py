@@ -405,6 +405,7 @@ def directory(request, tmp_path):
             yield Path(path)
 
 
+@pytest.mark.long
 def test_a_process_killed_in_a_sync_leaves_the_checkpoint_before(directory):
     """Nobody was told how that sync ended."""
     path = str(directory / "store")

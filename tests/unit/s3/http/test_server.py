@@ -218,6 +218,7 @@ async def test_a_wrong_request_is_refused_and_ends_the_connection(text, status):
 FAST = Limits(connections=3, idle_s=0.1, head_s=0.2, silence_s=0.2, discard_s=0.2, end_s=0.3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("text", "status"),
     [

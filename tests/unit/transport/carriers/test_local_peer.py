@@ -97,6 +97,7 @@ PLACES = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("in_namespace", [False, True])
 @pytest.mark.parametrize("uid", [0, NOBODY, OTHER])
 @pytest.mark.parametrize(("family", "ip", "their_family", "their_ip"), PLACES)
@@ -285,6 +286,7 @@ async def test_root_may_use_the_server_of_anybody(place):
         assert await call(place, listener.getsockname()[1]) == 7
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("server", "fine"), [(0, True), (NOBODY, True), (OTHER, False)])
 async def test_others_use_their_own_servers_and_those_of_root(place, monkeypatch, server, fine):
     monkeypatch.setattr("os.geteuid", lambda: NOBODY)

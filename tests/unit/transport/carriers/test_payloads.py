@@ -57,6 +57,7 @@ async def test_without_threads_the_event_loop_does_it(monkeypatch):
     assert await payloads.hash_blocks_in_job([[DATA]]) == [block_hashes([DATA])]
 
 
+@pytest.mark.long
 def test_a_forked_child_leaves_the_job_to_its_parent():
     native, wake = payloads.extension(), os.eventfd(0)
     job = native.start(Kind.HASH, (DATA,), None, wake)

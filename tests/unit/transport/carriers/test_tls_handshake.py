@@ -98,6 +98,7 @@ def test_both_sides_verify_the_chain(kind, files, shown, failure):
         assert step.is_done if failure is None else failure in step.failure
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("has", "dialled", "fits"),
     [

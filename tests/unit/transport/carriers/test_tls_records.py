@@ -78,6 +78,7 @@ async def test_bytes_arrive_however_they_are_cut(connect):
             assert await receive(receiver, sum(map(len, buffers)), rng) == b"".join(buffers)
 
 
+@pytest.mark.long
 async def test_a_changed_byte_ends_the_link(connect):
     for rng in map(random.Random, range(30)):
         native, python = await connect(rng)

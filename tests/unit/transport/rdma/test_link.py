@@ -47,6 +47,7 @@ async def links():
         link.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [1, 4083, 4084, 4085, 8191, 8192, 8193, 256 * KIB, 256 * KIB + 1, 3 * MIB + 5])
 async def test_a_stream_arrives_whole_both_ways(links, size):
     for here, there in (links, links[::-1]):

@@ -114,6 +114,7 @@ async def test_call_on_a_dead_path_is_repeated_only_if_it_may_be(make_site):
         await until(lambda: site.working() == [A, B] and not metric())
 
 
+@pytest.mark.long
 async def test_silence_on_all_paths_ends_no_call(make_site):
     async with make_site() as site:
         await connect_both(site)
@@ -142,6 +143,7 @@ async def test_unreachable_address_is_dialled_first_only_once(make_site):
             assert site.dialled[0] == first
 
 
+@pytest.mark.long
 async def test_handshake_that_a_cut_has_stopped_is_made_on_another_path(make_site, monkeypatch):
     greet = Connection.greet
 
@@ -185,6 +187,7 @@ async def test_probe_is_no_error_for_the_server(make_site):
         assert site.service.counters == {"connections": 1, "hellos_missing": 1}
 
 
+@pytest.mark.long
 async def test_idle_client_keeps_one_connection_until_it_calls_again(make_site, monkeypatch):
     monkeypatch.setattr(router, "RETRY_S", 0.1)
     async with make_site() as site:

@@ -268,6 +268,7 @@ def compare(monkeypatch, in_runs, singly, lengths):
     return together
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", [NEWEST_VERSION, OLDEST_VERSION, 11])
 @pytest.mark.parametrize("seed", [0, 3, 6, 15])
 def test_short_runs_equal_single_operations(seed, version, monkeypatch):
@@ -276,6 +277,7 @@ def test_short_runs_equal_single_operations(seed, version, monkeypatch):
     assert min(together[m.Op.CREATE], together[m.Op.UNLINK]) > 10
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(16))
 def test_packed_files_equal_single_operations(seed, monkeypatch):
     together = compare(monkeypatch, History(seed), History(seed, in_bulk=False), [6, 9] * 10)
