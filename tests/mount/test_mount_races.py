@@ -38,6 +38,12 @@ def test_short_races(cluster, mnt):
     race(cluster, mnt, 1, *SURROUNDINGS["eight receivers"])
 
 
+@pytest.mark.parametrize("surroundings", [name for name in SURROUNDINGS if name != "eight receivers"])
+def test_short_races_in_other_surroundings(cluster, mnt, surroundings):
+    race(cluster, mnt, 1, *SURROUNDINGS[surroundings])
+
+
+@pytest.mark.release
 @pytest.mark.parametrize("surroundings", SURROUNDINGS)
 def test_long_races(cluster, mnt, surroundings):
     race(cluster, mnt, 3.5, *SURROUNDINGS[surroundings])

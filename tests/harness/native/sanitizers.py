@@ -11,7 +11,7 @@ import pytest
 from shoalfs.transport.native.compile import Extension
 
 MEMORY, THREADS = "address,undefined", "thread"
-each_sanitizer = pytest.mark.parametrize("sanitizer", [MEMORY, THREADS])
+each_sanitizer = pytest.mark.parametrize("sanitizer", [MEMORY, pytest.param(THREADS, marks=pytest.mark.release)])
 
 _RUNTIMES = {MEMORY: "libasan.so", THREADS: "libtsan.so"}
 _PYTEST = """

@@ -64,7 +64,9 @@ def make_tree(top, chance, form):
 
 
 @pytest.mark.parametrize("form", OPTIONS)
-@pytest.mark.parametrize("examples", [6, pytest.param(40, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "examples", [pytest.param(6, marks=pytest.mark.long), pytest.param(40, marks=pytest.mark.release)]
+)
 def test_archive_gives_the_tree_that_gnu_tar_extracts(tmp_path, form, examples):
     @settings(max_examples=examples)
     @given(st.integers(0, 1 << 32))

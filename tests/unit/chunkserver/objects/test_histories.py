@@ -168,7 +168,7 @@ def test_nothing_that_was_promised_is_lost(world, seed):
     [(Ownership, "check", lambda self: None), (ObjectStore, "sync", lambda self, segment: None)],
     ids=["no check after an upload", "a sync that uploads nothing"],
 )
-@pytest.mark.long
+@pytest.mark.release
 def test_a_guard_that_is_missing_is_noticed(tmp_path, monkeypatch, guard):
     monkeypatch.setattr(*guard)
     for seed in range(20):

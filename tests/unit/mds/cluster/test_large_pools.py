@@ -40,7 +40,7 @@ def large():
     return cluster, spare
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_servers_that_come_one_by_one_share_the_groups_and_settle():
     cluster, disks = InventedCluster((), ()), targets(480, racks=10)
     register(cluster, disks)
@@ -66,7 +66,7 @@ def test_registering_and_opening_a_session_read_no_whole_map(large):
     assert len(cluster.index().member_of(other.id)) >= placement.PGS_PER_TARGET
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_pools_are_made_in_short_steps_and_leave_numbers_for_more(large):
     cluster, _ = large
     for request in (m.CreatePool("two", 2), m.CreatePool("coded", 6, 4), m.CreatePool("three", 3)):

@@ -56,7 +56,7 @@ def send(steps, outcomes):
         return None
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("state", "lost"),
     [
@@ -85,7 +85,7 @@ def test_servers_that_came_one_by_one(disks):
     assert changes
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("bytes_of", [lambda n: n % 2 * CAPACITY // 1_000, lambda n: CAPACITY // 50 // (1 + n % 7)])
 def test_targets_that_are_filled_unevenly(disks, spread, bytes_of):
     cluster = InventedCluster(disks, spread)

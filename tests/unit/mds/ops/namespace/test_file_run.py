@@ -285,7 +285,9 @@ def test_packed_files_equal_single_operations(seed, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=[pytest.mark.release] * (seed not in (0, 15, 16, 31))) for seed in range(SEEDS)]
+)
 def test_runs_of_every_length_equal_single_operations(seed, tmp_path, monkeypatch):
     """The runs are applied to LMDB, as a node does it."""
     version = OLDEST_VERSION if seed >= 16 and seed % 3 else NEWEST_VERSION
