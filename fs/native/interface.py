@@ -465,8 +465,9 @@ class Shim(Tables, Active, BufferedCopies, BurstCounts, Reads, ReaderLinks, Gath
     def pause_threads(self) -> None:
         """Return when no receiving thread reads or answers a request any more."""
 
-    def use_threads(self, count: int, /) -> None:
-        """Let so many threads receive requests while most are reads of leased files. Call this after INIT."""
+    def use_threads(self, count: int, score: int = ..., /) -> None:
+        """Let so many threads receive requests while most are reads of leased files. Call this after INIT. ``score``:
+        with a low one they begin sooner (``receivers.c``), for tests."""
 
     def serve(self, limit: int, /) -> int:
         """Answer at most this many requests. Returns 1: a request waits for pyfuse3; 0: there is none; 2: there may be

@@ -313,11 +313,12 @@ static PyObject *use_threads(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
     unsigned count;
+    int score = SCORE_TO_BEGIN;
 
-    if (!PyArg_ParseTuple(args, "I", &count))
+    if (!PyArg_ParseTuple(args, "I|i", &count, &score))
         return NULL;
     if (session->serving.memory)
-        receivers_begin(session, count);
+        receivers_begin(session, count, score);
     Py_RETURN_NONE;
 }
 

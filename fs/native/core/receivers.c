@@ -13,7 +13,6 @@
 /* A request that C answers adds one to the score, and any other takes PENALTY. So the threads start when C answers more
  * than two thirds. A large WRITE adds more, and takes nothing: a wake-up is a small part of its cost. */
 #define BYTES_PER_POINT (128u << 10)
-#define SCORE_TO_BEGIN 64
 #define SCORE_MAX 256
 #define PENALTY 2
 #define QUEUED_BYTES_EACH (12u << 20) /* for each thread: all ranks of a checkpoint may wait for Python at once */
@@ -194,7 +193,7 @@ void receivers_count(struct session *session, const struct request *request, boo
 {
     struct receivers *receivers = &session->receivers;
 
-    if (add_to_score(receivers, request, is_concurrent) < SCORE_TO_BEGIN)
+    if (add_to_score(receivers, request, is_concurrent) < receivers->score_to_begin)
         return;
     start_threads(session);
     mutex_lock(&receivers->lock);
@@ -258,11 +257,12 @@ size_t receivers_take(struct session *session, void *message, bool *may_read)
     return size;
 }
 
-void receivers_begin(struct session *session, unsigned count)
+void receivers_begin(struct session *session, unsigned count, int score)
 {
     struct receivers *receivers = &session->receivers;
 
     receivers_end(session);
+    receivers->score_to_begin = score;
     receivers->wake = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
     receivers->end = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
     if (receivers->wake >= 0 && receivers->end >= 0)

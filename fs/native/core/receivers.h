@@ -12,11 +12,13 @@
 #include "core/request.h"
 #include "core/state.h"
 
+#define SCORE_TO_BEGIN 64
+
 /* All are for Python's thread. */
 
 void receivers_init(struct receivers *receivers);
-/* Allows so many threads. They are started when they are first needed. */
-void receivers_begin(struct session *session, unsigned count);
+/* Allows so many threads. They receive from this score on, and are started when it is first reached. */
+void receivers_begin(struct session *session, unsigned count, int score);
 /* Returns when no thread is in a system call on the device. They begin again as after any other stop. */
 void receivers_pause(struct session *session);
 /* Waits until the threads have ended, and answers what is queued with EIO. */

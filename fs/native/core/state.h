@@ -85,6 +85,7 @@ struct receivers {
     struct receiver all[RECEIVERS_MAX];
     atomic_bool is_active;
     atomic_int score;
+    int score_to_begin;
 
     struct mutex lock; /* guards the other fields; a request that a receiver answers does not take it */
     pthread_cond_t activated;
