@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from harness.commands import run_command, start_server
+from harness.commands import ROUTE, run_command, start_server
 from harness.kept_logs import keep_logs
 from harness.mount_processes import kill_both, server_of
 from shoalfs.base.errors import PosixError
@@ -61,7 +61,7 @@ def shoal(
     *arguments: object, netns: str = "", release: str = "", timeout_s: float = COMMAND_S
 ) -> subprocess.CompletedProcess[str]:
     """Run one command, in the network ``netns`` if one is named; returns its exit code and what it printed."""
-    env = {name: value for name, value in os.environ.items() if not name.startswith("SHOAL_")}
+    env = {name: value for name, value in os.environ.items() if name == ROUTE or not name.startswith("SHOAL_")}
     return run_command(arguments, env=env, netns=netns, release=release, timeout_s=timeout_s)
 
 

@@ -18,6 +18,7 @@ import json
 import logging
 import os
 import pkgutil
+import runpy
 import select
 import selectors
 import signal
@@ -34,6 +35,8 @@ from types import SimpleNamespace
 import typer.main
 
 REQUEST_BYTES_MAX = 128 * 1024
+ROUTE = "SHOAL_TEST_ROUTE"  # see routes/choice.py
+_FORCING = str(Path(__file__).parent / "routes/site")
 
 
 class Commands:
@@ -191,10 +194,15 @@ def run_command(
     in the network ``netns``, or enters the ``namespaces`` at these paths in their order; a ``cgroup.procs`` among them
     is a cgroup to join."""
     namespaces = [f"/run/netns/{netns}"] if netns else list(namespaces)
-    env = {**env, "PYTHONPATH": release} if release else env  # for the processes that it starts
+    env = _with_path(env, release)  # for the processes that it starts
     return _of(release).run(
         [*map(str, arguments)], env=env, namespaces=namespaces, timeout_s=timeout_s, uid=uid, cwd=cwd
     )
+
+
+def _with_path(env: Mapping[str, str], release: str) -> dict[str, str]:
+    path = [ROUTE in env and _FORCING, release or env.get("PYTHONPATH")]
+    return {**env, "PYTHONPATH": os.pathsep.join(filter(None, path))} if any(path) else dict(env)
 
 
 def _of(release: str) -> Commands:
@@ -212,7 +220,8 @@ def end(release: str) -> None:
 
 def _read_at_start(env: Mapping[str, str]) -> dict[str, str]:
     """The variables that the loader, the interpreter or an import may read."""
-    return {name: value for name, value in env.items() if name.startswith(("LD_", "PYTHON", "SHOAL_", "MALLOC_"))}
+    prefixes = "LD_", "PYTHON", "SHOAL_", "MALLOC_"
+    return {name: value for name, value in env.items() if name.startswith(prefixes) and name != ROUTE}
 
 
 _AT_START = _read_at_start(os.environ)
@@ -234,7 +243,7 @@ def start_server(
 ) -> Server | subprocess.Popen[bytes]:
     """Start ``command`` in ``/``, in a session of its own: as a fork if it can be. Only a fork takes ``namespaces``."""
     may_fork = may_fork and can_fork(command, env)
-    env = {**env, "PYTHONPATH": release} if release else env
+    env = _with_path(env, release)
     with open(log, "ab") as file:
         if may_fork:
             return _of(release).start([*map(str, command[3:])], file.fileno(), dict(env), namespaces)
@@ -327,6 +336,8 @@ def _become(request: dict, out: int, err: int, outcome: int) -> None:
         os.umask(request["umask"])
         os.environ.clear()
         os.environ.update(request["env"])
+        if ROUTE in os.environ:
+            runpy.run_path(f"{_FORCING}/sitecustomize.py")
         for namespace in request["namespaces"]:
             _enter(namespace)
         os.chdir(request.get("cwd", "/"))

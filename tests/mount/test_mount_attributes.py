@@ -8,7 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.routes import choice
 from harness.users import run_as
+
+route, session_cluster = choice.route, choice.session_cluster
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="changing owners takes root")
 

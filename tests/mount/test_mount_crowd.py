@@ -10,6 +10,7 @@ import pytest
 from harness.cluster import BLIND
 from harness.crowd.run import Setup, rounds_of, run
 from harness.faults.catalogue import CROWD_FAULTS, CROWD_SEEDS, GUEST_SEED, KERNEL_FAULTS
+from harness.routes.choice import PACED, seeds_on_routes
 from shoalfs.host.kernel_limits import is_before
 from sim.broken import Broken
 
@@ -18,14 +19,15 @@ pytestmark = [pytest.mark.usefixtures("fresh"), pytest.mark.skipif(os.geteuid() 
 GUEST = Path(__file__).parents[1] / "rdma/run"
 NO_GUEST = 75
 SEARCHES = 6
+BLIND_ROUTES = {"untraced": "plain", "unseen": PACED}
 GUEST_ROUNDS = 3
 GUEST_SHARE = 0.15  # of the programs' acts: QEMU takes five to ten minutes even so
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("seed", [*CROWD_SEEDS, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(4))])
-def test_crowd_finds_each_promise_kept(seed):
-    run(seed, rounds_of(seed, CROWD_SEEDS.get(seed, 10)))
+@pytest.mark.parametrize(("route", "seed"), seeds_on_routes(CROWD_SEEDS, range(4)))
+def test_crowd_finds_each_promise_kept(route, seed):
+    run(seed, rounds_of(seed, CROWD_SEEDS.get(seed, 10)), route=route)
 
 
 @pytest.mark.timeout(1800)
@@ -33,7 +35,7 @@ def test_crowd_finds_each_promise_kept(seed):
 @pytest.mark.parametrize("seed", [None, *(pytest.param(seed, marks=pytest.mark.release) for seed in CROWD_SEEDS)])
 def test_crowd_on_mounts_that_cannot_see_its_calls(seed, blind):
     if seed is None:
-        run(0, [("rivals", "no fault"), ("names", "frozen leader")], blind=blind)
+        run(0, [("rivals", "no fault"), ("names", "frozen leader")], blind=blind, route=BLIND_ROUTES[blind])
     else:
         run(seed, rounds_of(seed, CROWD_SEEDS[seed]), blind=blind)
 

@@ -8,6 +8,9 @@ from pathlib import Path
 import pytest
 
 from harness.posix import differential
+from harness.routes import choice
+
+route, session_cluster = choice.route, choice.session_cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
 
@@ -20,6 +23,7 @@ def known() -> Iterator[Path]:
         yield Path(directory)
 
 
-def test_the_mount_does_what_a_local_filesystem_does(mnt: Path, known: Path):
+@choice.divided("seed", [1, 2, 3])
+def test_the_mount_does_what_a_local_filesystem_does(mnt: Path, known: Path, seed: int):
     mnt.chmod(0o711)
-    differential.run(mnt, known, examples=20, steps=50)
+    differential.run(mnt, known, examples=7, steps=50, seed=None if os.environ.get("SHOAL_TEST_RANDOM") else seed)

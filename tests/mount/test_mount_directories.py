@@ -5,6 +5,9 @@ from itertools import islice
 from pathlib import Path
 
 from harness.posix.libc import DirStream
+from harness.routes import choice
+
+route, session_cluster = choice.route, choice.session_cluster
 
 # Each is made, and removed at the end, one after the other: the kernel lets one process at a time change a directory.
 # On a machine that is very busy 5,000 took longer than the fixture lets a test take, and the mount was ended.

@@ -5,20 +5,21 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from harness.posix import exerciser
 from harness.posix.exerciser import SIZE_BYTES_MAX, Exerciser
+from harness.routes import choice
+
+route, session_cluster = choice.route, choice.session_cluster
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@choice.divided("seed", [1, 2, 3])
 def test_one_file_is_what_a_buffer_would_be(mnt: Path, seed: int):
     Exerciser(str(mnt / "file"), seed).run(700)
 
 
-@pytest.mark.parametrize(("size_bytes", "operations"), [(SIZE_BYTES_MAX, 300), (60_000, 300)])
-def test_one_file_on_two_mounts_is_what_a_buffer_would_be(mnt: Path, there: Path, size_bytes: int, operations: int):
-    Exerciser(str(mnt / "file"), 4, [str(there / "file")], size_bytes).run(operations)
+@choice.divided("size_bytes", [SIZE_BYTES_MAX, 60_000])
+def test_one_file_on_two_mounts_is_what_a_buffer_would_be(mnt: Path, there: Path, size_bytes: int):
+    Exerciser(str(mnt / "file"), 4, [str(there / "file")], size_bytes).run(300)
 
 
 def test_files_of_several_processes_are_not_mixed_up(mnt: Path):

@@ -12,6 +12,9 @@ from random import Random
 import pytest
 
 from harness.refusals import failing
+from harness.routes import choice
+
+route, session_cluster = choice.route, choice.session_cluster
 
 KIB = 1024
 MIB = 1024 * KIB

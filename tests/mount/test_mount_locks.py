@@ -20,8 +20,11 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.refusals import failing
+from harness.routes import choice
 from harness.waits import wait_until, waits_for_a_mount
 from shoalfs.base.limits import LOCK_PARK_MS
+
+route, session_cluster = choice.route, choice.session_cluster
 
 SOON_S = LOCK_PARK_MS / 1000 - 1  # less than a request waits at the leader before it is sent again
 

@@ -9,6 +9,9 @@ from pathlib import Path
 import pytest
 
 from harness.posix import matrix
+from harness.routes import choice
+
+route, session_cluster = choice.route, choice.session_cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
 
@@ -22,7 +25,7 @@ def known() -> Iterator[Path]:
         yield Path(directory)
 
 
-@pytest.mark.parametrize("group", matrix.GROUPS)
+@choice.divided("group", matrix.GROUPS)
 def test_errnos_and_effects_are_those_of_a_local_filesystem(mnt: Path, known: Path, group: str):
     found = matrix.differences(mnt, known, matrix.calls(group, every=EVERY))
     assert not found, f"{len(found)} differ:\n" + "\n".join(found[:40])

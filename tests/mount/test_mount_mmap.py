@@ -10,6 +10,10 @@ from random import Random
 
 import pytest
 
+from harness.routes import choice
+
+route, session_cluster = choice.route, choice.session_cluster
+
 MIB = 1024 * 1024
 
 

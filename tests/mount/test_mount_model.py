@@ -22,6 +22,7 @@ from harness.cluster import PATIENT
 from harness.faults import shrunken_run
 from harness.faults.catalogue import FAULTS, SEEDS
 from harness.faults.mirrored import mirrored
+from harness.routes.choice import seeds_on_routes
 from harness.users import run_as
 from harness.waits import sync
 from sim.broken import Broken
@@ -168,11 +169,9 @@ def extensions(tmp_path_factory):
     return tmp_path_factory.mktemp("extensions")
 
 
-@pytest.mark.parametrize(
-    "seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(8) if seed not in SEEDS)]
-)
-def test_random_calls_give_the_same_results_with_tiny_limits(fresh, extensions, seed):
-    shrunken_run.run(seed, SEEDS.get(seed, 12), extensions)
+@pytest.mark.parametrize(("route", "seed"), seeds_on_routes(SEEDS, range(8)))
+def test_random_calls_give_the_same_results_with_tiny_limits(fresh, extensions, route, seed):
+    shrunken_run.run(seed, SEEDS.get(seed, 12), extensions, route=route)
 
 
 @pytest.mark.release

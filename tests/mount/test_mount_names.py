@@ -11,6 +11,9 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.refusals import failing
+from harness.routes import choice
+
+route, session_cluster = choice.route, choice.session_cluster
 
 # --- directories -----------------------------------------------------------------------------------------------------
 

@@ -12,7 +12,10 @@ import pytest
 
 from harness.posix import libc
 from harness.refusals import failing
+from harness.routes import choice
 from harness.users import NOBODY, run_as
+
+route, session_cluster = choice.route, choice.session_cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
 

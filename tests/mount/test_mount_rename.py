@@ -11,6 +11,9 @@ import pytest
 
 from harness.posix.libc import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, renameat2
 from harness.refusals import failing
+from harness.routes import choice
+
+route, session_cluster = choice.route, choice.session_cluster
 
 
 def test_a_file_is_moved(mnt: Path):

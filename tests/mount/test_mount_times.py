@@ -9,9 +9,12 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster
+from harness.routes import choice
 from harness.waits import wait_until, waits_for_a_mount
 from harness.written_files import WAYS, just_written, moved_times
 from mount.test_mount_outages import frozen
+
+route, session_cluster = choice.route, choice.session_cluster
 
 
 @pytest.mark.parametrize("is_looked_at", [True, False])

@@ -19,7 +19,10 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.refusals import failing
+from harness.routes import choice
 from harness.waits import wait_until, waits_for_a_mount
+
+route, session_cluster = choice.route, choice.session_cluster
 
 
 @pytest.mark.essential

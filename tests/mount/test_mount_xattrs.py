@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 
 from harness.refusals import failing
+from harness.routes import choice
 from harness.users import run_as
+
+route, session_cluster = choice.route, choice.session_cluster
 
 KIB = 1024
 

@@ -53,8 +53,8 @@ def test_catalogue_names_patches_and_tests_that_exist():
 
 def test_ci_runs_the_seeds_of_the_model_test_that_find_its_patches():
     test = test_mount_model.test_random_calls_give_the_same_results_with_tiny_limits
-    (seeds,) = [mark.args[1] for mark in test.pytestmark]
-    assert {fault.seed for fault in catalogue.FAULTS.values()} <= {seed for seed in seeds if isinstance(seed, int)}
+    (cases,) = [mark.args[1] for mark in test.pytestmark]
+    assert {fault.seed for fault in catalogue.FAULTS.values()} <= {case.values[1] for case in cases if not case.marks}
 
 
 def test_ci_runs_the_seeds_of_the_crowd_that_find_its_patches():

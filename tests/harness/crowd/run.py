@@ -30,6 +30,7 @@ from harness.faults import catalogue
 from harness.faults.held import CAN_RESEND
 from harness.faults.shrunken_run import CRASH, LOSS, check_logs
 from harness.mount_processes import kill_both, server_of
+from harness.routes.choice import PACED, forced
 from harness.waits import wait_until
 from shoalfs.fs.holder import status
 from shoalfs.host.state_dir import StateDir
@@ -67,19 +68,21 @@ class Setup:
     has_holder: bool  # the first mount
     is_patient: bool  # no timer commits anything, so that a slow machine has the queues of a quick one
     blind: str  # the way in which no mount sees the calls of the programs, if any
+    route: str
 
     @classmethod
-    def of(cls, seed: int, blind: str = "") -> Setup:
-        return cls(has_holder=seed % 2 == 1 and CAN_RESEND, is_patient=seed % 4 >= 2, blind=blind)
+    def of(cls, seed: int, blind: str = "", route: str = PACED) -> Setup:
+        return cls(has_holder=seed % 2 == 1 and CAN_RESEND, is_patient=seed % 4 >= 2, blind=blind, route=route)
 
     def instead_of(self, fault: str) -> str:
         """A patient mount takes all calls for part of a burst, so with its machine any of them may be lost. So does one
-        that sees no threads. Its holder is the first process of a PID namespace, whose end kills the server too."""
+        on the fast route, and one that sees no threads. The holder of that is the first process of a PID namespace,
+        whose end kills the server too."""
         if fault.startswith("takeover") and not self.has_holder:
             return "killed server"
         if self.blind == "unseen" and fault in DEATHS:
             return "killed server"
-        return "killed server" if self.is_patient and fault == "lost machine" else fault
+        return "killed server" if (self.is_patient or self.route == "fast") and fault == "lost machine" else fault
 
 
 class Stage:
@@ -244,13 +247,15 @@ def run(
     plant: str = "",
     share: float = 1.0,
     blind: str = "",
+    route: str = PACED,
 ) -> Counter:
     """Returns how often what was done. Raises Broken if a program finds a promise broken, a mount has logged a loss,
     or fsck finds anything. A process that crashes gives an AssertionError instead. ``plant``: a fault of the
     catalogue. ``share``: of the programs' usual acts. ``blind``: a key of BLIND."""
-    setup, counts, release = Setup.of(seed, blind), Counter(), ""
-    print(f"seed {seed}: {setup}", flush=True)
+    counts, release = Counter(), ""
     with ExitStack() as stack:
+        setup = Setup.of(seed, blind, stack.enter_context(forced(route)))
+        print(f"seed {seed}: {setup}", flush=True)
         stack.callback(os.umask, os.umask(0o022))
         if plant:
             release = stack.enter_context(TemporaryDirectory())

@@ -20,6 +20,8 @@ from harness.faults.failpoints import Action, Give, Return, Skip
 
 SEEDS = {5: 2, 10: 5, 21: 10, 40: 6, 41: 6, 42: 2, 45: 6, 49: 4, 1772: 1}
 """Each with as many rounds as it needs to find its faults."""
+SEED_ROUTES = {5: "fast", 10: "fast", 40: "fast", 42: "plain", 45: "fast", 1772: "plain", 203: "fast"}
+"""CI's route for a seed, also of the crowd (`../routes/choice.py`). The others go by pace, as do planted faults."""
 
 
 _AT_START = """\

@@ -16,6 +16,7 @@ from harness.faults import catalogue
 from harness.faults.held import CAN_RESEND, Held
 from harness.faults.mirrored import mirrored
 from harness.faults.sides import Stage
+from harness.routes.choice import PACED, forced
 from harness.waits import wait_until
 from harness.workloads.churn import small_cluster
 from shoalfs.base.limits import MIB
@@ -128,14 +129,14 @@ class ClusterStage(Stage):
             self._cluster.umount(self.names[mount])
 
 
-def run(seed: int, rounds: int, extensions: Path, plant: str = "") -> None:
+def run(seed: int, rounds: int, extensions: Path, plant: str = "", route: str = PACED) -> None:
     """Raises Broken at the first difference, if a mount has logged a loss, and if fsck finds anything. A process that
     crashes gives an AssertionError instead. ``plant``: a fault of the catalogue."""
     setup = Setup.of(seed)
     with ExitStack() as stack:
         scratch = Path(stack.enter_context(TemporaryDirectory(dir="/var/tmp")))  # /tmp may have no xattrs
         chosen = shrunken.install(scratch, seed, extensions, setup.version, setup.groups)
-        print(f"seed {seed}: {setup}", *chosen, flush=True)
+        print(f"seed {seed}, {stack.enter_context(forced(route))}: {setup}", *chosen, flush=True)
         if plant:
             catalogue.plant(plant, scratch)
         stack.callback(commands.end, str(scratch))
