@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import PATIENT, Cluster
 from harness.daemons.scraping import MOUNT_METRICS, value
 from harness.posix import libc
 from harness.refusals import failing
@@ -48,7 +48,7 @@ def test_who_writes_alone_asks_nobody(cluster: Cluster, mnt: Path):
         methods = ("mds.mutate", "mds.lease_write", "mds.getattr")
         return sum(value(MOUNT_METRICS, "shoal_rpc_called_seconds_count", method=one) or 0 for one in methods)
 
-    alone = cluster.mount("alone", f"metrics={MOUNT_METRICS}") / mnt.name
+    alone = cluster.mount("alone", f"metrics={MOUNT_METRICS}", (PATIENT,)) / mnt.name
     try:
         with open(alone / "f", "wb", buffering=0) as file:
             before = requests()
@@ -56,7 +56,7 @@ def test_who_writes_alone_asks_nobody(cluster: Cluster, mnt: Path):
                 file.write(b"x" * 10)
                 os.fstat(file.fileno())
             os.fsync(file.fileno())
-        assert 1 <= requests() - before <= 4, "one to commit it; more if it takes seconds"
+        assert 1 <= requests() - before <= 4, "no timer of this mount adds any"
         assert (mnt / "f").stat().st_size == 5_000
     finally:
         cluster.umount("alone")
