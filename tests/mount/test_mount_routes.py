@@ -54,12 +54,17 @@ def shortcuts(server: int) -> dict[str, float | None]:
     }
 
 
+def filled(directory: Path) -> str:
+    """Make a directory for :func:`work` to read. One file is never opened, so only a prefetch can load it."""
+    directory.mkdir()
+    for name, size_bytes in {"a": 10, "b": 10, "c": 10, "d": len(DATA), "unread": 10}.items():
+        (directory / name).write_bytes(DATA[:size_bytes])
+    sync(directory)
+    return directory.name
+
+
 @pytest.fixture
 def mount_on(cluster, mnt):
-    for name, size_bytes in zip("abcd", (10, 10, 10, len(DATA)), strict=True):
-        (mnt / name).write_bytes(DATA[:size_bytes])
-    sync(mnt)
-
     def mount(route: str) -> tuple[Path, int]:
         with forced(route):
             root = cluster.mount("routed", f"metrics={MOUNT_METRICS}")
@@ -69,20 +74,21 @@ def mount_on(cluster, mnt):
     cluster.umount("routed")
 
 
-def test_plain_route_takes_no_shortcut(mount_on):
+def test_plain_route_takes_no_shortcut(mount_on, mnt):
     directory, server = mount_on("plain")
     for turn in range(3):
-        work(directory, directory / f"new-{turn}")
+        work(directory / filled(mnt / f"old-{turn}"), directory / f"new-{turn}")
     for number in range(100):
         (directory / "new-0" / str(number)).write_bytes(b"in a burst")
     assert {name: times for name, times in shortcuts(server).items() if times} == {}
 
 
-def test_fast_route_takes_each_shortcut_without_a_burst(mount_on):
+def test_fast_route_takes_each_shortcut_without_a_burst(mount_on, mnt):
     (directory, server), turns = mount_on("fast"), count()
 
     def has_taken_all() -> bool:
-        work(directory, directory / f"new-{next(turns)}")
+        turn = next(turns)
+        work(directory / filled(mnt / f"old-{turn}"), directory / f"new-{turn}")
         print(taken := shortcuts(server))
         return all(taken.values())
 

@@ -312,13 +312,12 @@ static PyObject *reply_and_peek(PyObject *module, PyObject *args)
 static PyObject *use_threads(PyObject *module, PyObject *args)
 {
     struct session *session = session_of(module);
-    unsigned count;
-    int score = SCORE_TO_BEGIN;
+    unsigned count, score = SCORE_TO_BEGIN;
 
-    if (!PyArg_ParseTuple(args, "I|i", &count, &score))
+    if (!PyArg_ParseTuple(args, "I|I", &count, &score))
         return NULL;
     if (session->serving.memory)
-        receivers_begin(session, count, score);
+        receivers_begin(session, count, (int)score);
     Py_RETURN_NONE;
 }
 
