@@ -19,7 +19,9 @@ from system.test_systemd_maintenance import FILE_BYTES, JOB
 pytestmark = pytest.mark.release
 
 PAGE = (Path(__file__).parents[2] / "docs/operations/filesystems.md").read_text()
-CREATE, STATUS, FSTAB, MOUNT, LS, SHARE, MOVE, LIST, REMOVE = re.findall(r"^    \w+# (.*)$", PAGE, re.MULTILINE)
+LINES = re.findall(r"^    \w+# (.*)$", PAGE, re.MULTILINE)
+# The steps between them, after a lost machine, are in tests/chaos/test_filesystem_repairs.py.
+CREATE, STATUS, FSTAB, MOUNT, LS, *_, SHARE, MOVE, LIST, REMOVE = LINES
 
 
 def count(machine: Machine, directory: str) -> int:
