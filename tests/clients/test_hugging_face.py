@@ -339,7 +339,9 @@ def test_whole_checkpoint_of_a_plain_trainer_is_not_replaced(jobs):
     assert jobs.run(changed(plain, "PublishingTrainer(", "Trainer(") + raising(TRAINING, "never replaced")) == [0]
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(
+    "way", [pytest.param(way, marks=pytest.mark.release if at % 3 else ()) for at, way in enumerate(WAYS)]
+)
 def test_project_gets_what_a_plain_trainer_gives_it(jobs, way):
     program = f"import runpy\nrunpy.run_path({str(WAYS_FILE)!r})['compare']({way!r}, '/mnt/shoal')"
     ranks = 2 if way.startswith("ranks_") else 1

@@ -52,6 +52,7 @@ def was_read(cluster: Cluster, path: Path) -> bool:
         return client.stat(path).atime_ns > client.stat(path).ctime_ns
 
 
+@pytest.mark.release
 def test_cache_takes_ten_times_its_size_and_keeps_what_was_read(fresh: Cluster):
     fresh.up()
     here, there = fresh.point / "kv", fresh.mount("other", "noatime") / "kv"

@@ -96,7 +96,7 @@ def test_reads_and_spoiled_replies_under_sanitizers(sanitized: tuple[Path, dict[
     assert drive(shim_driver_reads, library, tmp_path, 1_000, **environment) == "passed\n"
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_reads_under_the_thread_sanitizer(tmp_path: Path):
     library, environment = build(tmp_path, *flags_of(THREADS)), environment_of(THREADS)
     assert drive(shim_driver_reads, library, tmp_path, 100, **environment) == "passed\n"
