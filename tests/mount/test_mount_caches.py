@@ -8,6 +8,8 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 import shoalfs
 from harness.cluster import Cluster, shoal
 from harness.waits import wait_until
