@@ -42,7 +42,7 @@ def test_with_nothing_broken_every_save_and_load_succeeds():
     assert not counts["save unknown"] + counts["load unknown"], counts
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_power_is_lost_and_the_log_is_followed():
     counts = [simulate(CheckpointWorld, seed, SECONDS, ("power",)).counts for seed in range(2)]
     assert sum(c["power"] for c in counts) > 3

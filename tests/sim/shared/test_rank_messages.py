@@ -105,7 +105,7 @@ MESSAGES_MAX = {
     counter: {0: 7.5, 2: 7.5, 8: 7.5},
 }
 CASES = [
-    pytest.param(row, ranks, pause_s, marks=[pytest.mark.release] if ranks > 12 else [])
+    pytest.param(row, ranks, pause_s, marks=[pytest.mark.long] if ranks > 2 else [])
     for row in MESSAGES_MAX
     for ranks, pause_s in [(2, 0), (2, 2), (2, 8), (12, 0), (12, 2), (128, 0)]
     if ranks <= 12 or row not in (own_logs, own_directories, counter)
