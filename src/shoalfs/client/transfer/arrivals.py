@@ -133,7 +133,7 @@ class Arrivals:
 
     async def _has_lost_files(self, target: Filesystem, checkpoint: Entry) -> bool:
         """Whether something that has arrived is gone. A run that does not copy this checkpoint takes it for a leftover.
-        The manifest cannot tell: patterns leave files out, and users remove some from the source."""
+        The manifest may list more: patterns leave files out, and users remove some from the source."""
         for page in self._ledger.claimed(checkpoint.path):
             found = await try_each(target.look_up, [one.path for one in page])
             if any(isinstance(one, FileNotFoundError) for one in found):
