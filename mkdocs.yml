@@ -87,6 +87,7 @@ nav:
       - Sharing: internals/sharing.md
       - Readers: internals/readers.md
       - Snapshots: internals/snapshots.md
+      - Mirrors: internals/mirrors.md
       - Space: internals/space.md
       - The leader in a large cluster: internals/leader_load.md
       - Native extension: internals/native.md

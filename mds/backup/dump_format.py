@@ -31,6 +31,7 @@ from shoalfs.mds.messages import Extent, Inode, PlacementGroup, Pool, Quota, Tar
 from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot
 from shoalfs.mds.messages.jobs import Limits
+from shoalfs.mds.messages.mirrors import Mirrors
 from shoalfs.mds.messages.scratch import ScratchRules
 from shoalfs.mds.model.store_format import FORMAT_VERSION, load_applied
 from shoalfs.mds.raft.incarnations import restored_ns
@@ -94,6 +95,7 @@ _SINGLE: Final = (
     _Kind("history", keys.HISTORY, "", records.HISTORY, records.HistoryRow),
     _Kind("limits", keys.LIMITS, "", records.LIMITS, Limits),
     _Kind("map_epoch", keys.MAP_EPOCH, "", records.MAP_EPOCH, records.MapEpoch),
+    _Kind("mirrors", keys.MIRRORS, "", records.MIRRORS, Mirrors),
     _Kind("scratch_rules", keys.SCRATCH_RULES, "", records.SCRATCH_RULES, ScratchRules),
     _Kind("trash_times", keys.TRASH_TIMES, "", records.TRASH_TIMES, records.TrashTimes),
     _Kind("upkeep", keys.UPKEEP, "", records.UPKEEP, Upkeep),

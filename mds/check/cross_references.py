@@ -33,6 +33,7 @@ def check(txn: ReadTxn, new_file: NewFile, findings: Findings) -> Iterator[None]
     yield from _check_sessions(txn, findings)
     yield from _check_trash(txn, findings)
     yield from check_grants(txn, findings)
+    findings.load(records.MIRRORS, txn, keys.MIRRORS, _NONE)  # a record stays valid when its directory is removed
     yield from kept.check(txn, findings)
     counts = yield from counted(txn, findings)
     _check_counters(txn, counts, findings)

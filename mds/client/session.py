@@ -185,6 +185,7 @@ class SessionStart:
     ledger: Ledger = field(default_factory=NoLedger)
     is_hard: bool = False  # once it is open: see :class:`Outages`
     find_nodes: Callable[[], Awaitable[Sequence[str]]] | None = None  # asked now and then while no leader answers
+    is_copier: bool = False  # as in OpenSession, also for the sessions that replace it
 
 
 # Chunk numbers that are reserved at first. Then twice as many each time: a session keeps only its newest ranges.
@@ -220,7 +221,7 @@ class MdsClient:
         self._client = client
         self._range = _RANGE
         self._owner = owner
-        self._previous, self._ledger, self._find_nodes = start.previous, start.ledger, start.find_nodes
+        self._start, self._ledger, self._find_nodes = start, start.ledger, start.find_nodes
         self._reopening = trio.Lock()
         self._until_close = trio.CancelScope()
         self._reserving = trio.Lock()
@@ -595,7 +596,7 @@ class MdsClient:
         """End the session: the leader releases its locks and reservations at once. No other one follows."""
         self._until_close.cancel()
         await self.mutate(Op.END_SESSION, EndSession(self.session), Nothing)
-        self._previous.remember(b"")
+        self._start.previous.remember(b"")
 
     async def end_left(self, nonce: bytes) -> None:
         """End the session that a killed client opened with this nonce. Raises ShoalError."""
@@ -610,7 +611,7 @@ class MdsClient:
             self.is_fenced = True
             self._owner.on_lost()
             self.locks.session_lost()
-            self._adopt(await _open_new(self._leader, self._client, self._previous))
+            self._adopt(await _open_new(self._leader, self._client, self._start))
             if self.session - lost >= SESSIONS_SKIPPED // 2:  # half, because sessions were opened after the dump
                 log.error("the metadata were restored from a backup: what was changed since then is not there")
 
@@ -622,11 +623,11 @@ def _answer[M: Message](outcome: Outcome, reply: type[M]) -> M | ShoalError:
     return msgspec.msgpack.decode(outcome.body, type=reply)
 
 
-async def _open_new(leader: LeaderFinder, client: str, previous: PreviousSession) -> SessionOpened:
+async def _open_new(leader: LeaderFinder, client: str, start: SessionStart) -> SessionOpened:
     """Open a session under a new nonce, and fetch the cluster map."""
     nonce = os.urandom(16)
-    previous.remember(nonce)  # first: if this client is killed before the session exists, the next one ends it
-    opened = await _open(leader, client, nonce)
+    start.previous.remember(nonce)  # first: if this client is killed before the session exists, the next one ends it
+    opened = await _open(leader, client, nonce, is_copier=start.is_copier)
     if await _is_too_old(leader, opened.session):
         await _end_left(leader, client, nonce)  # or `upgrade finish` would wait until it has expired
         raise VersionMismatch(f"the cluster at {leader.address} has a version below {OLDEST_VERSION}: {UPGRADE_FIRST}")
@@ -654,7 +655,7 @@ async def _begin(leader: LeaderFinder, client: str, start: SessionStart) -> Sess
         return SessionOpened(start.ledger.continued, SESSION_TTL_MS, await _whole_map(leader))
     if start.previous.nonce:
         await _end_left(leader, client, start.previous.nonce)
-    return await _open_new(leader, client, start.previous)
+    return await _open_new(leader, client, start)
 
 
 async def _end_left(leader: LeaderFinder, client: str, nonce: bytes) -> None:
@@ -672,8 +673,8 @@ async def _end_left(leader: LeaderFinder, client: str, nonce: bytes) -> None:
         log.info("closed session %d of the previous mount", left)
 
 
-async def _open(leader: LeaderFinder, client: str, nonce: bytes) -> SessionOpened:
-    request = OpenSession(nonce=nonce, client=client, wants_map=False)
+async def _open(leader: LeaderFinder, client: str, nonce: bytes, *, is_copier: bool = False) -> SessionOpened:
+    request = OpenSession(nonce=nonce, client=client, wants_map=False, is_copier=is_copier)
     answer = await leader.call(MUTATE, without_session(Op.OPEN_SESSION, request))
     opened = _answer(answer.body.outcomes[0], SessionOpened)
     if isinstance(opened, ShoalError):

@@ -37,6 +37,7 @@ from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.insight_service import InsightService
 from shoalfs.mds.leader.job_service import JobService
 from shoalfs.mds.leader.locked_files import LockedFiles
+from shoalfs.mds.leader.mirror_service import MirrorService
 from shoalfs.mds.leader.quota_leases import QuotaLeases, with_quotas
 from shoalfs.mds.leader.reservations import Reservations
 from shoalfs.mds.leader.senders import authorised
@@ -277,6 +278,7 @@ class MdsService:
         self.jobs.install(service)
         InsightService(self._state, locks.holdups, self.leading).install(service)
         TierService(self._store, self._state, self.leading, self._hear, self._now_ms).install(service)
+        MirrorService(self._txn, self._state, self.leading, self._apply, self._batcher.now_ns).install(service)
         service.add(m.LEASE_WRITE, self._writes.lease_write)
         service.add(m.NOTE_READS, self._note_reads)
         service.add(m.EVICT, self._evict)

@@ -1,5 +1,6 @@
 """What the leader remembers besides the replicated state. Each leadership begins with an empty memory."""
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -48,6 +49,8 @@ class LeaderState:
     evictions: MisplacedReplicas = field(default_factory=lambda: MisplacedReplicas(GARBAGE_GRACE_MS_DEFAULT))
     # Inodes whose removal is proposed: no client may open them any more.
     reaping: set[InodeId] = field(default_factory=set)
+    # Directories that are about to become copies of mirrors: no client gets a write lease there any more.
+    closing: Counter[InodeId] = field(default_factory=Counter)
     # Unreferenced chunks on targets, which are to be added to the garbage.
     strays: set[int] = field(default_factory=set)
     locks: LeaderLocks = field(default_factory=LeaderLocks)

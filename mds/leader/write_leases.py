@@ -20,13 +20,14 @@ from shoalfs.base.limits import (
 )
 from shoalfs.base.snapshot_numbers import SNAPSHOTS_NAME, is_shown
 from shoalfs.mds import messages as m
+from shoalfs.mds.leader.mirror_service import unleasable
 from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.byte_ranges import ByteRanges
 from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.coherence import THROUGH_MS, Coherence
 from shoalfs.mds.leases.sharing import Shared
-from shoalfs.mds.model import dentry, permission
+from shoalfs.mds.model import dentry, mirrors, permission
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.ops.write_set import WriteSet, child_of
@@ -71,6 +72,9 @@ class WriteLeases:
         """Whether the session may get partial leases."""
         return bool(session) and not self._state.sessions.in_grace(session)
 
+    def _is_mirrored(self, session: SessionId, ino: InodeId) -> bool:
+        return bool(unleasable(self._txn, self._state, session, (ino,)))
+
     def claim(self, txn: ReadTxn, request: m.Claim) -> m.Claimed:
         session, wanted, sharing = request.session, request.claimed, self._coherence.sharing
         shared = sharing.inodes.get(wanted.parent)
@@ -80,7 +84,7 @@ class WriteLeases:
             claims.end(session, spent.serial)
         if not (shared.may_grant(session) and self.leases_partly(session)):
             return m.Claimed(None)
-        if self._quotas.refused(txn, session, (wanted.parent,)):
+        if self._quotas.refused(txn, session, (wanted.parent,)) or self._is_mirrored(session, wanted.parent):
             return m.Claimed(None)
         directory = _to_create_in(txn, request.who, wanted.parent)
         if directory is None or not self._may_claim(txn, session, directory, wanted):
@@ -112,7 +116,7 @@ class WriteLeases:
             return None
         if (is_limited := has_quotas(txn)) and self._quotas.refused(txn, session, (directory.ino,)):
             return None
-        if not sharing.lease_rights(session, directory):
+        if self._is_mirrored(session, directory.ino) or not sharing.lease_rights(session, directory):
             return None
         if not claims.add(session, request.claim, name, self._now_ms()):
             return None
@@ -202,6 +206,10 @@ class WriteLeases:
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         if len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX:
             raise PosixError(errno.EINVAL, f"at most {m.LEASED_TOGETHER_MAX} write leases are requested together")
+        if refused := unleasable(txn, self._state, request.session, (*request.needed, *request.wanted)):
+            if not refused.isdisjoint(request.needed):
+                return m.FreeLeased((), has_quotas(txn))
+            request = replace(request, wanted=tuple(ino for ino in request.wanted if ino not in refused))
         return self._quotas.lease_free(txn, request)
 
     async def lease_write(self, call: Call, request: m.LeaseWrite, payload: memoryview) -> m.WriteLeased:
@@ -239,15 +247,20 @@ class WriteLeases:
         return replace(answer, has_quotas=has_quotas(self._txn))
 
     def _begin(self, txn: BulkTxn, request: m.LeaseWrite) -> tuple[m.Inode, m.WantedRange | None, m.WriteLeased | None]:
-        """Count the inode as open. Returns it, the range if one may be granted, and the reply if quotas decide."""
+        """Count the inode as open. Returns it, the range if one may be granted, and the reply if quotas or a
+        mirror decide."""
         session, ino, wanted = request.session, request.ino, request.wanted
         if wanted is not None and not (0 <= wanted.start_bytes < wanted.end_bytes and wanted.ahead_bytes >= 0):
             raise BadMessage("a range to lease has at least one byte")
         if not self._state.sessions.hold(session, ino):
             raise PosixError(errno.ENFILE, "the session has too many files open")
         inode = inodes.load(self._state.shown(txn), ino)
+        if inode.is_file:
+            mirrors.check_writable(txn, ino, session)
         if request.only_credit:
             return inode, None, self._quotas.credit(txn, inode)
+        if self._is_mirrored(session, ino):
+            return inode, None, m.WriteLeased(granted=False, through_ms=THROUGH_MS, has_quotas=has_quotas(txn))
         if inode.is_file and self._quotas.is_full(txn, inode):
             return inode, None, m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
         if inode.is_dir and self._quotas.refused(txn, session, (ino,)):

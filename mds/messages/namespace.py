@@ -23,6 +23,7 @@ class OpenSession(Message, frozen=True):
     client: str  # host:pid:mountpoint, for `shoal status`
     owner: str = ""  # the name in the client's certificate: set by the leader, whatever the client sent
     wants_map: bool = True  # False: the reply's map is empty. That of a large cluster fits only the reply to GET_MAP
+    is_copier: bool = False  # of a mirror: it can change nothing but its copy (mds/model/mirrors.py)
 
 
 class SessionOpened(Message, frozen=True):

@@ -91,6 +91,7 @@ class Op(enum.IntEnum):
     COUNT_TIME = 100
     WATCH_INODES = 101
     EXPIRE_FILE = 102
+    SET_MIRROR = 110
 
 
 STEPS_TOGETHER_MAX: Final = 256

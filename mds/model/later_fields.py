@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from shoalfs.base.method import Message
-from shoalfs.base.versions import KEPT_SET_ID
+from shoalfs.base.versions import KEPT_SET_ID, MIRRORS
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants
 from shoalfs.mds.store.records import inode_values
@@ -33,6 +33,7 @@ _FIRST_LATER: Final[dict[type[Message], tuple[int, str]]] = {
     m.CommitExtents: (KEPT_SET_ID.version, "keeps_set_id"),
     m.Allocate: (KEPT_SET_ID.version, "keeps_set_id"),
     m.CloneRange: (KEPT_SET_ID.version, "keeps_set_id"),
+    m.OpenSession: (MIRRORS.version, "is_copier"),
 }
 _EARLIER_INODE_FIELDS: Final = m.Inode.__struct_fields__.index("counts_xattrs")
 _encode: Final = msgspec.msgpack.Encoder().encode

@@ -72,8 +72,8 @@ def keeps_links(txn: ReadTxn, context: Context) -> bool:
 
 def keep(txn: Txn, context: Context, inode: Inode, row: TrashRow) -> bool:
     """Put a name that the inode has just lost into the trash, with as much of ``row`` as the cluster's version stores.
-    False: no retention time is set."""
-    if not retention_ms(txn):
+    False: no retention time is set, or a mirror has removed it, which replaces a growing file in each pass."""
+    if context.is_copier or not retention_ms(txn):
         return False
     if inode.nlink:
         note(txn, TrashKind.LINK, _as_stored(txn, context, [row])[0], inode)

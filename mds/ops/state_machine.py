@@ -38,9 +38,11 @@ from shoalfs.mds.model.changes.writer import ChangeWriter
 from shoalfs.mds.model.history import recorder
 from shoalfs.mds.model.history.coverage import History, all_snapshots
 from shoalfs.mds.model.later_fields import decoder_of, encode_reply
+from shoalfs.mds.model.mirrors import Copies
 from shoalfs.mds.model.store_format import check_format, load_applied
 from shoalfs.mds.ops.history import refusals
 from shoalfs.mds.ops.log_entry import cluster_version_of, decode_entry
+from shoalfs.mds.ops.namespace import read_only
 from shoalfs.mds.ops.table import ALWAYS, NEVER, OPERATIONS
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context, Quotas
@@ -239,6 +241,9 @@ def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw
     if op in _COMMITS and request.is_promised and context.rules.promised_commits:
         context = msgspec.structs.replace(context, quotas=Quotas.PROMISED, is_full=False)
     try:
+        if (copies := Copies.of(txn, context.session)) is not None:
+            read_only.check(txn, copies, request)
+            context = msgspec.structs.replace(context, is_copier=copies.is_copier)
         if context.is_full and txn.watcher is not None:
             refusals.check_room(txn, request)
         reply: Any = OPERATIONS[op].function(txn, context, request)

@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import BULK_REAPING, PLANNED_STOPS, PREALLOCATION, REMOVALS, SCRATCH_RULES, Feature
+from shoalfs.base.versions import BULK_REAPING, MIRRORS, PLANNED_STOPS, PREALLOCATION, REMOVALS, SCRATCH_RULES, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
 from shoalfs.mds.messages.jobs import Limit
+from shoalfs.mds.messages.mirrors import Mirror, SetMirror
 from shoalfs.mds.messages.space import Reserve, RoomReserved
 from shoalfs.mds.ops.access.change_grants import change_grants
 from shoalfs.mds.ops.access.mark_realm import mark_realm
@@ -38,6 +39,7 @@ from shoalfs.mds.ops.data.merge_extents import merge_extents
 from shoalfs.mds.ops.data.trim import trim
 from shoalfs.mds.ops.history.schedules import note_backup, set_schedule
 from shoalfs.mds.ops.history.snapshots import confirm_snapshot, create_snapshot, remove_snapshot, sweep_snapshot
+from shoalfs.mds.ops.mirrors import set_mirror
 from shoalfs.mds.ops.namespace.apply_repair import apply_repair
 from shoalfs.mds.ops.namespace.change_log import finish_writes, set_change_log, tend_change_log
 from shoalfs.mds.ops.namespace.create import create
@@ -179,4 +181,5 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.SET_CHANGE_LOG: Row(SetChangeLog, Nothing, set_change_log, m.OPERATORS, NEVER),
     m.Op.TEND_CHANGE_LOG: Row(TendChangeLog, Nothing, tend_change_log, LEADER_ONLY, NEVER),
     m.Op.FINISH_WRITES: Row(FinishWrites, Nothing, finish_writes, LEADER_ONLY, NEVER),
+    m.Op.SET_MIRROR: Row(SetMirror, Mirror, set_mirror, LEADER_ONLY, NEVER, MIRRORS),
 }

@@ -177,6 +177,7 @@ COUNTS: Final[dict[m.Op, Count]] = {
     m.Op.PURGE_OWN: _own_entry,
     m.Op.FINISH_WRITES: _listed("inos"),
     m.Op.MARK_REALM: _listed("names"),
+    m.Op.SET_MIRROR: _listed("marks"),
     m.Op.MEND: _listed("seen"),
     m.Op.ADD_GARBAGE: _listed("chunks"),
     m.Op.DROP_GARBAGE: _listed("chunks"),

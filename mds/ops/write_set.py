@@ -21,6 +21,7 @@ from shoalfs.base.limits import LOST_FOUND, NAME_BYTES_MAX
 from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import MarkRealm
+from shoalfs.mds.messages.mirrors import SetMirror
 from shoalfs.mds.model import trash
 from shoalfs.mds.model.step import changed_by
 from shoalfs.mds.store import keys, records
@@ -139,6 +140,10 @@ def set_scratch(_: ReadTxn, request: m.SetScratch | m.ScratchRule, found: WriteS
     found.inodes.add(request.ino)
 
 
+def set_mirror(_: ReadTxn, request: SetMirror, found: WriteSet) -> None:
+    found.inodes.update(mark.ino for mark in request.marks)
+
+
 def watch_inodes(_: ReadTxn, request: m.WatchInodes, found: WriteSet) -> None:
     found.inodes.update(request.inos)
 
@@ -156,6 +161,7 @@ COLLECTORS: Final[dict[type[Message], Callable[[ReadTxn, Any, WriteSet], None]]]
     MarkRealm: mark_realm,
     m.SetScratch: set_scratch,
     m.ScratchRule: set_scratch,
+    SetMirror: set_mirror,
     m.WatchInodes: watch_inodes,
     m.EvictFile: evict_file,
     m.ExpireFile: evict_file,

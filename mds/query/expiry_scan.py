@@ -9,7 +9,7 @@ from itertools import islice
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import InodeId
 from shoalfs.mds import messages as m
-from shoalfs.mds.model import scratch
+from shoalfs.mds.model import mirrors, scratch
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
@@ -30,11 +30,11 @@ class ExpiryScan:
         return not self._path
 
     def advance(self, txn: ReadTxn, rows: int) -> None:
-        """Read some more rows. A directory that has left the tree meanwhile is given up."""
+        """Read some more rows. A directory that has left the tree meanwhile, or is a mirror's copy, is given up."""
         while self._path and rows > 0:
             way = scratch.way_to_top(txn, self._path[-1][0])
             rows -= len(way) + 1
-            if way and way[-1].ino == self._top:
+            if way and way[-1].ino == self._top and not mirrors.is_read_only(txn, way[0].ino):
                 rows -= self._list(txn, max(1, rows))
             else:
                 self._path.pop()

@@ -27,7 +27,7 @@ from shoalfs.base.method import Nothing
 from shoalfs.base.snapshot_numbers import DIRECTORY_XATTR, VIEWS_MAX, WAY_OF_ALL, is_shown
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
-from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
+from shoalfs.mds.model import dentry, extents, inline, layout, mirrors, permission, xattr
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.history.view import WithSnapshots
 from shoalfs.mds.query import listings
@@ -213,6 +213,8 @@ def open_(txn: ReadTxn, request: m.Open) -> tuple[m.Opened, bytes]:
         raise PosixError(errno.EISDIR)
     if request.write and is_shown(inode.ino):
         raise PosixError(errno.EROFS)
+    if request.write:
+        mirrors.check_writable(txn, inode.ino, request.session)
     if request.check:
         mask = permission.READ * request.read | permission.WRITE * request.write
         permission.check(request.who, inode, mask)

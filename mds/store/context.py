@@ -49,6 +49,7 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     cluster_version: int = NEWEST_VERSION  # says which features are switched on
     changes: ChangeLog | None = None  # None: the change log is off
     late_ns: int = 0  # of a step: the log's time, from which the trash counts, is so much after ``now_ns``
+    is_copier: bool = False  # the session is that of a mirror's copier, whose removals skip the trash
 
     def written_ns(self, asked_ns: int | None) -> int | None:
         """Return when a program wrote what is committed, as the request says; None: now. Raises BadMessage."""

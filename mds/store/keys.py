@@ -45,7 +45,7 @@ key   fields (bits)                  value
 ``w`` session (64), inode (64)       Unfinished: a write that is not in the change log yet
 ``M`` name                           one row each: ``format``, ``map_epoch``, ``counters``, ``applied``,
                                      ``members``, ``upkeep``, ``grant_policy``, ``history``, ``change_log``, ``limits``,
-                                     ``trash``, ``scratch``
+                                     ``trash``, ``scratch``, ``mirrors``
 ===== ============================== ========================================================================
 """
 
@@ -76,6 +76,7 @@ GRANT_POLICY: Final = b"Mgrant_policy"
 HISTORY: Final = b"Mhistory"
 CHANGE_LOG: Final = b"Mchange_log"
 LIMITS: Final = b"Mlimits"
+MIRRORS: Final = b"Mmirrors"
 SCRATCH_RULES: Final = b"Mscratch"
 TRASH_TIMES: Final = b"Mtrash"
 

@@ -19,6 +19,7 @@ from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot
 from shoalfs.mds.messages.jobs import Limits
 from shoalfs.mds.messages.membership import Members
+from shoalfs.mds.messages.mirrors import Mirrors
 from shoalfs.mds.messages.scratch import ScratchRules
 from shoalfs.mds.messages.trash import Removal, TrashKind
 from shoalfs.mds.store.replay import FIRST_VERSION
@@ -133,6 +134,7 @@ class SessionRow(Message, frozen=True):
     inodes: tuple[tuple[int, int], ...] = ()
     owner: str = ""  # the name in the client's certificate, which it needs to use the session; empty: none
     is_silent: bool = False  # see NOTE_SILENCE
+    is_copier: bool = False  # as in OpenSession
 
 
 class Recorded(Message, frozen=True):
@@ -315,7 +317,7 @@ TRASH_ENTRY.encode = lambda entry: TRASH_ENTRY.encode_values((entry.kind, entry.
 TRASH_TIMES: Final = Codec(TrashTimes)
 SCRATCH_RULES: Final = Codec(ScratchRules)
 RANGE: Final = Codec(RangeRow)
-SESSION: Final = Codec(SessionRow, optional_from="is_silent")
+SESSION: Final = Codec(SessionRow, optional_from="is_silent", later_from="is_copier")
 RECORDED: Final = Codec(Recorded)
 FORMAT: Final = Codec(Format)
 MAP_EPOCH: Final = Codec(MapEpoch)
@@ -333,3 +335,4 @@ CHANGE_LOG: Final = Codec(LogState)
 CHANGES: Final = Codec(ChangeRow)
 UNFINISHED: Final = Codec(Unfinished)
 LIMITS: Final = Codec(Limits)
+MIRRORS: Final = Codec(Mirrors)

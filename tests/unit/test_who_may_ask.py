@@ -67,6 +67,7 @@ def test_what_only_the_leader_proposes():
         m.Op.SWEEP_SNAPSHOT,
         m.Op.TEND_CHANGE_LOG,
         m.Op.FINISH_WRITES,
+        m.Op.SET_MIRROR,
     }
 
 

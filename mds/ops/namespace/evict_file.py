@@ -2,7 +2,7 @@
 
 from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import ROOT_CREDENTIALS, EvictFile, Inode, Unlink
-from shoalfs.mds.model import scratch, usage
+from shoalfs.mds.model import mirrors, scratch, usage
 from shoalfs.mds.ops.namespace.unlink import unlink
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -22,7 +22,9 @@ def evictable(txn: ReadTxn, request: EvictFile, now_ns: int) -> Inode | None:
     """The file; None if it was used, replaced or removed since it was chosen, or is not in a cache any more."""
     if not 0 < request.cache <= keys.U64_MAX or not scratch.cache_bytes(txn, request.cache):
         return None
-    if usage.of_directory(request.cache) not in usage.upwards(txn, request.parent):
+    if usage.of_directory(request.cache) not in usage.upwards(txn, request.parent) or mirrors.is_read_only(
+        txn, request.parent
+    ):
         return None
     entry = records.DENTRY.load(txn, keys.dentry(request.parent, request.name))
     inode = None if entry is None else records.INODE.load(txn, keys.inode(entry.ino))

@@ -26,6 +26,7 @@ from shoalfs.mds.messages import packed_files
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load, store
 from shoalfs.mds.model.later_fields import encode_reply
+from shoalfs.mds.model.mirrors import Copies
 from shoalfs.mds.model.step import count_of, request_of
 from shoalfs.mds.ops.data.commit_extents import commit_extents
 from shoalfs.mds.ops.data.commit_inline import commit_inline
@@ -35,6 +36,7 @@ from shoalfs.mds.ops.namespace.file_run import IN_RUNS, FileRun
 from shoalfs.mds.ops.namespace.link import link
 from shoalfs.mds.ops.namespace.make_entry import is_reserved
 from shoalfs.mds.ops.namespace.mkdir import mkdir
+from shoalfs.mds.ops.namespace.read_only import step_refusal
 from shoalfs.mds.ops.namespace.rename import rename
 from shoalfs.mds.ops.namespace.rmdir import rmdir
 from shoalfs.mds.ops.namespace.run_sums import DONE, Progress
@@ -69,6 +71,8 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped | m.RawStep
     context = msgspec.structs.replace(context, quotas=Quotas.PROMISED)
     assert isinstance(txn, WriteBatch)  # the state machine applies all commands in one
     progress, left, at = Progress(), list(request.steps), 0
+    barred_at, barred = step_refusal(txn, Copies.of(txn, context.session), left)
+    del left[barred_at:]
     outcomes, has_name, made = progress.outcomes, progress.has_name, progress.made
     run, was_refused, files_go_on = FileRun(txn, context, progress), False, not context.rules.refusal_ends_steps
     while at < len(left) and not progress.is_spent(context):
@@ -78,7 +82,7 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped | m.RawStep
         if step.op == m.NEW_FILES and takes_packed and (files := packed_files.files_in(step)) is not None:
             left[at : at + 1] = () if run.apply_packed(files) else packed_files.steps_of(files)
             continue
-        if step.op in IN_RUNS and (count := run.apply(left, at)):
+        if step.op in IN_RUNS and not context.is_copier and (count := run.apply(left, at)):
             at += count
             continue
         at += 1
@@ -95,6 +99,9 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped | m.RawStep
                 break
         elif step.op in _MAKES_DIRECTORY:
             made[step.ino] = _MAKES_DIRECTORY[step.op]
+    else:
+        if barred is not None and at == len(left) and not was_refused:
+            outcomes.append(_encode(m.Outcome(wire_code(barred), str(barred)[:_TEXT_MAX])))
     run.save()
     header = _encode([None] * len(outcomes)).removesuffix(_encode(None) * len(outcomes))  # of an array so long
     return m.RawStepped(

@@ -42,7 +42,9 @@ def open_session(txn: Txn, context: Context, request: OpenSession) -> SessionOpe
     if counters.sessions >= SESSIONS_MAX:
         raise Overloaded(f"the cluster has {SESSIONS_MAX} sessions already")
     session = SessionId(counters.next_session)
-    row = records.SessionRow(request.nonce, request.client, context.now_ns, owner=request.owner)
+    row = records.SessionRow(
+        request.nonce, request.client, context.now_ns, owner=request.owner, is_copier=request.is_copier
+    )
     records.SESSION.store(txn, keys.session(session), row)
     txn.put(keys.nonce(request.nonce), session.to_bytes(8, "big"))
     counters = msgspec.structs.replace(counters, next_session=session + 1, sessions=counters.sessions + 1)

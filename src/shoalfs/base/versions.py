@@ -39,6 +39,7 @@ FILESYSTEMS: Final = Feature("filesystems", 16)
 TRASH_PATHS: Final = Feature("trash-paths", 17)
 PREALLOCATION: Final = Feature("preallocation", 17)
 KEPT_SET_ID: Final = Feature("kept-set-id", 17)
+MIRRORS: Final = Feature("mirrors", 17)
 FEATURES: Final[tuple[Feature, ...]] = (
     NODE_USAGE,
     REMOVALS,
@@ -53,6 +54,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     TRASH_PATHS,
     PREALLOCATION,
     KEPT_SET_ID,
+    MIRRORS,
 )
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

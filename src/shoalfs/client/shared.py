@@ -100,11 +100,12 @@ async def share(
     places: str = "",
     label: str = "python",
     syncs_early: bool = False,
+    is_copier: bool = False,
 ) -> AsyncIterator[Shared]:
     """Connect. ``root``: the directory of the cluster that is the root of all paths; symlinks are followed. ``places``:
     see `client/left_sessions.py`; empty: if this process is killed, others wait until its session expires. ``label``
-    ends the name that operators see. ``syncs_early``: see :class:`UploadChunks`. At the end everything that was
-    written is committed. Raises ShoalError."""
+    ends the name that operators see. ``syncs_early``: see :class:`UploadChunks`. ``is_copier``: see
+    :class:`OpenSession`. At the end everything that was written is committed. Raises ShoalError."""
     name = f"{socket.gethostname()}:{os.getpid()}"
     offers = Offers()
     handles = OpenHandles(offers)
@@ -117,7 +118,7 @@ async def share(
         return Parts(session, uploads or chunks, handles, NoKernel(), settings, engine=engine)
 
     with own_file(places) if places else nullcontext() as place:
-        start = SessionStart(start_ms, previous=place or NoPreviousSession())
+        start = SessionStart(start_ms, previous=place or NoPreviousSession(), is_copier=is_copier)
         async with (
             connect(cluster, name, f"{name}:{label}", handles, make_parts, start) as connection,
             trio.open_nursery() as nursery,

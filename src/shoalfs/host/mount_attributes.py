@@ -30,6 +30,7 @@ INODE: Final = b"system.shoal.inode"  # Described
 JOB_QUOTA: Final = b"system.shoal.job_quota."  # then any text: see :func:`set_job_quota`
 LIMITS: Final = b"system.shoal.limits"  # list[OwnLimit]
 LOSSES: Final = b"system.shoal.losses"  # with ".NUMBER": the LossPage after that change, as msgpack
+MIRRORS: Final = b"system.shoal.mirrors"  # MirrorListing: those that have the contents of a directory
 PAGE_WRITES: Final = b"system.shoal.page_writes"  # tuple[int, int] of the mount: see Mappings.count_writes
 PLACES: Final = b"system.shoal.places"  # dict[str, int]: the bytes of a file by pool, or in "metadata"
 QUOTA: Final = b"system.shoal.quota"  # AccountStatus of a directory; see also :func:`quota_of`
