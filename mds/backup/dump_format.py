@@ -80,6 +80,8 @@ _KINDS: Final = (
     _Kind("snapshot", b"Y", ">Q", records.SNAPSHOT, Snapshot),
     _Kind("garbage", b"Z", ">Q", records.GARBAGE, records.GarbageRow),
     _Kind("kept", b"b", "", named=True, name_bytes_max=9 + 255 + 9),
+    _Kind("mark", b"d", ">QQQQ"),
+    _Kind("indexed_name", b"e", ">QQQQ"),
     _Kind("grants", b"g", "", records.GRANTS, Grants, named=True),
     _Kind("held", b"h", ">Q"),
     _Kind("trash_time", b"q", ">QQ"),

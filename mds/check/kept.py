@@ -65,7 +65,16 @@ def inline_bytes(txn: ReadTxn, findings: Findings) -> Generator[None, None, int]
 
 def check(txn: ReadTxn, findings: Findings) -> Iterator[None]:
     """The rows by key and by label agree, each label is a snapshot's, and all records decode."""
-    labels = {one.generation for one in _snapshots(txn, findings)}
+    snapshots = _snapshots(txn, findings)
+    labels = {one.generation for one in snapshots}
+    for prefix, known in ((b"d", set(labels)), (b"e", {one.name_index or one.generation for one in snapshots})):
+        for number, (key, _) in enumerate(findings.rows(txn, *keys.all_of(prefix), _NONE), 1):
+            if (label := keys.first_field(key)) not in known:
+                known.add(label)
+                text = f"changes or names are recorded for snapshot {label}, which does not exist"
+                findings.add("wrong-kept-row", _NONE, text, keys.snapshot(label))
+            if number % TICK_ROWS == 0:
+                yield
     for prefix, record in ((b"y", records.SCHEDULE), (b"J", records.OFF_SITE)):
         for key, stored in findings.rows(txn, *keys.all_of(prefix), _NONE):
             findings.decoded(record, key, stored, _NONE)  # type: ignore[misc]

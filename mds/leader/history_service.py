@@ -1,4 +1,4 @@
-"""HistoryService: takes snapshots of directories, for operators and for schedules, and sweeps removed ones.
+"""HistoryService: takes snapshots of directories, compares those of mirrors, and sweeps removed ones.
 
 The steps of taking one (docs/internals/snapshots.md):
 
@@ -26,6 +26,7 @@ import trio
 from shoalfs.base.errors import NotLeader, PosixError, ShoalError, from_wire
 from shoalfs.base.ids import SessionId, TargetId
 from shoalfs.base.method import Message, Nothing
+from shoalfs.base.versions import MIRRORS
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.background_plan import Readable
@@ -34,7 +35,7 @@ from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.commit_all import Writers
 from shoalfs.mds.model.history.coverage import all_snapshots
-from shoalfs.mds.query import history
+from shoalfs.mds.query import differences, history, reads
 from shoalfs.mds.redundancy import used_chunks
 from shoalfs.mds.store import keys
 from shoalfs.process.shared_timer import next_period
@@ -52,6 +53,8 @@ _SYNCS_AT_ONCE: Final = 64
 _MISSING_MAX: Final = 1_000  # clients that are named for one snapshot
 _SCHEDULED_TOGETHER_MAX: Final = 100
 _ABANDONED_NS: Final = 7 * 86_400 * 10**9  # the snapshot of a backup that was killed, and never ran again
+_PAGE_ITEMS: Final = 4_000
+_PAGE_S: Final = 1.0  # then the reply has what was found so far
 _SILENT: Final = (m.TargetState.DOWN, m.TargetState.OUT)
 
 
@@ -75,6 +78,8 @@ class HistoryService:
         self._taking: Counter[bytes] = Counter()  # the tokens of requests that are being served
         self._retry_at: dict[str, float] = {}
         service.add(m.TAKE_SNAPSHOT, self._take_one)
+        service.add(m.COMPARE_SNAPSHOTS, self._compare)
+        service.add(m.LIST_CACHES, self._list_caches)
 
     async def run(self) -> None:
         """Follow the schedules, and sweep removed snapshots, until cancelled. A long sweep delays no schedule."""
@@ -102,14 +107,17 @@ class HistoryService:
 
     # --- taking ------------------------------------------------------------------------------------------------------
 
-    async def _take_one(self, call: Call, request: m.CreateSnapshot, payload: memoryview) -> m.TakenSnapshot:
+    async def _take_one(self, call: Call, request: m.CreateSnapshot, payload: memoryview) -> m.Snapshot:
         await self._metadata.leading()
+        with self._store.read() as txn:
+            if request.mirror and not MIRRORS.is_in(reads.cluster_version(txn)):
+                raise PosixError(errno.EOPNOTSUPP, m.UPGRADE_FOR_MIRRORS)
         (result,) = await self._take([msgspec.structs.replace(request, token=request.token or secrets.token_bytes(16))])
         if isinstance(result, PosixError):
             raise result
         return result
 
-    async def _take(self, requests: list[m.CreateSnapshot]) -> list[m.TakenSnapshot | PosixError]:
+    async def _take(self, requests: list[m.CreateSnapshot]) -> list[m.Snapshot | PosixError]:
         """Take snapshots. Returns each one, or why it was refused. Raises ShoalError if none can be taken."""
         coherence, tokens = self._state.coherence, Counter(request.token for request in requests)
         assert coherence is not None, "this node leads"
@@ -143,7 +151,7 @@ class HistoryService:
         except PosixError as error:
             return error
 
-    async def _confirm(self, made: m.Snapshot | PosixError, writers: Writers) -> m.TakenSnapshot | PosixError:
+    async def _confirm(self, made: m.Snapshot | PosixError, writers: Writers) -> m.Snapshot | PosixError:
         if isinstance(made, PosixError):
             return made
         missing = writers.missing(made.root)[:_MISSING_MAX]
@@ -152,7 +160,7 @@ class HistoryService:
             log.info("snapshot %s is taken", made.name)
             for writes in missing:
                 log.warning("snapshot %s may lack writes: %s", made.name, writes)
-        return m.TakenSnapshot(**msgspec.structs.asdict(made), missing=missing)
+        return msgspec.structs.replace(made, missing=missing)
 
     def _map(self) -> MapIndex:
         with self._store.read() as txn:
@@ -190,6 +198,32 @@ class HistoryService:
                         text = f"the targets of placement group {group.id} are down: see `shoal status`"
                         raise PosixError(errno.EIO, text)
 
+    # --- comparing ---------------------------------------------------------------------------------------------------
+
+    async def _compare(self, call: Call, request: m.Comparison, payload: memoryview) -> m.Differences:
+        """A page consists of short steps, between which others are served."""
+        items, spent, until_s = list[m.Difference](), 0, trio.current_time() + _PAGE_S
+        while (request.after is not None or request.unlisted) and spent < _PAGE_ITEMS and trio.current_time() < until_s:
+            await trio.lowlevel.checkpoint()
+            await self._metadata.leading()
+            with self._store.read() as txn:
+                step = differences.Step(txn, self._state.history(), request)
+                request, unindexed = step.run()
+            items += step.items
+            spent += step.spent
+            if unindexed is not None:
+                await self._propose(m.Op.INDEX_NAMES, unindexed, Nothing)
+        return m.Differences(tuple(items), request)
+
+    async def _list_caches(self, call: Call, request: m.ListCaches, payload: memoryview) -> m.CacheListing:
+        await self._metadata.leading()
+        try:
+            with self._store.read() as txn:
+                return m.CacheListing(differences.caches(txn, self._state.history(), request.generation))
+        except differences.UnindexedError as error:
+            await self._propose(m.Op.INDEX_NAMES, error.request, Nothing)
+            return m.CacheListing(None)
+
     # --- schedules ---------------------------------------------------------------------------------------------------
 
     async def _follow_schedules(self) -> None:
@@ -203,7 +237,7 @@ class HistoryService:
             m.CreateSnapshot(f"{one.name}-{stamp}", one.root, one.path, secrets.token_bytes(16), schedule=one.name)
             for one in due[:_SCHEDULED_TOGETHER_MAX]
         ]
-        results: list[m.TakenSnapshot | PosixError]
+        results: list[m.Snapshot | PosixError]
         try:
             results = await self._take(requests) if requests else []
         except PosixError as error:

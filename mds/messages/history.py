@@ -8,13 +8,19 @@ from typing import Final
 
 from shoalfs.base.ids import InodeId, SessionId, TargetId
 from shoalfs.base.method import Message
+from shoalfs.mds.messages.records import Inode
 
 SNAPSHOTS_MAX: Final = 4_096
+MIRROR_SNAPSHOTS_MAX: Final = 16  # of one mirror; each records the changes for itself
+CACHES_OMITTED_MAX: Final = 256  # by a mirror's snapshot; it holds further ones as it holds scratch directories
+INDEXED_TOGETHER_MAX: Final = 500  # names and directories in one INDEX_NAMES
+UNLISTED_MAX: Final = 4_096  # directories in one request for differences
 SCHEDULES_MAX: Final = 1_024
 OFF_SITE_MAX: Final = 64  # directories whose last backup is recorded
 SNAPSHOT_NAME_BYTES_MAX: Final = 128
 SNAPSHOT_PATH_BYTES_MAX: Final = 255  # of a directory's path that is recorded, for people
 TAKE_MS: Final = 120_000  # by then the leader has taken a snapshot, or has given up
+UPGRADE_FOR_MIRRORS: Final = "a mirror needs a finished upgrade of the cluster: run `shoal cluster upgrade finish`"
 
 
 def recorded_path(path: bytes) -> bytes:
@@ -25,6 +31,18 @@ class SnapshotState(enum.IntEnum):
     PENDING = 0  # rows are kept for it, and its chunks may not be on disk yet: no client sees it
     READY = 1
     REMOVED = 2  # its kept rows are being handed on to older snapshots, or dropped
+
+
+class MissingWrites(Message, frozen=True):
+    """A snapshot may lack writes of this client: its session has ended, or else there is no space for them."""
+
+    session: SessionId
+    client: str
+    has_ended: bool
+
+    def __str__(self) -> str:
+        why = "it has stopped responding" if self.has_ended else "a quota or a pool is full"
+        return f"session {self.session} ({self.client!r}) has not committed its last writes: {why}"
 
 
 class Snapshot(Message, frozen=True):
@@ -48,27 +66,18 @@ class Snapshot(Message, frozen=True):
     is_for_backup: bool = False  # it is not listed, and has the same inode numbers as the directory's previous one
     is_enclosed: bool = False  # not all users could reach its root, so no other directory lists it
     kept_bytes: int = 0
+    missing: tuple[MissingWrites, ...] = ()  # only in the reply to the request that takes it
+    # From cluster version 17 on. A mirror's snapshot holds scratch directories, and can be compared with a later one.
+    mirror: str = ""
+    caches: tuple[InodeId, ...] = ()  # the directories whose contents it omits
+    name_index: int = 0  # see `mds/model/history/tracking.py`
+
+    def omits(self, directory: Inode) -> bool:
+        """Whether it leaves out the contents of a directory that had this record."""
+        return directory.ino in self.caches if self.mirror else directory.is_scratch
 
     def is_of(self, path: bytes) -> bool:
         return self.path == recorded_path(path)
-
-
-class MissingWrites(Message, frozen=True):
-    """A snapshot may lack writes of this client: its session has ended, or else there is no space for them."""
-
-    session: SessionId
-    client: str
-    has_ended: bool
-
-    def __str__(self) -> str:
-        why = "it has stopped responding" if self.has_ended else "a quota or a pool is full"
-        return f"session {self.session} ({self.client!r}) has not committed its last writes: {why}"
-
-
-class TakenSnapshot(Snapshot, frozen=True):
-    """The reply to the request that takes it. ``missing`` is not stored."""
-
-    missing: tuple[MissingWrites, ...] = ()
 
 
 class CreateSnapshot(Message, frozen=True):
@@ -78,6 +87,7 @@ class CreateSnapshot(Message, frozen=True):
     token: bytes = b""
     is_for_backup: bool = False
     schedule: str = ""
+    mirror: str = ""
 
 
 class ConfirmSnapshot(Message, frozen=True):
@@ -90,6 +100,11 @@ class RemoveSnapshot(Message, frozen=True):
 
 class SweepSnapshot(Message, frozen=True):
     generation: int
+
+
+class IndexNames(Message, frozen=True):
+    name_index: int
+    directories: tuple[InodeId, ...]
 
 
 class SyncTarget(Message, frozen=True):
@@ -162,3 +177,75 @@ class SnapshotListing(Message, frozen=True):
 
 class ScheduleListing(Message, frozen=True):
     schedules: tuple[ScheduleStatus, ...]
+
+
+class SnapshotProtection(Message, frozen=True):
+    """The snapshots that hold a directory's contents, without those of mirrors and backups, and the most frequent
+    schedule that takes such snapshots (``period_s`` 0: none). ``may_take``: its owner may take snapshots of it."""
+
+    count: int = 0
+    newest_ns: int = 0
+    period_s: int = 0
+    keep: int = 0
+    may_take: bool = False
+
+
+class Name(Message, frozen=True, gc=False):
+    """A name in a snapshot. ``path`` leads from the snapshot's root, which has the parent 0 and an empty path."""
+
+    parent: InodeId
+    path: bytes
+
+    @property
+    def name(self) -> bytes:
+        return self.path.rpartition(b"/")[2]
+
+
+class Difference(Message, frozen=True, gc=False):
+    """An inode in two snapshots of one directory, with its live number and all its names there. None: it is not in it.
+
+    ``ranges``: the first and end bytes, in order, where a regular file may differ from the old one. All its other bytes
+    are the same.
+    """
+
+    old: Inode | None
+    new: Inode | None
+    old_names: tuple[Name, ...]
+    new_names: tuple[Name, ...]
+    has_other_xattrs: bool = False
+    ranges: tuple[tuple[int, int], ...] = ()
+
+    @property
+    def unchanged_bytes(self) -> int:
+        """The length of the prefix that both have."""
+        if self.old is None or self.new is None:
+            return 0
+        return self.ranges[0][0] if self.ranges else self.new.size_bytes
+
+
+class Comparison(Message, frozen=True):
+    """What is left of comparing two snapshots, given by their generations. ``old`` 0: an empty tree.
+
+    ``after``: the inodes up to this number are compared; None: all are. ``unlisted``: directories whose entries are
+    yet to be compared from a cookie on, the last one first. A client may hold some back for a later request.
+    """
+
+    old: int
+    new: int
+    after: int | None = 0
+    unlisted: tuple[tuple[InodeId, int], ...] = ()
+
+
+class Differences(Message, frozen=True):
+    """One page, which may be empty although something is left."""
+
+    items: tuple[Difference, ...]
+    left: Comparison
+
+
+class ListCaches(Message, frozen=True):
+    generation: int
+
+
+class CacheListing(Message, frozen=True):
+    paths: tuple[bytes, ...] | None  # None: the leader is still indexing names, so ask again

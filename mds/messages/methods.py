@@ -32,12 +32,16 @@ from shoalfs.mds.messages.admin import (
 from shoalfs.mds.messages.cluster import MapUpdate
 from shoalfs.mds.messages.heartbeat import Heartbeat, HeartbeatReply, ReportReplicas
 from shoalfs.mds.messages.history import (
+    CacheListing,
+    Comparison,
     CreateSnapshot,
+    Differences,
+    ListCaches,
     ListSnapshots,
     ScheduleListing,
+    Snapshot,
     SnapshotListing,
     SyncTarget,
-    TakenSnapshot,
 )
 from shoalfs.mds.messages.namespace import Entry, NoteReads
 from shoalfs.mds.messages.operations import Mutate, Mutated
@@ -172,9 +176,15 @@ GET_SCRATCH: Final = Method(570, "mds.get_scratch", GetScratch, ScratchStatus, r
 GET_CREDITS: Final = Method(449, "mds.get_credits", GetCredits, AccountCredits, roles=CLIENTS)
 LIST_QUOTAS: Final = Method(351, "mds.list_quotas", ListQuotas, QuotaListing, roles=OPERATORS)
 LIST_OWNERS: Final = Method(447, "mds.list_owners", ListOwners, QuotaListing, roles=OPERATORS)
-TAKE_SNAPSHOT: Final = Method(352, "mds.take_snapshot", CreateSnapshot, TakenSnapshot, roles=OPERATORS)
-LIST_SNAPSHOTS: Final = Method(353, "mds.list_snapshots", ListSnapshots, SnapshotListing, roles=OPERATORS)
+TAKE_SNAPSHOT: Final = Method(352, "mds.take_snapshot", CreateSnapshot, Snapshot, roles=OPERATORS)
+LIST_SNAPSHOTS: Final = Method(
+    353, "mds.list_snapshots", ListSnapshots, SnapshotListing, roles=OPERATORS, has_long_reply=True
+)
 LIST_SCHEDULES: Final = Method(354, "mds.list_schedules", Nothing, ScheduleListing, roles=OPERATORS)
+COMPARE_SNAPSHOTS: Final = Method(
+    580, "mds.compare_snapshots", Comparison, Differences, roles=OPERATORS, has_long_reply=True
+)
+LIST_CACHES: Final = Method(581, "mds.list_caches", ListCaches, CacheListing, roles=OPERATORS, has_long_reply=True)
 SYNC_TARGET: Final = Method(230, "chunk.sync_target", SyncTarget, Nothing, roles=frozenset({MDS}))
 
 assert _BULK <= PAYLOAD_BYTES_MAX

@@ -84,6 +84,7 @@ class Op(enum.IntEnum):
     SWEEP_SNAPSHOT = 85
     SET_SCHEDULE = 86
     NOTE_BACKUP = 87
+    INDEX_NAMES = 88
     SET_CHANGE_LOG = 90
     TEND_CHANGE_LOG = 91
     FINISH_WRITES = 92

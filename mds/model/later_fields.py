@@ -34,6 +34,7 @@ _FIRST_LATER: Final[dict[type[Message], tuple[int, str]]] = {
     m.Allocate: (KEPT_SET_ID.version, "keeps_set_id"),
     m.CloneRange: (KEPT_SET_ID.version, "keeps_set_id"),
     m.OpenSession: (MIRRORS.version, "is_copier"),
+    m.CreateSnapshot: (MIRRORS.version, "mirror"),
 }
 _EARLIER_INODE_FIELDS: Final = m.Inode.__struct_fields__.index("counts_xattrs")
 _encode: Final = msgspec.msgpack.Encoder().encode

@@ -37,6 +37,7 @@ from shoalfs.mds.ops.data.discard_chunks import discard_chunks
 from shoalfs.mds.ops.data.drop_garbage import drop_garbage
 from shoalfs.mds.ops.data.merge_extents import merge_extents
 from shoalfs.mds.ops.data.trim import trim
+from shoalfs.mds.ops.history.index_names import index_names
 from shoalfs.mds.ops.history.schedules import note_backup, set_schedule
 from shoalfs.mds.ops.history.snapshots import confirm_snapshot, create_snapshot, remove_snapshot, sweep_snapshot
 from shoalfs.mds.ops.mirrors import set_mirror
@@ -175,6 +176,7 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.CONFIRM_SNAPSHOT: Row(m.ConfirmSnapshot, m.Snapshot, confirm_snapshot, LEADER_ONLY, NEVER),
     m.Op.REMOVE_SNAPSHOT: Row(m.RemoveSnapshot, Nothing, remove_snapshot, m.OPERATORS, NEVER),
     m.Op.SWEEP_SNAPSHOT: Row(m.SweepSnapshot, m.Swept, sweep_snapshot, LEADER_ONLY, NEVER),
+    m.Op.INDEX_NAMES: Row(m.IndexNames, Nothing, index_names, LEADER_ONLY, NEVER, MIRRORS),
     m.Op.SET_SCHEDULE: Row(m.Schedule, Nothing, set_schedule, m.OPERATORS, NEVER),
     m.Op.NOTE_BACKUP: Row(m.OffSiteBackup, Nothing, note_backup, m.OPERATORS, NEVER),
     m.Op.SET_LIMIT: Row(Limit, Nothing, set_limit, m.OPERATORS, NEVER),

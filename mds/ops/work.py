@@ -166,6 +166,7 @@ COUNTS: Final[dict[m.Op, Count]] = {
     m.Op.REAP_MANY: _listed("inos"),
     m.Op.TRIM: lambda _txn, bounds, _request: bounds.cut_max,
     m.Op.SWEEP_SNAPSHOT: lambda _txn, bounds, _request: bounds.swept_max,
+    m.Op.INDEX_NAMES: lambda _txn, _bounds, _request: m.INDEXED_TOGETHER_MAX // _PLAIN_ROWS_PER_ITEM,
     m.Op.TEND_CHANGE_LOG: lambda _txn, _bounds, _request: ROWS_TOGETHER_MAX // _PLAIN_ROWS_PER_ITEM,
     m.Op.PUT_FILE: lambda _txn, _bounds, request: len(request.extents) + len(request.xattrs),
     m.Op.CREATE: _listed("extents"),

@@ -9,11 +9,14 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.model.history.coverage import all_snapshots, is_listed
+from shoalfs.mds.model import scratch, usage
+from shoalfs.mds.model.history.coverage import History, all_snapshots, is_listed
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
@@ -51,6 +54,20 @@ def schedules(txn: ReadTxn, now_ns: int, failures: Mapping[str, str]) -> m.Sched
         is_missed = now_ns - due_ns > min(one.period_s, _LATE_S_MAX) * _SECOND_NS
         found.append(m.ScheduleStatus(one, due_ns, is_missed, failures.get(one.name, "")))
     return m.ScheduleListing(tuple(found))
+
+
+def protection(txn: ReadTxn, history: History, directory: InodeId) -> m.SnapshotProtection:
+    """Any user may learn this: it has no names and no paths."""
+    holding = [one for one in history.members(history.contents(txn, directory)) if is_listed(one) and not one.mirror]
+    found = m.SnapshotProtection(len(holding), max((one.created_ns for one in holding), default=0))
+    if scratch.covers(txn, directory):
+        return found
+    above = set(usage.upwards(txn, directory))
+    stored = (records.SCHEDULE.decode(*row) for row in txn.range(*keys.all_of(b"y")))
+    period_s, keep = min(
+        ((one.period_s, one.keep) for one in stored if usage.of_directory(one.root) in above), default=(0, 0)
+    )
+    return replace(found, period_s=period_s, keep=keep)
 
 
 def status(txn: ReadTxn, now_ns: int, failures: Mapping[str, str]) -> m.SnapshotStatus:

@@ -38,6 +38,8 @@ key   fields (bits)                  value
 ``Y`` generation (64)                Snapshot of a directory
 ``b`` a key, a zero byte, label (64) the value that this row had for snapshots: `mds/model/history/kept_rows.py`
 ``B`` label (64), a key              empty: the same, by label
+``d`` generation, inode, 2 numbers   empty: a mark, for a change since a snapshot: `mds/model/history/tracking.py`
+``e`` index, inode, 2 numbers        the same as ``E``, by inode, for mirrors
 ``y`` name                           Schedule of snapshots
 ``J`` path                           OffSiteBackup: the last one of this directory
 ``c`` last position (64), size (64)  ChangeRow of the change log
@@ -61,6 +63,7 @@ from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, SessionId, TargetId
 U64_MAX: Final = (1 << 64) - 1
 _U64: Final = struct.Struct(">cQ")
 _U64_U64: Final = struct.Struct(">cQQ")
+_FOUR_U64: Final = struct.Struct(">cQQQQ")
 _U64_U16: Final = struct.Struct(">cQH")
 _U8_U64: Final = struct.Struct(">cBQ")
 _U32: Final = struct.Struct(">cI")
@@ -181,6 +184,18 @@ def label_of(key: bytes) -> int:
 
 def kept_by_label(label: int, key: bytes) -> bytes:
     return _U64.pack(b"B", label) + key
+
+
+def mark(generation: int, ino: int, parent: int = 0, position: int = 0) -> bytes:
+    return _FOUR_U64.pack(b"d", generation, ino, parent, position)
+
+
+def indexed(name_index: int, ino: int, parent: int = 0, cookie: int = 0) -> bytes:
+    return _FOUR_U64.pack(b"e", name_index, ino, parent, cookie)
+
+
+def last_field(key: bytes) -> int:
+    return int.from_bytes(key[-8:], "big")
 
 
 # --- the change log -----------------------------------------------------------------------------------------

@@ -16,6 +16,8 @@ from harness.cluster import Cluster, shoal
 from harness.daemons.stored import describe
 from harness.users import NOBODY, run_as
 from harness.waits import wait_until
+from shoalfs.cli.commands.snapshots.operating import ask, find
+from shoalfs.host.connection import ClusterChoice
 
 LARGE = random.Random(1).randbytes(5_000_000)
 ACL = bytes.fromhex("0200000001000600ffffffff02000400e803000004000400ffffffff10000400ffffffff20000000ffffffff")
@@ -275,3 +277,32 @@ def test_snapshot_survives_kill_disk_loss_and_gc(tmp_path: Path):
         wait_until(lambda: not sum(row["chunks"] for row in cluster.status()["targets"][1:]), "all chunks are deleted")
         assert cluster.status()["snapshots"]["held_bytes"] == 0
         cluster.fsck()
+
+
+def test_mirror_sees_scratch_open_logs_and_differences(cluster: Cluster, mnt: Path, take):
+    reach, path = find(str(mnt), ClusterChoice(state=str(cluster.state)))
+
+    async def compared(snapshots, old):
+        new = await snapshots.take(path, f"{mnt.name}-{old is None}", mirror="far")
+        items = [item async for page in snapshots.differences(old, new) for item in page]
+        assert await snapshots.caches(new) == [b"cache"]
+        assert (await snapshots.of_mirror("far"))[-1] == new
+        return new, {(item.new_names or item.old_names)[0].path: item for item in items}
+
+    for name, options in (("runs", ()), ("cache", ("--evict-above", "1GiB"))):
+        (mnt / name).mkdir()
+        cluster.run("scratch", "set", mnt / name, *options)
+        for number in range(600):
+            (mnt / name / str(number)).write_bytes(b"x")
+    with open(mnt / "runs/log", "ab", buffering=0) as log:
+        log.write(LARGE)
+        old, items = ask(reach, "mirror", lambda snapshots: compared(snapshots, None))
+        assert len(items) == 604
+        log.write(b"more")
+        (mnt / "runs/7").unlink()
+        (mnt / "runs").rename(mnt / "moved")
+        new, items = ask(reach, "mirror", lambda snapshots: compared(snapshots, old))
+    assert sorted(items) == [b"", b"moved", b"moved/log", b"runs/7"]
+    assert items[b"moved/log"].ranges == ((len(LARGE), len(LARGE) + 4),)
+    assert (mnt / ".snapshots" / new.name / "moved/log").read_bytes() == LARGE + b"more"
+    assert (mnt / ".snapshots" / old.name / "runs/7").read_bytes() == b"x"

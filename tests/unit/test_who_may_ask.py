@@ -65,6 +65,7 @@ def test_what_only_the_leader_proposes():
         m.Op.CREATE_SNAPSHOT,
         m.Op.CONFIRM_SNAPSHOT,
         m.Op.SWEEP_SNAPSHOT,
+        m.Op.INDEX_NAMES,
         m.Op.TEND_CHANGE_LOG,
         m.Op.FINISH_WRITES,
         m.Op.SET_MIRROR,

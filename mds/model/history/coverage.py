@@ -1,9 +1,10 @@
 """History: the snapshots that exist, and which of them need a row. Pure.
 
-A snapshot *covers* the inodes that were below its root when it was taken, except those below a scratch directory. No
-inode is marked for that: the way up is gone as it was then. That works because a change which gives an inode another
-place is kept for all snapshots, and not only for those that cover it (:func:`gains_place`). So whether a snapshot
-covers an inode never changes, and an answer may be cached or not with the same result on every node.
+A snapshot *covers* the inodes that were below its root when it was taken, except those below a directory that it omits
+(:meth:`Snapshot.omits`). No inode is marked for that: the way up is gone as it was then. That works because a change
+which gives an inode another place is kept for all snapshots, and not only for those that cover it
+(:func:`gains_place`). So whether a snapshot covers an inode never changes, and an answer may be cached or not with the
+same result on every node.
 
 Sets of snapshots are *masks*: bit i stands for ``History.living[i]``.
 """
@@ -39,7 +40,7 @@ def bound(inode: Inode) -> int:
     A snapshot ignores later rows, so nothing is kept when a file is created in a directory, or appended to.
     """
     if inode.is_dir:
-        return 0 if inode.is_scratch or not inode.size_bytes else inode.next_cookie
+        return inode.next_cookie if inode.size_bytes else 0
     return inode.size_bytes if inode.cut_off_bytes == NOT_CUT_OFF else min(inode.size_bytes, inode.cut_off_bytes)
 
 
@@ -60,7 +61,8 @@ class History:
     """One set of snapshots, and which rows each of them needs.
 
     Another set needs another History. ``living``: pending or ready, the oldest first. ``shown``: those that are ready,
-    by view. Methods take any transaction in which these snapshots exist, and raise DamagedRecord.
+    by view. ``of_mirrors`` is a mask. Methods take any transaction in which these snapshots exist, and raise
+    DamagedRecord.
     """
 
     def __init__(self, snapshots: Iterable[Snapshot]) -> None:
@@ -70,8 +72,15 @@ class History:
         self._generations = [one.generation for one in self.living]
         self._next_inos = [one.next_ino for one in self.living]
         self._roots: dict[InodeId, int] = defaultdict(int)
+        self._caches: dict[InodeId, int] = defaultdict(int)
+        self.of_mirrors = self.name_index = 0
         for at, one in enumerate(self.living):
             self._roots[one.root] |= 1 << at
+            if one.mirror:
+                self.of_mirrors |= 1 << at
+                self.name_index = one.name_index
+                for cache in one.caches:
+                    self._caches[cache] |= 1 << at
         self._bounds: dict[InodeId, Bounds] = {}
         self._inside: dict[InodeId, int] = {}
         self._listed: dict[InodeId, tuple[int, ...]] = {}
@@ -86,6 +95,14 @@ class History:
     def newest(self, mask: int) -> int:
         """Return the generation of the newest snapshot in ``mask``, or 0 if ``mask`` is empty."""
         return self._generations[mask.bit_length() - 1] if mask else 0
+
+    def only(self, generation: int) -> int:
+        return self.through(generation) ^ self.through(generation - 1)
+
+    def members(self, mask: int) -> Iterator[Snapshot]:
+        while mask:
+            yield self.living[at := mask.bit_length() - 1]
+            mask ^= 1 << at
 
     def after(self, ino: InodeId) -> int:
         """The snapshots that were taken after this number was given out."""
@@ -150,13 +167,18 @@ class History:
         found: dict[int, int] = defaultdict(int)
         by_links: int | None = None
         for mask, inode in self._versions(txn, ino):
-            covered = self._roots.get(ino, 0) | self._contents(txn, inode.parent)
+            covered = self._roots.get(ino, 0) | self.contents(txn, inode.parent)
             if inode.nlink > 1 and not inode.is_dir:
                 by_links = self._by_links(txn, ino) if by_links is None else by_links
                 covered |= by_links
-            if mask & covered:
-                found[bound(inode)] |= mask & covered
-        return tuple((mask, end) for end, mask in found.items())
+            omitting = self._omitting(inode)
+            found[0] |= mask & covered & omitting
+            found[bound(inode)] |= mask & covered & ~omitting
+        return tuple((mask, end) for end, mask in found.items() if mask)
+
+    def _omitting(self, inode: Inode) -> int:
+        """As :meth:`Snapshot.omits`, for all snapshots."""
+        return self._caches.get(inode.ino, 0) | (~self.of_mirrors if inode.is_scratch and inode.is_dir else 0)
 
     def _versions(self, txn: ReadTxn, ino: InodeId) -> Iterator[tuple[int, Inode]]:
         """The records with which the inode had a name, each with the snapshots that see it."""
@@ -187,13 +209,13 @@ class History:
         found = 0
         for key in live.keys() | kept.keys():
             for mask, _ in self._spans(self.after(ino), kept.get(key, ()), live.get(key)):
-                found |= mask & self._contents(txn, InodeId(keys.second_field(key)))
+                found |= mask & self.contents(txn, InodeId(keys.second_field(key)))
         return found
 
-    def _contents(self, txn: ReadTxn, directory: InodeId) -> int:
+    def contents(self, txn: ReadTxn, directory: InodeId) -> int:
         """The snapshots that cover the entries of the directory."""
         if directory not in self._inside:
-            ordinary = sum([mask for mask, inode in self._versions(txn, directory) if not inode.is_scratch])
+            ordinary = sum([mask & ~self._omitting(inode) for mask, inode in self._versions(txn, directory)])
             self._make_room(1)
             self._inside[directory] = ordinary & sum(self._reaching(txn, directory, by_all_users=False))
         return self._inside[directory]
@@ -210,9 +232,10 @@ class History:
             for ino, wanted in level.items():
                 seen[ino] |= wanted
                 for mask, inode in self._versions(txn, ino):
-                    if inode.is_dir and (is_start or _lets_pass(inode, by_all_users=by_all_users)):
-                        found |= mask & wanted & self._roots.get(ino, 0)
-                        above[inode.parent] |= mask & wanted & ~found
+                    if inode.is_dir and (is_start or not by_all_users or _is_open(inode)):
+                        passing = mask & wanted if is_start else mask & wanted & ~self._omitting(inode)
+                        found |= passing & self._roots.get(ino, 0)
+                        above[inode.parent] |= passing & ~found
             level = {ino: mask & ~seen[ino] for ino, mask in above.items() if mask & ~seen[ino]}
             is_start = False
             yield found
@@ -231,11 +254,10 @@ def is_enclosed(txn: ReadTxn, root: InodeId) -> bool:
     while inode.parent not in seen:
         seen.add(inode.parent)
         inode = inodes.load(txn, inode.parent)
-        if not _lets_pass(inode, by_all_users=True):
+        if inode.is_scratch or not _is_open(inode):
             return True
     return False
 
 
-def _lets_pass(directory: Inode, *, by_all_users: bool) -> bool:
-    is_open = directory.mode & _SEARCHABLE == _SEARCHABLE and not directory.acl
-    return not directory.is_scratch and (is_open or not by_all_users)
+def _is_open(directory: Inode) -> bool:
+    return directory.mode & _SEARCHABLE == _SEARCHABLE and not directory.acl

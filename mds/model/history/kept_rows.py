@@ -36,6 +36,12 @@ def of_key(txn: ReadTxn, key: bytes, label_min: int = 0) -> Iterator[tuple[int, 
         yield keys.label_of(kept_key), value_of(kept_key, stored)
 
 
+def last_label(txn: ReadTxn, key: bytes) -> int:
+    """The snapshots after this generation see the live row."""
+    rows = txn.range(keys.kept(key, 0), keys.behind_kept(key), reverse=True)
+    return next((keys.label_of(kept_key) for kept_key, _ in rows), 0)
+
+
 def seen_by(txn: ReadTxn, key: bytes, generation: int) -> bytes | None:
     """The value for the snapshot of this generation."""
     for _, value in of_key(txn, key, generation):

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
-from shoalfs.mds.model.history import kept_rows
+from shoalfs.mds.model.history import kept_rows, tracking
 from shoalfs.mds.model.history.coverage import NO_HISTORY, History, all_snapshots, gains_place
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -30,19 +30,23 @@ class Recorder:
 
     def before_write(self, txn: Txn, key: bytes, new: Any, encode: Callable[[Any], bytes] | None) -> None:
         history = self.history
+        if history.name_index:
+            tracking.keep_index(txn, history.name_index, key, new, encode)
         if keys.first_field(key) >= history.next_ino or self._labels.get(key, 0) >= history.living[-1].generation:
             return
         if key[0] == _INODE:
             after = new if encode is not None or new is None else records.INODE.decode(key, new)
             before = records.INODE.load(txn, key)
-            if _is_only_read(before, after):
+            if is_only_read(before, after):
                 return
-            label = history.newest(_needing_inode(history, txn, key, before, after))
+            needing = _needing_inode(history, txn, key, before, after)
         else:
-            label = history.newest(_needing(history, txn, key, txn.get(key)))
-        if label > self._labels.get(key, 0):
+            needing = _needing(history, txn, key, txn.get(key))
+        if (label := history.newest(needing)) > self._labels.get(key, 0):
             newer = next(kept_rows.of_key(txn, key, label), None)
             if newer is None:
+                if mirrors := needing & history.of_mirrors:
+                    tracking.mark(txn, history, key, mirrors & ~history.through(kept_rows.last_label(txn, key)))
                 kept_rows.add(txn, key, label, txn.get(key))
             if len(self._labels) >= _KNOWN_MAX:
                 self._labels.clear()
@@ -111,7 +115,7 @@ def _needing_inode(history: History, txn: ReadTxn, key: bytes, before: Inode | N
     return history.after(ino) if gains_place(before, after) else history.covering(txn, ino)
 
 
-def _is_only_read(before: Inode | None, after: Inode | None) -> bool:
+def is_only_read(before: Inode | None, after: Inode | None) -> bool:
     """Snapshots have no access times, or each epoch of a job would copy every inode."""
     if before is None or after is None or before.version != after.version:
         return False

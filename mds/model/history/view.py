@@ -203,12 +203,12 @@ class WithSnapshots:
         if inode.ino >= snapshot.next_ino or not inode.nlink:
             return None
         number = numbers.shown(snapshot.view, inode.ino)
+        if inode.is_dir and snapshot.omits(inode):
+            inode = replace(inode, size_bytes=0, nlink=2, in_cache=False)
         self._bounds[number] = bound(inode)
         parent = numbers.shown(snapshot.view, inode.parent)
         if inode.is_dir and self._history.is_top(self._below, snapshot, inode.ino):
             parent = numbers.shown(0, _ALL if snapshot.view // numbers.VIEWS_MAX == numbers.WAY_OF_ALL else inode.ino)
-        if inode.is_scratch and inode.is_dir:
-            inode = replace(inode, size_bytes=0, nlink=2, in_cache=False)
         return records.INODE.encode(replace(inode, ino=number, parent=parent, atime_ns=snapshot.created_ns))
 
     # --- the directories that list snapshots -------------------------------------------------------------------------

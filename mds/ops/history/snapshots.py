@@ -17,8 +17,8 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.model import scratch
-from shoalfs.mds.model.history import recorder
+from shoalfs.mds.model import scratch, usage
+from shoalfs.mds.model.history import recorder, tracking
 from shoalfs.mds.model.history.coverage import is_enclosed
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -39,14 +39,16 @@ def create_snapshot(txn: Txn, context: Context, request: m.CreateSnapshot) -> m.
     check_name(request.name, m.SNAPSHOT_NAME_BYTES_MAX)
     if len(request.token) > _TOKEN_BYTES_MAX or len(request.schedule) > m.SNAPSHOT_NAME_BYTES_MAX:
         raise BadMessage("the token or the schedule of a snapshot is too long")
-    living = recorder.recorder_of(txn).history.living
+    history = recorder.recorder_of(txn).history
+    living = history.living
     # Read again, because ``kept_bytes`` in a History depends on when this node has built it.
     same = next((_load(txn, one.generation) for one in living if one.name == request.name), None)
     if same is not None and same.state is m.SnapshotState.READY and request.token and same.token == request.token:
         return same
     if same is not None and (same.state is m.SnapshotState.READY or same.token != request.token):
         raise PosixError(errno.EEXIST, "a snapshot of this name exists: choose another name, or remove it")
-    check_root(txn, request.root)
+    caches = _check_for_mirror(txn, request, living) if request.mirror else ()
+    check_root(txn, request.root, may_be_scratch=bool(request.mirror))
     context.check_growth()
     if len(living) >= m.SNAPSHOTS_MAX:
         raise PosixError(errno.EMLINK, f"the cluster has {m.SNAPSHOTS_MAX} snapshots: remove some")
@@ -62,9 +64,25 @@ def create_snapshot(txn: Txn, context: Context, request: m.CreateSnapshot) -> m.
     made = m.Snapshot(
         state.generation + 1, request.name, request.root, m.recorded_path(request.path), view, next_ino,
         context.now_ns, schedule=request.schedule, token=request.token, is_for_backup=request.is_for_backup,
-        is_enclosed=is_enclosed(txn, request.root),
+        is_enclosed=is_enclosed(txn, request.root), mirror=request.mirror, caches=caches,
+        name_index=(history.name_index or state.generation + 1) if request.mirror else 0,
     )  # fmt: skip
     return _store(txn, made)
+
+
+def _check_for_mirror(txn: ReadTxn, request: m.CreateSnapshot, living: list[m.Snapshot]) -> tuple[InodeId, ...]:
+    """Return the caches below the root. Raises EINVAL, EMLINK."""
+    check_name(request.mirror, m.SNAPSHOT_NAME_BYTES_MAX)
+    if sum(one.mirror == request.mirror for one in living) >= m.MIRROR_SNAPSHOTS_MAX:
+        raise PosixError(errno.EMLINK, f"the mirror has {m.MIRROR_SNAPSHOTS_MAX} snapshots: remove some")
+    above = usage.upwards(txn, request.root)
+    if any(scratch.cache_bytes(txn, InodeId(keys.account_of(key)[1])) for key in above):
+        raise PosixError(errno.EINVAL, "a cache cannot be mirrored: see `shoal scratch get`")
+    kind = m.AccountKind.DIRECTORY
+    quotas = txn.range(keys.quota_beside(keys.usage(kind, 0)), keys.quota_beside(keys.usage(kind + 1, 0)))
+    caches = (InodeId(keys.account_of(row[0])[1]) for row in quotas if records.QUOTA.decode(*row).evict_above_bytes)
+    below = (one for one in caches if any(top in usage.upwards(txn, one) for top in above[:1]))
+    return tuple(islice(below, m.CACHES_OMITTED_MAX))
 
 
 def confirm_snapshot(txn: Txn, context: Context, request: m.ConfirmSnapshot) -> m.Snapshot:
@@ -94,9 +112,10 @@ def sweep_snapshot(txn: Txn, context: Context, request: m.SweepSnapshot) -> m.Sw
     found = [keys.name_of(key) for key, _ in islice(txn.range(*keys.under(b"B", label)), count + 1)]
     for key in found[:count]:
         watcher.release(txn, key, label, context.now_ns)
-    if len(found) <= count:
+    is_done = len(found) <= count and tracking.sweep(txn, watcher.history, snapshot, count)
+    if is_done:
         txn.delete(keys.snapshot(label))
-    return m.Swept(done=len(found) <= count)
+    return m.Swept(done=is_done)
 
 
 def check_name(name: str, bytes_max: int) -> None:
@@ -107,7 +126,7 @@ def check_name(name: str, bytes_max: int) -> None:
         )
 
 
-def check_root(txn: ReadTxn, ino: InodeId) -> None:
+def check_root(txn: ReadTxn, ino: InodeId, *, may_be_scratch: bool = False) -> None:
     """Raise ESTALE, ENOTDIR and EINVAL unless the directory can have snapshots."""
     if numbers.is_shown(ino):
         raise PosixError(errno.EINVAL, "the directory is in a snapshot: name one outside of .snapshots")
@@ -116,7 +135,7 @@ def check_root(txn: ReadTxn, ino: InodeId) -> None:
         raise PosixError(errno.ESTALE, "the directory was removed")
     if not root.is_dir:
         raise PosixError(errno.ENOTDIR, "not a directory: name the directory that has the file")
-    if scratch.covers(txn, ino):
+    if not may_be_scratch and scratch.covers(txn, ino):
         raise PosixError(errno.EINVAL, "scratch directories and caches have no snapshots: see `shoal scratch get`")
 
 

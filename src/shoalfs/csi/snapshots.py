@@ -39,7 +39,7 @@ async def find(snapshots: SnapshotClient, snapshot_id: str) -> Snapshot | None:
 
 
 async def _listed(snapshots: SnapshotClient) -> list[Snapshot]:
-    return [one for one in (await snapshots.all()).snapshots if not one.is_for_backup]
+    return [one for one in (await snapshots.all()).snapshots if not (one.is_for_backup or one.mirror)]
 
 
 class Snapshots:

@@ -9,6 +9,7 @@ import random
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -39,7 +40,7 @@ def places_of(extents):
     }
 
 
-def copy_of(txn, ino):
+def copy_of(txn, ino, is_omitted=attrgetter("is_scratch")):
     """All that a client can read below an inode, by the reads of the service."""
     inode = reads.getattr_(txn, m.GetAttr(ino)).inode
     names = reads.listxattr(txn, m.ListXattr(ROOT, ino)).names
@@ -56,12 +57,14 @@ def copy_of(txn, ino):
         answer, data = reads.fetch_files(txn, m.FetchFiles(1, (ino,)))
         (fetched,) = answer.items
         assert fetched.inode is None or (fetched.extents, b"".join(data)) == (whole.extents, found["inline"])
-    elif inode.is_scratch:
+    elif inode.is_dir and is_omitted(found["inode"]):
         found["inode"] = replace(found["inode"], size_bytes=0, nlink=2, in_cache=False)
         assert not numbers.is_shown(ino) or not entries_of(txn, ino)
     elif inode.is_dir:
         entries = entries_of(txn, ino)
-        found["entries"] = [(cookie, name, copy_of(txn, child)) for name, (cookie, child) in entries.items()]
+        found["entries"] = [
+            (cookie, name, copy_of(txn, child, is_omitted)) for name, (cookie, child) in entries.items()
+        ]
     return found
 
 
@@ -254,25 +257,25 @@ class World(Metadata):
     def compare(self):
         with self.store.read() as txn:
             for snapshot, copy in self.copies.items():
-                found = copy_of(self.shown(txn), numbers.shown(snapshot.view, snapshot.root))
-                _require(found == copy, f"snapshot {snapshot.name} has changed")
+                found = copy_of(self.shown(txn), numbers.shown(snapshot.view, snapshot.root), snapshot.omits)
+                require(found == copy, f"snapshot {snapshot.name} has changed")
                 for chunk in {extent.chunk for file in files_in(copy) for extent in file["extents"]}:
-                    _require(txn.get(keys.chunk_use(chunk)), f"a chunk of {snapshot.name} is not counted")
-                    _require(txn.get(keys.garbage(chunk)) is None, f"a chunk of {snapshot.name} is garbage")
+                    require(txn.get(keys.chunk_use(chunk)), f"a chunk of {snapshot.name} is not counted")
+                    require(txn.get(keys.garbage(chunk)) is None, f"a chunk of {snapshot.name} is garbage")
                 self.compared += 1
-        _require(not (findings := self.findings()), f"fsck finds {findings}")
+        require(not (findings := self.findings()), f"fsck finds {findings}")
 
     def check_nothing_is_left(self):
         while self.copies or self.removed:
             self.remove()
             self.sweep()
             self.compare()
-        _require(not [*self.rows(b"b"), *self.rows(b"B"), *self.rows(b"Y")], "rows are left over")
+        require(not any(map(self.rows, (b"b", b"B", b"Y", b"d", b"e"))), "rows are left over")
         used = {records.EXTENT.decode(*row).chunk for row in self.rows(b"X")}
-        _require({keys.first_field(key) for key, _ in self.rows(b"K")} == used, "chunks are left over")
-        _require({keys.first_field(key) for key, _ in self.rows(b"Z")} >= self.chunks - used, "chunks are left over")
+        require({keys.first_field(key) for key, _ in self.rows(b"K")} == used, "chunks are left over")
+        require({keys.first_field(key) for key, _ in self.rows(b"Z")} >= self.chunks - used, "chunks are left over")
         with self.store.read() as txn:
-            _require(inodes.load_counters(txn).held_bytes == 0, "bytes still count as held")
+            require(inodes.load_counters(txn).held_bytes == 0, "bytes still count as held")
 
     def check_other_node(self):
         store = MemoryStore()
@@ -283,10 +286,10 @@ class World(Metadata):
                 machine.apply(_crashing(batch) if self.random.random() < 0.2 else batch)
             if self.random.random() < 0.2:
                 machine = Machine(store, OnDamage.STOP)
-        _require(contents(store) == contents(self.store), "the nodes differ")
+        require(contents(store) == contents(self.store), "the nodes differ")
 
 
-def _require(holds, violation):
+def require(holds, violation):
     if not holds:
         raise Broken(violation)
 

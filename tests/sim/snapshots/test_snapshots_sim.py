@@ -6,9 +6,11 @@ import pytest
 
 from shoalfs.mds.model import extents
 from shoalfs.mds.model.history import coverage, kept_rows, recorder, view
+from shoalfs.mds.ops.history import index_names
+from shoalfs.mds.query import differences
 from sim.broken import Broken
 from sim.seeds import seeds
-from sim.snapshots import snapshot_world
+from sim.snapshots import mirror_world, snapshot_world
 
 
 @pytest.mark.parametrize("seed", seeds(6, quick=1, in_ci=3))
@@ -16,6 +18,15 @@ def test_snapshots_equal_full_copies(seed, monkeypatch):
     monkeypatch.setattr(view, "_GAP_KEYS_MIN", seed % 3)
     monkeypatch.setattr(coverage, "_CACHED_MAX", (5, 100_000)[seed % 2])
     assert snapshot_world.run(seed).compared
+
+
+@pytest.mark.parametrize("seed", seeds(12, quick=1, in_ci=4))
+def test_differences_equal_those_of_full_copies(seed, monkeypatch):
+    monkeypatch.setattr(differences, "_STEP_ITEMS", (1, 3, 128)[seed % 3])
+    monkeypatch.setattr(differences, "_EXTENTS_MAX", (1_024, 1_024, 1_024, 1)[seed % 4])
+    monkeypatch.setattr(index_names, "INDEXED_TOGETHER_MAX", (2, 500)[seed % 2])
+    monkeypatch.setattr(coverage, "_CACHED_MAX", (5, 100_000)[seed // 2 % 2])
+    assert mirror_world.run(seed).items
 
 
 BUGS = {

@@ -85,6 +85,8 @@ def kept_rows(rows):
 
 def test_all_rows_come_back(md, tmp_path):
     md.do(m.ConfirmSnapshot(md.do(m.CreateSnapshot("s", ROOT_INODE, b"/"), session=0).generation), session=0)
+    mirrors = md.do(m.CreateSnapshot("t", ROOT_INODE, b"/", mirror="far"), session=0)
+    md.do(m.IndexNames(mirrors.name_index, (ROOT_INODE,)), session=0)
     md.create(b"after the snapshot")
     md.do(m.Schedule("hourly", ROOT_INODE, b"/", 3600, 24), session=0)
     md.do(m.OffSiteBackup(b"/", md.now_ns), session=0)

@@ -208,7 +208,8 @@ def test_every_operation_touches_few_rows_for_each_item(touched, is_coded):
         md.do(m.CommitExtents(ino, *md.stored(1)))
     md.alone(SetChangeLog(3_600, 1 << 30))
     md.alone(TendChangeLog())
-    taken = [md.alone(m.CreateSnapshot(name, md.top, b"/top")).generation for name in "ab"]
+    taken = [md.alone(m.CreateSnapshot(name, md.top, b"/top", mirror=name[1:])).generation for name in ("am", "b")]
+    md.alone(m.IndexNames(taken[0], (md.top, ROOT_INODE)))
     md.alone(m.ConfirmSnapshot(taken[0]))
     change_contents(md, one, other)
     change_names(md, names, other)
